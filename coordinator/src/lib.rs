@@ -355,7 +355,8 @@ impl Core {
         // Entries of older epochs are committed by the barrier behind them, never by counting copies.
         if held >= self.barrier && held > self.committed {
             let holds = |node| self.streams.peers.get(&node).is_some_and(|it| it.acked >= held);
-            let (holders, members) = (self.view.members.filter(holds), &self.view.members);
+            let holders = self.view.members.filter(holds);
+            let members = &self.view.members;
             invariant!(
                 holders.len() >= members.write_quorum(),
                 "INV-4: only {holders} hold {held}"

@@ -140,7 +140,8 @@ impl Core {
             return;
         }
         let evicted = silent.filter(|node| !next.contains(node));
-        let (epoch, coordinator) = (*epoch, self.me);
+        let epoch = *epoch;
+        let coordinator = self.me;
         let proposal = Proposal { epoch, coordinator, members: next, evicted };
         self.membership.proposed = Some((proposal.clone(), step.now));
         step.effects.push(Effect::AskServer(RegistryRequest::ProposeMembers { proposal }));
@@ -149,7 +150,8 @@ impl Core {
     /// The members without the `silent`, marked and removed ones, and with the nodes that are ready. As many of the
     /// former stay as the view needs to be large enough (INV-12).
     fn next_members(&self, silent: &Members, now: Moment) -> Members {
-        let (members, nodes) = (&self.view.members, &self.membership.nodes);
+        let members = &self.view.members;
+        let nodes = &self.membership.nodes;
         let copies = Copies::new(nodes, &self.settings);
         let sound = members.filter(|node| !silent.contains(node) && !self.has_lost_data(node));
         let staying = sound.filter(|node| node == self.me || !nodes.is_removed(node));

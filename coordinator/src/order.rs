@@ -97,7 +97,8 @@ impl Orderer {
         time: Timestamp,
         commands: Vec<Command>,
     ) -> Batch {
-        let (mut bytes, mut id) = (BytesMut::new(), tail);
+        let mut bytes = BytesMut::new();
+        let mut id = tail;
         for command in commands {
             id.index = id.index.next();
             self.add(&mut bytes, &Entry { time, ..Entry::of(id, command) }, None);
@@ -113,7 +114,9 @@ impl Orderer {
         patterns: &Patterns,
         shares: &mut Shares,
     ) -> Batch {
-        let (now, replica, time) = (step.now, step.replica, step.replica.time);
+        let now = step.now;
+        let replica = step.replica;
+        let time = step.replica.time;
         let mut batch = BytesMut::new();
         let mut id = tail;
         let count = |last: EntryId| (last.index.0 - tail.index.0) as usize;

@@ -202,7 +202,9 @@ impl Queue {
     /// Forgets all claims: their changes are no longer ours.
     pub(super) fn forget_claims(&mut self) {
         for lane in self.lanes.values_mut() {
-            (lane.ordered_cost, lane.ordered_costly, lane.ordered_large_bytes) = (0, 0, 0);
+            lane.ordered_cost = 0;
+            lane.ordered_costly = 0;
+            lane.ordered_large_bytes = 0;
         }
     }
 

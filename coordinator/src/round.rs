@@ -234,14 +234,16 @@ impl Round {
         leases: &mut Leases,
         shares: &mut Shares,
     ) -> Result<(), OwnStateDamaged> {
-        let (applied, now) = (step.replica.applied, step.now);
+        let applied = step.replica.applied;
+        let now = step.now;
         let Some(store) = step.replica.store else { return Err(OwnStateDamaged) };
         let agreement = self.agreement(by, members);
         for waiting in std::mem::take(&mut self.waiting) {
             let reply = match &waiting.query {
                 Query::Read(who, txn) => {
                     shares.read(store, who, (txn, Level::Majority), now).map(|answer| {
-                        let (heard_ms_ago, agreement) = (None, agreement.clone());
+                        let heard_ms_ago = None;
+                        let agreement = agreement.clone();
                         KvResponse::Read(ReadReply::Served {
                             answer,
                             applied,

@@ -133,7 +133,8 @@ impl Streams {
             stream.committed_sent = header.committed;
             stream.sent_at = step.now;
         }
-        let (sequence, mut append) = (self.sequence(), Append { prev, ..header.clone() });
+        let sequence = self.sequence();
+        let mut append = Append { prev, ..header.clone() };
         step.effects.push(match batch {
             Some(Batch { bytes, last }) => {
                 append.batch = bytes;
@@ -151,7 +152,8 @@ impl Streams {
         sequence: Sequence,
         answer: Option<&Appended>,
     ) -> bool {
-        let (next, tail) = (self.next_sequence, self.tail);
+        let next = self.next_sequence;
+        let tail = self.tail;
         let stream = self.peers.get_mut(&node);
         stream.is_some_and(|stream| stream.answered(step, sequence, next, tail, answer))
     }
@@ -164,7 +166,8 @@ impl Streams {
     /// Time has passed: asks again if an answer was lost, tells idle receivers what is
     /// committed, and gives copy orders.
     pub(super) fn tick(&mut self, step: &mut Step<'_>, settings: &Settings, header: &Append) {
-        let (tail, idle_after) = (self.tail, settings.heartbeat_ms);
+        let tail = self.tail;
+        let idle_after = settings.heartbeat_ms;
         self.ping_delayed(step, settings.suspect_after_ms, header);
         for node in self.peers.keys().copied().collect::<Vec<_>>() {
             let me = self.me;

@@ -145,7 +145,9 @@ impl Core {
             // What we ordered in an earlier epoch may be cut: the winner's log decides.
             self.orderer.abandon_ordered(step.effects);
             self.streams.reset();
-            let (saving, copying, stuck) = (None, false, false);
+            let saving = None;
+            let copying = false;
+            let stuck = false;
             self.phase = Phase::Pulling { source, target, after: own, saving, copying, stuck };
             self.pull(step, own);
         } else {
@@ -205,7 +207,8 @@ impl Core {
         if *copying || saving.is_some_and(|saving| saving != last) {
             return;
         }
-        (*saving, *stuck) = (None, false);
+        *saving = None;
+        *stuck = false;
         self.progress_at = step.now;
         if last == *target {
             self.append_barrier(step);
@@ -273,7 +276,8 @@ impl Core {
         self.streams.open_own(last);
         self.barrier = EntryId { epoch: self.view.epoch, index: last.index.next() };
         self.applied_before = step.replica.applied;
-        let (view, before) = (self.view.clone(), self.active.clone());
+        let view = self.view.clone();
+        let before = self.active.clone();
         let barrier = Command::Barrier(Box::new(Barrier { view, before }));
         let tail = EntryId { epoch: self.view.epoch, ..last };
         let batch = self.orderer.of_own(tail, step.replica.time, vec![barrier]);
@@ -357,7 +361,8 @@ impl Core {
             Phase::Activating if is_due => self.activate(step),
             Phase::Finishing if is_due => {
                 self.retry_at = Some(step.now + RETRY_INTERVAL);
-                let (incarnation, promise) = (self.view.incarnation, self.view.promise());
+                let incarnation = self.view.incarnation;
+                let promise = self.view.promise();
                 for to in self.opening.awaited(step.replica, &self.view).iter() {
                     step.effects
                         .push(Effect::Prepare { to, prepare: Prepare { incarnation, promise } });

@@ -189,7 +189,8 @@ impl Runner {
     ) -> String {
         let epoch = self.core.view().epoch;
         let rules_known = if self.world.older.contains(from) { 0 } else { self.world.rules_known };
-        let (log_base, applied) = (EntryId::ZERO, EntryId::ZERO);
+        let log_base = EntryId::ZERO;
+        let applied = EntryId::ZERO;
         let full = |position| Prepared { position, log_base, applied, rules_known };
         self.step(Event::Prepared { from, epoch, answer: answer.map(|it| it.map(full)) })
     }
@@ -235,7 +236,8 @@ impl Runner {
     /// Answers the oldest unanswered round of a node.
     fn answers(&mut self, args: &mut Args<'_>) -> ScriptResult<String> {
         let from: NodeId = args.take()?;
-        let (epoch, number) = (args.key("epoch")?, args.key("number")?);
+        let epoch = args.key("epoch")?;
+        let number = args.key("number")?;
         let sent = self.world.oldest_round(from).ok_or("no round is unanswered")?;
         let ours = self.world.store.fingerprint_at(sent.committed.index);
         let holds = match args.word() {
@@ -300,9 +302,12 @@ impl Runner {
     fn server_answers(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult<String> {
         use {RegistryRequest as Asked, RegistryResponse as Answer};
         let view = self.core.view().clone();
-        let (epoch, coordinator, claim) = (view.epoch, view.coordinator, view.promise());
+        let epoch = view.epoch;
+        let coordinator = view.coordinator;
+        let claim = view.promise();
         let newest = args.key_as("newest", promise)?.unwrap_or(claim);
-        let (lost, refused) = (args.flag("lost"), args.flag("refused"));
+        let lost = args.flag("lost");
+        let refused = args.flag("refused");
         let refusal = RegistryError::Stale { epoch, newest };
         let (request, answer) = match name {
             "activated" => {
@@ -311,7 +316,8 @@ impl Runner {
                 (Asked::Activate { view: claim }, Answer::Activate(answer))
             }
             "proposed" => {
-                let (members, evicted) = (Members::default(), Members::default());
+                let members = Members::default();
+                let evicted = Members::default();
                 let proposal = Proposal { epoch, coordinator, members, evicted };
                 let answer = match lost || refused {
                     true => Err(refusal),
@@ -405,7 +411,8 @@ impl Runner {
             }
             "activated" | "proposed" | "live" => output = self.server_answers(name, args)?,
             "report" => {
-                let (reporter, silent) = (args.take()?, args.take()?);
+                let reporter = args.take()?;
+                let silent = args.take()?;
                 let epoch = args.key("epoch")?;
                 let epoch = epoch.unwrap_or(self.core.view().epoch);
                 output = self.step(Event::Reported(NodeReport { epoch, reporter, silent }));
@@ -418,7 +425,8 @@ impl Runner {
             "copies" => output = self.step(Event::CopiesFromUs { node: args.take()? }),
             "stop" => output = self.step(Event::Stop),
             "set" => {
-                let (name, value) = (args.word().ok_or("name")?, args.word().ok_or("value")?);
+                let name = args.word().ok_or("name")?;
+                let value = args.word().ok_or("value")?;
                 self.settings.set(name, value)?;
             }
             "wait" => output = self.wait(args.take()?),
@@ -444,7 +452,8 @@ impl Runner {
                 self.prepared(from, answer)
             }
             "held" => {
-                let (from, all) = (args.take()?, args.flag("all"));
+                let from = args.take()?;
+                let all = args.flag("all");
                 let room = !args.flag("full");
                 let last = args.word().map(parse).transpose()?;
                 self.held(from, last, all, room)?

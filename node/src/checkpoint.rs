@@ -61,7 +61,8 @@ pub fn load_file(path: &Path, disk_id: Option<DiskId>) -> Result<Option<Store>, 
     let head = head.first_chunk().ok_or_else(|| damaged("it is cut short"))?;
     let found = owner(head).ok_or_else(|| damaged("its header is damaged"))?;
     check_disk(&name, found, disk_id.unwrap_or(found))?;
-    let (mut loading, mut part) = (Loading::default(), Vec::with_capacity(READ_BYTES));
+    let mut loading = Loading::default();
+    let mut part = Vec::with_capacity(READ_BYTES);
     while (&file).take(READ_BYTES as u64).read_to_end(&mut part).map_err(failed)? > 0 {
         loading.take(&part).map_err(|why| damaged(&why.to_string()))?;
         part.clear();
@@ -87,7 +88,8 @@ pub fn set_aside(dir: &Path) -> io::Result<Option<PathBuf>> {
 pub fn keep(dir: &Path) -> io::Result<PathBuf> {
     let path = dir.join(NAME);
     let inode = path.metadata()?.ino();
-    let (mut kept, mut number) = (dir.join(format!("{NAME}.older")), 1);
+    let mut kept = dir.join(format!("{NAME}.older"));
+    let mut number = 1;
     // An attempt that was interrupted may have kept this very file.
     while kept.symlink_metadata().is_ok_and(|other| other.ino() != inode) {
         number += 1;
@@ -102,7 +104,8 @@ pub fn keep(dir: &Path) -> io::Result<PathBuf> {
 
 /// Makes a log agree with the state of the newest checkpoint, and returns what the node starts with.
 pub fn reconcile_log(log: &mut DiskLog<impl Files>, state: &Store) -> io::Result<Recovered> {
-    let (applied, incarnation) = (state.applied(), state.incarnation());
+    let applied = state.applied();
+    let incarnation = state.incarnation();
     let ops = reconcile(log.meta(), log.epochs(), incarnation, applied);
     let needs_copy = ops.is_none();
     if let Some(ops) = ops.filter(|ops| !ops.is_empty()) {
@@ -227,12 +230,15 @@ mod tests {
     #[test]
     fn a_replaced_checkpoint_is_freed_in_pieces_unless_it_has_another_name() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, link) = (dir.path().join(NAME), dir.path().join("link"));
+        let path = dir.path().join(NAME);
+        let link = dir.path().join("link");
         let replace = |old: File| {
             old.set_len(3 * FREE_BYTES + 1).unwrap();
-            let (mut replaced, mut pieces) = (save(dir.path(), &mut filled(3)).unwrap(), 0);
+            let mut replaced = save(dir.path(), &mut filled(3)).unwrap();
+            let mut pieces = 0;
             while let Some(rest) = replaced.shrink() {
-                (replaced, pieces) = (rest, pieces + 1);
+                replaced = rest;
+                pieces = pieces + 1;
             }
             assert_eq!(load(dir.path(), MINE).unwrap().unwrap().keys(), 3);
             (pieces, old.metadata().unwrap().len())
@@ -271,7 +277,8 @@ mod tests {
     #[test]
     fn a_copy_becomes_a_state_and_a_checkpoint() {
         let dir = tempfile::tempdir().unwrap();
-        let (mut store, mut bytes) = (filled(300), Vec::new());
+        let mut store = filled(300);
+        let mut bytes = Vec::new();
         parts(&mut store).iter().for_each(|part| part.encode(&mut bytes));
         let mut writer = Writer::begin(dir.path(), MINE).unwrap();
         bytes.chunks(999).for_each(|piece| writer.write_copied(piece).unwrap());

@@ -36,7 +36,9 @@ pub fn command(cluster: ClusterId, second_round: &[(String, NodeStatus)]) -> Adm
     let register = |(address, status): &(String, NodeStatus)| {
         let counts = status.incarnation == incarnation;
         let floor = if counts { holds(status) } else { EntryId::ZERO };
-        let (address, disk_id, lost_data) = (address.clone(), status.disk_id, status.lost_data);
+        let address = address.clone();
+        let disk_id = status.disk_id;
+        let lost_data = status.lost_data;
         // The node gives its public address when it registers.
         Some((
             status.node?,

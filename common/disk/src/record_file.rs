@@ -90,7 +90,8 @@ impl RecordFile {
         if bytes < self.written_bytes {
             self.file.set_len(bytes)?;
             self.file.sync_all()?;
-            (self.durable_bytes, self.written_bytes) = (bytes, bytes);
+            self.durable_bytes = bytes;
+            self.written_bytes = bytes;
         }
         Ok(())
     }

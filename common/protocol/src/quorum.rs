@@ -22,7 +22,8 @@ mod tests {
     fn the_two_quorums_always_meet() {
         assert_eq!(takeover_quorum(0), 0);
         for n in 1..=100 {
-            let (w, r) = (write_quorum(n), takeover_quorum(n));
+            let w = write_quorum(n);
+            let r = takeover_quorum(n);
             assert!(w + r > n, "a takeover of {n} could miss a committed entry");
             assert!(2 * w > n, "two writes of {n} could miss each other");
             assert!(w <= n && r <= n && r >= 1);

@@ -162,7 +162,8 @@ mod tests {
         let mut rng = SeededRng::new(1);
         let mut below = |end: u64| rng.next_u64() % end;
         let key = |number: u64| Key::from(number.to_string());
-        let (mut index, mut model) = (RangeIndex::default(), BTreeMap::new());
+        let mut index = RangeIndex::default();
+        let mut model = BTreeMap::new();
         for _ in 0..5_000 {
             let id = below(300);
             if let Some(range) = model.remove(&id) {
@@ -177,7 +178,8 @@ mod tests {
             };
             index.insert(range.clone(), id);
             model.insert(id, range);
-            let (key, mut found) = (key(below(200)), Vec::new());
+            let key = key(below(200));
+            let mut found = Vec::new();
             index.find(&key, |id| found.push(id));
             found.sort_unstable();
             let expected = model.iter().filter(|(_, range)| range.contains(&key));

@@ -99,7 +99,8 @@ impl<V: Clone + PartialEq> RangeMap<V> {
         if range.is_empty() {
             return;
         }
-        let (first, end) = (range.first(), range.end());
+        let first = range.first();
+        let end = range.end();
         for cut in [Some(first), end.as_ref()].into_iter().flatten() {
             let value = self.get(cut).clone();
             self.0.insert(cut.clone(), value);
@@ -170,7 +171,8 @@ mod tests {
     proptest! {
         #[test]
         fn it_agrees_with_an_array(sets in prop::collection::vec((0..8u8, 0..9u8, 0..3u8), 0..12), from in 0..8u8, to in 0..9u8) {
-            let (mut map, mut array) = (RangeMap::of(0), [0; 8]);
+            let mut map = RangeMap::of(0);
+            let mut array = [0; 8];
             for (from, to, value) in sets {
                 map.set(&span(from, to), &value);
                 (from..to).for_each(|at| array[usize::from(at)] = value);

@@ -107,7 +107,8 @@ impl ShardMap {
     /// Takes what is newer in another copy.
     pub fn merge(&mut self, other: &Self) {
         if other.version > self.version {
-            (self.version, self.last) = (other.version, other.last);
+            self.version = other.version;
+            self.last = other.last;
             self.shards.clone_from(&other.shards);
         }
         for (range, owner) in other.owners.iter() {

@@ -14,7 +14,8 @@ pub const SIZES: &Units =
 /// Parses an integer and its unit, which a space may separate. Several are added up, as in `1h30m`.
 #[must_use]
 pub fn parse(text: &str, units: &Units) -> Option<u64> {
-    let (mut sum, mut rest) = (0_u64, text);
+    let mut sum = 0_u64;
+    let mut rest = text;
     loop {
         let (digits, tail) = rest.split_at(rest.find(|letter: char| !letter.is_ascii_digit())?);
         let end = tail.find(|letter: char| letter.is_ascii_digit()).unwrap_or(tail.len());

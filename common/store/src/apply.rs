@@ -57,7 +57,8 @@ impl Store {
             }
             Command::Grant { lease, ttl, key } => match self.before_grant(lease, key.as_ref()) {
                 Ok(()) => {
-                    let (granted_at, owner) = (entry_id.index, self.owner(&request.who));
+                    let granted_at = entry_id.index;
+                    let owner = self.owner(&request.who);
                     self.leases
                         .grant(lease, Lease { granted_at, ttl, owner, key, keys: BTreeSet::new() })
                 }

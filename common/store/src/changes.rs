@@ -170,7 +170,8 @@ impl Changes {
         before: Option<Arc<Record>>,
         after: Option<Arc<Record>>,
     ) {
-        let (seq, earlier) = (self.next_seq(), self.last_of(&key, before.as_ref()));
+        let seq = self.next_seq();
+        let earlier = self.last_of(&key, before.as_ref());
         if after.is_none() {
             self.deleted.insert(key.clone(), seq);
         } else if before.is_none() {
@@ -250,12 +251,14 @@ impl Changes {
         scan: impl Fn(u64),
     ) -> Option<&'a Arc<Record>> {
         scan(cost::scan::LINK);
-        let (mut record, mut seq) = (live, self.last_of(key, live));
+        let mut record = live;
+        let mut seq = self.last_of(key, live);
         while let Some(change) = self.get(seq)
             && change.revision > revision
         {
             scan(cost::scan::LINK);
-            (record, seq) = (change.before.as_ref(), change.earlier);
+            record = change.before.as_ref();
+            seq = change.earlier;
         }
         record
     }
@@ -288,7 +291,8 @@ impl Changes {
 
     /// Nothing before this revision and time can be read.
     pub(crate) fn begin_anew(&mut self, revision: Revision, time: Timestamp) {
-        (self.oldest, self.oldest_time) = (revision, time);
+        self.oldest = revision;
+        self.oldest_time = time;
         self.freed = revision;
     }
 
@@ -418,7 +422,9 @@ impl Store {
         let start = self.changes.count_through(from.revision);
         let known = usize::try_from(from.changes).unwrap_or(usize::MAX);
         let start = start.saturating_add(known).min(kept.len());
-        let (mut found, mut bytes, mut at) = (Vec::new(), 0, from);
+        let mut found = Vec::new();
+        let mut bytes = 0;
+        let mut at = from;
         let changes = kept.range(start..).take_while(|it| it.revision <= newest);
         for (scanned, change) in changes.enumerate() {
             let before = Revision(change.revision.0 - 1);
@@ -436,7 +442,8 @@ impl Store {
                     self.check(&change.key, record);
                     Some(record.item(&change.key, false))
                 };
-                let (item, previous) = (item(&change.after), item(&change.before));
+                let previous = item(&change.before);
+                let item = item(&change.after);
                 bytes +=
                     change.key.len() + item.iter().chain(&previous).map(Item::bytes).sum::<usize>();
                 found.push(KeyChange {

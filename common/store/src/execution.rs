@@ -231,7 +231,8 @@ impl Execution {
             store.check_attach(&self.request.who, &key, lease)?;
         }
         let Store { records, changes, leases, revision, .. } = store;
-        let (mut previous, mut written) = (None, None);
+        let mut previous = None;
+        let mut written = None;
         let before = records.update(&key, |before| {
             if changes.is_changed_since(self.first, &key, before) {
                 return Err(CommandError::ChangedTwice { key: key.clone() });

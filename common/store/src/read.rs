@@ -99,7 +99,8 @@ impl Store {
     }
 
     fn holds(&self, compare: &Compare, budget: &mut Budget) -> Result<bool, CommandError> {
-        let (range, end) = (compare.range.before_system(), budget.end(self));
+        let range = compare.range.before_system();
+        let end = budget.end(self);
         if let Target::Unchanged(after) = compare.target {
             let holds = self.is_unchanged(&range, after, end);
             // Too many changes to look at are no error: the caller reads again.

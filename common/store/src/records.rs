@@ -152,7 +152,8 @@ pub(crate) fn size_of_key(key: &Key, record: Option<&Arc<Record>>) -> u64 {
 /// Builds the whole tree from sorted records: faster than single inserts, and its nodes are full.
 impl FromIterator<(Key, Arc<Record>)> for Records {
     fn from_iter<I: IntoIterator<Item = (Key, Arc<Record>)>>(records: I) -> Self {
-        let (mut fingerprint, mut all_bytes) = (0u128, 0);
+        let mut fingerprint = 0u128;
+        let mut all_bytes = 0;
         let records = records.into_iter().inspect(|(key, record)| {
             fingerprint = fingerprint.wrapping_add(record.hash());
             all_bytes += bytes_of(key, record);

@@ -212,7 +212,8 @@ mod tests {
     #[test]
     fn a_user_in_debt_waits_only_while_others_work() {
         let [ann, bob] = ["ann", "bob"].map(|name| name.parse().ok());
-        let (mut shares, at) = (Shares::default(), |ms| Moment(0) + Millis(ms));
+        let mut shares = Shares::default();
+        let at = |ms| Moment(0) + Millis(ms);
         shares.note(&ann, at(0));
         shares.charge(&ann, 3_000_000 * COST_PER_MICROSECOND, at(0));
         assert!(!shares.must_wait(&ann, at(1)), "she is alone");

@@ -140,7 +140,8 @@ impl Snapshot {
         mut after: Option<RequestNumber>,
         bytes_max: usize,
     ) -> (Part, Stage) {
-        let (mut part, mut bytes) = (Vec::new(), 0);
+        let mut part = Vec::new();
+        let mut bytes = 0;
         while let Some(first) = self.sessions.first_entry() {
             if bytes >= bytes_max.max(1) {
                 return (Part::Sessions(part), Stage::Sessions(after));
@@ -291,7 +292,9 @@ impl Store {
         let range = Range::Span(after.cloned().unwrap_or_default(), None);
         let not_read = |key: &Key| after.is_none_or(|after| key > after);
         let live = self.records.range(&range).filter(|(key, _)| not_read(key));
-        let (mut part, mut bytes, mut last) = (Vec::new(), 0, None);
+        let mut part = Vec::new();
+        let mut bytes = 0;
+        let mut last = None;
         // If a key is in both, its pin comes first.
         for (key, record) in merge(live, &snapshot.pins, Ordering::Less).take(PART_ELEMENTS_MAX) {
             if bytes >= bytes_max.max(1) {

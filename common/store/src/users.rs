@@ -265,7 +265,8 @@ impl Draft<'_> {
         let drafted = self.writes.range::<Key, _>(range.bounds());
         let all = stored.filter(|key| !self.writes.contains_key(key));
         let all = all.chain(drafted.filter(|(_, value)| value.is_some()).map(|(key, _)| key));
-        let (mut others, mut exists) = (0, false);
+        let mut others = 0;
+        let mut exists = false;
         for key in all {
             let Some(SystemKey::Quota(other)) = SystemKey::of(key) else { continue };
             if other == prefix {

@@ -36,7 +36,8 @@ fn a_state_takes_no_more_than_it_says() {
 fn a_kept_value_is_not_copied_by_a_put_or_by_loading() {
     const VALUE_BYTES: usize = 1 << 20;
     let (revision, bytes) = measured(|| {
-        let (mut store, mut loading) = (Store::new(), Loading::default());
+        let mut store = Store::new();
+        let mut loading = Loading::default();
         apply(&mut store, Txn::put("k", vec![7; VALUE_BYTES]));
         for _ in 0..100 {
             let keep = Put::touch("k".into());

@@ -30,7 +30,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let calls: u64 = args.first().ok_or("how many calls?")?.parse()?;
     if let Some(dir) = args.get(1) {
-        let (dir, options) = (Path::new(dir), Options::default());
+        let dir = Path::new(dir);
+        let options = Options::default();
         trace_context::record(Recorder::start(dir, "calls", Identity::default(), options)?);
     }
     // As in a node: `info` and above.
@@ -44,14 +45,16 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let Ok(accepted) = listener.accept().await else { return };
         let connection = accepted.into_connection::<KvRequest, KvResponse>();
         let _ = serve_channel(connection, |_, responder| {
-            let (entry_id, answer) = (EntryId::new(1, 1), Answer::Done);
+            let entry_id = EntryId::new(1, 1);
+            let answer = Answer::Done;
             responder.send(KvResponse::Change(ChangeReply::Applied { entry_id, answer }));
         })
         .await;
     });
     let link = Link::<KvRequest, KvResponse>::new(address, Service::Kv, cluster);
     for number in 0..calls.min(CALLS_MAX) {
-        let (client, request) = (ClientId(7), RequestNumber(number));
+        let client = ClientId(7);
+        let request = RequestNumber(number);
         let token = Token { client, request, done: request, born: Index(1) };
         let put = Txn::put("key/of-usual-length", vec![7; 256]);
         let change = Change { token, command: Command::Txn(put) };
@@ -64,7 +67,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
 /// The spans and events of a write in client, coordinator and members.
 #[cfg(feature = "trace")]
 fn record_write(change: &Change) {
-    let (request, key) = (change.token.id(), change.command.first_key());
+    let request = change.token.id();
+    let key = change.command.first_key();
     let _client = tracing::debug_span!(parent: None, "client request", ?key, %request);
     let _order = tracing::debug_span!(parent: None, "order", %request, ?key);
     tracing::debug!(%request, ?key, "order");

@@ -285,7 +285,8 @@ impl Acceptor {
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
         dialer: Origin,
     ) -> Result<Purpose, AcceptError> {
-        let (name, cluster) = (hello::read_name(stream).await?, self.policy.cluster.id());
+        let name = hello::read_name(stream).await?;
+        let cluster = self.policy.cluster.id();
         let (sender, found) = oneshot::channel();
         match (&name, self.users.get()) {
             (Some(name), Some(users)) => users(name.clone(), sender),
@@ -477,7 +478,8 @@ mod tests {
             assert_refused(outcome, expected);
             assert_eq!(answer, Some((PROTOCOL_VERSION, status, 1)));
         }
-        let (ours, before) = (PROTOCOL_VERSION, PROTOCOL_VERSION_BEFORE);
+        let ours = PROTOCOL_VERSION;
+        let before = PROTOCOL_VERSION_BEFORE;
         for (cluster, version) in [(0, ours), (1, ours), (1, before)] {
             let hello = Hello { version, ..from(Service::Kv, cluster) };
             let (outcome, answer) = dial(&local, &hello.encode(Status::Welcome)).await;

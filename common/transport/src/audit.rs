@@ -58,7 +58,8 @@ mod tests {
 
     #[test]
     fn lines_beyond_the_allowance_are_counted() {
-        let (mut allowance, now) = (Allowance::FULL, Instant::now());
+        let mut allowance = Allowance::FULL;
+        let now = Instant::now();
         let written = (0..BURST + 70).filter_map(|_| allowance.take(now)).count();
         assert_eq!(written, BURST as usize);
         assert_eq!(allowance.take(now + INTERVAL), Some(70));

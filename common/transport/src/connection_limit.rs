@@ -165,7 +165,8 @@ impl ConnectionLimit {
         who: &Principal,
         relay: Option<Via>,
     ) -> Option<Slot> {
-        let (mut connections, owner) = (self.connections(), Owner::of(who));
+        let mut connections = self.connections();
+        let owner = Owner::of(who);
         if let Some(relay) = relay {
             let is_of_relay = |usage: &Usage| usage.relay == Some(relay.address.ip());
             // A share shrinks when the cluster grows, so more than one may have to go.
@@ -268,7 +269,8 @@ impl Connections {
         let Some(usage) = self.open.get_mut(&id) else { return };
         let before = usage.held_bytes;
         change(usage);
-        let (after, owner) = (usage.held_bytes, usage.owner.clone());
+        let after = usage.held_bytes;
+        let owner = usage.owner.clone();
         let Some(account) = self.accounts.get_mut(&owner) else { return };
         let of_service = self.held_bytes.entry(usage.service).or_default();
         *of_service = *of_service + after - before;
@@ -311,7 +313,8 @@ impl Slot {
 
     /// For a gateway's connection, which holds no bytes here: it is in use, and counts for this user from now on.
     pub(crate) fn used_by(&self, who: &Principal) {
-        let (mut connections, owner) = (self.limit.connections(), Owner::of(who));
+        let mut connections = self.limit.connections();
+        let owner = Owner::of(who);
         let Some(usage) = connections.open.get_mut(&self.id) else { return };
         usage.idle_since = Instant::now();
         if usage.owner != owner
@@ -407,7 +410,9 @@ mod tests {
     fn the_connection_idle_longest_is_evicted_and_never_a_busy_one() {
         let limit = ConnectionLimit::new(3, true);
         let take = || limit.take(Service::Kv, &Principal::Unknown);
-        let (busy, idle, woken) = (take().unwrap(), take().unwrap(), take().unwrap());
+        let busy = take().unwrap();
+        let idle = take().unwrap();
+        let woken = take().unwrap();
         busy.begin_call(1);
         woken.begin_call(1);
         woken.end_calls(1, 1, Instant::now());
@@ -449,7 +454,9 @@ mod tests {
     fn a_user_holds_only_so_much_in_all_connections() {
         let limit = ConnectionLimit::new(9, true);
         let take = |who: Principal| limit.take(Service::Kv, &who).unwrap();
-        let (first, second, bob) = (take(user("ann")), take(user("ann")), take(user("bob")));
+        let first = take(user("ann"));
+        let second = take(user("ann"));
+        let bob = take(user("bob"));
         assert!(!first.begin_call(USER_BYTES_MAX));
         assert!(!second.may_hold(1, &context()) && bob.may_hold(USER_BYTES_MAX, &context()));
         drop(first);

@@ -354,7 +354,8 @@ pub(crate) async fn handshake(
             let is_of_machine = credentials.is_machine && tls.owner() == Principal::Machine;
             let is_direct_kv = hello.service == Service::Kv && matches!(leg, Leg::Direct);
             if peer == Principal::Observer && (!is_direct_kv || is_of_machine) {
-                let (address, service) = (address.to_owned(), hello.service);
+                let address = address.to_owned();
+                let service = hello.service;
                 return Err(ConnectError::NotServed { address, service });
             }
             socket
@@ -416,7 +417,9 @@ pub(crate) async fn greet(
         HelloError::Io(error) => ConnectError::io(address, &error),
     })?;
     if theirs.version != ours.version {
-        let (address, ours, theirs) = (address.to_owned(), ours.version, theirs.version);
+        let address = address.to_owned();
+        let ours = ours.version;
+        let theirs = theirs.version;
         return Err(ConnectError::OtherVersion { address, ours, theirs });
     }
     if hello::clusters_conflict(ours.cluster, theirs.cluster) {
@@ -437,7 +440,8 @@ pub(crate) async fn greet(
 
 /// The error for a refusing status.
 fn refusal(address: &str, status: Status, ours: &Hello, found: DiskId) -> ConnectError {
-    let (service, expected) = (ours.service, ours.disk_id);
+    let service = ours.service;
+    let expected = ours.disk_id;
     let to = address.to_owned();
     ConnectError::Rejected(match status {
         Status::Busy => return ConnectError::busy(address),

@@ -212,7 +212,8 @@ mod tests {
     #[test]
     fn an_unreadable_stamp_is_ignored() {
         let stamped = [&[10, 0, 0, 0][..], &[1], &[3, 0], b"???", &[7], &[2, b'h', b'i']].concat();
-        let (mut buffer, mut stamp) = (BytesMut::from(&stamped[..]), None);
+        let mut buffer = BytesMut::from(&stamped[..]);
+        let mut stamp = None;
         assert_eq!(decode(&mut buffer, Some(&mut stamp)), Ok(Ok(note(7, b"hi"))));
         assert_eq!((buffer.len(), stamp), (0, None));
     }
@@ -263,7 +264,8 @@ mod tests {
         ) {
             let notes: Vec<_> =
                 bodies.iter().enumerate().map(|(n, body)| note(n as u64, body)).collect();
-            let (mut buffer, mut out) = (BytesMut::new(), Vec::new());
+            let mut buffer = BytesMut::new();
+            let mut out = Vec::new();
             for piece in frames(&notes).chunks(piece_bytes) {
                 buffer.put_slice(piece);
                 while let Ok(note) = decode::<Note>(&mut buffer, None).unwrap() {

@@ -163,14 +163,16 @@ pub(crate) async fn log_in(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     login: &Login,
 ) -> io::Result<u8> {
-    let (user, mut bytes) = (login.user(), [0; NAME_BYTES]);
+    let user = login.user();
+    let mut bytes = [0; NAME_BYTES];
     // The acceptor knows no user whose name is cut off here.
     let name = &user.as_bytes()[..user.len().min(NAME_BYTES_MAX)];
     bytes[0] = u8::try_from(user.len()).unwrap_or(u8::MAX);
     bytes[1..=name.len()].copy_from_slice(name);
     stream.write_all(&bytes).await?;
     stream.flush().await?;
-    let (status, salt) = (stream.read_u8().await?, ClusterId(stream.read_u128_le().await?));
+    let status = stream.read_u8().await?;
+    let salt = ClusterId(stream.read_u128_le().await?);
     if status != Status::Welcome as u8 {
         return Ok(status);
     }

@@ -39,12 +39,14 @@ pub async fn ask_leader(
             (server, answer)
         }
     };
-    let (mut asked, mut asks) = (BTreeSet::new(), FuturesUnordered::new());
+    let mut asked = BTreeSet::new();
+    let mut asks = FuturesUnordered::new();
     for server in given {
         asked.insert(server.address().to_owned());
         asks.push(ask(server, Duration::ZERO));
     }
-    let (mut is_leaderless, mut worst) = (false, None);
+    let mut is_leaderless = false;
+    let mut worst = None;
     while let Some((server, answer)) = asks.next().await {
         let answer = match answer {
             Ok(answer) => answer,

@@ -184,7 +184,8 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
         let address: String = address.into();
         let to = address.clone();
         let dialer: Dialer<Req, Resp> = Box::new(move || {
-            let (address, cluster) = (to.clone(), cluster.clone());
+            let address = to.clone();
+            let cluster = cluster.clone();
             Box::pin(async move {
                 let hello = Hello::new(service, cluster.id()).with_disk(disk_id);
                 connect(&address, hello, &cluster, Duration::from_millis(DIAL_TIMEOUT_MS)).await
@@ -216,7 +217,8 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
             first_unheard: 0,
             dead_connections: 0,
         };
-        let (broken, state) = (Notify::new(), Mutex::new(state));
+        let broken = Notify::new();
+        let state = Mutex::new(state);
         Self { shared: Arc::new(Shared { address, service, dialer, disk_id, broken, state }) }
     }
 
@@ -314,11 +316,13 @@ impl<Req: Message, Resp: Message> Shared<Req, Resp> {
         let mut state = self.state();
         match dialed {
             Ok(connection) => {
-                (state.failed, state.is_usable) = (None, true);
+                state.failed = None;
+                state.is_usable = true;
                 state.wants_new_connection = false;
                 // Calls that were sent over an earlier connection say nothing about this one.
                 state.first_unheard = state.queue.keys().next().copied().unwrap_or(state.next_id);
-                let (address, in_flight) = (self.address.clone(), BTreeMap::new());
+                let address = self.address.clone();
+                let in_flight = BTreeMap::new();
                 Some(DialedConnection { connection, address, in_flight, received: 0 })
             }
             Err(why) => {
@@ -496,7 +500,8 @@ impl<Req: Message, Resp: Message> DialedConnection<Req, Resp> {
         if let Some(shared) = link.upgrade() {
             let mut state = shared.state();
             if self.received > before {
-                (state.first_unheard, state.is_usable) = (state.next_id, true);
+                state.first_unheard = state.next_id;
+                state.is_usable = true;
             }
             let is_replaced = !state.is_usable || state.wants_new_connection;
             if is_replaced && !state.queue.is_empty() {

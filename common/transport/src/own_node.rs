@@ -178,7 +178,8 @@ impl OwnLink {
         request: KvRequest,
         timeout: Duration,
     ) -> Result<KvResponse, CallError> {
-        let (address, deadline) = (self.node.address(), Instant::now() + timeout);
+        let address = self.node.address();
+        let deadline = Instant::now() + timeout;
         if self.node.inbox().is_none() {
             let why = "the node of this machine is starting".to_owned();
             return Err(ConnectError::Failed(why).into());
@@ -211,8 +212,10 @@ async fn forward(node: OwnNode, mut queued: mpsc::UnboundedReceiver<Queued>) {
     let budget = Arc::new(Budget::new(QUEUED_ANSWER_BYTES_MAX));
     let answers = Arc::new(ReplyQueue { sender, budget });
     // A responder always answers, if only with an error, so each caller is removed again.
-    let (mut callers, mut next_id) = (BTreeMap::new(), 0);
-    let (mut requests, mut replies) = (Vec::new(), Vec::new());
+    let mut callers = BTreeMap::new();
+    let mut next_id = 0;
+    let mut requests = Vec::new();
+    let mut replies = Vec::new();
     loop {
         tokio::select! {
             count = queued.recv_many(&mut requests, BATCH_MAX) => if count == 0 { return },

@@ -108,7 +108,8 @@ impl PasswordKey {
         let _user = OF_USER.get((from, user.to_owned()), Default::default).lock_owned().await;
         let _address = OF_ADDRESS.get(from, Default::default).lock_owned().await;
         let turn = OF_ALL.lock().await;
-        let (user, password) = (user.to_owned(), password.to_owned());
+        let user = user.to_owned();
+        let password = password.to_owned();
         let derived = tokio::task::spawn_blocking(move || {
             // Held here, because this goes on if the caller gives up.
             let _turn = turn;

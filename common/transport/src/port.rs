@@ -108,7 +108,9 @@ impl<T: Send + 'static> Port<T> {
     /// While [`HANDSHAKES_MAX`] handshakes are younger than `grace`, new connections wait in the system's queue.
     #[must_use]
     pub fn new(listener: TcpListener, grace: Duration) -> Self {
-        let (handshakes, handles, resume_at) = (JoinSet::new(), VecDeque::new(), Instant::now());
+        let handshakes = JoinSet::new();
+        let handles = VecDeque::new();
+        let resume_at = Instant::now();
         Self { listener, handshakes, handles, grace, resume_at }
     }
 

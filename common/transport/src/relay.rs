@@ -131,7 +131,8 @@ async fn attempt(
     relay: &str,
     member: &Member,
 ) -> Result<(Socket, Hello), RelayedError> {
-    let (name, deadline) = (dial.address, deadline_after(dial.timeout));
+    let name = dial.address;
+    let deadline = deadline_after(dial.timeout);
     let after_ms = u64::try_from(dial.timeout.as_millis()).unwrap_or(u64::MAX);
     let request = encode(&Target { cluster: dial.hello.cluster, member: member.clone() });
     // No cluster id: a load balancer may lead to a machine of any shard.

@@ -342,7 +342,8 @@ impl Loaded {
         for certificate in certificates(&directory.join(AUTHORITY))? {
             authority.add(certificate).map_err(wrong)?;
         }
-        let (authority, provider) = (Arc::new(authority), provider());
+        let authority = Arc::new(authority);
+        let provider = provider();
         let verifier =
             WebPkiServerVerifier::builder_with_provider(authority.clone(), provider.clone());
         let verifier = verifier.build().map_err(|error| unusable(error.to_string()))?;
@@ -364,7 +365,8 @@ impl Loaded {
         let key = private_key(&directory.join(KEY))?;
         let first = chain.first().ok_or_else(|| unusable(format!("{CERTIFICATE} is empty")))?;
         let (owner, serial) = identify(first).unzip();
-        let (owner, expires) = (owner.unwrap_or(Principal::Stranger), expiry(first));
+        let owner = owner.unwrap_or(Principal::Stranger);
+        let expires = expiry(first);
         let acceptor = |audience| {
             let own = (chain.clone(), key.clone_key());
             acceptor(audience, provider.clone(), authority.clone(), own).map_err(unusable)

@@ -273,7 +273,8 @@ mod tests {
     fn ends(a: Option<&Recorder>, b: Option<&Recorder>) -> (Dialer, Acceptor) {
         let (to_b, to_a) = duplex(1 << 16);
         let hello = Hello::new(Service::Kv, ClusterId(1));
-        let (mut dialer, mut acceptor) = (Dialer::new(to_b, hello), Acceptor::new(to_a, hello));
+        let mut dialer = Dialer::new(to_b, hello);
+        let mut acceptor = Acceptor::new(to_a, hello);
         dialer.trace = a.map(|recorder| Box::new(ConnectionTrace::of(recorder.clone())));
         acceptor.trace = b.map(|recorder| Box::new(ConnectionTrace::of(recorder.clone())));
         if let Some(trace) = &mut dialer.trace {
@@ -288,14 +289,16 @@ mod tests {
 
     fn write(request: u64) -> KvRequest {
         let client = ClientId(0xc0ffee << 100);
-        let (request, done) = (RequestNumber(request), RequestNumber(0));
+        let request = RequestNumber(request);
+        let done = RequestNumber(0);
         let token = Token { client, request, done, born: Default::default() };
         let command = Command::Txn(Txn::put("k", "value"));
         KvRequest::Change { change: Change { token, command }, user: None }
     }
 
     fn written() -> KvResponse {
-        let (entry_id, answer) = (EntryId::new(1, 9), Answer::Done);
+        let entry_id = EntryId::new(1, 9);
+        let answer = Answer::Done;
         KvResponse::Change(ChangeReply::Applied { entry_id, answer })
     }
 

@@ -110,7 +110,8 @@ mod tests {
     #[tokio::test]
     async fn only_a_hello_at_the_start_is_answered() {
         let (mut client, socket) = duplex(64);
-        let (mut guard, mut bytes) = (HelloGuard::new(socket, *b"HTTP"), [0; 8]);
+        let mut guard = HelloGuard::new(socket, *b"HTTP");
+        let mut bytes = [0; 8];
         for sent in [b"anything", MAGIC] {
             client.write_all(sent).await.unwrap();
             guard.read_exact(&mut bytes).await.unwrap();

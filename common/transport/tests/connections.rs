@@ -64,7 +64,8 @@ impl Process {
             // Ends all connections when this task ends.
             let mut connections = JoinSet::new();
             loop {
-                let (into_inbox, into_ends) = (into_inbox.clone(), into_ends.clone());
+                let into_inbox = into_inbox.clone();
+                let into_ends = into_ends.clone();
                 match listener.accept().await {
                     Ok(accepted) => connections.spawn(async move {
                         let connection = accepted.into_connection();

@@ -73,7 +73,8 @@ fn check_numbered<M: Wire>(what: &str, numbered: bool, of: impl Fn(usize) -> M) 
     frame.put_slice(&message);
     let bytes = frame.len();
     let (decoded, most) = measured(|| frame::decode::<M>(&mut frame, None).map(|it| it.is_ok()));
-    let (mib, of_mib) = (most >> 20, bytes >> 20);
+    let mib = most >> 20;
+    let of_mib = bytes >> 20;
     println!("{what:<24} {mib:>5} MiB of a frame of {of_mib} MiB");
     assert!(most <= bytes + LISTS_BYTES_MAX, "{what}: {mib} MiB, of a frame of {of_mib} MiB");
     assert!(decoded.is_err(), "{what}: the list was too long, but accepted");
@@ -88,7 +89,9 @@ fn answer<M>(body: M) -> Reply<M> {
 }
 
 fn item() -> Item {
-    let (value, lease, zero) = (Value::default(), LeaseId::NONE, Revision(0));
+    let value = Value::default();
+    let lease = LeaseId::NONE;
+    let zero = Revision(0);
     Item {
         key: Key::default(),
         value,
@@ -118,12 +121,15 @@ fn transactions() {
     });
     check("forwarded operations", |n| {
         let read = Read::majority(Txn::of(vec![get(); n]));
-        let (author, inner) = (Default::default(), KvRequest::Read { read, user: None });
+        let author = Default::default();
+        let inner = KvRequest::Read { read, user: None };
         request(SourceRequest::Forward { author, request: Box::new(inner) })
     });
     let found = |results| {
         let answer = Answer::Txn(TxnResult { results, ..TxnResult::default() });
-        let (applied, by, heard_ms_ago) = (EntryId::ZERO, NodeId(1), None);
+        let applied = EntryId::ZERO;
+        let by = NodeId(1);
+        let heard_ms_ago = None;
         let reply =
             ReadReply::Served { answer, applied, by, heard_ms_ago, agreement: Default::default() };
         self::answer(KvResponse::Read(reply))
@@ -139,7 +145,8 @@ fn transactions() {
         found(vec![OperationResult::Delete { count: 0, previous: vec![item(); n] }])
     });
     check("changes", |n| {
-        let (revision, key) = (Revision(0), Key::default());
+        let revision = Revision(0);
+        let key = Key::default();
         let changed = KeyChange {
             revision,
             key,
@@ -149,7 +156,8 @@ fn transactions() {
             user: None,
             is_event: false,
         };
-        let (changes, up_to) = (vec![changed; n], Default::default());
+        let changes = vec![changed; n];
+        let up_to = Default::default();
         answer(KvResponse::Watch(WatchReply::Changes {
             access_changed: Revision(0),
             changes,
@@ -219,7 +227,8 @@ fn framed(body: &[u8]) -> Vec<u8> {
 fn check_batch(what: &str, batch: Vec<u8>) {
     let batch = Bytes::from(batch);
     let (decoded, most) = measured(|| decode_batch(EntryId::ZERO, &batch).is_ok());
-    let (mib, of_mib) = (most >> 20, batch.len() >> 20);
+    let mib = most >> 20;
+    let of_mib = batch.len() >> 20;
     println!("{what:<24} {mib:>5} MiB of a batch of {of_mib} MiB");
     // Decoding copies keys and values.
     let most_max = batch.len() + BATCH_MEMORY_MAX / 4 * 5 + LISTS_BYTES_MAX;
@@ -235,7 +244,8 @@ fn batches() {
         batch.to_vec()
     };
     let many = |then: &dyn Fn() -> Vec<Operation>| {
-        let (mut batch, mut index) = (Vec::new(), 1);
+        let mut batch = Vec::new();
+        let mut index = 1;
         while batch.len() < FRAME_BYTES_MAX - (1 << 16) {
             batch.extend(entry(index, then()));
             index += 1;

@@ -126,7 +126,8 @@ fn reply(reply: &KvResponse) -> String {
         KvResponse::Read(ReadReply::Served { answer, applied, agreement, .. })
             if !agreement.outvoted.is_empty() =>
         {
-            let (answer, agreed) = (print::answer(answer), &agreement.agreed);
+            let answer = print::answer(answer);
+            let agreed = &agreement.agreed;
             format!("{answer} applied {applied}, {agreed} outvoted {}", agreement.outvoted)
         }
         KvResponse::Read(ReadReply::Served { answer, applied, .. }) => {

@@ -50,7 +50,8 @@ pub(super) fn command(name: &str, args: &mut Args<'_>) -> ScriptResult<Command> 
         "delete" => Command::Txn(Txn::delete(key(args)?)),
         "publish" => Command::Txn(Txn::publish(key(args)?, args.word().ok_or("no value")?)),
         "cursor" => {
-            let (name, range) = (args.word().ok_or("no name")?.parse()?, Range::all());
+            let name = args.word().ok_or("no name")?.parse()?;
+            let range = Range::all();
             let set =
                 SetCursor { name, range, holder: args.take()?, from: None, to: args.key("to")? };
             Command::Txn(Txn::of([Operation::SetCursor(Box::new(set))]))

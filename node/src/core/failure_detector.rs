@@ -50,7 +50,8 @@ impl FailureDetector {
     /// Takes a heartbeat. Returns whether the node's `leaving` flag has changed.
     pub(super) fn heard(&mut self, now: Moment, beat: &Beat) -> bool {
         let Some(peer) = self.peers.get_mut(&beat.node) else { return false };
-        (peer.heard_at, peer.refused) = (now, false);
+        peer.heard_at = now;
+        peer.refused = false;
         std::mem::replace(&mut peer.beat, beat.clone()).leaving != beat.leaving
     }
 
@@ -67,7 +68,8 @@ impl FailureDetector {
         for (node, peer) in &mut self.peers {
             peer.reported_at = None;
             if members.contains(*node) && !before.contains(*node) {
-                (peer.heard_at, peer.refused) = (now, false);
+                peer.heard_at = now;
+                peer.refused = false;
             }
         }
     }

@@ -328,7 +328,8 @@ impl Core {
         } else {
             // A node that registered after us. The server has not announced it to us yet.
             let mut nodes = self.nodes.clone();
-            let (address, disk_id) = (beat.address.clone(), beat.disk_id);
+            let address = beat.address.clone();
+            let disk_id = beat.disk_id;
             nodes.insert(beat.node, Registration { address, disk_id, ..Registration::default() });
             self.unannounced = self.unannounced.with(beat.node);
             self.set_nodes(now, nodes, effects);

@@ -144,7 +144,8 @@ impl Runner {
     }
 
     fn append(&mut self, args: &mut Args<'_>) -> ScriptResult<Event> {
-        let (call, promise) = (call(args)?, args.take_as(promise)?);
+        let call = call(args)?;
+        let promise = args.take_as(promise)?;
         let incarnation = self.incarnation(args)?;
         let prev = args.key("prev")?.ok_or("after what?")?;
         let round = args.flag("round").then(|| {
@@ -202,7 +203,8 @@ impl Runner {
         if name == "append" {
             return self.append(args);
         }
-        let (call, promise): (_, Promise) = (call(args)?, args.take_as(promise)?);
+        let call = call(args)?;
+        let promise: Promise = args.take_as(promise)?;
         let incarnation = self.incarnation(args)?;
         Ok(match name {
             "prepare" => Event::Prepare(call, Prepare { incarnation, promise }),
@@ -212,7 +214,8 @@ impl Runner {
             }
             _ => {
                 let source = args.key("source")?.ok_or("from whom?")?;
-                let (address, differs) = (String::new(), args.flag("differs"));
+                let address = String::new();
+                let differs = args.flag("differs");
                 Event::CopyFrom(call, CopyOrder { incarnation, promise, source, address, differs })
             }
         })

@@ -108,7 +108,8 @@ impl Driver {
     /// Applies entries until there are no more, or they take too long.
     pub(super) fn apply(&mut self, probe: &mut impl Probe) {
         let Some(mut store) = self.store.take() else { return };
-        let (before, part_bytes) = (store.applied(), self.part_bytes);
+        let before = store.applied();
+        let part_bytes = self.part_bytes;
         let mut progress = self.applying.progress;
         if !progress.is_within_entry() {
             probe.before_batch(before);
@@ -186,7 +187,8 @@ impl Driver {
                 "the log does not hold what follows {after}; start the node again"
             )));
         };
-        (self.applying.read, self.applying.read_through) = (batch, through);
+        self.applying.read = batch;
+        self.applying.read_through = through;
     }
 }
 
@@ -220,7 +222,8 @@ impl Entries for Batch<'_> {
 
     fn applied(&mut self, store: &Store, entry_id: EntryId, result: &ApplyResult) {
         if self.driver.coordinator.as_ref().is_some_and(|it| it.needs_reply(entry_id)) {
-            let (reply, cost) = (result.reply(), store.entry_cost());
+            let reply = result.reply();
+            let cost = store.entry_cost();
             self.replies.push(EntryApplied { entry_id, reply, cost });
         }
     }

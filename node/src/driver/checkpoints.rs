@@ -51,7 +51,8 @@ impl Driver {
 
     fn save_if_due(&mut self) {
         let Some(store) = &mut self.store else { return };
-        let (applied, log_bytes_max) = (store.applied(), self.node.settings().log_bytes_max);
+        let applied = store.applied();
+        let log_bytes_max = self.node.settings().log_bytes_max;
         let earliest = LOG_BYTES_MIN.max(store.bytes() as u64 / 2);
         // Nodes take turns, because commits need only the disks of a majority.
         let turn = self.node.node().map_or(0, |node| u64::from(node.0 % 3));

@@ -161,7 +161,8 @@ impl Driver {
             return Err(CopyError::Busy);
         }
         let store = self.store.as_mut().ok_or(CopyError::Damaged)?;
-        let (applied, snapshot) = (store.applied(), store.snapshot().ok_or(CopyError::Busy)?);
+        let applied = store.applied();
+        let snapshot = store.snapshot().ok_or(CopyError::Busy)?;
         self.copies.next_session += 1;
         let session = self.copies.next_session;
         self.copies.sessions.insert(
@@ -183,7 +184,8 @@ impl Driver {
             _ => {}
         }
         let store = self.store.as_mut().ok_or(CopyError::Damaged)?;
-        let (mut parts, mut is_last) = (Vec::new(), false);
+        let mut parts = Vec::new();
+        let mut is_last = false;
         while parts.len() < self.part_bytes && !is_last {
             let part = store.part(session.snapshot, self.part_bytes).ok_or(CopyError::NoSession)?;
             part.encode(&mut parts);
@@ -229,7 +231,8 @@ impl Driver {
         // The order has the newest address, the directory has the disk.
         let is_named = !order.address.is_empty();
         let address = if is_named { order.address } else { known.address.clone() };
-        let (disk_id, incarnation) = (known.disk_id, order.incarnation);
+        let disk_id = known.disk_id;
+        let incarnation = order.incarnation;
         let copying =
             IncomingCopy { number, address, disk_id, incarnation, ..IncomingCopy::default() };
         self.copies.copying = Some(copying);
@@ -239,7 +242,8 @@ impl Driver {
 
     fn ask_source(&mut self, request: BulkRequest, then: CallPurpose) {
         if let Some(IncomingCopy { address, disk_id, .. }) = &self.copies.copying {
-            let (address, disk_id) = (address.clone(), *disk_id);
+            let address = address.clone();
+            let disk_id = *disk_id;
             self.out.push(Output::CallBulk { address, disk_id, request, then });
         }
     }
@@ -253,7 +257,8 @@ impl Driver {
         };
         match answer {
             BulkResponse::Open(Ok(opened)) if copying.session == 0 => {
-                (copying.session, copying.snapshot) = (opened.session, opened.snapshot);
+                copying.session = opened.session;
+                copying.snapshot = opened.snapshot;
                 self.save(CheckpointStep::Begin);
             }
             BulkResponse::Page(Ok(Page { parts, is_last })) if copying.session != 0 => {
@@ -271,7 +276,8 @@ impl Driver {
     /// All parts so far are written. Asks for the next page, or completes the copy.
     pub(super) fn continue_copy(&mut self) {
         let Some(copying) = &self.copies.copying else { return };
-        let (session, then) = (copying.session, CallPurpose::Copy(copying.number));
+        let session = copying.session;
+        let then = CallPurpose::Copy(copying.number);
         if copying.is_complete {
             let end = CheckpointStep::End(copying.snapshot);
             self.save(end);

@@ -170,7 +170,8 @@ impl Driver {
                 self.call(to, ReplicaRequest::Append { append }, then);
             }
             CoordinatorEffect::Feed { to, sequence, append } => {
-                let (after, append) = (append.prev.index, Box::new(append));
+                let after = append.prev.index;
+                let append = Box::new(append);
                 let then = ReadPurpose::Feed { to, sequence, epoch, append };
                 self.read_log(after, FEED_BYTES_MAX, then);
             }

@@ -190,7 +190,8 @@ impl Driver {
         self.now = now;
         match input {
             Input::Registered(registered) => {
-                let (me, settings) = (registered.node, registered.settings.clone());
+                let me = registered.node;
+                let settings = registered.settings.clone();
                 self.coordinator = Some(Coordinator::new(me, settings));
                 self.work.push_back(Work::Node(Event::Registered(registered)));
             }

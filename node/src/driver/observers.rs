@@ -109,7 +109,8 @@ impl Driver {
             *text = text.chars().filter(|it| !it.is_control()).take(TEXT_CHARS_MAX).collect();
         }
         let entry = known.entry(report.observer).or_default();
-        (entry.report, entry.heard_at) = (report, self.now);
+        entry.report = report;
+        entry.heard_at = self.now;
         Ok(Box::new(News {
             cluster,
             node,
@@ -156,7 +157,8 @@ impl Driver {
             known.waiting = None;
             return self.answer_follow(call, Err(Refused::Damaged));
         };
-        let (index, last) = (after.applied.index, store.applied().index);
+        let index = after.applied.index;
+        let last = store.applied().index;
         let waited = self.now.since(came_at);
         let may_wait = waited < WAIT_MAX;
         let differs = log.id_at(index).is_some_and(|ours| ours != after.applied)

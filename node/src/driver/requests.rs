@@ -241,7 +241,8 @@ impl Driver {
     /// The status of this node.
     #[must_use]
     pub fn status(&self) -> NodeStatus {
-        let (replica, store) = (self.node.replica(), self.store.as_ref());
+        let replica = self.node.replica();
+        let store = self.store.as_ref();
         let myself = self.node.myself();
         NodeStatus {
             cluster: myself.identity.map(|(cluster, _)| cluster),

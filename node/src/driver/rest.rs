@@ -19,7 +19,8 @@ impl Driver {
     /// lease or a watch. Calls that wait and recent inputs are for the shell to judge.
     #[must_use]
     pub fn may_rest(&self, until: Moment) -> bool {
-        let (node, settings) = (&self.node, self.node.settings());
+        let node = &self.node;
+        let settings = self.node.settings();
         let Some((view, coordinator)) = node.view().zip(self.coordinator.as_ref()) else {
             return false;
         };

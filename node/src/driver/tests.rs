@@ -32,7 +32,8 @@ impl Probe for Times {
 }
 
 fn driver() -> Driver {
-    let (address, public_address) = ("a:1".to_owned(), None);
+    let address = "a:1".to_owned();
+    let public_address = None;
     let myself = NodeIdentity {
         address,
         public_address,
@@ -54,9 +55,11 @@ fn driver() -> Driver {
 #[test]
 fn a_confirmation_is_dropped_with_its_last_read() {
     let mut driver = driver();
-    let (fingerprint, agreement) = (Fingerprint::default(), Default::default());
+    let fingerprint = Fingerprint::default();
+    let agreement = Default::default();
     let confirmed = Confirmed { applied: EntryId::new(1, 9), fingerprint, agreement };
-    let (who, read) = (Principal::Machine, Read::majority(Txn::get("a")));
+    let who = Principal::Machine;
+    let read = Read::majority(Txn::get("a"));
     let waiting = crate::reader::WaitingRead { call: CallId(1), who, read, deadline: Moment(5) };
     driver.waiting.reads.confirmed.push((confirmed, vec![waiting]));
     driver.take(Moment(5), Input::Tick, &mut Times::default());
@@ -66,7 +69,8 @@ fn a_confirmation_is_dropped_with_its_last_read() {
 #[test]
 fn an_entry_that_takes_many_slices_begins_once() {
     let mut driver = driver();
-    let (short, long) = (EntryId::new(1, 1), EntryId::new(1, 2));
+    let short = EntryId::new(1, 1);
+    let long = EntryId::new(1, 2);
     let delete = Operation::Delete(Delete::of(Range::Key("a".into())));
     let command = Command::Txn(Txn::of(vec![delete; 20_000]));
     let entries = [Entry::barrier(short), Entry::of(long, command)];
@@ -87,7 +91,8 @@ fn an_entry_that_takes_many_slices_begins_once() {
 
 #[test]
 fn an_entry_that_was_read_before_its_commit_is_not_used() {
-    let (mut driver, mut times) = (driver(), Times::default());
+    let mut driver = driver();
+    let mut times = Times::default();
     let [first, replaced, second] = [(1, 1), (1, 2), (2, 2)].map(|(e, i)| EntryId::new(e, i));
     driver.applying.through = first;
     driver.take(Moment(0), Input::ApplyMore, &mut times);
@@ -132,7 +137,8 @@ fn one_turn_answers_only_so_many_watches() {
 
 #[test]
 fn a_node_that_has_not_caught_up_answers_no_weak_read_and_lets_no_watch_wait() {
-    let (mut driver, mut times) = (driver(), Times::default());
+    let mut driver = driver();
+    let mut times = Times::default();
     let members = [NodeId(1), NodeId(2)].into_iter().collect();
     let view = View { epoch: Epoch(1), coordinator: NodeId(2), members, ..View::default() };
     let registered = Registered {
@@ -164,7 +170,8 @@ fn a_node_that_has_not_caught_up_answers_no_weak_read_and_lets_no_watch_wait() {
     };
     assert_eq!(refusals_at(&mut driver, Moment(0)), 2, "its state is that of the last checkpoint");
 
-    let (barrier, mut batch) = (EntryId::new(1, 1), bytes::BytesMut::new());
+    let barrier = EntryId::new(1, 1);
+    let mut batch = bytes::BytesMut::new();
     Entry::barrier(barrier).encode(&mut batch);
     let append = Append {
         incarnation: view.incarnation,

@@ -94,8 +94,8 @@ impl<F: Files> DiskLog<F> {
     pub fn open(files: F, options: DiskOptions) -> Result<(Self, OpenReport), OpenError> {
         let bounds = SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX;
         assert!(bounds.contains(&options.segment_bytes), "segments of {bounds:?} bytes");
-        let (place, found) =
-            (files.place(), recover::recover(&files, options.disk_id, options.begun)?);
+        let place = files.place();
+        let found = recover::recover(&files, options.disk_id, options.begun)?;
         Self::finish_open(files, options, found)
             .map_err(|source| OpenError::Io { file: place, source })
     }

@@ -53,7 +53,8 @@ impl LogState {
     /// Checks that durable applied is at or below the last entry. Whether the base is below it can only be checked when
     /// the whole log is read.
     pub(super) fn check(&self) -> Result<(), BrokenRule> {
-        let (applied, last) = (self.meta.durable_applied, self.epochs.last());
+        let applied = self.meta.durable_applied;
+        let last = self.epochs.last();
         let within = applied <= last && applied.index <= last.index;
         ensure(within, "what is applied is in the log or below it")
     }

@@ -178,7 +178,8 @@ impl Driver {
         }
         let checkpoints = &mut self.checkpoints;
         checkpoints.is_wanted &= failure.is_none();
-        (checkpoints.ended_at, checkpoints.failure) = (self.now, failure);
+        checkpoints.ended_at = self.now;
+        checkpoints.failure = failure;
     }
 
     /// Asks the source for a snapshot.
@@ -236,7 +237,8 @@ impl Driver {
             self.store.close_snapshot(snapshot);
         }
         tracing::info!(snapshot = %theirs.applied, "copying a state");
-        let (snapshot, progress) = (theirs.applied, Progress::Paging);
+        let snapshot = theirs.applied;
+        let progress = Progress::Paging;
         let copy = IncomingCopy { session, snapshot, must_keep, page: 0, progress };
         self.checkpoints.writing = Some(Writing::Copy(copy));
         self.step(CheckpointStep::Begin);

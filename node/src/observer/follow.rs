@@ -188,8 +188,10 @@ impl Driver {
         };
         if is_due && let Some(source) = &mut following.source {
             source.is_checking_in = true;
-            (following.checked_in_at, following.check_in_after) = (now, CHECK_IN_INTERVAL);
-            let (purpose, report) = (Purpose::CheckIn(following.attempt), self.report());
+            following.checked_in_at = now;
+            following.check_in_after = CHECK_IN_INTERVAL;
+            let purpose = Purpose::CheckIn(following.attempt);
+            let report = self.report();
             self.call_source(SourceRequest::CheckIn { report }, purpose, CHECK_IN_TIMEOUT);
         }
     }
@@ -287,7 +289,8 @@ impl Driver {
     /// Takes what is newer than ours.
     fn learn(&mut self, mut news: News) {
         let epoch = |it: &News| it.view.as_ref().map(|view| (view.incarnation, view.epoch));
-        let (theirs, ours) = (epoch(&news), epoch(&self.news));
+        let theirs = epoch(&news);
+        let ours = epoch(&self.news);
         if theirs < ours {
             return;
         }
@@ -313,7 +316,8 @@ impl Driver {
             self.end_attempt();
             return self.keep_following();
         }
-        let (after, bytes_max) = (self.store.position(), self.following.batch_bytes);
+        let after = self.store.position();
+        let bytes_max = self.following.batch_bytes;
         let follow = Follow { observer: self.me, after, bytes_max };
         self.fetch(SourceRequest::Follow { follow }, Purpose::Follow);
     }
@@ -405,7 +409,8 @@ impl Driver {
 
     /// Applies entries until there are no more, or they take too long. Then reads get their turn.
     pub(super) fn apply(&mut self, probe: &mut impl Probe) {
-        let (store, following) = (&mut self.store, &mut self.following);
+        let store = &mut self.store;
+        let following = &mut self.following;
         let before = store.applied();
         probe.before_batch(before);
         following.progress.begin_turn();

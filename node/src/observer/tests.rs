@@ -118,7 +118,8 @@ impl Disk {
 
 impl Runner {
     fn new() -> Self {
-        let (now, disk) = (Moment(0), Disk::default());
+        let now = Moment(0);
+        let disk = Disk::default();
         Self {
             driver: disk.start(now),
             now,
@@ -195,7 +196,8 @@ impl Runner {
         let (request, purpose) = self.calls.pop_front().ok_or("no call waits")?;
         let mut answer = self.source.as_mut().ok_or("there is no source")?.answer(request);
         if let SourceResponse::Follow(Ok(followed)) = &mut answer {
-            (followed.age, followed.waited) = (age, waited);
+            followed.age = age;
+            followed.waited = waited;
         }
         let said = source::describe(&answer);
         writeln!(self.printed, "source: {said}")?;
@@ -218,7 +220,8 @@ impl Runner {
     fn request(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult<()> {
         let call = CallId(args.take_as(|word| parse(word.trim_start_matches('c')))?);
         let request = if name == "write" {
-            let (client, request) = (ClientId(1), RequestNumber(1));
+            let client = ClientId(1);
+            let request = RequestNumber(1);
             let token = Token { client, request, done: request, born: Index(1) };
             let command = command::Command::Txn(Txn::put("k", "v"));
             KvRequest::Change { change: Change { token, command }, user: None }
@@ -248,7 +251,8 @@ impl Runner {
     }
 
     fn state(&mut self) -> ScriptResult<()> {
-        let (checkpoint, kept) = (load(&self.disk.checkpoint), load(&self.disk.kept));
+        let checkpoint = load(&self.disk.checkpoint);
+        let kept = load(&self.disk.kept);
         let applied = self.driver.store().applied();
         write!(self.printed, "state {applied}, checkpoint {}", checkpoint.applied())?;
         if !self.disk.kept.is_empty() {

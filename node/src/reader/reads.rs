@@ -106,7 +106,8 @@ impl Reader<'_> {
             Ok(answer) => {
                 let age = if read.level == Level::Weak { self.age } else { None };
                 let heard_ms_ago = age.map(|age| age.0);
-                let (applied, by) = (store.applied(), self.me);
+                let applied = store.applied();
+                let by = self.me;
                 ReadReply::Served { answer, applied, by, heard_ms_ago, agreement }
             }
             Err(refused) => ReadReply::Refused(refused),

@@ -147,7 +147,8 @@ impl Reader<'_> {
         let deadline = self.now + Millis(deadline.since(self.now).0 * 4 / 5);
         // It pays for searching the past. Later changes cost it little.
         let cost = |reader: &Self| reader.store.map_or(0, Store::cost);
-        let (cost_before, pays) = (cost(self), who != Principal::Machine);
+        let cost_before = cost(self);
+        let pays = who != Principal::Machine;
         self.answer_or_wait(call, Watcher { who, watch, deadline, checked_at: None });
         if pays {
             self.waiting.shares.charge(&user, cost(self) - cost_before, self.now);
@@ -241,7 +242,8 @@ impl Reader<'_> {
         while let Some(&(deadline, call)) = self.waiting.watches.deadlines.first()
             && self.now >= deadline
         {
-            let (changes, up_to) = (Vec::new(), self.waiting.watches.remove(call).watch.after);
+            let changes = Vec::new();
+            let up_to = self.waiting.watches.remove(call).watch.after;
             self.answer_watch(call, WatchReply::Changes { changes, up_to, access_changed });
         }
     }

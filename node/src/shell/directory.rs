@@ -64,7 +64,8 @@ impl Directory {
         let file = dir.join(owner.file);
         let text = match fs::read_to_string(&file) {
             Err(why) if why.kind() == io::ErrorKind::NotFound => {
-                let (disk_id, identity) = (new_disk, None);
+                let disk_id = new_disk;
+                let identity = None;
                 let made = Self {
                     dir: dir.to_owned(),
                     owner,

@@ -21,8 +21,10 @@ pub(super) fn publish_standing(own: &OwnNode, host: &impl Host) {
         has_place && has_state && it.settings.version == host.settings().version
     });
     if !is_published {
-        let (view, nodes) = (host.view().cloned(), host.nodes().clone());
-        let (node, settings) = (host.id(), host.settings().clone());
+        let view = host.view().cloned();
+        let nodes = host.nodes().clone();
+        let node = host.id();
+        let settings = host.settings().clone();
         own.set_standing(Standing {
             node,
             view,

@@ -103,7 +103,8 @@ impl SharedBeats {
     /// Sets how often to send the beat, and how long the core may publish nothing.
     pub(crate) fn set_pace(&self, interval: Duration, valid_for: Duration) {
         let mut own = self.own();
-        (own.interval, own.valid_for) = (interval, valid_for);
+        own.interval = interval;
+        own.valid_for = valid_for;
     }
 
     /// The beat to send now; `None` if there is none yet, or the core hangs.
@@ -165,7 +166,8 @@ impl HeartbeatThread {
         progress: Progress,
     ) -> io::Result<Self> {
         let local = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let (runtime, callers) = (local.handle().clone(), BTreeMap::new());
+        let runtime = local.handle().clone();
+        let callers = BTreeMap::new();
         let (running, ended) = oneshot::channel();
         let sentinel = inbox.sentinel("the heartbeat thread");
         thread::Builder::new().name("heartbeats".to_owned()).spawn(move || {
@@ -226,9 +228,11 @@ async fn call(
     beats: Arc<SharedBeats>,
     inbox: Inbox,
 ) {
-    let (mut answered, mut hurried) = (true, false);
+    let mut answered = true;
+    let mut hurried = false;
     loop {
-        let (begun, time_of_day) = (Instant::now(), SystemTime::UNIX_EPOCH.elapsed());
+        let begun = Instant::now();
+        let time_of_day = SystemTime::UNIX_EPOCH.elapsed();
         let Some(beat) = beats.beat() else {
             // It has not registered yet, or its core hangs. Look again soon, so that others hear at once when it has
             // registered.

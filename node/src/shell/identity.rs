@@ -67,7 +67,8 @@ mod tests {
 
     #[test]
     fn an_identity_that_no_node_writes_is_refused() {
-        let (disk_id, identity) = (DiskId(7), Some((ClusterId(9), NodeId(3))));
+        let disk_id = DiskId(7);
+        let identity = Some((ClusterId(9), NodeId(3)));
         let good = print(disk_id, identity);
         assert_eq!(parse(&good), Ok((disk_id, identity)));
         let line = good.trim_end().rsplit_once(' ').unwrap().0;

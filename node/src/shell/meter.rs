@@ -161,7 +161,8 @@ impl Meter {
         };
         let total = asked.at.elapsed();
         record(histogram, total);
-        let (mut queue, mut commit) = (Duration::ZERO, Duration::ZERO);
+        let mut queue = Duration::ZERO;
+        let mut commit = Duration::ZERO;
         if let KvResponse::Change(ChangeReply::Applied { entry_id, .. }) = response {
             // Changes are answered in order. A retry names the entry of its first attempt, so its phases are rough.
             while self.batches.pop_front_if(|batch| batch.last < *entry_id).is_some() {}

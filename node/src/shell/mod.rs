@@ -243,7 +243,8 @@ impl Process for Node {
     }
 
     fn heartbeat_handler(&self) -> Box<dyn Fn(Accepted) + Send> {
-        let (runtime, beats) = (self.heartbeats.runtime.clone(), self.heartbeats.beats.clone());
+        let runtime = self.heartbeats.runtime.clone();
+        let beats = self.heartbeats.beats.clone();
         Box::new(move |connection| {
             drop(runtime.spawn(heartbeats::serve(beats.clone(), connection)));
         })
@@ -321,7 +322,8 @@ impl Process for Node {
 
 impl Node {
     fn registered(&mut self, registered: Registered) {
-        let (cluster, me) = (registered.cluster, registered.node);
+        let cluster = registered.cluster;
+        let me = registered.node;
         let address = &self.driver.node().myself().address;
         tracing::info!(node = %me, %cluster, %address, "registered");
         if let Some(recorder) = trace_context::recorder() {
@@ -340,8 +342,8 @@ impl Node {
         match input {
             Input::Call(request, deadline, caller) => self.request(request, deadline, caller),
             Input::Kv(peer, mut request, responder) => {
-                let (author, deadline) =
-                    (Author::of(&peer, request.take_user()), responder.deadline());
+                let author = Author::of(&peer, request.take_user());
+                let deadline = responder.deadline();
                 self.client_call(author, request, deadline, Caller::Client(responder));
             }
             Input::Source(request, responder) => self.observer_call(request, responder),
@@ -422,7 +424,8 @@ impl Node {
                 self.call_bulk(address, disk_id, request, then);
             }
             Output::AskServer(request) => {
-                let (server, inbox) = (self.server.clone(), self.shell.inbox.clone());
+                let server = self.server.clone();
+                let inbox = self.shell.inbox.clone();
                 tokio::spawn(essential("a call to the server", async move {
                     let answer = server.send(&request).await.map(Box::new);
                     inbox.drive(driver::Input::ServerAnswered(request, answer));
@@ -550,7 +553,8 @@ impl Node {
         let max = memory::state_bytes_max();
         let is_short = bytes > max;
         if is_short && !self.is_short_of_memory {
-            let (takes_mib, has_mib) = (bytes >> 20, max >> 20);
+            let takes_mib = bytes >> 20;
+            let has_mib = max >> 20;
             tracing::error!(
                 takes_mib,
                 has_mib,

@@ -137,7 +137,8 @@ impl Process for Observer {
             config.cluster.apply_settings(&news.settings);
         }
         let disk_id = directory.disk_id;
-        let (id, revision) = (NodeId::of_observer(disk_id), store.revision());
+        let id = NodeId::of_observer(disk_id);
+        let revision = store.revision();
         tracing::info!(observer = %id, %revision, "opened");
         let initial = InitialState {
             disk_id,
@@ -307,7 +308,8 @@ impl Observer {
     }
 
     fn note_news(&mut self) {
-        let (me, news) = (self.host.driver.id(), self.host.driver.news());
+        let me = self.host.driver.id();
+        let news = self.host.driver.news();
         let alone = |view: &View| View {
             coordinator: me,
             members: [me].into_iter().collect(),
@@ -328,7 +330,8 @@ impl Observer {
         let link = self.links.entry((address, is_for_client)).or_insert_with_key(|(address, _)| {
             Link::new(address, Service::Source, self.shell.config.cluster.clone())
         });
-        let (answer, inbox) = (link.call(request, timeout.into()), self.shell.inbox.clone());
+        let answer = link.call(request, timeout.into());
+        let inbox = self.shell.inbox.clone();
         tokio::spawn(essential("a call to the source", async move {
             let answer = answer.await;
             // No source tells us the list any more, so we would never learn of other revocations either.
@@ -342,10 +345,11 @@ impl Observer {
 
     /// A given address may be that of a server, which names the nodes, or of a node.
     fn find(&self) {
-        let (cluster, inbox) = (&self.shell.config.cluster, self.shell.inbox.clone());
+        let cluster = &self.shell.config.cluster;
+        let inbox = self.shell.inbox.clone();
         let ask = |address: &String| {
-            let (address, server) =
-                (address.clone(), RegistryLink::new(address, Service::Registry, cluster.clone()));
+            let server = RegistryLink::new(address, Service::Registry, cluster.clone());
+            let address = address.clone();
             async move {
                 match server.call(RegistryRequest::Nodes {}, FIND_TIMEOUT).await {
                     Ok(RegistryResponse::Nodes(nodes)) if !nodes.is_empty() => {

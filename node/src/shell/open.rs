@@ -51,7 +51,8 @@ pub(super) fn load_checkpoint(directory: &Directory, outlook: &str) -> Result<St
 
 /// Opens what is in a data directory.
 pub(super) fn open(directory: Directory, log_segment_bytes: u64) -> Result<Opened, OpenFailed> {
-    let (disk_id, identity) = (directory.disk_id, directory.identity);
+    let disk_id = directory.disk_id;
+    let identity = directory.identity;
     let failed = |source| OpenFailed::Write { dir: directory.path().to_owned(), source };
     let state = load_checkpoint(&directory, "the log or a peer has it all")?;
     let files = RealFiles::create(&directory.log()).map_err(failed)?;

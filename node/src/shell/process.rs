@@ -148,7 +148,8 @@ impl<P: Process> Shell<P> {
         inbox: Inbox<P::Input>,
         checkpoint_reply: fn(u64, CheckpointReply) -> P::Input,
     ) -> Result<Self, Error> {
-        let (disk_id, dir) = (directory.disk_id, directory.path().to_owned());
+        let disk_id = directory.disk_id;
+        let dir = directory.path().to_owned();
         Ok(Self {
             started: Instant::now(),
             config: config.clone(),

@@ -76,7 +76,8 @@ fn serve<Req: Message, Resp: Message, D: Send + 'static>(
     connections: &mut JoinSet<()>,
     input: impl Fn(Req, Responder<Resp>) -> Input<D> + Send + Sync + 'static,
 ) {
-    let (inbox, address) = (inbox.clone(), accepted.address());
+    let inbox = inbox.clone();
+    let address = accepted.address();
     let connection = accepted.into_connection::<Req, Resp>();
     connections.spawn(async move {
         let take = |request, responder| inbox.put(input(request, responder));

@@ -182,7 +182,8 @@ impl Timeline {
     /// A client's change has arrived.
     fn change_arrived(&mut self, call: CallId, change: &Change) {
         if self.unanswered.len() < OPEN_SPANS_MAX {
-            let (id, key) = (change.token.id(), change.command.first_key());
+            let id = change.token.id();
+            let key = change.command.first_key();
             let key = key.as_ref().map(Key::to_string).unwrap_or_default();
             let span = tracing::debug_span!(parent: None, "order", request = %id, key);
             self.ordering.insert(id, span);
@@ -204,7 +205,8 @@ impl Timeline {
             entries += 1;
             let Some(id) = entry.token.map(|token| token.id()) else { continue };
             self.ordering.remove(&id);
-            let (key, entry_id) = (entry.command.first_key(), entry.id);
+            let key = entry.command.first_key();
+            let entry_id = entry.id;
             let key = key.as_ref().map(Key::to_string).unwrap_or_default();
             tracing::debug!(request = %id, key, version = %entry_id, "order");
         }

@@ -79,7 +79,8 @@ impl Closed {
         let outcome = self.outcome(&log, &report, name, at);
         // The log must take writes, and hold the same after a crash.
         log.write(&[LogOp::Mark(true), LogOp::DurableApplied(log.epochs().last())]).unwrap();
-        let (meta, epochs) = (*log.meta(), log.epochs().clone());
+        let meta = *log.meta();
+        let epochs = log.epochs().clone();
         drop(log);
         disk.crash(&mut SeededRng::new(7));
         let (log, report) = open(&disk);

@@ -79,7 +79,8 @@ fn files_of_others_are_left_alone() {
 #[test]
 fn another_segment_length_is_taken_up() {
     let closed = closed(900);
-    let (disk, mut model) = (closed.disk(), closed.end().clone());
+    let disk = closed.disk();
+    let mut model = closed.end().clone();
     let longer = DiskOptions { segment_bytes: 16_384, ..OPTIONS };
     for options in [longer, OPTIONS, longer] {
         let (mut log, _) = DiskLog::open(disk.files(), options).unwrap();

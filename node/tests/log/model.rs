@@ -204,7 +204,9 @@ pub(crate) fn entry(entry_id: EntryId, bytes: usize) -> Entry {
     let seed = entry_id.index.0.wrapping_mul(31).wrapping_add(entry_id.epoch.0);
     let value: Vec<u8> =
         (0..bytes).map(|nth| (seed.wrapping_add(nth as u64) % 251) as u8).collect();
-    let (client, request, born) = (ClientId(9), RequestNumber(seed), Index(0));
+    let client = ClientId(9);
+    let request = RequestNumber(seed);
+    let born = Index(0);
     Entry {
         token: Some(Token { client, request, done: request, born }),
         ..Entry::of(entry_id, Command::Txn(Txn::put("key", value)))

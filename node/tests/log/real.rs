@@ -62,7 +62,8 @@ fn a_log_is_found_again_and_reuses_its_files() {
 
 /// Writes a group of two entries after `prev`, which are durably applied at once. Returns the last one.
 fn write_two(log: &mut DiskLog<RealFiles>, prev: EntryId, entry_bytes: usize) -> EntryId {
-    let (mut last, mut batch) = (prev, BytesMut::new());
+    let mut last = prev;
+    let mut batch = BytesMut::new();
     for _ in 0..2 {
         last = EntryId::new(1, last.index.0 + 1);
         entry(last, entry_bytes).encode(&mut batch);

@@ -227,7 +227,8 @@ impl Core {
         match election.phase {
             Phase::Surveying { until } if self.now >= until => self.conclude(true),
             Phase::Resting { until } if self.now >= until => {
-                let (may_stay, asked_at) = (self.incumbent_may_stay(election), election.asked_at);
+                let may_stay = self.incumbent_may_stay(election);
+                let asked_at = election.asked_at;
                 let incumbent = self.state.active.as_ref().map(|view| view.coordinator);
                 let heard = incumbent.and_then(|node| self.last_contact.get(&node));
                 if may_stay && heard.is_some_and(|heard| *heard > asked_at) {
@@ -371,7 +372,8 @@ impl Core {
 
     /// The best candidate that was not tried yet, and the members of its view. `None` if the answers are not enough.
     fn nominate(&mut self) -> Option<(NodeId, Members)> {
-        let (election, state) = (self.election.as_mut()?, &self.state);
+        let election = self.election.as_mut()?;
+        let state = &self.state;
         let old = state.members();
         let present = election.answered(Standing::counts).filter(|node| old.contains(node));
         if present.len() < old.takeover_quorum() {

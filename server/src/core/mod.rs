@@ -189,7 +189,8 @@ impl Core {
             }
             Event::Seats(servers, seats) => {
                 let state = self.change();
-                (state.servers, state.seats) = (servers, seats);
+                state.servers = servers;
+                state.seats = seats;
             }
         }
         self.finish_step(effects);
@@ -203,7 +204,8 @@ impl Core {
         }
         let floors_are_due = self.floors_rose && self.now >= self.saved_at + FLOORS_INTERVAL;
         if std::mem::take(&mut self.changed) || floors_are_due {
-            (self.floors_rose, self.saved_at) = (false, self.now);
+            self.floors_rose = false;
+            self.saved_at = self.now;
             let ticket = self.outbox.issue();
             effects.push(Effect::Persist(ticket, Box::new(self.state.clone())));
         }

@@ -17,7 +17,8 @@ pub(crate) struct Outbox<Effect> {
 
 impl<Effect> Default for Outbox<Effect> {
     fn default() -> Self {
-        let (issued, durable) = (Ticket::default(), Ticket::default());
+        let issued = Ticket::default();
+        let durable = Ticket::default();
         Self { waiting: VecDeque::new(), issued, durable }
     }
 }

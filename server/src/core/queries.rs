@@ -53,7 +53,8 @@ impl Core {
         if let Some(view) = views.find(|view| !copies.allows(&view.members))
             && self.state.settings.one_copy
         {
-            let (members, needed) = (&view.members, copies.needed(&view.members));
+            let members = &view.members;
+            let needed = copies.needed(&view.members);
             let why = format!(
                 "without one_copy a write must be on {needed} machines, and the members are {members}; \
                  start the other machines first, or remove them with `quorate machine remove`"
@@ -93,7 +94,8 @@ impl Core {
             self.state.directory.keys().filter_map(|node| {
                 self.last_contact.get(node).map(|last| (*node, now.since(*last).0))
             });
-        let (copies, members) = (self.state.copies(), self.state.members());
+        let copies = self.state.copies();
+        let members = self.state.members();
         ServerStatus {
             cluster: self.state.cluster,
             incarnation: self.state.incarnation,

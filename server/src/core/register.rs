@@ -100,7 +100,8 @@ impl Core {
     ) -> Result<NodeId, RegistryError> {
         let node = identity.node;
         if identity.cluster != self.state.cluster {
-            let (mine, theirs) = (self.state.cluster, identity.cluster);
+            let mine = self.state.cluster;
+            let theirs = identity.cluster;
             return Err(RegistryError::OtherCluster { mine, theirs });
         }
         let epoch = identity.promised.epoch.max(identity.position.epoch);
@@ -114,7 +115,8 @@ impl Core {
             return Err(RegistryError::UnknownNode { node });
         };
         if known.disk_id != registering.disk_id {
-            let (bound, offered) = (known.disk_id, registering.disk_id);
+            let bound = known.disk_id;
+            let offered = registering.disk_id;
             return Err(RegistryError::OtherDisk { node, bound, offered });
         }
         Ok(node)
@@ -169,7 +171,8 @@ impl Core {
     /// Makes room in a full directory: removes the longest silent node that is not a member and was replaced by a newer
     /// one at its address. Returns whether there was one.
     fn remove_replaced(&mut self) -> bool {
-        let (needed, directory) = (self.state.members_of_views(), &self.state.directory);
+        let needed = self.state.members_of_views();
+        let directory = &self.state.directory;
         let nodes = directory.keys().copied();
         let unneeded = nodes.filter(|it| !needed.contains(*it) && !directory[it].counted);
         let replaced = unneeded.filter(|it| directory.is_replaced(*it));
@@ -183,7 +186,8 @@ impl Core {
     /// Removes two kinds of nodes, once they are in no view: those that the operator removed, and those that lost their
     /// disk and came back as a newer node, which is a member at the same address.
     pub(super) fn remove_unneeded(&mut self) {
-        let (members, directory) = (self.state.members(), &self.state.directory);
+        let members = self.state.members();
+        let directory = &self.state.directory;
         let needed = self.state.members_of_views();
         let of_members: BTreeMap<&String, NodeId> =
             members.iter().filter_map(|it| Some((&directory.get(&it)?.address, it))).collect();

@@ -197,7 +197,8 @@ impl Runner {
         let position = args.key("position")?;
         let promised = args.key_as("promised", promise)?.unwrap_or_default();
         let incarnation = args.key("incarnation")?.unwrap_or(self.core.state().incarnation);
-        let (lost_data, leaving) = (args.flag("marked"), args.flag("leaving"));
+        let lost_data = args.flag("marked");
+        let leaving = args.flag("leaving");
         let unregistered = args.flag("unregistered");
         let disk_id = args.key_as("disk", disk_id)?;
         let late = args.key("survey")?.map(SurveyId);
@@ -262,7 +263,8 @@ impl Runner {
         for (node, known) in state.directory.iter() {
             let lost_data = if known.lost_data { " marked" } else { "" };
             let removed = if known.removed { " removed" } else { "" };
-            let (address, floor) = (&known.address, known.floor);
+            let address = &known.address;
+            let floor = known.floor;
             writeln!(text, "{node}@{address} floor {floor}{lost_data}{removed}").unwrap();
         }
         text
@@ -358,7 +360,8 @@ impl Runner {
             }
             "rebuilt" => {
                 let register = |(node, floor): (NodeId, EntryId)| {
-                    let (address, disk_id) = (format!("{node}:1"), DiskId(u128::from(node.0)));
+                    let address = format!("{node}:1");
+                    let disk_id = DiskId(u128::from(node.0));
                     (node, Registration { address, disk_id, floor, ..Registration::default() })
                 };
                 let nodes = positions(args)?.into_iter().map(register).collect();
@@ -487,7 +490,8 @@ fn describe(answer: &RegistryResponse) -> String {
     match answer {
         Answer::Register(result) => or_error(result, |it| {
             let lost_data = if it.lost_data { " marked" } else { "" };
-            let (active, nodes) = (show(it.active.as_ref()), it.nodes.len());
+            let active = show(it.active.as_ref());
+            let nodes = it.nodes.len();
             format!(
                 "{}{lost_data} of {nodes}, {} active {active} newest {}",
                 it.node, it.incarnation, it.newest

@@ -103,7 +103,8 @@ impl Seat {
         self.highest_ballot = ballot;
         self.start.record.promised = ballot;
         self.save();
-        let (since, promises) = (self.now, BTreeSet::new());
+        let since = self.now;
+        let promises = BTreeSet::new();
         self.role = Role::Candidate(Campaign { ballot, since, promises, best });
     }
 
@@ -158,7 +159,8 @@ impl Seat {
         let all = promised == state.seats.len();
         let enough = all || (!is_new && is_majority(promised, &state.seats));
         if enough && state.seats.contains_key(&self.start.record.disk_id) {
-            let (ballot, state) = (campaign.ballot, state.clone());
+            let ballot = campaign.ballot;
+            let state = state.clone();
             self.take_lead(ballot, state);
         } else if enough || self.now >= campaign.since + self.campaign_timeout() {
             // Enough promises, but the newest state lacks this seat: it was removed.
@@ -203,7 +205,8 @@ impl Seat {
             leads && (has_moved || !seen.has_seat)
         };
         if peer.seen.as_ref().is_some_and(|(_, seen)| must_be_told(seen)) && !peer.asked_to_join {
-            let (disk_id, address) = (self.disk_id(), self.start.address.clone());
+            let disk_id = self.disk_id();
+            let address = self.start.address.clone();
             return (PeerRequest::Join(disk_id, address), POLL_INTERVAL);
         }
         let again = match self.leader() {

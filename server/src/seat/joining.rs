@@ -124,7 +124,8 @@ impl Seat {
     pub(super) fn admit(&mut self, disk_id: DiskId, address: String) {
         let Role::Leader(lead) = &self.role else { return };
         let Some(state) = self.start.record.state() else { return };
-        let (me, mut seats) = (self.disk_id(), state.seats.clone());
+        let me = self.disk_id();
+        let mut seats = state.seats.clone();
         if seats.contains_key(&disk_id) {
             if disk_id != me && !self.confirmed_lately(disk_id) {
                 self.moved.insert(disk_id, address);

@@ -127,7 +127,8 @@ impl Seat {
         if !lead.is_idle() || !state.seats.iter().any(|seat| is_news(&seat)) {
             return;
         }
-        let (mut servers, mut seats) = (state.servers.clone(), state.seats.clone());
+        let mut servers = state.servers.clone();
+        let mut seats = state.seats.clone();
         for (disk_id, address) in &mut seats {
             if let Some(now) = self.moved.get(disk_id) {
                 servers.remove(address);
@@ -154,7 +155,8 @@ impl Seat {
     }
 
     fn finish_write(&mut self) {
-        let (now, seed) = (self.now, self.rng.next_u64());
+        let now = self.now;
+        let seed = self.rng.next_u64();
         let Role::Leader(lead) = &mut self.role else { return };
         let Some(accepted) = &self.start.record.accepted else { return };
         let Some(ticket) = lead.writing.take() else { return };

@@ -498,7 +498,8 @@ impl Seat {
                 let is_open = matches!(question, PeerRequest::Poll(..) | PeerRequest::Join(..));
                 let to = if is_open { DiskId::default() } else { place.disk_id };
                 let address = place.address.clone();
-                let (ask, question) = (self.last_ask, Box::new(question));
+                let ask = self.last_ask;
+                let question = Box::new(question);
                 self.immediate.push(Effect::Ask(ask, to, address, question));
             }
             self.peers.insert(place, peer);

@@ -148,7 +148,8 @@ impl World {
 }
 
 fn set(value: &str) -> RegistryRequest {
-    let (name, value) = ("heartbeat".to_owned(), value.to_owned());
+    let name = "heartbeat".to_owned();
+    let value = value.to_owned();
     RegistryRequest::Set { change: SettingChange { name, value } }
 }
 
@@ -168,7 +169,9 @@ fn a_registry_is_founded_only_if_all_servers_are_there() {
 fn a_repeated_rebuild_is_done_already() {
     let mut world = World::new(3);
     let rebuild = |epoch| {
-        let (cluster, incarnation, epoch) = (ClusterId(7), Incarnation(0), Epoch(epoch));
+        let cluster = ClusterId(7);
+        let incarnation = Incarnation(0);
+        let epoch = Epoch(epoch);
         let nodes = vec![(NodeId(1), Registration::default())];
         let command =
             AdminCommand::Rebuild { cluster, incarnation, epoch, nodes, revoked: Vec::new() };
@@ -343,7 +346,8 @@ fn only_a_confirmed_leader_reports_a_lost_state() {
 fn a_promise_that_comes_late_counts_for_no_later_ballot() {
     let mut world = World::new(3);
     world.wait(LONG);
-    let (mut seat, now) = (world.seats.remove(&2).unwrap(), world.now);
+    let mut seat = world.seats.remove(&2).unwrap();
+    let now = world.now;
     // Asks both others for their promises, and returns the two questions.
     let campaign = |seat: &mut Seat| {
         let best = seat.record().accepted.clone().unwrap();

@@ -223,7 +223,8 @@ async fn run(
         election: None,
     };
     let mut connections = JoinSet::new();
-    let (mut ticked_at, mut alert_until) = (shell.started, shell.started);
+    let mut ticked_at = shell.started;
+    let mut alert_until = shell.started;
     let mut tick = pin!(sleep_until(ticked_at.into()));
     let mut stop = pin!(stop);
     loop {
@@ -284,7 +285,8 @@ async fn serve<Req: Message, Resp: Message>(
     accepted: Accepted,
     inbox: Inbox<Req, Resp>,
 ) -> Service {
-    let (address, service) = (accepted.address(), accepted.service());
+    let address = accepted.address();
+    let service = accepted.service();
     let caller = Caller { who: accepted.peer().clone(), is_relayed: accepted.is_relayed() };
     let connection = accepted.into_connection::<Req, Resp>();
     let served = serve_channel(connection, |request, responder| {

@@ -132,7 +132,8 @@ mod tests {
     async fn node(disk_id: u128) -> (Listener, KnownCluster, Place) {
         let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = port.local_addr().unwrap().to_string();
-        let (disk_id, cluster) = (DiskId(disk_id), KnownCluster::default());
+        let disk_id = DiskId(disk_id);
+        let cluster = KnownCluster::default();
         let listener = Listener::from_tcp(port, Service::OF_NODE, cluster.clone(), disk_id);
         (listener, cluster, (disk_id, address))
     }

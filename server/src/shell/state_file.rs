@@ -159,7 +159,9 @@ pub fn decode(path: &Path, bytes: &[u8]) -> Result<Record, StateFileError> {
         let bytes = numbers[at * 4..at * 4 + 4].try_into().expect("the header has three numbers");
         u32::from_le_bytes(bytes)
     };
-    let (version, length, expected) = (number(0), number(1), number(2));
+    let version = number(0);
+    let length = number(1);
+    let expected = number(2);
     let Some(format) = FORMATS.into_iter().find(|format| u32::from(*format) == version) else {
         return Err(StateFileError::OtherVersion { file: path.to_owned(), found: version });
     };

@@ -77,7 +77,8 @@ async fn without_tls_a_relayed_caller_is_an_administrator_but_no_machine() {
     tokio::spawn(work);
     tokio::spawn(server.run(port, Box::pin(std::future::pending())));
     let dial = move |address: String| async move {
-        let (address, credentials) = (&address, &Credentials::default());
+        let address = &address;
+        let credentials = &Credentials::default();
         let dial = Dial { address, hello, credentials, requires_cluster: true, timeout: PATIENCE };
         Ok(dial.through(address, &Member::Listed(address.clone())).await.unwrap())
     };

@@ -237,7 +237,8 @@ mod tests {
             one in prop::collection::vec(0u8..3, 0..40),
             other in prop::collection::vec(0u8..3, 0..40),
         ) {
-            let (key, second) = (Key::from(one.clone()), Key::from(&other[..]));
+            let key = Key::from(one.clone());
+            let second = Key::from(&other[..]);
             prop_assert_eq!(key.as_bytes(), &one[..]);
             prop_assert_eq!(key.cmp(&second), one.cmp(&other));
             prop_assert_eq!(key == second, one == other);

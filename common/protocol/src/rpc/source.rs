@@ -113,7 +113,8 @@ mod tests {
     use super::*;
 
     fn at(incarnation: u64, (epoch, index): (u64, u64), revision: u64) -> Position {
-        let (incarnation, applied) = (Incarnation(incarnation), EntryId::new(epoch, index));
+        let incarnation = Incarnation(incarnation);
+        let applied = EntryId::new(epoch, index);
         Position { incarnation, applied, revision: Revision(revision), ..Position::default() }
     }
 

@@ -115,7 +115,9 @@ pub fn docs_table() -> String {
         };
         let up_to =
             if matches!(row.kind, Kind::Pattern(_) | Kind::Text(_)) { "up to " } else { "" };
-        let (name, bounds, meaning) = (row.name(), row.bounds(), row.meaning.trim_start());
+        let name = row.name();
+        let bounds = row.bounds();
+        let meaning = row.meaning.trim_start();
         format!("| `{name}` | {default} | {up_to}{bounds} | {meaning} |\n")
     });
     let head = "| setting | default | may be | meaning |\n| --- | --- | --- | --- |\n".to_owned();

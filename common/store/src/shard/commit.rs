@@ -138,7 +138,8 @@ impl Store {
             Operation::Delete(delete) => Some(Operation::Delete(Delete::of(delete.range))),
             other => Some(other),
         });
-        let (user, owner) = (who.name().cloned(), self.owner(who));
+        let user = who.name().cloned();
+        let owner = self.owner(who);
         Ok(Prepared {
             attempt,
             user,

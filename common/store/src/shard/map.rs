@@ -94,7 +94,8 @@ impl Store {
         let shard = self.shard.get_or_insert_with(|| {
             let mut shard = Box::<Shard>::default();
             shard.edit(|head| {
-                (head.id, head.map.last) = (ShardId::FIRST, ShardId::FIRST);
+                head.id = ShardId::FIRST;
+                head.map.last = ShardId::FIRST;
                 head.map.shards.insert(ShardId::FIRST, own);
                 head.tenures = RangeMap::of(Tenure { end: TenureEnd::Open, ..Tenure::default() });
             });
@@ -203,7 +204,8 @@ impl Store {
         // No watch goes on across this.
         let lost =
             Tenure { after: revision, from: revision, end: TenureEnd::Unknown, changed: revision };
-        let (mut tenures, open) = (RangeMap::of(lost), Tenure { end: TenureEnd::Open, ..lost });
+        let mut tenures = RangeMap::of(lost);
+        let open = Tenure { end: TenureEnd::Open, ..lost };
         owned.iter().for_each(|range| tenures.set(range, &open));
         for (range, _) in tenures.iter().filter(|(_, tenure)| !tenure.is_open()) {
             self.remove_range(&range, origin);
@@ -216,7 +218,8 @@ impl Store {
         for lease in lost.map(|(id, _)| id).collect::<Vec<LeaseId>>() {
             self.leases.remove(lease);
         }
-        (self.revision, self.owners_changed) = (revision, revision);
+        self.revision = revision;
+        self.owners_changed = revision;
         // The other shards may have changes of users that the first one has lost.
         self.access_changed = revision;
         let shard = self.shard_mut()?;
@@ -226,8 +229,10 @@ impl Store {
             shard.remove_part(attempt);
         }
         shard.edit(|head| {
-            (head.tenures, head.is_suspended) = (tenures, false);
-            (head.order, head.wanted) = (None, None);
+            head.tenures = tenures;
+            head.is_suspended = false;
+            head.order = None;
+            head.wanted = None;
             if head.id == ShardId::FIRST {
                 // The others may have a map that we have lost. They claim again once they have ours.
                 head.map.version = at;

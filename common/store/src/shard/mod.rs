@@ -92,11 +92,13 @@ impl Digest {
     }
 
     fn add(&mut self, other: Self) {
-        (self.hash, self.bytes) = (self.hash.wrapping_add(other.hash), self.bytes + other.bytes);
+        self.hash = self.hash.wrapping_add(other.hash);
+        self.bytes = self.bytes + other.bytes;
     }
 
     fn remove(&mut self, other: Self) {
-        (self.hash, self.bytes) = (self.hash.wrapping_sub(other.hash), self.bytes - other.bytes);
+        self.hash = self.hash.wrapping_sub(other.hash);
+        self.bytes = self.bytes - other.bytes;
     }
 }
 
@@ -174,7 +176,8 @@ impl Shard {
             // The next coordinator gives every lease its full time.
             head.wanted_leases.clear();
             if is_new_history {
-                (head.is_suspended, head.horizon) = (true, barrier);
+                head.is_suspended = true;
+                head.horizon = barrier;
                 head.number = head.number.max(numbers_after(barrier.epoch));
             }
         });
@@ -194,7 +197,8 @@ pub(crate) enum Outcome {
 
 impl Store {
     pub(crate) fn apply_shard(&mut self, request: Request, command: ShardCommand) -> Outcome {
-        let (at, origin) = (request.entry_id, &request.origin);
+        let at = request.entry_id;
+        let origin = &request.origin;
         let answer = match command {
             ShardCommand::Prepare { attempt, txn } => return self.prepare(request, attempt, txn),
             ShardCommand::Commit { attempt, txn, others } => {

@@ -78,7 +78,9 @@ impl Shard {
         if self.outgoing.is_none() {
             let number = self.head.number + 1;
             self.edit(|head| head.number = number);
-            let (from, range, revision) = (self.head.id, Range::none(), Revision(0));
+            let from = self.head.id;
+            let range = Range::none();
+            let revision = Revision(0);
             let slice =
                 Slice { from, to, number, range, revision, items: Vec::new(), leases: Vec::new() };
             self.set_outgoing(Some(Arc::new(slice)));
@@ -185,7 +187,8 @@ impl Store {
         }
         let next = shard.head.next_range().filter(|_| !shard.head.is_suspended);
         let Some((owned, to)) = next else { return NextStep::Nothing };
-        let (from, number) = (shard.head.id, shard.head.number + 1);
+        let from = shard.head.id;
+        let number = shard.head.number + 1;
         let end = self.end_of_slice(&owned, slice_bytes).or(owned.end());
         let range = Range::Span(owned.first().clone(), end);
         let leases = match self.check_cursors(&range).and_then(|()| self.leases_in(&range)) {
@@ -210,7 +213,8 @@ impl Store {
         let stored = self
             .moving(range)
             .map(|(key, record)| (key, (record.lease, bytes_of(key, record) as u64)));
-        let (mut bytes, mut reach) = (0, None::<&Key>);
+        let mut bytes = 0;
+        let mut reach = None::<&Key>;
         for (key, (lease, size)) in merge(named, stored, Ordering::Less) {
             // The queue of a lock is leased keys side by side, and should stay in one shard.
             let enough = if lease == LeaseId::NONE { slice_bytes } else { 4 * slice_bytes };
@@ -265,7 +269,8 @@ impl Store {
             MovedLease { id, ttl: lease.ttl, owner: lease.owner.clone(), key }
         });
         let leases: Vec<_> = leases.collect();
-        let (revision, oldest) = (self.revision, self.oldest());
+        let revision = self.revision;
+        let oldest = self.oldest();
         let items = self.remove_range(&range, origin);
         leases.iter().for_each(|lease| self.leases.remove(lease.id));
         self.revision = revision.next();
@@ -348,8 +353,8 @@ impl Store {
         // An earlier plan with this number may still be given, by a steward that was deposed.
         let mut reservation =
             if known.number == plan.number { known } else { Reservation::default() };
-        (reservation.number, reservation.bytes) =
-            (plan.number, reservation.bytes.max(plan.bytes_max.min(SLICE_BYTES_MAX)));
+        reservation.number = plan.number;
+        reservation.bytes = reservation.bytes.max(plan.bytes_max.min(SLICE_BYTES_MAX));
         reservation.leases.extend(plan.leases);
         if reservation.leases.len() > 2 * SLICE_KEYS_MAX {
             return Err(ShardError::SliceTooLarge(plan.range).into());
@@ -399,7 +404,8 @@ impl Store {
         }
         self.revision = self.revision.next();
         self.owners_changed = self.revision;
-        let (revision, oldest) = (self.revision, self.oldest());
+        let revision = self.revision;
+        let oldest = self.oldest();
         self.shard_mut()?.edit(|head| {
             head.tenures.set(
                 &range,

@@ -72,7 +72,8 @@ pub(super) fn change(args: &mut Args<'_>, now: Timestamp) -> ScriptResult<Access
             AccessChange::SetRole { user: name(args)?, role: name(args)?, has: word == "give" }
         }
         "allow" => {
-            let (read, write) = (args.flag("read"), args.flag("write"));
+            let read = args.flag("read");
+            let write = args.flag("write");
             let role = name(args)?;
             AccessChange::Allow { role, grant: Grant { keys: prefix(args)?, read, write } }
         }

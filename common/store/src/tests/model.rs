@@ -159,7 +159,8 @@ impl Model {
     }
 
     fn put(&mut self, put: &Put) -> Result<OperationResult, CommandError> {
-        let (key, now) = (&put.key, self.revision.next());
+        let key = &put.key;
+        let now = self.revision.next();
         if self.versions(key).any(|it| it.from == now) {
             return Err(CommandError::ChangedTwice { key: key.clone() });
         }
@@ -428,7 +429,9 @@ proptest! {
         let mut seen = std::collections::BTreeMap::new();
         for (at, (client, request, behind)) in requests.into_iter().enumerate() {
             let done = RequestNumber(request.saturating_sub(behind));
-            let (client, request, born) = (ClientId(client), RequestNumber(request), Index(0));
+            let client = ClientId(client);
+            let request = RequestNumber(request);
+            let born = Index(0);
             let token = Token { client, request, done, born };
             let txn = Txn::put("count", at.to_string());
             let entry_id = EntryId::new(1, at as u64 + 1);

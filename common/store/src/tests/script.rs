@@ -89,7 +89,8 @@ fn show_cursor(info: &CursorInfo) -> String {
     let held = if *is_held { format!("held by {}", cursor.holder) } else { "free".to_owned() };
     let owner = cursor.owner.as_ref().map(|owner| format!(" of {owner}")).unwrap_or_default();
     let lost = lost_through.map(|last| format!(", lost through r{last}")).unwrap_or_default();
-    let (name, at) = (&cursor.name, cursor.revision);
+    let name = &cursor.name;
+    let at = cursor.revision;
     format!("{name}{owner} at r{at}, {held}, {behind} behind, {history_bytes} bytes{lost}\n")
 }
 
@@ -269,7 +270,8 @@ impl Runner {
                 output = self.apply(Command::Txn(Txn::of([operation(name, args)?])));
             }
             "read" => {
-                let (txn, begun) = (Txn::of([Operation::Get(get(args)?)]), self.store.cost());
+                let txn = Txn::of([Operation::Get(get(args)?)]);
+                let begun = self.store.cost();
                 let read = || format!("{}\n", print::answer(&self.store.read(&txn)));
                 output = self.denial(Action::Txn(&txn)).unwrap_or_else(read);
                 assert!(self.store.cost() - begun < SCANNED_BYTES_MAX + (1 << 20), "no stop");
@@ -289,11 +291,13 @@ impl Runner {
                 });
             }
             "grant" => {
-                let (lease, ttl) = (args.take()?, Millis(args.take()?));
+                let lease = args.take()?;
+                let ttl = Millis(args.take()?);
                 output = self.apply(Command::Grant { lease, ttl, key: args.text("key").map(key) });
             }
             "revoke" => {
-                let (lease, granted_at) = (args.take()?, args.key("at")?);
+                let lease = args.take()?;
+                let granted_at = args.key("at")?;
                 output = self.apply(Command::Revoke {
                     lease,
                     granted_at,
@@ -322,8 +326,10 @@ impl Runner {
                 output = self.apply(Command::Barrier(Box::new(barrier)));
             }
             "as" => {
-                let (client, request) = (args.take()?, args.take()?);
-                let (done, born) = (args.key("done")?, args.key("born")?);
+                let client = args.take()?;
+                let request = args.take()?;
+                let done = args.key("done")?;
+                let born = args.key("born")?;
                 self.token = Some(token(client, request, done.unwrap_or(0), born.unwrap_or(0)));
             }
             other => return self.inspect(other, args),
@@ -404,11 +410,12 @@ impl Runner {
                 }
             }
             "many-cursors" => {
-                let (prefix, count): (String, usize) = (args.take()?, args.take()?);
+                let prefix: String = args.take()?;
+                let count: usize = args.take()?;
                 let holder = args.take()?;
                 for at in 0..count {
-                    let (name, range) =
-                        (format!("{prefix}{at}").parse()?, range(&format!("{prefix}/")));
+                    let name = format!("{prefix}{at}").parse()?;
+                    let range = range(&format!("{prefix}/"));
                     let set = Box::new(SetCursor { name, range, holder, from: None, to: None });
                     output = self.apply(Command::Txn(Txn::of([Operation::SetCursor(set)])));
                 }
@@ -427,7 +434,8 @@ impl Runner {
                 self.snapshots.insert(args.take()?, (id, Vec::new()));
             }
             "parts" => {
-                let (name, count): (String, usize) = (args.take()?, args.take()?);
+                let name: String = args.take()?;
+                let count: usize = args.take()?;
                 output = format!("{} parts\n", self.parts(&name, count)?);
             }
             "load" => {
@@ -452,7 +460,8 @@ impl Runner {
 }
 
 fn token(client: u128, request: u64, done: u64, born: u64) -> Token {
-    let (request, done) = (RequestNumber(request), RequestNumber(done));
+    let request = RequestNumber(request);
+    let done = RequestNumber(done);
     Token { client: ClientId(client), request, done, born: Index(born) }
 }
 

@@ -165,7 +165,8 @@ fn show_shard(store: &Store) -> String {
     let owned: Vec<_> = status.owned.iter().map(ToString::to_string).collect();
     let map = status.map.owners.iter().map(|(range, owner)| format!("{range} {}", owner.shard.0));
     let parts: u32 = status.parts.iter().map(|(_, count)| count).sum();
-    let (map, decisions) = (map.collect::<Vec<_>>().join(", "), status.decisions);
+    let map = map.collect::<Vec<_>>().join(", ");
+    let decisions = status.decisions;
     format!("owns [{}], map [{map}], {parts} parts, {decisions} decisions\n", owned.join(", "))
 }
 

@@ -111,7 +111,8 @@ impl Targets {
         servers: Vec<String>,
         node: Option<String>,
     ) -> Arc<Self> {
-        let (state, answered) = (Mutex::default(), watch::Sender::default());
+        let state = Mutex::default();
+        let answered = watch::Sender::default();
         Arc::new(Self { credentials, servers, node, state, answered })
     }
 
@@ -235,12 +236,16 @@ impl Targets {
         service: Service,
         request: Req,
     ) -> Option<Resp> {
-        let (address, credentials) = (lookup.address.clone(), self.credentials.clone());
+        let address = lookup.address.clone();
+        let credentials = self.credentials.clone();
         let hello = Hello::new(service, lookup.cluster);
         let dialer: Dialer<Req, Resp> = Box::new(move || {
-            let (address, credentials) = (address.clone(), credentials.clone());
+            let address = address.clone();
+            let credentials = credentials.clone();
             Box::pin(async move {
-                let (address, credentials, timeout) = (&address, &credentials, LOOKUP_TIMEOUT);
+                let address = &address;
+                let credentials = &credentials;
+                let timeout = LOOKUP_TIMEOUT;
                 Dial { address, hello, credentials, requires_cluster: true, timeout }.direct().await
             })
         });

@@ -55,7 +55,8 @@ impl Authority {
     }
 
     fn issue(&self, names: &[&str]) -> Option<Arc<Tls>> {
-        let (issuer, key) = (self.issuer.as_ref()?, KeyPair::generate().unwrap());
+        let issuer = self.issuer.as_ref()?;
+        let key = KeyPair::generate().unwrap();
         let names: Vec<_> = names.iter().map(ToString::to_string).collect();
         let certificate = CertificateParams::new(names).unwrap().signed_by(&key, issuer).unwrap();
         let path = tempfile::tempdir_in(&self.directory).unwrap().keep();

@@ -107,8 +107,10 @@ async fn servers_and_nodes_relay_to_nodes_that_have_just_joined_or_moved() {
 #[tokio::test]
 async fn a_server_alone_relays_to_the_servers_and_nodes_of_another_shard() {
     let authority = Authority::new(true);
-    let (relay, own_node) = (server(&authority, HOME).await, node(&authority, HOME).await);
-    let (far_server, far_node) = (server(&authority, OTHER).await, node(&authority, OTHER).await);
+    let relay = server(&authority, HOME).await;
+    let own_node = node(&authority, HOME).await;
+    let far_server = server(&authority, OTHER).await;
+    let far_node = node(&authority, OTHER).await;
     // Processes that hang delay nothing.
     let (_port, hanging) = silent().await;
     relay.add(&hanging);
@@ -132,7 +134,9 @@ async fn a_name_from_a_client_is_never_dialed_and_lookups_are_bounded() {
     let authority = Authority::new(false);
     let relay = server(&authority, HOME).await;
     let (foreign, address) = silent().await;
-    let (root, member, began) = (authority.root(), Member::Listed(address), Instant::now());
+    let root = authority.root();
+    let member = Member::Listed(address);
+    let began = Instant::now();
     let attempts = (1..=50).map(|id| relay.relay(&root, (ClusterId(id), &member), Service::Kv));
     for outcome in join_all(attempts).await {
         assert!(matches!(outcome, Err(RelayedError::Relay(_))), "{outcome:?}");
@@ -171,7 +175,8 @@ async fn the_client_itself_refuses_an_observer_certificate_behind_a_relay() {
     let relay = node(&authority, HOME).await;
     let member = relay.add(&address);
     // The relay's own handshake reaches a machine, and the client's the observer.
-    let (machine, impostor) = (relay.address.clone(), observer.address.clone());
+    let machine = relay.address.clone();
+    let impostor = observer.address.clone();
     tokio::spawn(async move {
         while let Ok((stream, _)) = port.accept().await {
             tokio::spawn(switch_at_second_handshake(stream, machine.clone(), impostor.clone()));
@@ -190,7 +195,9 @@ async fn switch_at_second_handshake(
 ) -> std::io::Result<()> {
     const TLS_HANDSHAKE: u8 = 22;
     let mut upstream = TcpStream::connect(first).await?;
-    let (mut up, mut down, mut handshakes) = ([0; 8_192], [0; 8_192], 0);
+    let mut up = [0; 8_192];
+    let mut down = [0; 8_192];
+    let mut handshakes = 0;
     loop {
         tokio::select! {
             Ok(read @ 1..) = stream.read(&mut up) => {
@@ -209,7 +216,8 @@ async fn switch_at_second_handshake(
 #[tokio::test]
 async fn a_relayed_connection_gets_no_peer_service_and_no_second_hop() {
     for authority in Authority::both() {
-        let (relay, target) = (server(&authority, HOME).await, node(&authority, HOME).await);
+        let relay = server(&authority, HOME).await;
+        let target = node(&authority, HOME).await;
         let targets = [relay.add(&target.address), Member::Listed(relay.address.clone())];
         for (member, served) in targets.iter().zip([Service::Kv, Service::Registry]) {
             for service in Service::ALL {
@@ -287,7 +295,8 @@ async fn small_relay(authority: &Authority) -> (Arc<Process>, Arc<Process>, Memb
 #[tokio::test]
 async fn a_full_relay_evicts_nobody_and_a_client_that_closes_makes_room() {
     let authority = Authority::new(false);
-    let ((relay, target, member), root) = (small_relay(&authority).await, authority.root());
+    let (relay, target, member) = small_relay(&authority).await;
+    let root = authority.root();
     let reach = || relay.relay(&root, (HOME, &member), Service::Kv);
     let mut first = reach().await.unwrap();
     assert!(matches!(reach().await, Err(RelayedError::Busy(_))));
@@ -302,7 +311,9 @@ async fn clients_without_a_login_cannot_fill_a_small_relay() {
     let authority = Authority::new(false);
     let configure = |config| Some(Config { connections_max: ROOM, ..config });
     let relay = Process::start_with(HOME, Service::OF_NODE, authority.machine(), configure).await;
-    let (anybody, mut held, mut stalled) = (authority.root(), Vec::new(), Vec::new());
+    let anybody = authority.root();
+    let mut held = Vec::new();
+    let mut stalled = Vec::new();
     for _ in 0..2 * ROOM {
         held.push(relay.relay(&anybody, (HOME, &Member::Beside), Service::Kv).await.unwrap());
         stalled.push(raw_pipe(&relay).await);
@@ -317,7 +328,8 @@ async fn one_user_cannot_fill_a_small_relay() {
     let relay = Process::start_with(HOME, Service::OF_SERVER, authority.machine(), configure).await;
     let targets = join_all([(); 3].map(|()| node(&authority, HOME))).await;
     let members: Vec<_> = targets.iter().map(|target| relay.add(&target.address)).collect();
-    let (greedy, modest) = (authority.user("ann"), authority.user("bob"));
+    let greedy = authority.user("ann");
+    let modest = authority.user("bob");
     let mut early = relay.relay(&modest, (HOME, &members[0]), Service::Kv).await.unwrap();
     let mut held = Vec::new();
     for member in members.iter().flat_map(|member| [member; ROOM / 2]) {
@@ -333,8 +345,10 @@ async fn one_user_cannot_fill_a_small_relay() {
 #[tokio::test]
 async fn one_address_has_only_so_many_dials_in_progress() {
     let authority = Authority::new(false);
-    let (relay, (_port, address)) = (server(&authority, HOME).await, silent().await);
-    let (member, root) = (relay.add(&address), authority.root());
+    let relay = server(&authority, HOME).await;
+    let (_port, address) = silent().await;
+    let member = relay.add(&address);
+    let root = authority.root();
     let attempts =
         (0..=ADDRESS_DIALS_MAX).map(|_| relay.relay(&root, (HOME, &member), Service::Kv));
     let outcomes = join_all(attempts).await;
@@ -345,7 +359,8 @@ async fn one_address_has_only_so_many_dials_in_progress() {
 #[tokio::test]
 async fn revoking_at_the_target_ends_a_relayed_connection_even_if_its_client_does_not_read() {
     let authority = Authority::new(true);
-    let ((relay, target, member), thief) = (small_relay(&authority).await, authority.root());
+    let (relay, target, member) = small_relay(&authority).await;
+    let thief = authority.root();
     let mut unread = relay.relay(&thief, (HOME, &member), Service::Kv).await.unwrap();
     // More answers than the sockets can buffer.
     target.nodes.lock().push((NodeId(9), "x".repeat(100_000)));
@@ -365,11 +380,14 @@ async fn revoking_at_the_target_ends_a_relayed_connection_even_if_its_client_doe
 #[tokio::test]
 async fn an_attempt_to_reach_a_silent_target_ends_when_the_client_hangs_up() {
     let authority = Authority::new(false);
-    let (relay, (port, address)) = (server(&authority, HOME).await, silent().await);
-    let (member, root) = (relay.add(&address), authority.root());
+    let relay = server(&authority, HOME).await;
+    let (port, address) = silent().await;
+    let member = relay.add(&address);
+    let root = authority.root();
     let relayed = async {
         loop {
-            let (mut stream, mut hello) = (port.accept().await.unwrap().0, [0; HELLO_BYTES]);
+            let mut stream = port.accept().await.unwrap().0;
+            let mut hello = [0; HELLO_BYTES];
             stream.read_exact(&mut hello).await.unwrap();
             if hello[10] == Service::Relayed as u8 {
                 return stream;
@@ -387,7 +405,8 @@ async fn an_attempt_to_reach_a_silent_target_ends_when_the_client_hangs_up() {
 #[tokio::test]
 async fn clients_that_hold_connections_or_handshakes_lock_nobody_out() {
     let authority = Authority::new(false);
-    let (relay, anybody) = (node(&authority, HOME).await, authority.root());
+    let relay = node(&authority, HOME).await;
+    let anybody = authority.root();
     let reach = || relay.relay(&anybody, (HOME, &Member::Beside), Service::Kv);
     let mut held = Vec::new();
     for _ in 0..CLIENT_CONNECTIONS_MAX {

@@ -51,7 +51,8 @@ impl Replica {
         self.commit(append.committed, effects);
         match append.round {
             Some(number) => {
-                let (promise, at) = (append.promise, append.committed);
+                let promise = append.promise;
+                let at = append.committed;
                 self.queue_round(Round { call, promise, number, at, last, room }, effects);
             }
             None => {
@@ -100,7 +101,9 @@ impl Replica {
     /// Answers the rounds whose entry is applied, once the promise that they are answered under is durable. Refuses
     /// those of a superseded coordinator. Without a state there is nothing to wait for.
     pub(super) fn answer_rounds(&mut self, effects: &mut Vec<Effect>) {
-        let (applied, durable, promised) = (self.applied, self.durable, self.log.meta.promised);
+        let applied = self.applied;
+        let durable = self.durable;
+        let promised = self.log.meta.promised;
         let promise_is_durable = self.promised_at <= self.done;
         let has_state = self.has_state();
         let mut waiting = VecDeque::new();
@@ -173,7 +176,8 @@ impl Replica {
         let mut ops = Vec::new();
         self.raise_promise(append.promise, &mut ops);
         if let (Some(first), Some(last)) = (fresh.first(), fresh.last()) {
-            let (start, last) = (first.start, last.entry.id);
+            let start = first.start;
+            let last = last.entry.id;
             self.forget_after(prev);
             ops.push(LogOp::Append { prev, batch: append.batch.slice(start..), last });
         }

@@ -145,7 +145,8 @@ impl Replica {
         } else if snapshot > self.log.meta.durable_applied {
             ops.push(LogOp::DurableApplied(snapshot));
         }
-        (self.applied, self.durable_applied) = (snapshot, snapshot);
+        self.applied = snapshot;
+        self.durable_applied = snapshot;
         self.committed = self.committed.max(snapshot);
         self.submit(ops, Vec::new(), effects);
         self.apply(effects);

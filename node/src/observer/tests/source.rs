@@ -50,7 +50,8 @@ impl Source {
         let view = View { incarnation, epoch: last.epoch, coordinator, members };
         let entries = entries(&ids, &view, args)?;
 
-        let (mut store, mut epochs) = (Store::new(), EpochIndex::empty(base));
+        let mut store = Store::new();
+        let mut epochs = EpochIndex::empty(base);
         for entry in &entries {
             if entry.id <= applied {
                 store.apply(entry.clone());
@@ -94,7 +95,8 @@ impl Source {
 
     /// Runs the node until it has answered.
     pub(super) fn answer(&mut self, request: SourceRequest) -> SourceResponse {
-        let (request, mut now) = (Request::Source(request), self.driver.now());
+        let request = Request::Source(request);
+        let mut now = self.driver.now();
         let mut input = Input::Request { call: CallId(1), request, deadline: now };
         loop {
             self.driver.take(now, std::mem::replace(&mut input, Input::Tick), &mut Unwatched);
@@ -129,7 +131,8 @@ fn entry_ids(args: &mut Args<'_>) -> ScriptResult<Vec<EntryId>> {
 
 /// Only the last barrier has the view, and so the incarnation.
 fn entries(ids: &[EntryId], view: &View, args: &mut Args<'_>) -> ScriptResult<Vec<Entry>> {
-    let (raise, prefix) = (args.key("raise")?, args.text("prefix").unwrap_or_default());
+    let raise = args.key("raise")?;
+    let prefix = args.text("prefix").unwrap_or_default();
     let access: Option<EntryId> = args.key("access")?;
     let entry = |(prev, id): (&EntryId, &EntryId)| {
         let command = if Some(*id) == raise {

@@ -19,7 +19,8 @@ fn command(runner: &Runner, rng: &mut SeededRng) -> String {
     // Not every caller has heard of the newest epoch.
     let active = state.active.as_ref().filter(|_| rng.below(2) == 0);
     let Promise { epoch, coordinator } = active.map_or(state.newest, View::promise);
-    let (process, is_rare) = (rng.below(40), rng.below(4) == 0);
+    let process = rng.below(40);
+    let is_rare = rng.below(4) == 0;
     match rng.below(20) {
         0..=2 if let Some((Ticket(ticket), _)) = rng.pick(&runner.issued) => {
             format!("persisted {ticket}")
@@ -42,7 +43,8 @@ fn command(runner: &Runner, rng: &mut SeededRng) -> String {
         }
         12 if let Some(known) = state.directory.get(&node) => {
             let disk_id = char::from(u8::try_from(known.disk_id.0).unwrap());
-            let (floor, incarnation) = (known.floor, rng.below(state.incarnation.0 + 1));
+            let floor = known.floor;
+            let incarnation = rng.below(state.incarnation.0 + 1);
             let flag = if is_rare { one_of(rng, "marked=|gone=") } else { "" };
             let process = format!("process={process} {flag}");
             format!(
@@ -79,7 +81,8 @@ fn no_order_of_events_breaks_a_promise() {
     let mut activated = BTreeSet::new();
     for seed in alone.map_or(0..SEEDS, |seed| seed..seed + 1) {
         println!("SEED={seed}");
-        let (mut runner, mut rng) = (Runner::new(), SeededRng::new(seed));
+        let mut runner = Runner::new();
+        let mut rng = SeededRng::new(seed);
         for _ in 0..STEPS {
             runner.hold = true;
             // After a pause of the server, several time limits may be over at once.
