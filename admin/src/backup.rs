@@ -232,7 +232,8 @@ impl Backup {
             return Ok(());
         };
         if is_first && !self.is_plain {
-            let (ttls, has_quotas) = (self.read_leases().await?, self.has_quotas().await?);
+            let ttls = self.read_leases().await?;
+            let has_quotas = self.has_quotas().await?;
             self.writer.begin(&self.as_of(), ttls, has_quotas);
         }
         self.read_other_leases(&items).await?;
@@ -296,7 +297,8 @@ impl Backup {
         match self.listing.next().await {
             Ok(Some(items)) => self.writer.users(&items),
             Ok(None) => {
-                (self.stage, self.has_users) = (Stage::End, true);
+                self.stage = Stage::End;
+                self.has_users = true;
                 // Each shard has settings of its own. A backup has those of the first.
                 let first =
                     self.client.shard(ShardId::FIRST).unwrap_or_else(|_| self.client.clone());

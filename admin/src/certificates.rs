@@ -257,9 +257,10 @@ mod tests {
         assert!(issued("Ann.B", true).unwrap_err().to_string().contains("not a valid name"));
         for (name, client) in [("ann", true), ("Machine.1", false)] {
             issued(name, client).unwrap();
-            let (directory, file) =
-                (dir.path().join(name), dir.path().join(name).join(CERTIFICATE));
-            let (text, first) = (fs::read(&file).unwrap(), read_certificate(&file).unwrap());
+            let directory = dir.path().join(name);
+            let file = dir.path().join(name).join(CERTIFICATE);
+            let text = fs::read(&file).unwrap();
+            let first = read_certificate(&file).unwrap();
             assert_eq!(first.0.name().map(Name::as_str), client.then_some(name));
             assert_ne!(first.1.issued(), Timestamp(0));
             renew(dir.path(), &directory, 2).unwrap();

@@ -209,7 +209,8 @@ impl<'a> Registry<'a> {
     }
 
     async fn remove_one(&self, parts: Parts) -> Result<(), AdminError> {
-        let (name, Parts { server, nodes }) = (parts.name(), parts);
+        let name = parts.name();
+        let Parts { server, nodes } = parts;
         let certificate = self.certificate(&nodes).await?;
         self.command(AdminCommand::RemoveMachine { server, nodes: nodes.clone() }).await?;
         let is_gone =
@@ -299,7 +300,8 @@ impl<'a> Registry<'a> {
     #[boxed(?Send)]
     pub async fn drain(&self, machine: &Machine) -> Result<(), AdminError> {
         let parts = Parts::of(machine, &self.status().await?)?;
-        let (name, node) = (parts.name(), parts.nodes.iter().last());
+        let name = parts.name();
+        let node = parts.nodes.iter().last();
         let health = Health::take(&self.client, self.timeout).await;
         if let Some(why) = health.outage() {
             return Err(AdminError::unavailable(format!("the cluster does not serve: {why}")));

@@ -111,8 +111,10 @@ impl<'a> Operator<'a> {
         let mut named = BTreeMap::new();
         add_named(&mut named, self.known_nodes());
         let mut asked: BTreeSet<_> = given.iter().chain(named.keys()).cloned().collect();
-        let (mut servers, mut statuses) = (Vec::new(), BTreeMap::new());
-        let (mut silent, mut servers_of_nodes) = (BTreeMap::new(), BTreeSet::new());
+        let mut servers = Vec::new();
+        let mut statuses = BTreeMap::new();
+        let mut silent = BTreeMap::new();
+        let mut servers_of_nodes = BTreeSet::new();
         let mut other_seats = BTreeSet::new();
         // Each further round asks the processes that became known in the one before.
         for _ in 0..STATUS_ROUNDS {
@@ -192,7 +194,8 @@ impl<'a> Operator<'a> {
 
     /// Asks a process for its status. Unless it is known to be a node, it may be a server.
     async fn probe(self, address: &str, is_node: bool, timeout: Duration) -> Probed {
-        let (links, deadline) = (self.links(), deadline_after(timeout));
+        let links = self.links();
+        let deadline = deadline_after(timeout);
         if !is_node {
             let server = RegistryClient::from(links.registry(address));
             match server.status(until(deadline)).await.map_err(unwrap_error) {

@@ -37,13 +37,15 @@ impl Usage {
         for node in &health.found.nodes {
             let is_newest = node.status.as_ref().is_ok_and(|status| status.node == newest.node);
             if is_newest || (newest.access_is_on && node.status.is_ok()) {
-                let (client, address) = (client.clone(), node.address.clone());
+                let client = client.clone();
+                let address = node.address.clone();
                 calls.spawn(async move {
                     (is_newest, Operator::new(&client).metrics_of(&address, timeout).await)
                 });
             }
         }
-        let (mut all, mut quotas) = (Vec::new(), Vec::new());
+        let mut all = Vec::new();
+        let mut quotas = Vec::new();
         for (is_newest, metrics) in calls.join_all().await {
             let Ok(metrics) = metrics else { continue };
             all.extend(metrics.costliest.into_iter().filter(|_| newest.access_is_on));

@@ -65,7 +65,8 @@ fn run(args: &Start) -> Result<Code, Failure> {
     }
     let mut shards = Shards::plan(args)?;
     let (mut cluster, nodes) = plan(args)?;
-    let (dir, scratch) = (cluster.dir.clone(), cluster.runtime.scratch.clone());
+    let dir = cluster.dir.clone();
+    let scratch = cluster.runtime.scratch.clone();
     let tracing = Tracing { trace: cluster.runtime.trace.clone(), trace_name: None };
     let _trace = logging::trace_only("up", &tracing);
     let outcome = block_on(async {

@@ -160,7 +160,8 @@ impl Client {
 
     /// A fresh token for a change of this key: see [`WriteOptions::token`].
     pub async fn token(&self, key: impl Into<Key>) -> Result<Token, Error> {
-        let (key, deadline) = (key.into(), deadline_after(self.requester.timeout));
+        let key = key.into();
+        let deadline = deadline_after(self.requester.timeout);
         self.router().shard_of(&key, self.requester.timeout).await?.token(time_left(deadline)).await
     }
 

@@ -94,7 +94,8 @@ impl CursorReader {
         ttl: Duration,
     ) -> Result<Option<Self>, Error> {
         let lease = Lease::grant(requester, ttl, |_| Some(range.first().clone())).await?;
-        let (name, range) = (name.clone(), range.clone());
+        let name = name.clone();
+        let range = range.clone();
         let holder = lease.id();
         let take =
             SetCursor { name: name.clone(), range: range.clone(), holder, from: None, to: None };
@@ -142,7 +143,8 @@ impl CursorReader {
             if is_expired || self.lease.ended().now_or_never().is_some() {
                 return Ok(Delivery::Ended);
             }
-            let (wants_move, due) = (self.progress.wants_move(), self.moved_at + MOVE_INTERVAL);
+            let wants_move = self.progress.wants_move();
+            let due = self.moved_at + MOVE_INTERVAL;
             if wants_move && Instant::now() >= due {
                 match self.move_to(self.progress.finished()).await {
                     Ok(()) => {}
@@ -260,7 +262,8 @@ impl CursorReader {
     async fn move_to(&mut self, to: Revision) -> Result<(), Error> {
         while self.progress.stored < to {
             self.moved_at = Instant::now();
-            let (operation, options) = (self.move_operation(to), self.requester.change_options());
+            let operation = self.move_operation(to);
+            let options = self.requester.change_options();
             let moved = Cursors::new(&self.requester.router).change(operation, options).await;
             self.progress.stored = moved.or_else(moved_to)?;
         }

@@ -39,7 +39,8 @@ impl Lease {
         ttl: Duration,
         key_of: impl Fn(LeaseId) -> Option<Key>,
     ) -> Result<Self, Error> {
-        let (ttl, begun) = (millis(ttl), Instant::now());
+        let ttl = millis(ttl);
+        let begun = Instant::now();
         if ttl.0 == 0 {
             return Err(Error::invalid("a lease must live for at least a millisecond"));
         }
@@ -54,7 +55,8 @@ impl Lease {
             }
         };
         let (renewed, alive_until) = watch::channel(after(begun, ttl.into()));
-        let (requester, key) = (requester.clone(), key_of(id));
+        let requester = requester.clone();
+        let key = key_of(id);
         let renewing = renew(requester.clone(), id, key.clone(), ttl.into(), renewed);
         let mut renewals = JoinSet::new();
         renewals.spawn(essential("the renewal of a lease", renewing));

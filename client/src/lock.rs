@@ -85,7 +85,8 @@ impl Election {
         let turn = async {
             let written =
                 requester.router.txn_with(Txn::of([put]), requester.change_options()).await?;
-            let (queue, token) = (LockQueue::new(&requester.router, name), written.result.revision);
+            let queue = LockQueue::new(&requester.router, name);
+            let token = written.result.revision;
             match queue.wait_for_turn(&key, token, wait.map(deadline_after)).await? {
                 Turn::Ours => Ok(Some(token)),
                 Turn::TimedOut => Ok(None),
@@ -134,7 +135,8 @@ impl Lock {
 
     /// Waits until the holder must stop: the lock is lost, is asked for, or may be lost within `margin`.
     pub async fn lost_within(&mut self, margin: Duration) -> Loss {
-        let (token, lease) = (self.token, self.lease.id());
+        let token = self.token;
+        let lease = self.lease.id();
         let taken = wait_for_key(&self.requester.router, &self.key, |item| match item {
             Some(item) if item.created == token && item.lease == lease => {
                 (item.modified > token).then_some(Loss::Asked)

@@ -91,7 +91,8 @@ impl WriteOptions {
     pub(crate) fn into_request(self, key: &Key, operation: Operation) -> (Txn, ChangeOptions) {
         let mut txn = Txn::of([operation]);
         if let Some(revision) = self.revision {
-            let (range, target) = (Range::Key(key.clone()), Target::Modified(revision));
+            let range = Range::Key(key.clone());
+            let target = Target::Modified(revision);
             txn.otherwise.push(Operation::Get(Get { keys_only: true, ..Get::of(range.clone()) }));
             txn.compares.push(Compare { range, relation: Relation::Equal, target });
         }

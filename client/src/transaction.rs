@@ -82,7 +82,8 @@ where
     Running: Future<Output = Result<T, E>>,
 {
     let deadline = deadline_after(requester.timeout);
-    let (mut ranges, mut conflicts) = (Vec::new(), 0);
+    let mut ranges = Vec::new();
+    let mut conflicts = 0;
     loop {
         let transaction = match Transaction::begin(requester, ranges).await {
             Ok(transaction) => transaction,
@@ -191,11 +192,14 @@ impl Transaction {
     async fn begin(requester: &Requester, ranges: Vec<Range>) -> Result<Self, Error> {
         let mut cut = Cut::default();
         if !ranges.is_empty() && requester.router.is_sharded() {
-            let (txn, deadline) = (cut_of_ranges(ranges), deadline_after(requester.timeout));
+            let txn = cut_of_ranges(ranges);
+            let deadline = deadline_after(requester.timeout);
             cut =
                 requester.router.read_in_shards(&txn, requester.read_options(), deadline).await?.1;
         }
-        let (requester, revision, recorded) = (requester.clone(), None.into(), Mutex::default());
+        let requester = requester.clone();
+        let revision = None.into();
+        let recorded = Mutex::default();
         Ok(Self(Arc::new(Run { requester, revision, cut, recorded })))
     }
 
@@ -247,7 +251,8 @@ impl Transaction {
     async fn fetch_from_shards(&self, range: Range, deadline: Instant) -> Result<Vec<Item>, Error> {
         let Run { requester: Requester { router, .. }, cut, recorded, .. } = &*self.0;
         let options = ReadOptions::default().timeout(time_left(deadline));
-        let (get, is_in_cut) = (Get::of(range.clone()), cut.covers(&range));
+        let get = Get::of(range.clone());
+        let is_in_cut = cut.covers(&range);
         let (items, moment) = if matches!(range, Range::Key(_)) && !is_in_cut {
             let txn = Txn::of([Operation::Get(get)]);
             let (mut found, moment) = router.read_in_shards(&txn, options, deadline).await?;
@@ -275,7 +280,8 @@ impl Transaction {
     async fn check_reads(&self) -> Result<Verdict, Error> {
         let recorded = std::mem::take(&mut *self.0.recorded.lock());
         let moments = recorded.fresh_reads + usize::from(recorded.has_used_snapshot);
-        let (requester, seen) = (&self.0.requester, recorded.seen);
+        let requester = &self.0.requester;
+        let seen = recorded.seen;
         let is_valid = match moments {
             _ if recorded.is_outdated => false,
             0 | 1 => true,
@@ -314,7 +320,8 @@ impl Transaction {
     }
 
     async fn holds(&self, compares: Vec<Compare>) -> Result<bool, Error> {
-        let (requester, txn) = (&self.0.requester, Txn { compares, ..Txn::default() });
+        let requester = &self.0.requester;
+        let txn = Txn { compares, ..Txn::default() };
         Ok(requester.router.query(txn, requester.read_options()).await?.result.succeeded)
     }
 }

@@ -41,9 +41,11 @@ pub(crate) fn start_etcd(
     let process = assembly.process;
     let Some(port) = process.open_gateway_port(address, "--etcd")? else { return Ok(()) };
     process.say(&format!("etcd's clients reach it at {address}"));
-    let (node, number) = (assembly.node.clone(), port.bound.port());
+    let node = assembly.node.clone();
+    let number = port.bound.port();
     node.add_status_hook(move |status| status.etcd_port = Some(number));
-    let (connect, extensions) = (assembly.connector(), assembly.added.extensions.clone());
+    let connect = assembly.connector();
+    let extensions = assembly.added.extensions.clone();
     process.spawn("etcd", move || async move {
         let client = connect()?;
         let measured = Arc::new((client.clone(), node.address().to_owned(), extensions));

@@ -44,7 +44,8 @@ impl Assembly<'_> {
     /// Returns a function that makes a router with the machine's permissions, which reaches the node without a socket.
     /// Call it on the thread that uses the router.
     pub fn connector(&self) -> impl Fn() -> Result<Router, ConnectError> + Send + use<> {
-        let (servers, cluster) = (self.servers.clone(), self.cluster.clone());
+        let servers = self.servers.clone();
+        let cluster = self.cluster.clone();
         let node = self.node.clone();
         move || quorate_gateway::connect(&servers, &cluster, &node)
     }

@@ -74,7 +74,8 @@ impl Machine {
         let number = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
         let number = number.unwrap_or(DEFAULT_PORT);
         let listen = self.listen.as_deref().map_or(address.clone(), |at| with_port(at, number));
-        let (node_address, node_listen) = (next_port(address)?, next_port(&listen)?);
+        let node_address = next_port(address)?;
+        let node_listen = next_port(&listen)?;
         let role = Role { name: "machine", listen: &listen, certificate: Some(Principal::Machine) };
         let (mut process, port) =
             Process::start(&role, mode, self.options, |_| Ok(address.clone()))?;

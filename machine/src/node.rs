@@ -122,7 +122,8 @@ async fn run_until(
     stop: Stop,
 ) -> Result<(), Error> {
     let listener = port.into_listener()?;
-    let (mut standing, may_be_shard) = (config.own.standing(), config.may_be_shard);
+    let mut standing = config.own.standing();
+    let may_be_shard = config.may_be_shard;
     // Spawned, because tokio polls the sockets whenever the future of `block_on` itself wakes up. That costs a system
     // call each time.
     let role = match is_observer {

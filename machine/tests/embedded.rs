@@ -82,7 +82,8 @@ async fn wait_for_readyz(address: &str, wanted: &str) {
 
 #[tokio::test]
 async fn readyz_fails_while_a_thread_makes_no_progress() {
-    let (data, http) = (tempfile::tempdir().unwrap(), address(7_112));
+    let data = tempfile::tempdir().unwrap();
+    let http = address(7_112);
     let (hang, hangs) = oneshot::channel();
     let mut machine = Machine::new(&address(7_110), data.path());
     machine.options.stall_timeout = Duration::from_secs(2);

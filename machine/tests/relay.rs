@@ -59,7 +59,8 @@ async fn each_port_relays_to_each_server_and_node_unless_that_is_turned_off() {
     });
     let (id, near) = identity(first).await;
     let (_, far) = identity(closed).await;
-    let (kv, registry) = (Hello::new(Service::Kv, id), Hello::new(Service::Registry, id));
+    let kv = Hello::new(Service::Kv, id);
+    let registry = Hello::new(Service::Registry, id);
     let nodes = [near, far].map(|node| (kv, Member::Node(node)));
     let servers = cluster.clone().map(|at| (registry, Member::Listed(at)));
     for relay in [first, &node_beside(first).unwrap(), witness] {

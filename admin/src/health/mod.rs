@@ -119,7 +119,8 @@ impl Health {
         for node in view.iter().flat_map(|view| view.members.iter()) {
             if !found.nodes.iter().any(|report| report.node == Some(node)) {
                 let status = Err("no answering process knows its address".to_owned());
-                let (node, address) = (Some(node), String::new());
+                let node = Some(node);
+                let address = String::new();
                 found.nodes.push(NodeReport { node, address, status });
             }
         }

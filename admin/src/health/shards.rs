@@ -74,7 +74,8 @@ impl ShardsHealth {
         let mut all = Vec::new();
         let mut warn = |what, remedy: &str| all.push(Warning { what, remedy: remedy.to_owned() });
         for shard in self.iter() {
-            let (id, keys) = (shard.id, shard.keys_text());
+            let id = shard.id;
+            let keys = shard.keys_text();
             if id != self.own {
                 let see = format!("see `quorate doctor --server {}`", shard.addresses.join(","));
                 if shard.health.is_unknown() {

@@ -12,7 +12,8 @@ use quorate_client::router::EntryId;
 
 fn view(epoch: u64, coordinator: u32) -> View {
     let members = [1, 2, 3].map(NodeId).into_iter().collect();
-    let (epoch, coordinator) = (Epoch(epoch), NodeId(coordinator));
+    let epoch = Epoch(epoch);
+    let coordinator = NodeId(coordinator);
     View { incarnation: Incarnation(0), epoch, coordinator, members }
 }
 
@@ -98,7 +99,8 @@ fn every_member_is_listed_and_a_returning_one_is_joining() {
     let nodes = vec![joining, node(2, Role::Member, Some(view(3, 1)), 9)];
     let server =
         Err(NoServer::Unreachable(ConnectError::Unavailable { why: "nobody listens".to_owned() }));
-    let (cluster, silent) = (None, Default::default());
+    let cluster = None;
+    let silent = Default::default();
     let health = Health::of(ClusterStatus {
         cluster,
         server,
@@ -242,7 +244,9 @@ fn from_outside(answering: &[u32]) -> ClusterStatus {
     server.servers = [1, 2, 3].map(seat).to_vec();
     server.nodes = [1, 2, 3].map(register).into_iter().collect();
     server.heard_ms_ago = [1, 2, 3].map(|id| (NodeId(id), 300)).to_vec();
-    (server.leads, server.size, server.copies) = (true, 3, 2);
+    server.leads = true;
+    server.size = 3;
+    server.copies = 2;
     ClusterStatus { is_outside: true, ..found }
 }
 
@@ -252,7 +256,8 @@ fn server_of(found: &mut ClusterStatus) -> &mut ServerStatus {
 
 fn as_follower(found: &mut ClusterStatus) {
     let server = server_of(found);
-    (server.leads, server.heard_ms_ago) = (false, Vec::new());
+    server.leads = false;
+    server.heard_ms_ago = Vec::new();
 }
 
 /// Every answering node suspects these.
@@ -353,7 +358,8 @@ fn report(observer: u128, heard_s_ago: u64) -> ObserverReport {
 fn reporting(id: NodeId, role: Role, observers: Vec<ObserverReport>) -> NodeReport {
     let mut found = node(id.0, role, Some(view(3, 1)), 9);
     let status = found.status.as_mut().unwrap();
-    (status.revision, status.observers) = (Revision(100), observers);
+    status.revision = Revision(100);
+    status.observers = observers;
     found
 }
 

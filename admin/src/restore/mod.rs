@@ -102,7 +102,8 @@ impl Restore<'_> {
     /// Checks the whole file, and then writes it to the cluster. Messages call it `file`.
     #[boxed(?Send)]
     pub async fn run(&self, opened: &File, file: &Path) -> Result<(), AdminError> {
-        let (mut checked, mut all) = (Source::new(opened, file)?, 0);
+        let mut checked = Source::new(opened, file)?;
+        let mut all = 0;
         while checked.next_key(file)?.is_some() {
             all += 1;
         }

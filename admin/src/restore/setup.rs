@@ -145,7 +145,8 @@ fn transactions(changes: Vec<AccessChange>) -> Vec<Vec<AccessChange>> {
         changes.into_iter().partition(|change| last.iter().any(|key| restores(change, key)));
     sorted.extend(others);
     // They are filled from the last one back, so that those two stay together.
-    let (mut all, mut room): (Vec<Vec<_>>, _) = (Vec::new(), 0);
+    let mut all: Vec<Vec<_>> = Vec::new();
+    let mut room = 0;
     for change in sorted {
         let bytes = match &change {
             AccessChange::Restore { key, value } => key.len() + value.len() + RECORD_OVERHEAD,
@@ -195,7 +196,8 @@ mod tests {
             value: vec![0; bytes].into(),
         };
         let user = |name: &str, bytes| record(SystemKey::User(name.parse().unwrap()), bytes);
-        let (switch, root) = (record(SystemKey::Switch, 0), user("root", 1));
+        let switch = record(SystemKey::Switch, 0);
+        let root = user("root", 1);
         let of = |bytes| {
             transactions(vec![switch.clone(), user("ann", bytes), root.clone(), user("zoe", bytes)])
         };

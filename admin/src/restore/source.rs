@@ -66,7 +66,9 @@ impl Source {
     /// The writes of the next transaction, and the number of keys that were read for them; zero at the end.
     fn next_batch(&mut self, file: &Path) -> Result<(Vec<Put>, u64), AdminError> {
         // A transaction changes a key only once. If several lines have the same key, the last one counts.
-        let (mut batch, mut count, mut bytes) = (BTreeMap::new(), 0, 0);
+        let mut batch = BTreeMap::new();
+        let mut count = 0;
+        let mut bytes = 0;
         while count < BATCH_KEYS && bytes < BATCH_BYTES {
             let Some(put) = self.next_key(file)? else { break };
             count += 1;

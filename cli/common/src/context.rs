@@ -129,7 +129,8 @@ impl Contexts {
 
     fn print(&self, format: Format, local: Option<&Path>) -> Result<(), Failure> {
         let (used, warning) = self.in_use(local);
-        let (mut rows, mut lines) = (Vec::new(), String::new());
+        let mut rows = Vec::new();
+        let mut lines = String::new();
         for (name, Context { server, tls, user }) in &self.contexts {
             let is_current = self.current.as_ref() == Some(name);
             let is_used = used.as_ref() == Some(name);

@@ -81,7 +81,8 @@ pub fn options_after_command(root: &clap::Command, words: &[OsString]) -> Vec<Os
         count += width;
     }
     let (options, rest) = words.split_at(count.min(words.len()));
-    let (mut command, mut depth) = (root, 0);
+    let mut command = root;
+    let mut depth = 0;
     while let Some(inner) = rest.get(depth).and_then(|word| command.find_subcommand(word)) {
         command = inner;
         depth += 1;

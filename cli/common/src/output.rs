@@ -28,7 +28,8 @@ pub struct CommandOutput {
 impl CommandOutput {
     /// Done, without data.
     pub fn done(note: impl Into<String>, json: impl Serialize) -> Self {
-        let (note, origin) = (note.into(), String::new());
+        let note = note.into();
+        let origin = String::new();
         Self { data: None, note, json: to_json(json), code: Code::Done, origin }
     }
 

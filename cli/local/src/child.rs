@@ -110,7 +110,8 @@ impl ChildProcess {
     pub(crate) fn failed(&self, why: &str) -> Failure {
         let tail = tail(&self.log);
         let tail = if tail.is_empty() { "(nothing)".to_owned() } else { tail };
-        let (Self { role, slot, .. }, log) = (self, self.log.display());
+        let Self { role, slot, .. } = self;
+        let log = self.log.display();
         Failure::unavailable(format!("{role} {slot} {why}; the end of {log}:\n{tail}"))
     }
 }

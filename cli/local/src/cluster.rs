@@ -225,7 +225,8 @@ impl Cluster {
         });
         self.observers.retain_mut(|started| {
             let Ok(Some(status)) = started.child.try_wait() else { return true };
-            let (slot, pid) = (started.slot, started.child.id());
+            let slot = started.slot;
+            let pid = started.child.id();
             print_message(&format!("observer {slot} (process {pid}) ended: {status}"));
             false
         });
@@ -240,7 +241,8 @@ impl Cluster {
         alphanumeric: bool,
     ) -> Result<(), Failure> {
         let program = std::env::current_exe().map_err(Failure::cannot("find this program"))?;
-        let (files, name) = (self.files().to_owned(), format!("node-{slot}"));
+        let files = self.files().to_owned();
+        let name = format!("node-{slot}");
         let mut command = Command::new(program);
         command.args(["serve", "--listen", server, "--cluster", &self.runtime.servers.join(",")]);
         command.arg("--data").arg(files.join(&name)).args(["--log", &self.runtime.log]);

@@ -47,7 +47,8 @@ impl Cluster {
     /// Returns its address.
     fn start_observer(&mut self, slot: u32) -> Result<String, Failure> {
         let program = std::env::current_exe().map_err(Failure::cannot("find this program"))?;
-        let (files, name) = (self.files().to_owned(), format!("observer-{slot}"));
+        let files = self.files().to_owned();
+        let name = format!("observer-{slot}");
         let machines = self.runtime.addresses();
         let before = self.runtime.observers.iter().find(|it| it.slot == slot);
         let listen = ports::for_observer(slot, before.map(|it| it.address.clone()), &machines)?;

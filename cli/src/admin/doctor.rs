@@ -165,7 +165,8 @@ async fn check_shards(
             if is_refused { "log in with --user root" } else { CHECK_NETWORK },
         )]);
     }
-    let (mut findings, mut revoked) = (Vec::new(), Vec::new());
+    let mut findings = Vec::new();
+    let mut revoked = Vec::new();
     for shard in shards.iter().filter(|it| it.health.reached()) {
         let client = client.shard(shard.id)?;
         if shard.id != shards.own {
@@ -455,7 +456,8 @@ fn node_findings(
     }
     let state_max = metrics.state_bytes_max.min(status.state_bytes_max);
     if status.live_bytes.saturating_mul(10) > state_max.saturating_mul(8) {
-        let (bytes, max) = (status.live_bytes >> 20, state_max >> 20);
+        let bytes = status.live_bytes >> 20;
+        let max = state_max >> 20;
         let what = format!("{name}: the state takes {bytes} MiB, and may take {max} MiB");
         findings.push(bad(what, MAKE_ROOM));
     }
@@ -482,7 +484,8 @@ mod tests {
 
     #[test]
     fn a_node_that_is_still_joining_is_not_judged_by_empty_measurements() {
-        let (status, settings) = (NodeStatus::default(), Settings::default());
+        let status = NodeStatus::default();
+        let settings = Settings::default();
         let findings = node_findings("n2", &status, &Metrics::default(), u64::MAX, &settings);
         let found: Vec<_> = findings.iter().map(|finding| finding.what.as_str()).collect();
         assert_eq!(found, ["n2: sends no measurements"]);

@@ -61,7 +61,8 @@ async fn show(client: &Router, target: &Target, args: &Status) -> Result<(), Fai
     let shards = ShardsHealth::take(client, &health, args.timeout).await;
     print(&health, shards.as_ref(), &usage, format)?;
     if args.verbose && format == Format::Text && health.reached() {
-        let (cluster, state) = (cluster_details(&health), state_details(&health, &usage.costliest));
+        let cluster = cluster_details(&health);
+        let state = state_details(&health, &usage.costliest);
         print_data(format!("\n{cluster}{state}\n{}", node_details(&health)))?;
     }
     judge(&health, shards.as_ref()).map_err(|failure| match health.reached() {
@@ -86,7 +87,8 @@ pub(crate) fn print(
         }
         Format::Text => {
             let machines = machine_table::rows(health);
-            let (summary, table) = (summary(health, &machines), machine_table::text(&machines));
+            let summary = summary(health, &machines);
+            let table = machine_table::text(&machines);
             let of_shards = shards.into_iter().flat_map(shard_table::summary);
             let summary: String =
                 [summary].into_iter().chain(of_shards.map(|it| it + "\n")).collect();

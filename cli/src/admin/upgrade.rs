@@ -66,7 +66,8 @@ pub(super) fn newest_known(health: &Health) -> Option<u32> {
 
 /// Says so if a node knows newer rules than the cluster follows.
 pub(crate) fn unfinished(health: &Health) -> Option<String> {
-    let (rules, known) = (health.newest_state()?.rules, newest_known(health)?);
+    let rules = health.newest_state()?.rules;
+    let known = newest_known(health)?;
     (0 < rules && rules < known).then(|| format!("the rules are at version {rules} of {known}"))
 }
 

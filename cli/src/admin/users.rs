@@ -55,7 +55,8 @@ pub(crate) async fn user(command: UserCommand, args: &OperatorArgs) -> Result<Co
         UserCommand::Grant(args) => users.change(vec![role(args, true)]).await?,
         UserCommand::Revoke(args) => users.change(vec![role(args, false)]).await?,
         UserCommand::List(output) => {
-            let (client, options) = (&users.client, users.read_options());
+            let client = &users.client;
+            let options = users.read_options();
             let all = Access::new(client).users(options).await?;
             print_data(match output.format() {
                 Format::Text => list(&all, &Access::new(client).roles(options).await?),

@@ -183,7 +183,8 @@ impl Run {
                     load.write(client, key, offset, load.plan.timeout).await
                 }
             };
-            let (ended, mut tally) = (Instant::now(), self.tally());
+            let ended = Instant::now();
+            let mut tally = self.tally();
             (0..count).for_each(|_| tally.count(reads, start, ended, outcome.as_ref().err()));
         }
     }

@@ -97,7 +97,8 @@ async fn clean(target: &Target, timeout: Duration) -> Result<Code, Failure> {
 
 /// Connects, tries one write, and writes all keys if the workload reads.
 async fn prepare(plan: Bench, target: &Target) -> Result<Arc<Load>, Failure> {
-    let (timeout, connections) = (plan.timeout, plan.connections());
+    let timeout = plan.timeout;
+    let connections = plan.connections();
     let mut load = Load::new(plan, target.connect(timeout).await?);
     load.write_first(0).await.map_err(explain)?;
 

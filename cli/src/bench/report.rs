@@ -65,7 +65,8 @@ impl Tally {
     ) {
         self.unanswered -= 1;
         let is_in = |at: Instant| self.begin <= at && at < self.end;
-        let (started_in_time, ended_in_time) = (is_in(start), is_in(ended));
+        let started_in_time = is_in(start);
+        let ended_in_time = is_in(ended);
         let counted = if is_read { &mut self.reads } else { &mut self.writes };
         counted.answered_in_time += u64::from(error.is_none() && ended_in_time);
         if !started_in_time {
@@ -178,7 +179,9 @@ impl Report {
 
     pub(crate) fn text(&self) -> String {
         let Self { plan, tally, interrupted } = self;
-        let (reads, keys, bytes) = (plan.reads_percent(), plan.keys, plan.value_bytes);
+        let reads = plan.reads_percent();
+        let keys = plan.keys;
+        let bytes = plan.value_bytes;
         let requests = match plan.workload {
             Workload::Transfer => format!("{keys} keys"),
             _ => format!("{reads}% reads, {keys} keys, {bytes}-byte values"),

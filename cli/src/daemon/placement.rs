@@ -49,7 +49,8 @@ pub(super) fn wait_for_placement(args: &Serve) -> Result<Option<Placement>, Fail
     // Before looking for this machine in the list, so that a wrong list is reported as such.
     quorate_machine::check_ports(&listed)?;
     block_on(async {
-        let (mut signals, mut said) = (None, String::new());
+        let mut signals = None;
+        let mut said = String::new();
         loop {
             match place(args, &listed, &resolve) {
                 Ok(placement) => return Ok(Some(placement)),

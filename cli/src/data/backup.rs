@@ -42,8 +42,8 @@ pub(crate) async fn backup(
         )));
     }
     let time = jiff::Timestamp::now().strftime("%Y%m%dT%H%M%SZ");
-    let (file, format) =
-        (directory.join(format!("quorate-{time}.jsonl")), args.common.request.format());
+    let file = directory.join(format!("quorate-{time}.jsonl"));
+    let format = args.common.request.format();
     // Two runs within a second get the same name.
     write(client, args::Backup { file: file.clone(), force: true, ..args }, false).await?;
     // A damaged backup must never displace an older one.
@@ -130,7 +130,8 @@ pub(crate) fn verify(path: &Path, format: Format) -> Result<Code, Failure> {
         let why = format!("{} is not a backup, so it has no checksum to verify", file.display());
         return Err(Failure::usage(why).hint("for a receipt, use `quorate ledger verify`"));
     };
-    let (keys, as_of) = (reader.keys(), reader.as_of());
+    let keys = reader.keys();
+    let as_of = reader.as_of();
     let file = BytesField::new("file", path.as_os_str().as_encoded_bytes());
     print_data(match format {
         Format::Json => json_line(VerifiedJson { file, keys, as_of: as_of.json() }),

@@ -50,12 +50,14 @@ fn backup(named: &Path, args: &Backup, is_plain: bool) -> Result<(), Failure> {
         ))
     })?;
     let read = |get| store.read_weakly(&Txn::of([Operation::Get(get)]));
-    let (mut writer, as_of) = (BackupWriter::default(), AsOf::Revision(store.revision()));
+    let mut writer = BackupWriter::default();
+    let as_of = AsOf::Revision(store.revision());
     if !is_plain {
         let ttls = store.leases().map(|(id, lease)| (id, lease.ttl)).collect();
         writer.begin(&as_of, ttls, args.prefix.is_empty() && !store.quotas().is_empty());
     }
-    let (range, shard) = (prefix_range(&args.prefix), store.shard_status());
+    let range = prefix_range(&args.prefix);
+    let shard = store.shard_status();
     let owned = shard.as_ref().map_or_else(|| vec![Range::all()], |it| it.owned.clone());
     for part in owned.iter().filter_map(|owned| common_keys(owned, &range)) {
         each_page(&read, Get::of(part), |items| {

@@ -262,7 +262,8 @@ async fn remove(
     timeout: Duration,
 ) -> Result<Revision, Failure> {
     let missing = Error::Failed(CommandError::Cursor(name.clone(), CursorError::Missing));
-    let (mut removed, mut failure) = (None, None);
+    let mut removed = None;
+    let mut failure = None;
     for (id, shard) in shards::each(client, timeout).await? {
         match Cursors::new(&shard).remove(name, ChangeOptions::default().timeout(timeout)).await {
             Ok(revision) => removed = Some(revision),
@@ -279,7 +280,8 @@ async fn remove(
 
 /// If a shard is down, it prints the cursors of the others, and then fails.
 async fn list(client: &Router, request: RequestArgs) -> Result<(), Failure> {
-    let (mut cursors, mut outcome) = (Vec::new(), Ok(()));
+    let mut cursors = Vec::new();
+    let mut outcome = Ok(());
     for (id, shard) in shards::each(client, request.timeout).await? {
         match Cursors::new(&shard).list(request.timeout).await {
             Ok(found) => cursors.extend(found.into_iter().map(|info| (id, info))),

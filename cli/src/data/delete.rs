@@ -46,7 +46,8 @@ pub(super) async fn delete(
         return delete_key(client, &args, key, if_value).await.map(Some);
     }
     // `--all` has no prefix.
-    let (prefix, request) = (args.prefix.as_deref().unwrap_or_default(), args.common.request);
+    let prefix = args.prefix.as_deref().unwrap_or_default();
+    let request = args.common.request;
     if args.dry_run {
         return dry_run(client, prefix, request).await.map(|()| None);
     }
@@ -59,7 +60,8 @@ pub(super) async fn delete(
         progress("");
         return outcome.map(Some);
     }
-    let (first, delete) = (Key::from(prefix), Operation::Delete(Delete::of(prefix_range(prefix))));
+    let first = Key::from(prefix);
+    let delete = Operation::Delete(Delete::of(prefix_range(prefix)));
     let only_new_keys_fail = !compares.is_empty() && args.holding.holding.is_none();
     let committed = match change(client, request, (&first, &args.holding), compares, delete).await?
     {
@@ -79,8 +81,10 @@ async fn in_batches(
     args: &args::Delete,
     prefix: &str,
 ) -> Result<CommandOutput, Failure> {
-    let (request, range) = (args.common.request, prefix_range(prefix));
-    let (mut from, mut count) = (range.first().clone(), 0);
+    let request = args.common.request;
+    let range = prefix_range(prefix);
+    let mut from = range.first().clone();
+    let mut count = 0;
     let options = ReadOptions::default().timeout(request.timeout);
     loop {
         let stopped = move |failure: Failure| {
@@ -150,7 +154,8 @@ fn list_keys(client: &Router, prefix: &str, request: RequestArgs) -> Listing {
 }
 
 async fn dry_run(client: &Router, prefix: &str, request: RequestArgs) -> Result<(), Failure> {
-    let (mut listing, mut count) = (list_keys(client, prefix, request), 0);
+    let mut listing = list_keys(client, prefix, request);
+    let mut count = 0;
     while let Some(items) = listing.next().await? {
         count += items.len() as u64;
         print_data(item_lines(&items, true, request.format()))?;
@@ -168,7 +173,8 @@ async fn ask_first(
 ) -> Result<Vec<Compare>, Failure> {
     let options = ReadOptions::default().timeout(request.timeout);
     let parts = Part::all(client, prefix_range(prefix), options).await;
-    let (mut listing, mut count) = (list_keys(client, prefix, request), 0);
+    let mut listing = list_keys(client, prefix, request);
+    let mut count = 0;
     loop {
         let items = match listing.next().await {
             Ok(Some(items)) => items,

@@ -197,7 +197,8 @@ pub(crate) fn reply_to(
     note: impl Into<String>,
     fields: impl Serialize,
 ) -> CommandOutput {
-    let (revision, by) = (committed.result.revision, committed.by);
+    let revision = committed.result.revision;
+    let by = committed.by;
     let json = CommittedJson { fields, revision: revision.0 };
     CommandOutput::done(note, json).with_origin(format!("{by} answered: revision {revision}"))
 }
@@ -282,7 +283,8 @@ pub(crate) async fn list(
         None => Range::Span(args.from.unwrap_or_default().into(), args.to.map(Key::from)),
     };
     let options = read_options(common.request, consistency);
-    let (at, keys_only) = (at::revision(client, args.at, &range, options).await?, keys || count);
+    let at = at::revision(client, args.at, &range, options).await?;
+    let keys_only = keys || count;
     let get = Get { at, limit, reverse, keys_only, ..Get::of(range) };
     let mut listing = Listing::new(client, get, options);
     let mut counted = 0;

@@ -46,7 +46,8 @@ pub(crate) async fn lock(
         return list(client, prefix, name.as_deref(), common.request).await.map(|()| None);
     }
     let name = name.expect("clap requires one");
-    let (key, what) = (format!("{prefix}{name}"), format!("the lock {name}"));
+    let key = format!("{prefix}{name}");
+    let what = format!("the lock {name}");
     if break_lock {
         return take_away(client, &key, &what, lease.wait).await.map(Some);
     }
@@ -62,7 +63,8 @@ pub(crate) async fn elect(
         return list(client, ELECTIONS, name.as_deref(), common.request).await.map(|()| None);
     }
     let name = name.expect("clap requires one");
-    let (key, what) = (format!("{ELECTIONS}{name}"), format!("the election {name}"));
+    let key = format!("{ELECTIONS}{name}");
+    let what = format!("the election {name}");
     if resign {
         return take_away(client, &key, &what, lease.wait).await.map(Some);
     }
@@ -104,7 +106,8 @@ async fn take_away(
     let Some(Broken { holder, is_forced }) = broken? else {
         return Ok(CommandOutput::unmet(format!("nobody has {what}"), NotHeldJson { by: () }));
     };
-    let (by, token) = (escaped(holder.value.as_bytes()), holder.created.0);
+    let by = escaped(holder.value.as_bytes());
+    let token = holder.created.0;
     if is_forced {
         print_message(&format!(
             "warning: {what} was taken by force; the command of {by} may still run"

@@ -142,7 +142,8 @@ impl Registration<'_> {
         // Another lease means another process that registers it, and the two must not take turns for ever.
         let is_lost =
             |item: Option<&Item>| item.is_none_or(|it| it.lease == LeaseId::NONE).then_some(());
-        let (mut is_written, mut is_reported) = (self.lease.is_some(), false);
+        let mut is_written = self.lease.is_some();
+        let mut is_reported = false;
         loop {
             if let Some(lease) = self.lease.as_mut().filter(|_| is_written) {
                 tokio::select! {
@@ -173,7 +174,8 @@ impl Registration<'_> {
     /// Asks the cluster, because a lease does not end while there is no coordinator.
     async fn needs_lease(&self) -> bool {
         let Some(lease) = &self.lease else { return true };
-        let (leases, request) = (Leases::of_key(self.client, &self.key), self.args.common.request);
+        let leases = Leases::of_key(self.client, &self.key);
+        let request = self.args.common.request;
         matches!(leases.keep_alive(lease.id(), request.timeout).await, Ok(None))
     }
 }

@@ -33,7 +33,8 @@ pub(super) async fn commit_flat(
     txn: Txn,
     timeout: Duration,
 ) -> Result<Committed, Error> {
-    let (mut outer, mut flat) = (Vec::new(), txn);
+    let mut outer = Vec::new();
+    let mut flat = txn;
     while let [Operation::Txn(inner)] = &mut flat.then[..] {
         let inner = std::mem::take(&mut **inner);
         outer.push(std::mem::replace(&mut flat, inner).compares);
@@ -54,9 +55,10 @@ pub(super) async fn commit_flat(
     }
     let result = &mut committed.result;
     for _ in 0..depth {
-        let (succeeded, results) = (result.succeeded, std::mem::take(&mut result.results));
-        (result.succeeded, result.results) =
-            (true, vec![OperationResult::Txn { succeeded, results }]);
+        let succeeded = result.succeeded;
+        let results = std::mem::take(&mut result.results);
+        result.succeeded = true;
+        result.results = vec![OperationResult::Txn { succeeded, results }];
     }
     Ok(committed)
 }

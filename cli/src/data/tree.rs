@@ -51,7 +51,8 @@ impl<'a> Children<'a> {
             (None, Some(_)) => Listing::new(&self.client.pinned(), get, self.options),
             (None, None) => Listing::new(self.client, get, self.options),
         };
-        let (mut items, mut children) = (Vec::new(), Vec::new());
+        let mut items = Vec::new();
+        let mut children = Vec::new();
         while let Some(more) = listing.next().await? {
             items.extend(more);
         }

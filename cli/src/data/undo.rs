@@ -139,7 +139,8 @@ impl LastChange {
 async fn before_last_change(part: &Part, name: &str) -> Result<Revision, Failure> {
     let from = |after| Changes::new(&part.client, part.range.clone(), after).with_previous();
     // Revision 1 is the empty state, so there are no changes before it.
-    let (mut changes, mut last) = (from(Revision(1)), None);
+    let mut changes = from(Revision(1));
+    let mut last = None;
     loop {
         match changes.next_until(part.revision).await {
             Ok(None) => break,
@@ -219,7 +220,8 @@ fn transaction(
     mut compares: Vec<Compare>,
     to: Revision,
 ) -> Result<Txn, Failure> {
-    let (range, target) = (part.range.clone(), Target::Unchanged(part.revision));
+    let range = part.range.clone();
+    let target = Target::Unchanged(part.revision);
     compares.push(Compare { range, relation: Relation::Equal, target });
     let operations = differences.iter().map(|(key, difference)| match difference.old.clone() {
         Some(Item { value, headers, lease, .. }) => {

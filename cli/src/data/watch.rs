@@ -109,7 +109,8 @@ pub(crate) async fn watch(client: &Router, args: args::Watch) -> Result<(), Fail
     if events {
         changes = changes.with_events();
     }
-    let (mut left, mut last) = (limit.unwrap_or(u64::MAX), Revision(0));
+    let mut left = limit.unwrap_or(u64::MAX);
+    let mut last = Revision(0);
     // The changes of the revision `last`, until we know that we have all of them: they may come in several answers.
     let mut pending: Option<Run<'_>> = None;
     let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
@@ -135,7 +136,8 @@ pub(crate) async fn watch(client: &Router, args: args::Watch) -> Result<(), Fail
         happened.retain(|change| {
             let is_due = left > 0 || change.revision == last;
             if is_due {
-                (left, last) = (left.saturating_sub(1), change.revision);
+                left = left.saturating_sub(1);
+                last = change.revision;
             }
             is_due
         });

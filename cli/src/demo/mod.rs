@@ -238,7 +238,8 @@ fn load(trace: &Path) -> Result<Trace, Failure> {
 fn write_timelines(dir: &Path, logs: &Path) -> Result<Code, Failure> {
     const TITLE: &str = "quorate demo";
     let trace = load(logs)?;
-    let (page, timeline) = (dir.join("timeline.html"), dir.join("timeline.json"));
+    let page = dir.join("timeline.html");
+    let timeline = dir.join("timeline.json");
     let write = || -> io::Result<()> {
         let mut document = Vec::new();
         print::page(&trace, TITLE, &mut document)?;

@@ -9,7 +9,8 @@ pub(super) type Account = Result<Vec<String>, &'static str>;
 
 /// Nodes register, and the registry appoints one of them.
 pub(super) fn appointment(events: &Events) -> Account {
-    let (nodes, all) = (registered(events), events.current());
+    let nodes = registered(events);
+    let all = events.current();
     let (before, serving, _) = split(all, "a coordinator that serves", |it| it.kind == "serving")?;
     let appointed = appointment_of(before, serving)?;
     let beats = all.iter().filter(|it| it.field("rpc") == "heartbeat.beat");
@@ -44,7 +45,8 @@ pub(super) fn write(events: &Events) -> Account {
     let (before, _, _) =
         split(rest, "the commit", |it| it.kind == "commit" && covers(it, "version"))?;
     let (_, reply, _) = split(rest, "the answer", |it| it.is_call("store.write", "reply"))?;
-    let (early, all) = (holders(before), holders(rest));
+    let early = holders(before);
+    let all = holders(rest);
     if all.len() < registered(events).len() {
         return Err("that every node has the write on disk");
     }

@@ -81,7 +81,8 @@ impl Connection {
             client: ClientId(random() << u16::BITS | u128::from(shard.0)),
             rng: SeededRng::new(random() as u64),
         });
-        let (core, links) = (Arc::new(Mutex::new(core)), Arc::new(links));
+        let core = Arc::new(Mutex::new(core));
+        let links = Arc::new(links);
         let (orders, received) = mpsc::unbounded_channel();
         let shell = Shell::new(Arc::clone(&core), Arc::clone(&links), received);
         tokio::spawn(essential("the connection to a cluster", shell.run()));

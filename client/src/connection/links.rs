@@ -270,10 +270,14 @@ impl Links {
         service: Service,
         to: Destination,
     ) -> (Link<Req, Resp>, PeerCluster) {
-        let (routes, peer_cluster) = (Arc::clone(&self.routes), PeerCluster::default());
-        let (address, noted) = (to.address.to_string(), Arc::clone(&peer_cluster));
+        let routes = Arc::clone(&self.routes);
+        let peer_cluster = PeerCluster::default();
+        let address = to.address.to_string();
+        let noted = Arc::clone(&peer_cluster);
         let dialer = move || -> BoxFuture<'static, _> {
-            let (routes, to, noted) = (Arc::clone(&routes), to.clone(), Arc::clone(&noted));
+            let routes = Arc::clone(&routes);
+            let to = to.clone();
+            let noted = Arc::clone(&noted);
             Box::pin(async move {
                 let connection = routes.dial(&to, service).await?.log_in().await?;
                 *noted.lock() = connection.peer().cluster;
@@ -299,7 +303,8 @@ impl Discovery {
             match server.coordinator(until(deadline)).await.map_err(unwrap_error) {
                 Err(CallError::Rejected(ConnectError::NotServed { .. })) => {}
                 info => {
-                    let (info, cluster) = (info?, peer_cluster(&self.server, &self.server_cluster));
+                    let info = info?;
+                    let cluster = peer_cluster(&self.server, &self.server_cluster);
                     return Ok(Found { cluster, is_node: false, info });
                 }
             }

@@ -184,7 +184,8 @@ impl Routes {
         to: &'a Destination,
         service: Service,
     ) -> Result<Greeted<'a>, ConnectError> {
-        let (cluster, began) = (self.cluster(), Instant::now());
+        let cluster = self.cluster();
+        let began = Instant::now();
         if to.requires_cluster && cluster == ClusterId::default() {
             let why = format!("no given address has answered, so {} is not asked", to.address);
             return Err(ConnectError::Failed(why));
@@ -199,12 +200,15 @@ impl Routes {
                 requires_cluster: to.requires_cluster,
                 timeout: deadline.saturating_duration_since(Instant::now()),
             };
-            let (began, outcome) = (Instant::now(), try_way(dial, &way).await);
+            let began = Instant::now();
+            let outcome = try_way(dial, &way).await;
             (way, began.elapsed(), outcome)
         };
-        let (mut attempts, mut pending) = (FuturesUnordered::new(), Vec::new());
+        let mut attempts = FuturesUnordered::new();
+        let mut pending = Vec::new();
         let mut failures = Failures::default();
-        let (mut next, mut next_at) = (vec![Way::Direct], began);
+        let mut next = vec![Way::Direct];
+        let mut next_at = began;
         if !plan.starts_with_relay {
             next_at += plan.stagger;
         }
@@ -251,7 +255,8 @@ impl Routes {
     }
 
     fn plan(&self, to: &Destination) -> Plan {
-        let (state, address) = (self.state.lock(), &to.address);
+        let state = self.state.lock();
+        let address = &to.address;
         let is_outside = state.is_outside();
         let was_relayed = state.relayed.contains_key(address);
         let mut plan = Plan {
@@ -300,7 +305,8 @@ impl Routes {
 
     /// `slower` are the routes that began earlier, and are still silent.
     fn note_success(&self, address: &Address, way: &Way, took: Duration, slower: &[Way]) {
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         for silent in slower {
             if let Way::Relay(relay, _) = silent {
                 state.note_failed_relay(relay, false);
@@ -370,7 +376,8 @@ impl Routes {
         let service = if is_node { Service::Kv } else { Service::Registry };
         let hello = Hello::new(service, state.cluster);
         let credentials = Credentials { login: None, ..credentials.clone() };
-        let (routes, address) = (Arc::clone(self), Address::from(address));
+        let routes = Arc::clone(self);
+        let address = Address::from(address);
         Some(async move {
             let dial = Dial {
                 address: &address,

@@ -172,7 +172,8 @@ impl Shell {
             }
             Effect::Check(address) => self.check(address),
             Effect::Find { to, is_node, deadline } => {
-                let (links, deadline) = (Arc::clone(&self.links), self.instant(deadline));
+                let links = Arc::clone(&self.links);
+                let deadline = self.instant(deadline);
                 self.in_flight.push(Box::pin(async move {
                     let found = links.find(&to, is_node, deadline).await;
                     Some(Event::Found(to, found))
@@ -194,7 +195,8 @@ impl Shell {
     }
 
     fn call(&mut self, id: CallId, to: &Address, request: KvRequest, deadline: Moment) {
-        let (link, deadline) = (self.links.node(to), self.instant(deadline));
+        let link = self.links.node(to);
+        let deadline = self.instant(deadline);
         let caller = self.callers.get_mut(&id.request).expect("only a request makes calls");
         if let KvRequest::Change { change, .. } = &request
             && caller.token.replace(change.token) != Some(change.token)

@@ -61,7 +61,8 @@ impl Changes {
         let range = || Range::Key(key.clone());
         // Revision 1 is the empty state, so there are no changes before it.
         let mut changes = Self::new(router, range(), Revision(1));
-        let (mut dropped, mut last) = (None, Revision(0));
+        let mut dropped = None;
+        let mut last = Revision(0);
         loop {
             match changes.next_until(now.revision).await {
                 Ok(None) => break,
@@ -78,7 +79,9 @@ impl Changes {
         }
         if let Some(item) = now.item().filter(|item| item.modified > last) {
             // A record does not say who wrote it.
-            let (revision, time, key) = (item.modified, item.time, item.key.clone());
+            let revision = item.modified;
+            let time = item.time;
+            let key = item.key.clone();
             each(vec![KeyChange {
                 revision,
                 time,
@@ -186,7 +189,8 @@ impl Changes {
     /// Goes on after this revision.
     pub(crate) fn skip_to(&mut self, revision: Revision) {
         self.watch.after = WatchPosition { revision, changes: 0 };
-        (self.polls, self.held) = (None, Vec::new());
+        self.polls = None;
+        self.held = Vec::new();
     }
 
     /// Polls the nodes until one answers, perhaps without changes. All changes of one call come from one shard.
@@ -197,11 +201,13 @@ impl Changes {
         if self.polls.is_none() && (self.is_local || !self.router.is_sharded()) {
             match poll_until_answered(&self.router, &self.watch, timeout).await? {
                 WatchReply::Changes { changes, up_to, .. } => {
-                    (self.watch.after, self.is_local) = (up_to, true);
+                    self.watch.after = up_to;
+                    self.is_local = true;
                     return Ok(changes);
                 }
                 WatchReply::Tenures { up_to, .. } => {
-                    (self.watch.after, self.is_local) = (up_to, true);
+                    self.watch.after = up_to;
+                    self.is_local = true;
                 }
                 WatchReply::Compacted { oldest } => return Err(Error::Compacted { oldest }),
                 WatchReply::Refused(why) => return Err(Error::Refused(why)),

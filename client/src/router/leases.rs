@@ -88,7 +88,8 @@ impl<'a> Leases<'a> {
             // The lease counts from when the coordinator gets the call, which is later.
             let sent_at = Instant::now();
             let coordinator = owner.connection().calls(Route::Coordinator);
-            let (key, user) = (self.key.cloned(), owner.acts_for());
+            let key = self.key.cloned();
+            let user = owner.acts_for();
             match coordinator.keep_alive(until(deadline), lease, key, renew, user).await? {
                 KeepAliveReply::Alive { ttl } => Ok(Some(after(sent_at, ttl.into()))),
                 KeepAliveReply::Gone => Ok(None),

@@ -110,7 +110,8 @@ impl Listing {
         }
         self.later = cut.0.iter().cloned().collect();
         self.get = self.next_part(&get)?;
-        (self.first, self.cut) = (Some(found), Some(cut));
+        self.first = Some(found);
+        self.cut = Some(cut);
         Ok(())
     }
 

@@ -91,7 +91,8 @@ impl<'a> LockQueue<'a> {
             if mirror.as_of() < needed {
                 self.update(&mut mirror, needed).await?;
             }
-            let (place, as_of) = (mirror.place(key, token), mirror.as_of());
+            let place = mirror.place(key, token);
+            let as_of = mirror.as_of();
             drop(mirror);
             let before = match place {
                 Place::Missing => return Ok(Turn::Lost),
@@ -176,7 +177,8 @@ impl<'a> LockQueue<'a> {
     }
 
     async fn changes(&self, after: Revision, last: Revision) -> Result<Vec<KeyChange>, Error> {
-        let (mut changes, mut all) = (Changes::new(self.router, self.range(), after), Vec::new());
+        let mut changes = Changes::new(self.router, self.range(), after);
+        let mut all = Vec::new();
         while let Some(batch) = changes.next_until(last).await? {
             all.extend(batch);
         }

@@ -116,7 +116,8 @@ pub(crate) struct Gateway {
 impl Gateway {
     pub(crate) async fn before(address: &str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, target) = (listener.local_addr().unwrap().to_string(), address.to_owned());
+        let target = address.to_owned();
+        let address = listener.local_addr().unwrap().to_string();
         let (forgotten, forgets) = watch::channel(());
         let mut tasks: JoinSet<()> = JoinSet::new();
         tasks.spawn(async move {
@@ -146,7 +147,8 @@ impl Gateway {
 /// A proxy in front of a process that holds back each of its answers.
 pub(crate) async fn far_away(address: &str, delay: Duration) -> Fake {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, target) = (listener.local_addr().unwrap().to_string(), address.to_owned());
+    let target = address.to_owned();
+    let address = listener.local_addr().unwrap().to_string();
     let mut tasks: JoinSet<()> = JoinSet::new();
     tasks.spawn(async move {
         loop {

@@ -40,7 +40,8 @@ async fn node(
     seen: &Seen,
     change: impl Fn(usize) -> Do<KvResponse> + Send + Sync + 'static,
 ) -> fake::Fake {
-    let (known, seen) = (known.clone(), seen.clone());
+    let known = known.clone();
+    let seen = seen.clone();
     fake::node(move |request| {
         if let Some(usual) = usual(&request, &known.lock().unwrap()) {
             return usual;
@@ -65,7 +66,8 @@ async fn connect(known: &Known, said: CoordinatorInfo) -> (Client, fake::Fake) {
 async fn cluster(
     change: impl Fn(usize) -> Do<KvResponse> + Send + Sync + 'static,
 ) -> (Client, Seen, [fake::Fake; 2]) {
-    let (known, seen) = (known(), Seen::default());
+    let known = known();
+    let seen = Seen::default();
     let node = node(&known, &seen, change).await;
     let (client, server) = connect(&known, coordinates(1, &node.address, 1)).await;
     (client, seen, [node, server])
@@ -86,7 +88,8 @@ async fn lazy(addresses: &[&String]) -> Client {
 
 #[tokio::test]
 async fn a_write_follows_the_hint_to_the_coordinator() {
-    let (known, seen) = (known(), Seen::default());
+    let known = known();
+    let seen = Seen::default();
     let right = node(&known, &seen, |_| applied(7)).await;
     let hint = Some((NodeId(2), right.address.clone()));
     let wrong = node(&known, &Seen::default(), move |_| {
@@ -129,7 +132,8 @@ async fn a_request_cut_off_is_sent_again_under_its_token() {
 
 #[tokio::test]
 async fn a_request_on_a_dead_connection_is_sent_again_on_a_new_one() {
-    let (known, seen) = (known(), Seen::default());
+    let known = known();
+    let seen = Seen::default();
     let node = node(&known, &seen, |_| applied(9)).await;
     let gateway = fake::Gateway::before(&node.address).await;
     let (client, _server) = connect(&known, coordinates(1, &gateway.address, 1)).await;
@@ -177,7 +181,8 @@ async fn a_refusal_of_a_request_sent_before_is_unknown() {
 async fn an_answer_of_the_wrong_type_leaves_the_outcome_unknown() {
     let (client, _, _fakes) = cluster(|n| match n {
         0 => {
-            let (entry_id, answer) = (EntryId::new(1, 7), Answer::Done);
+            let entry_id = EntryId::new(1, 7);
+            let answer = Answer::Done;
             Do::Answer(KvResponse::Change(ChangeReply::Applied { entry_id, answer }))
         }
         _ => applied(8),
@@ -191,9 +196,11 @@ async fn an_answer_of_the_wrong_type_leaves_the_outcome_unknown() {
 
 #[tokio::test]
 async fn a_silent_coordinator_leaves_writes_unknown_and_reads_unavailable() {
-    let (known, seen) = (known(), Seen::default());
+    let known = known();
+    let seen = Seen::default();
     let fake = {
-        let (known, seen) = (known.clone(), seen.clone());
+        let known = known.clone();
+        let seen = seen.clone();
         fake::node(move |request| {
             if let KvRequest::Change { change, .. } = &request {
                 seen.note(change);
@@ -233,7 +240,8 @@ async fn a_dead_coordinator_leaves_new_writes_unavailable() {
 
 #[tokio::test]
 async fn a_request_waiting_at_one_coordinator_moves_to_the_next() {
-    let (known, seen) = (known(), Seen::default());
+    let known = known();
+    let seen = Seen::default();
     let hung = node(&known, &seen, |_| Do::Hold).await;
     let next = node(&known, &seen, |_| applied(5)).await;
     let (client, _server) = connect(&known, coordinates(1, &hung.address, 1)).await;
@@ -252,7 +260,8 @@ async fn a_request_waiting_at_one_coordinator_moves_to_the_next() {
 
 #[tokio::test]
 async fn the_nodes_are_asked_when_the_server_is_away() {
-    let (known, seen) = (known(), Seen::default());
+    let known = known();
+    let seen = Seen::default();
     let first = node(&known, &seen, |_| applied(5)).await;
     let second = node(&known, &seen, |_| applied(6)).await;
     let mut both = coordinates(1, &first.address, 1);
@@ -298,7 +307,8 @@ async fn an_index_of_an_abandoned_history_is_forgotten() {
 
 #[tokio::test]
 async fn a_weak_read_finds_a_live_node() {
-    let (known, seen) = (known(), Seen::default());
+    let known = known();
+    let seen = Seen::default();
     let alive = node(&known, &seen, |_| Do::Hold).await;
     let dead = node(&known, &seen, |_| Do::Hold).await;
     let mut said = electing(1);
@@ -366,7 +376,8 @@ async fn a_coordinator_that_had_no_time_is_not_reported_as_unable() {
 
 #[tokio::test]
 async fn a_node_that_has_not_registered_does_not_hide_the_coordinator() {
-    let (known, seen) = (known(), Seen::default());
+    let known = known();
+    let seen = Seen::default();
     let member = node(&known, &seen, |_| applied(5)).await;
     set(&known, coordinates(1, &member.address, 1));
     // It knows no nodes, and has promised a newer epoch than all others.
@@ -379,7 +390,8 @@ async fn a_node_that_has_not_registered_does_not_hide_the_coordinator() {
 
 #[tokio::test]
 async fn a_silent_process_does_not_hide_the_status_of_the_others() {
-    let (known, seen) = (known(), Seen::default());
+    let known = known();
+    let seen = Seen::default();
     let member = node(&known, &seen, |_| applied(5)).await;
     set(&known, coordinates(1, &member.address, 1));
     // It accepts connections and never answers.

@@ -185,7 +185,8 @@ impl<Encoded: Default> Subscriber<Encoded> {
         };
         if let Some(lost_after) = lost_after {
             for (id, watched) in self.watches.iter_mut().filter(|(_, it)| it.is_live) {
-                (watched.after, watched.is_live) = (watched.after.max(lost_after), false);
+                watched.after = watched.after.max(lost_after);
+                watched.is_live = false;
                 self.lagging.push_back(*id);
             }
         }
@@ -303,7 +304,8 @@ impl<Encoded: Default> Subscriber<Encoded> {
             }
         };
         let watched = self.watches.get_mut(&id)?;
-        (watched.after, watched.tenures_seen) = (up_to.revision, tenures_seen.max(known_to_feed));
+        watched.after = up_to.revision;
+        watched.tenures_seen = tenures_seen.max(known_to_feed);
         self.newest = self.newest.max(up_to.revision);
         if up_to.changes == 0 {
             self.lagging.pop_front();

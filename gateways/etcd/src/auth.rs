@@ -61,7 +61,8 @@ impl Auth {
         password: &str,
         from: IpAddr,
     ) -> Result<String, Status> {
-        let (client, options) = (&self.gateway.client, self.login_options());
+        let client = &self.gateway.client;
+        let options = self.login_options();
         if !Access::new(client).is_on(options).await.map_err(errors::of)? {
             return Err(errors::auth_off());
         }

@@ -148,9 +148,10 @@ pub(crate) async fn remove(
     let status = Operator::new(&caller.client).status(TIMEOUT).await.server;
     let (_, status) = status.map_err(|_| errors::timed_out())?;
     let address = &status.nodes.get(&node).ok_or_else(errors::member_not_found)?.address;
-    let (server, nodes) = (status.seat_beside(address), status.nodes.at(address));
-    let (command, deadline) =
-        (AdminCommand::RemoveMachine { server, nodes }, Instant::now() + TIMEOUT);
+    let server = status.seat_beside(address);
+    let nodes = status.nodes.at(address);
+    let command = AdminCommand::RemoveMachine { server, nodes };
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         match Operator::new(&caller.client).admin(command.clone(), TIMEOUT).await {
             // A leader of the registry that is to be removed steps down first.
@@ -164,7 +165,8 @@ pub(crate) async fn remove(
     }
     // The registry only knows that a machine asked.
     tracing::info!(target: AUDIT, who = %caller.who, what = format!("remove {node}"), "changed");
-    let (header, members) = (caller.plain_header(), caller.members().await);
+    let header = caller.plain_header();
+    let members = caller.members().await;
     Ok(pb::MemberRemoveResponse { header, members })
 }
 
@@ -299,7 +301,8 @@ pub(crate) async fn snapshot(
     let options = ReadOptions::default().timeout(TIMEOUT);
     let mut backup =
         quorate_admin::backup::Backup::new(&caller.client, Range::all(), None, options);
-    let (mut digest, mut bytes) = (Context::new(&SHA256), 0);
+    let mut digest = Context::new(&SHA256);
+    let mut bytes = 0;
     while let Some(lines) = backup.next().await.map_err(errors::of)? {
         digest.update(&lines);
         bytes += lines.len();

@@ -88,7 +88,8 @@ pub(crate) fn arrange(request: &pb::RangeRequest, got: &mut GetResult) {
     let GetResult { items, more, count, .. } = got;
     count.get_or_insert(items.len() as u64);
     if request.count_only {
-        (*items, *more) = (Vec::new(), false);
+        *items = Vec::new();
+        *more = false;
     } else if needs_postprocessing(request) {
         items.retain(|item| passes(request, item));
         let compare = |a: &Item, b: &Item| -> Ordering {
@@ -178,7 +179,8 @@ fn compare_of(request: pb::Compare) -> Result<Compare, Status> {
         CompareResult::Less => Relation::Less,
         CompareResult::Greater => Relation::Greater,
     };
-    let (target, given) = (request.target(), request.target_union);
+    let target = request.target();
+    let given = request.target_union;
     // A missing number is zero, and a missing value is empty.
     let number = match &given {
         Some(
@@ -212,7 +214,8 @@ pub(crate) fn result(
     let asked = if succeeded { &request.success } else { &request.failure };
     let asked = asked.iter().filter_map(|operation| operation.request.as_ref());
     let responses = asked.zip(results).map(|(asked, done)| {
-        let (nested_header, header) = (header, Some(*header));
+        let nested_header = header;
+        let header = Some(*header);
         let response = match (asked, done) {
             (request_op::Request::RequestRange(request), OperationResult::Get(it)) => {
                 response_op::Response::ResponseRange(pb::RangeResponse {

@@ -150,8 +150,10 @@ pub async fn serve(
         budgets: PerKey::default(),
     });
     let auth = Arc::new(Auth::new(Caller::new(Principal::Machine, &client, machine)));
-    let (metrics, shared_calls) = (Arc::new(metrics), Arc::new(Budget::new(STRANGER_CALLS_MAX)));
-    let (counts, gateway) = (Arc::new(Counts::default()), auth.gateway.clone());
+    let metrics = Arc::new(metrics);
+    let shared_calls = Arc::new(Budget::new(STRANGER_CALLS_MAX));
+    let counts = Arc::new(Counts::default());
+    let gateway = auth.gateway.clone();
     let mut server = auto::Builder::new(TokioExecutor::new());
     // That timeout would also close the idle connections that clients keep. A full port closes those anyway.
     server.http1().header_read_timeout(None);

@@ -131,7 +131,8 @@ async fn route(connection: Arc<Connection>, request: Request<Incoming>) -> HttpR
             let status = Status::new(Code::Unimplemented, format!("there is no {path}"));
             return Encoding::Protobuf.error_response(&status);
         };
-        let (counts, began) = (connection.counts.clone(), Instant::now());
+        let counts = connection.counts.clone();
+        let began = Instant::now();
         let response = method(Call::new(connection, request, Encoding::Protobuf)).await;
         let code =
             response.headers().get(GRPC_STATUS).and_then(|it| it.to_str().ok()?.parse().ok());

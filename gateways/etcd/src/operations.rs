@@ -49,7 +49,8 @@ mod tests {
 
     #[test]
     fn nested_operations_count() {
-        let (compare, failure) = (vec![Compare::default(); 2], vec![RequestOp::default(); 5]);
+        let compare = vec![Compare::default(); 2];
+        let failure = vec![RequestOp::default(); 5];
         let inner = TxnRequest { compare, failure, success: Vec::new() };
         let success = vec![RequestOp { request: Some(Request::RequestTxn(inner.clone())) }];
         assert_eq!(super::count(&TxnRequest { success, ..inner }.encode_to_vec()), 15);

@@ -66,8 +66,10 @@ impl Pages {
     async fn sort(&mut self, request: &pb::RangeRequest) -> Result<(), Status> {
         let caller = self.caller.clone();
         let machine = &caller.machine;
-        let (mut got, mut bytes) = (GetResult::default(), 0);
-        let (mut turn, mut sorting) = (None, None);
+        let mut got = GetResult::default();
+        let mut bytes = 0;
+        let mut turn = None;
+        let mut sorting = None;
         while let Some(mut page) = self.next().await? {
             page.retain(|item| convert::passes(request, item));
             bytes += length(&page);
@@ -99,7 +101,8 @@ impl Pages {
                 Ok(page)
             }
             Source::Sorted { items, .. } => {
-                let (mut page, mut bytes) = (Vec::new(), 0);
+                let mut page = Vec::new();
+                let mut bytes = 0;
                 while bytes < PAGE_BYTES
                     && let Some(item) = items.next()
                 {
@@ -142,7 +145,8 @@ pub(crate) async fn range(
     request: pb::RangeRequest,
 ) -> Result<Framed, Status> {
     let mut pages = Pages::of(caller.clone(), &request).await?;
-    let (mut items, mut bytes) = (Vec::new(), 0);
+    let mut items = Vec::new();
+    let mut bytes = 0;
     let mut held = caller.budget.hold(0);
     while let Some(page) = pages.next().await? {
         // The first page is let through, as any short response is.

@@ -162,8 +162,10 @@ impl Call {
         self,
         handler: Box<dyn FnOnce(Arc<Caller>, Bytes) -> Handled + Send>,
     ) -> ResponseFuture {
-        let (auth, credentials) = (self.connection.auth.clone(), self.credentials.clone());
-        let (encoding, operations) = (self.encoding.clone(), self.operations);
+        let auth = self.connection.auth.clone();
+        let credentials = self.credentials.clone();
+        let encoding = self.encoding.clone();
+        let operations = self.operations;
         let requires_leader = self.requires_leader;
         Box::pin(async move {
             let result = async {
@@ -222,7 +224,8 @@ impl Call {
                 // A copy, and no more of the body: the call may wait for long, and must not keep a large buffer.
                 let request = Bytes::copy_from_slice(&request?.unwrap_or_default());
                 drop(frames);
-                let (auth, from) = (connection.auth.clone(), connection.visitor.address.ip());
+                let auth = connection.auth.clone();
+                let from = connection.visitor.address.ip();
                 let response = handle(request, |request| method(auth, from, request)).await?;
                 encoding.encode(whole(response, &connection.auth.gateway).await?)
             };
@@ -248,8 +251,10 @@ impl Call {
         Resp: Message + 'static,
         F: Future<Output = Result<(), Status>> + Send,
     {
-        let (auth, credentials) = (self.connection.auth.clone(), self.credentials.clone());
-        let (encoding, requires_leader) = (self.encoding.clone(), self.requires_leader);
+        let auth = self.connection.auth.clone();
+        let credentials = self.credentials.clone();
+        let encoding = self.encoding.clone();
+        let requires_leader = self.requires_leader;
         Box::pin(async move {
             let (caller, frames) = match self.admit().await {
                 Ok(admitted) => admitted,

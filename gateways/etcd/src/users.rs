@@ -88,7 +88,8 @@ pub(crate) async fn status(
     _: IpAddr,
     _: pb::AuthStatusRequest,
 ) -> Result<pb::AuthStatusResponse, Status> {
-    let (header, enabled) = (auth.gateway.plain_header(), auth.is_on().await?);
+    let header = auth.gateway.plain_header();
+    let enabled = auth.is_on().await?;
     Ok(pb::AuthStatusResponse { header, enabled, auth_revision: 1 })
 }
 
@@ -216,7 +217,8 @@ pub(crate) async fn allow(
     request: pb::AuthRoleGrantPermissionRequest,
 ) -> Result<pb::AuthRoleGrantPermissionResponse, Status> {
     let perm = request.perm.unwrap_or_default();
-    let (read, write) = (perm.perm_type() != Type::Write, perm.perm_type() != Type::Read);
+    let read = perm.perm_type() != Type::Write;
+    let write = perm.perm_type() != Type::Read;
     let grant = Grant { keys: keys(&perm.key, &perm.range_end)?, read, write };
     let change = AccessChange::Allow { role: name(&request.name)?, grant };
     Ok(pb::AuthRoleGrantPermissionResponse { header: caller.change_access(change).await? })

@@ -129,7 +129,8 @@ impl WatchStream {
                 Err(NotCreated::Failed(status)) => return Err(status),
                 Err(NotCreated::Refused(cancel_reason)) => {
                     let refusal = self.response(ALL, now);
-                    let (created, canceled) = (true, true);
+                    let created = true;
+                    let canceled = true;
                     self.put(&pb::WatchResponse { created, canceled, cancel_reason, ..refusal });
                 }
             },
@@ -278,7 +279,8 @@ impl WatchStream {
         let mut rest = &wanted[..];
         while !rest.is_empty() {
             let revision_at = |at: usize| rest.get(at).map(|fed| fed.change.revision);
-            let (mut count, mut bytes) = (0, 0);
+            let mut count = 0;
+            let mut bytes = 0;
             for fed in rest {
                 let length = encode(fed).len();
                 let may_split = count > 0

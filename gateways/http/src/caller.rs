@@ -96,7 +96,8 @@ impl Connection {
     }
 
     async fn check(&self, gateway: &Gateway, header: &HeaderValue) -> Result<Login, Problem> {
-        let (logins, from) = (Logins::new(&gateway.client), self.visitor.address.ip());
+        let logins = Logins::new(&gateway.client);
+        let from = self.visitor.address.ip();
         if let Some(token) = credentials(header, "Bearer") {
             let found = despite_outage(|options| logins.user_of_token(token, options)).await?;
             let (who, until_ms) = found.ok_or_else(|| {
@@ -208,7 +209,8 @@ impl Caller {
     }
 
     async fn new(gateway: Arc<Gateway>, login: Login) -> Result<Self, Problem> {
-        let (who, is_limited) = (&login.who, login.who.is_limited());
+        let who = &login.who;
+        let is_limited = login.who.is_limited();
         let budget = match is_limited {
             true => gateway.budgets.get(who.account(), || Budget::new(USER_BYTES_MAX)),
             false => Arc::new(Budget::new(usize::MAX)),
@@ -224,7 +226,8 @@ impl Caller {
             }
         }
         let client = gateway.client.on_behalf_of(who.clone());
-        let (held, turn) = (Arc::new(Mutex::new(held)), Arc::new(Mutex::new(turn)));
+        let held = Arc::new(Mutex::new(held));
+        let turn = Arc::new(Mutex::new(turn));
         Ok(Self { client, gateway, login, budget, held, turn })
     }
 

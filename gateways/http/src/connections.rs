@@ -53,7 +53,8 @@ async fn serve_one(socket: Socket, visitor: Arc<Visitor>, routes: axum::Router) 
     let (counter, in_flight) = watch::channel(0);
     let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(connection.clone());
-        let (counted, responding) = (InFlight::new(&counter), routes.clone().call(request));
+        let counted = InFlight::new(&counter);
+        let responding = routes.clone().call(request);
         async move {
             // The closure only ties `counted` to the body, so that a stream counts until it ends.
             let count = move |error| {

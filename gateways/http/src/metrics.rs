@@ -79,7 +79,8 @@ pub async fn scrape(
     let own = Operator::new(client).status_of(node, CLUSTER_TIMEOUT);
     let (own, metrics, cluster) =
         tokio::join!(own, metrics, Operator::new(client).status(CLUSTER_TIMEOUT));
-    let (own, metrics) = (own.as_ref().ok(), metrics.as_ref().ok());
+    let own = own.as_ref().ok();
+    let metrics = metrics.as_ref().ok();
     let mut scrape = render(own, metrics, &cluster, is_administrator);
     if let Some(own) = own.filter(|own| own.cursors.all > 0) {
         let cursors = Cursors::new(client).list(CLUSTER_TIMEOUT).await.unwrap_or_default();

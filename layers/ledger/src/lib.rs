@@ -7,7 +7,8 @@
 //!
 //! let file = LedgerFile::from_json(&std::fs::read_to_string("ledger.json")?)?;
 //! let identity = SecretKey::from_text(&std::fs::read_to_string("alice.key")?);
-//! let (ledger, options) = (Ledger::new(file, identity), Options::default());
+//! let ledger = Ledger::new(file, identity);
+//! let options = Options::default();
 //! let written: Committed = match ledger.write("releases/1.0", "sha256:9f86d0", options).await {
 //!     // Sends the same signed request again. It is applied at most once.
 //!     Err(Error::Unknown { request, .. }) => ledger.resend(request, options).await?.try_into()?,

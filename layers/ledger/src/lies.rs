@@ -163,7 +163,8 @@ impl Liar {
 
     /// `None` if it proposes nothing.
     fn twist_block(&mut self, block: &Block) -> Option<Block> {
-        let (mut header, mut requests) = (**block, block.requests().to_vec());
+        let mut header = **block;
+        let mut requests = block.requests().to_vec();
         match self.lie {
             Lie::Garbage => header.previous = self.garbage(),
             Lie::Zero => header.height = Height(0),
@@ -197,7 +198,8 @@ impl Liar {
         let height = state.next_height().plus(self.rng.below(2) * self.rng.below(1_000));
         let votes = (0..4).map(|_| {
             let round = (self.rng.next_u64() as u32 >> self.rng.below(32)).max(1);
-            let (kind, signature) = (VoteKind::Prevote, Signature([0; 64]));
+            let kind = VoteKind::Prevote;
+            let signature = Signature([0; 64]);
             let vote = Vote { seat, round, kind, block: Some(self.garbage()), signature };
             vote.sign(height, state.file().id(), &self.key)
         });

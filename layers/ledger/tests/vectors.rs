@@ -32,8 +32,10 @@ fn first_file() -> LedgerFile {
 }
 
 fn request(state: &State, by: u8, actions: &[Action]) -> Request {
-    let (writer, anchor) = (key(by).public(), State::new(state.file(), Limits::REAL).tip());
-    let (since, nonce) = (state.writers()[&writer].since, state.head().size.into());
+    let writer = key(by).public();
+    let anchor = State::new(state.file(), Limits::REAL).tip();
+    let since = state.writers()[&writer].since;
+    let nonce = state.head().size.into();
     Request::sign(
         Body { writer, since, anchor, nonce, actions: encode(&actions).into() },
         state.file().id(),
@@ -51,7 +53,8 @@ fn signers(state: &State) -> impl Iterator<Item = (Seat, u8)> {
 fn decide(state: &State, requests: Vec<Request>) -> Decided {
     let block = Block::new(state.header(0), requests);
     let precommit = |(seat, number)| {
-        let (kind, signature) = (VoteKind::Precommit, Signature([0; 64]));
+        let kind = VoteKind::Precommit;
+        let signature = Signature([0; 64]);
         let vote = Vote { seat, round: 0, kind, block: Some(*block.hash()), signature };
         (seat, vote.sign(block.height, state.file().id(), &key(number)).signature)
     };
@@ -101,12 +104,15 @@ fn history() -> (Vec<Decided>, Receipt) {
         blocks.push(decide(&state, vec![request(&state, by, &actions)]));
         state.apply(&blocks[blocks.len() - 1].block);
     }
-    let (file, applied) = (state.file().clone(), state.applied(state.tip().height).unwrap());
-    let (index, head) = (applied.growth.first, applied.growth.head);
+    let file = state.file().clone();
+    let applied = state.applied(state.tip().height).unwrap();
+    let index = applied.growth.first;
+    let head = applied.growth.head;
     let sign = |(seat, number)| (seat, Statement::TreeHead(head).sign(file.id(), &key(number)));
     let mut signatures: Vec<_> = signers(&state).map(sign).collect();
     signatures.sort();
-    let (request, outcomes) = (blocks[4].block.requests()[0].clone(), applied.answers[0].1.clone());
+    let request = blocks[4].block.requests()[0].clone();
+    let outcomes = applied.answers[0].1.clone();
     let proof = applied.growth.prove(index);
     (blocks, Receipt { file, height: Height(5), request, outcomes, index, proof, head, signatures })
 }

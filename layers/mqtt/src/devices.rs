@@ -130,7 +130,8 @@ impl Device {
         let record = session.stored.as_ref().map(|stored| &stored.record);
         let ended =
             record.and_then(|it| if let End::At(time) = it.end { Some(time) } else { None });
-        let (mut waiting_messages, mut waiting_bytes) = (0, 0);
+        let mut waiting_messages = 0;
+        let mut waiting_bytes = 0;
         for message in mirror.waiting_for(id) {
             waiting_messages += 1;
             waiting_bytes += message.content.payload.len();

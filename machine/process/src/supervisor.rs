@@ -69,7 +69,8 @@ impl Supervisor {
         name: &'static str,
         task: impl FnOnce() -> Task + Send + 'static,
     ) -> io::Result<()> {
-        let (progress, mut running) = (self.progress(), self.running.subscribe());
+        let progress = self.progress();
+        let mut running = self.running.subscribe();
         let run = move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             runtime.block_on(async {

@@ -229,7 +229,8 @@ struct Supervisor {
 
 impl Supervisor {
     fn run(mut self) {
-        let (mut failure_reported, mut drops_reported) = (false, false);
+        let mut failure_reported = false;
+        let mut drops_reported = false;
         loop {
             {
                 let mut state = self.shared.wait_for(|state| state.wants_flush);

@@ -68,9 +68,11 @@ pub fn change_lines(changes: &[KeyChange], format: Format) -> String {
         let user = change.user.as_ref().map(Name::as_str);
         text += &match format {
             Format::Text => {
-                let (revision, key) = (change.revision, escaped(change.key.as_bytes()));
+                let revision = change.revision;
+                let key = escaped(change.key.as_bytes());
                 let value = value.map(|value| format!("\t{}", escaped(value))).unwrap_or_default();
-                let (time, user) = (time::local(change.time), user.unwrap_or("-"));
+                let time = time::local(change.time);
+                let user = user.unwrap_or("-");
                 format!("{revision}\t{time}\t{user}\t{}\t{key}{value}\n", change_kind(change))
             }
             Format::Json => {

@@ -274,7 +274,8 @@ pub fn txn_output(
     (held, outcomes): (bool, &[OperationResult]),
     revision: Revision,
 ) -> CommandOutput {
-    let (mut lines, mut results) = (Vec::new(), Vec::new());
+    let mut lines = Vec::new();
+    let mut results = Vec::new();
     for done in outcomes {
         match done {
             OperationResult::Get(got) => {
@@ -335,7 +336,8 @@ fn check_line_breaks(line: &str, words: &[String]) -> Result<(), String> {
 }
 
 fn parse<'a>(lines: impl Iterator<Item = &'a str>) -> Result<Statements, String> {
-    let (mut txn, mut is_else) = (Statements::default(), false);
+    let mut txn = Statements::default();
+    let mut is_else = false;
     for line in lines {
         let words = split_words(line)?;
         check_line_breaks(line, &words)?;
@@ -356,7 +358,8 @@ fn parse<'a>(lines: impl Iterator<Item = &'a str>) -> Result<Statements, String>
                     ">" => i64::gt,
                     _ => i64::ge,
                 };
-                let (key, than) = ((*key).into(), parse_number(than)?);
+                let key = (*key).into();
+                let than = parse_number(than)?;
                 txn.number_conditions.push(NumberCondition { key, is, than });
             }
             ["if", condition @ ..] => txn.compares.push(parse_condition(condition, line)?),

@@ -20,7 +20,8 @@ pub fn span(ms: u64) -> String {
     if ms < 60_000 {
         return format!("{}.{}s", ms / 1_000, ms % 1_000 / 100);
     }
-    let (mut left, mut text) = (ms.saturating_add(500) / 1_000 * 1_000, String::new());
+    let mut left = ms.saturating_add(500) / 1_000 * 1_000;
+    let mut text = String::new();
     for (unit, factor) in TIMES.iter().rev() {
         if left >= *factor {
             let _ = write!(text, "{}{unit}", left / factor);

@@ -184,7 +184,8 @@ async fn read(
     let source = Source::connect(&origin.endpoint, origin.login.clone(), timeout).await;
     let source = source.map_err(explain)?;
     let mut pages = source.list(&args.prefix.as_deref().unwrap_or_default().into());
-    let (mut spool, mut refused) = (Spool::new()?, RefusedKeys::default());
+    let mut spool = Spool::new()?;
+    let mut refused = RefusedKeys::default();
     while let Some(page) = pages.next().await.map_err(explain)? {
         let mut accepted = Vec::new();
         for found in page {
@@ -242,7 +243,8 @@ async fn write(
     Snapshot { spool, leases, .. }: &Snapshot,
     limits_hold: Instant,
 ) -> Result<(), Failure> {
-    let (all, mut done) = (spool.keys.len(), 0);
+    let all = spool.keys.len();
+    let mut done = 0;
     let timeout = args.common.request.timeout;
     let in_ms = |ttl: &Duration| Millis(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
     let ttls = leases.iter().map(|(lease, ttl)| (*lease, in_ms(ttl))).collect();
@@ -261,7 +263,8 @@ async fn write(
 
 /// The first keys, as many as one transaction takes.
 fn first_batch(keys: &[Spooled]) -> &[Spooled] {
-    let (mut count, mut bytes) = (0, 0);
+    let mut count = 0;
+    let mut bytes = 0;
     while count < keys.len().min(BATCH_KEYS as usize) && bytes < BATCH_BYTES {
         bytes += keys[count].bytes as usize;
         count += 1;

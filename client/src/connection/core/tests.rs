@@ -49,7 +49,8 @@ impl Shell {
 
     fn begin(&mut self, request: Request) {
         self.requests += 1;
-        let (id, deadline) = (RequestId(self.requests), self.now + TIMEOUT);
+        let id = RequestId(self.requests);
+        let deadline = self.now + TIMEOUT;
         self.step(Event::Begin { id, request, deadline });
     }
 
@@ -123,7 +124,8 @@ fn machine(cluster: u128, addresses: &[&str]) -> Found {
 
 fn observer(cluster: u128) -> Found {
     let me = (OBSERVER, "0.0.0.0:2".to_owned());
-    let (coordinator, nodes) = (Some(me.clone()), vec![me]);
+    let coordinator = Some(me.clone());
+    let nodes = vec![me];
     let info = CoordinatorInfo { coordinator, epoch: Epoch(9), electing: false, nodes };
     Found { cluster: ClusterId(cluster), is_node: true, info }
 }

@@ -42,7 +42,8 @@ struct Pass {
 impl ToAnyNode {
     pub(super) fn new(request: KvRequest, timeout: Millis, max_age: Option<Millis>) -> Self {
         let max_age = max_age.map_or(AGE_MAX, |max_age| max_age.min(AGE_MAX));
-        let (backoff, pass) = (Backoff::default(), Pass::default());
+        let backoff = Backoff::default();
+        let pass = Pass::default();
         Self { request, timeout, max_age, backoff, pass, why: None }
     }
 

@@ -92,7 +92,8 @@ fn has_succeeded((_, answer, _): &Applied) -> bool {
 pub(crate) fn complete(txn: &Txn, commit: &SentCommit, applied: Applied) -> Applied {
     match applied {
         (entry_id, Answer::Txn(result), by) if result.succeeded => {
-            let (revision, mut parts) = (result.revision, commit.results.clone());
+            let revision = result.revision;
+            let mut parts = commit.results.clone();
             parts.insert(commit.decider, result);
             let results = join(txn, &commit.places, parts).unwrap_or_default();
             (entry_id, Answer::Txn(TxnResult { revision, succeeded: true, results }), by)

@@ -67,7 +67,9 @@ async fn read_until_quiet(
     level: Level,
     paused: &mut Vec<ShardId>,
 ) -> Result<(QueryResult, Cut), Error> {
-    let (mut retries, mut changed, mut locked) = (Retries::default(), 0, 0);
+    let mut retries = Retries::default();
+    let mut changed = 0;
+    let mut locked = 0;
     loop {
         let map = shards.map();
         let owners = Owners { map: &map, local: shards.local() };

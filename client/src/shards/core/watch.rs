@@ -121,7 +121,8 @@ impl Watcher {
     pub fn polls(&self) -> BTreeMap<ShardId, Poll> {
         let poll = |(shard, stream): (&ShardId, &Stream)| {
             let parts = self.parts_at(*shard);
-            let (first, end) = (parts.first()?.0.first().clone(), parts.last()?.0.end());
+            let first = parts.first()?.0.first().clone();
+            let end = parts.last()?.0.end();
             // A user's rights may be for exactly one key.
             let range = if end == Some(first.successor()) {
                 Range::Key(first)

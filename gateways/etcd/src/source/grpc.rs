@@ -72,7 +72,8 @@ impl Channel {
             return Err(SourceError::NotEtcd(format!("HTTP status {}", head.status)));
         }
         // An error without a message has its status in the head.
-        let (mut trailers, mut bytes) = (head.headers, BytesMut::new());
+        let mut trailers = head.headers;
+        let mut bytes = BytesMut::new();
         while let Some(frame) = within(self.timeout, body.frame()).await? {
             match frame.map_err(|why| not_etcd(&why))?.into_data() {
                 Ok(data) => bytes.put(data),

@@ -34,7 +34,8 @@ impl Charts {
     /// Adds a point for the time since the last sample. Each node counts what it answered itself.
     pub(super) fn add(&mut self, at_ms: u64, sample: Sample, serves: bool) {
         if let Some((before_ms, before)) = &self.last {
-            let (mut reads, mut changes) = (Histogram::default(), Histogram::default());
+            let mut reads = Histogram::default();
+            let mut changes = Histogram::default();
             for (address, now) in &sample {
                 let Some(before) = before.get(address) else { continue };
                 add_growth(&mut reads, &before.reads, &now.reads);

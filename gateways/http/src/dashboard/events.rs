@@ -99,8 +99,8 @@ impl Events {
             let left = members.iter().filter(|node| !others.contains(*node));
             left.map(|node| node.to_string()).collect::<Vec<_>>().join(" and ")
         };
-        let (left, joined) =
-            (without(&before.members, &new.members), without(&new.members, &before.members));
+        let left = without(&before.members, &new.members);
+        let joined = without(&new.members, &before.members);
         if !left.is_empty() {
             self.add("info", format!("{left} left"));
         }
@@ -132,7 +132,8 @@ mod tests {
     fn a_new_view_is_described() {
         let view = |epoch, coordinator, members: &[u32]| {
             let members = members.iter().copied().map(NodeId).collect();
-            let (epoch, coordinator) = (Epoch(epoch), NodeId(coordinator));
+            let epoch = Epoch(epoch);
+            let coordinator = NodeId(coordinator);
             Some(View { incarnation: Incarnation(0), epoch, coordinator, members })
         };
         let mut events = Events::default();

@@ -45,7 +45,8 @@ struct LeasesJson {
 /// The first leases of this user, and the queues in which they have a key. Locks and elections look the same.
 pub(super) async fn all(client: &Router) -> Result<Json, Error> {
     let all = Leases::new(client).list(None, CLUSTER_TIMEOUT).await?;
-    let (mut leases, mut names) = (Vec::new(), BTreeSet::new());
+    let mut leases = Vec::new();
+    let mut names = BTreeSet::new();
     for listed in all.iter().take(LEASES_MAX) {
         // It may have ended meanwhile.
         let Some(it) = Leases::new(client).list(Some(listed.lease), CLUSTER_TIMEOUT).await?.pop()

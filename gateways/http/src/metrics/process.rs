@@ -14,7 +14,8 @@ const START_TICKS: usize = 22;
 
 pub(super) fn render(scrape: &mut Scrape) {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
-    let (stat, status) = (read("/proc/self/stat"), read("/proc/self/status"));
+    let stat = read("/proc/self/stat");
+    let status = read("/proc/self/status");
     let ticks = |field| stat_field(&stat, field);
     let bytes = |label| Some(number_after(&status, label)? * 1024.0);
     let cpu = ticks(USER_TICKS).zip(ticks(SYSTEM_TICKS));

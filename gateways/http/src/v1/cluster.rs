@@ -61,8 +61,8 @@ pub(super) async fn token(
     let missing =
         || Problem::new(Code::Unauthenticated, "send a user and a password, as `curl -u` does");
     let (name, password) = basic(request.headers.get(AUTHORIZATION).ok_or_else(missing)?)?;
-    let (logins, from) =
-        (Logins::new(&gateway.client), Connection::of(&request).visitor.address.ip());
+    let logins = Logins::new(&gateway.client);
+    let from = Connection::of(&request).visitor.address.ip();
     let issued =
         despite_outage(|options| logins.issue_token((&name, &password), from, options)).await?;
     let (token, until_ms) = issued.ok_or(Error::Refused(Denial::WrongPassword.into()))?;

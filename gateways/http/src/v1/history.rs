@@ -56,10 +56,13 @@ pub(super) async fn history(
     uri: Uri,
     Query(HistoryParameters { key, limit, before }): Query<HistoryParameters>,
 ) -> Result<Response, Problem> {
-    let (key, Limit(limit)) = (key_of(&uri, key)?, limit.unwrap_or(LIMIT_DEFAULT));
+    let key = key_of(&uri, key)?;
+    let Limit(limit) = limit.unwrap_or(LIMIT_DEFAULT);
     let _turn = caller.begin_large_request().await?;
     let now = caller.client.query(Txn::get(&key), ReadOptions::default()).await?.result;
-    let (mut newest, mut bytes, mut more) = (VecDeque::new(), 0, false);
+    let mut newest = VecDeque::new();
+    let mut bytes = 0;
+    let mut more = false;
     let reading = Changes::history(&caller.client, &key, &now, |changes| {
         for change in
             changes.into_iter().filter(|it| before.is_none_or(|before| it.revision < before.0))

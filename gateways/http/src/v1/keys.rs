@@ -82,7 +82,8 @@ pub(super) async fn read_key(
     headers: &HeaderMap,
     ReadParameters { at, level }: ReadParameters,
 ) -> Result<Response, Problem> {
-    let (wanted, known) = (Tag::of(headers, &IF_MATCH)?, Tag::of(headers, &IF_NONE_MATCH)?);
+    let wanted = Tag::of(headers, &IF_MATCH)?;
+    let known = Tag::of(headers, &IF_NONE_MATCH)?;
     let get = Get { at: at.map(|it| it.0), ..Get::of(Range::Key(key.clone())) };
     let (mut got, _) = client.get(get, read_options(level)).await?;
     let item = got.items.pop().ok_or_else(|| no_such_key(&key))?;
@@ -212,7 +213,8 @@ async fn apply(
     // Without a condition, the permission to write is enough.
     if !compares.is_empty() {
         let current = Get { keys_only: true, ..Get::of(Range::Key(key.clone())) };
-        (txn.compares, txn.otherwise) = (compares, vec![Operation::Get(current)]);
+        txn.compares = compares;
+        txn.otherwise = vec![Operation::Get(current)];
     }
     let result = client.txn(txn).await?.result;
     if result.succeeded {

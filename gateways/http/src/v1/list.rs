@@ -86,7 +86,8 @@ pub(super) async fn list(
     let whole = Range::prefix(&prefix.unwrap_or_default().into());
     let scope =
         Scope::new(client, caller.gateway.config.cluster.id(), whole.clone(), false).await?;
-    let (options, keys_only) = (read_options(level), is_set(keys_only));
+    let options = read_options(level);
+    let keys_only = is_set(keys_only);
     let mut position = match page {
         Some(page) => Position::decode(&page, scope)?,
         None => {
@@ -121,7 +122,8 @@ pub(super) async fn list(
 
 /// Returns the items of a page, and whether more may follow.
 async fn read_page(mut listing: Listing) -> Result<(Vec<command::Item>, bool), Problem> {
-    let (mut items, mut bytes) = (Vec::new(), 0);
+    let mut items = Vec::new();
+    let mut bytes = 0;
     while bytes < PAGE_BYTES {
         let next = listing.next().await.map_err(|error| match error {
             Error::Failed(CommandError::Moved(_)) => Problem::new(

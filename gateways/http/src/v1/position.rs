@@ -245,7 +245,9 @@ mod tests {
     }
 
     fn delete((key, revision): (&str, u64)) -> KeyChange {
-        let (key, revision, time) = (key.into(), Revision(revision), Timestamp(0));
+        let key = key.into();
+        let revision = Revision(revision);
+        let time = Timestamp(0);
         KeyChange { revision, time, user: None, key, item: None, previous: None, is_event: false }
     }
 

@@ -173,13 +173,15 @@ impl Watching {
 
     /// The events of the last poll.
     async fn events_of(&mut self, changes: Vec<KeyChange>) -> Result<String, Problem> {
-        let (mut position, cut) = (self.position.clone(), self.changes.cut());
+        let mut position = self.position.clone();
+        let cut = self.changes.cut();
         let bytes = changes.iter().map(|change| json::size(change) + position.size()).sum();
         let converted = self.caller.convert_read(bytes, move || {
             let mut events = String::new();
             for change in &changes {
                 if let Some(change) = position.take(change) {
-                    let (id, data) = (position.encode(), json::text(&Change::from(change)));
+                    let id = position.encode();
+                    let data = json::text(&Change::from(change));
                     let _ = write!(events, "id: {id}\ndata: {data}\n\n");
                 }
             }

@@ -85,7 +85,8 @@ async fn measure(ledger: &Ledger, plan: &Bench) -> Tally {
                 Workload::Write => write(ledger, plan, first, count).await,
                 Workload::Read => ledger.read(key(first), plan.request.options()).await.map(drop),
             };
-            let (ended, mut tally) = (Instant::now(), tally.borrow_mut());
+            let ended = Instant::now();
+            let mut tally = tally.borrow_mut();
             if outcome.is_ok() && measured.contains(&ended) {
                 tally.answered_in_time += u64::from(count);
             }

@@ -57,7 +57,8 @@ pub(crate) fn check_running(dir: &Path) -> Result<(), Failure> {
 }
 
 pub(crate) fn stopped(dir: &Path) -> Failure {
-    let (shown, flag) = (dir.display(), data_flag(dir));
+    let shown = dir.display();
+    let flag = data_flag(dir);
     Failure::unavailable(format!(
         "the ledger in {shown} is stopped; start it with `quorate ledger up{flag}`"
     ))

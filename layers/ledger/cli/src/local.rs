@@ -76,7 +76,8 @@ pub(crate) fn start_machine(
         )));
     }
     let program = std::env::current_exe().map_err(Failure::cannot("find this program"))?;
-    let (slot, name) = (u32::from(seat.0), format!("machine-{}", seat.0));
+    let slot = u32::from(seat.0);
+    let name = format!("machine-{}", seat.0);
     let mut command = Command::new(program);
     command.args(["serve", "--log", &cluster.runtime.log]);
     command.arg("--ledger").arg(cluster.dir.join(LEDGER_FILE));

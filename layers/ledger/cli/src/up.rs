@@ -140,7 +140,8 @@ async fn start(cluster: &mut Cluster, args: &LedgerUp) -> Result<(), Failure> {
         cluster.runtime.supervisor = None;
         cluster.runtime.write(&cluster.dir)?;
     }
-    let (file, identity) = (cluster.dir.join(LEDGER_FILE), identity.display());
+    let file = cluster.dir.join(LEDGER_FILE);
+    let identity = identity.display();
     print_message(&format!(
         "in other directories: export QUORATE_LEDGER={} QUORATE_IDENTITY={identity}",
         file.display()

@@ -176,14 +176,16 @@ impl Call {
         if let (Stage::Terms, Some((anchor, since))) = (&self.stage, session.terms(now)) {
             let key = session.identity().expect("terms are those of a key");
             self.nonce = self.nonce.wrapping_add(1);
-            let (nonce, actions) = (self.nonce, self.actions());
+            let nonce = self.nonce;
+            let actions = self.actions();
             if actions.len() > REQUEST_BYTES_MAX {
                 return Err(CallError::TooLarge);
             }
             let body = Body { writer: key.public(), since, anchor, nonce, actions };
             self.enter(Stage::Submit(Request::sign(body, session.file().id(), key)));
         }
-        let (file, mut patience) = (self.file, PATIENCE.times(1 << self.rounds.min(2)));
+        let file = self.file;
+        let mut patience = PATIENCE.times(1 << self.rounds.min(2));
         let ask = match &self.stage {
             Stage::Submit(request) => {
                 patience = patience.times(2);
@@ -314,7 +316,8 @@ impl Call {
         }
         session.suspect(self.tally.signed_otherwise(&signatures));
         let Executed { height, outcomes, index, proof, head, .. } = executed;
-        let (file, request) = (session.file().clone(), request.clone());
+        let file = session.file().clone();
+        let request = request.clone();
         let receipt = Receipt { file, height, request, outcomes, index, proof, head, signatures };
         let outcomes = receipt.decode_outcomes();
         if outcomes.first() == Some(&Outcome::Failed(Failure::Busy)) && !self.is_resend() {
@@ -413,7 +416,8 @@ impl Call {
     /// The error for a call whose time is up.
     #[must_use]
     pub fn give_up(&self, session: &Session) -> CallError {
-        let (file, quorum) = (session.file(), self.quorum(session));
+        let file = session.file();
+        let quorum = self.quorum(session);
         let answering = self.tally.answering();
         let is_ordered = matches!(self.stage, Stage::Submit(_));
         let mut why = match answering {

@@ -104,7 +104,8 @@ impl Ledger {
         }
         let lacked = receipts.iter().filter(|it| !report.audit.has_confirmed(&it.head));
         report.findings.extend(lacked.map(|receipt| Finding::LacksReceipt(receipt.height)));
-        let (answering, next) = (survey.statuses().count(), report.audit.state().next_height());
+        let answering = survey.statuses().count();
+        let next = report.audit.state().next_height();
         let why = match answering {
             _ if report.is_broken() => return Ok(report),
             _ if answering < file.strong_quorum() => format!(
@@ -150,7 +151,8 @@ impl Ledger {
         // The longest first: if there is a fork, that side has the proof.
         let mut sources: Vec<_> = survey.statuses().collect();
         sources.sort_by_key(|(_, status)| Reverse(status.height));
-        let (mut sources, mut findings) = (VecDeque::from(sources), Vec::new());
+        let mut sources = VecDeque::from(sources);
+        let mut findings = Vec::new();
         while let Some((source, status)) = sources.pop_front() {
             let first = audit.state().next_height();
             if status.height < first {

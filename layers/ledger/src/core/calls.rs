@@ -102,8 +102,10 @@ impl Machine {
 
     fn executed(&mut self, height: Height, at: usize) -> Reply {
         let applied = self.state.applied(height).expect("its answers are kept");
-        let (index, head) = (applied.growth.first + at as u64, applied.growth.head);
-        let (outcomes, proof) = (applied.answers[at].1.clone(), applied.growth.prove(index));
+        let index = applied.growth.first + at as u64;
+        let head = applied.growth.head;
+        let outcomes = applied.answers[at].1.clone();
+        let proof = applied.growth.prove(index);
         let signature = self.sign_head(head);
         Reply::Executed(Executed { height, outcomes, index, proof, head, signature })
     }
@@ -203,7 +205,8 @@ impl Machine {
     pub fn status(&mut self) -> Status {
         let head = self.state.head();
         let signature = self.sign_head(head);
-        let (state, store) = (&self.state, self.state.store());
+        let state = &self.state;
+        let store = self.state.store();
         let ahead = self.peers.beyond(self.now, state.next_height().next());
         let is_long_ago =
             |since| self.now.since(since) >= self.config.round_timeout.times(STALL_TIMEOUTS);

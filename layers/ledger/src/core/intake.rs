@@ -51,7 +51,8 @@ impl Intake {
     }
 
     pub(super) fn polka(&mut self, voting: &Voting, polka: Polka) -> Option<Input> {
-        let (round, height) = (polka.prevotes.round, voting.height());
+        let round = polka.prevotes.round;
+        let height = voting.height();
         if voting.polka(round, polka.block).is_some() || !polka.prevotes.has_quorum(voting.file()) {
             return None;
         }
@@ -69,12 +70,14 @@ impl Intake {
 
     /// The proposal, if the library may have it now. Its block is still to be checked.
     pub(super) fn proposal(&mut self, voting: &Voting, proposal: Proposal) -> Option<Proposal> {
-        let (round, signed) = (proposal.round, proposal.signed());
+        let round = proposal.round;
+        let signed = proposal.signed();
         let known = voting.proposals(round);
         let is_known = known.iter().any(|it| it.block.hash() == proposal.block.hash());
         let fits = proposal.block.height == voting.height()
             && proposal.polka_round.is_none_or(|earlier| earlier < round);
-        let (seat, file) = (voting.proposer(round), voting.file());
+        let seat = voting.proposer(round);
+        let file = voting.file();
         let key = file.member(seat)?.key;
         if is_known || !fits || !signed.statement.is_signed(file.id(), &key, &signed.signature) {
             return None;

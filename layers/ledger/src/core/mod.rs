@@ -152,7 +152,8 @@ impl Machine {
             self.heartbeat();
             self.end_watches();
         }
-        let (height, quorum) = (self.state.next_height(), self.state.file().weak_quorum());
+        let height = self.state.next_height();
+        let quorum = self.state.file().weak_quorum();
         if let Some(from) = self.peers.begin_fetch(now, height, quorum) {
             self.effects.push(Effect::Fetch { from, height });
         }

@@ -65,7 +65,8 @@ impl Peers {
 
     pub(super) fn hear(&mut self, now: Moment, key: &PublicKey, height: Height) {
         if let Some(peer) = self.peers.get_mut(key) {
-            (peer.heard, peer.height) = (now, height);
+            peer.heard = now;
+            peer.height = height;
         }
     }
 
@@ -129,7 +130,8 @@ impl Peers {
         let sources = self.sources(now, height, quorum);
         let key = *sources.iter().find(|key| Some(**key) > self.fetched_last).or(sources.first())?;
         self.peers.get_mut(&key)?.is_fetching = true;
-        (self.fetched_last, self.fetch_at) = (Some(key), now + FETCH_INTERVAL);
+        self.fetched_last = Some(key);
+        self.fetch_at = now + FETCH_INTERVAL;
         Some(key)
     }
 

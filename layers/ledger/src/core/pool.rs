@@ -80,7 +80,9 @@ impl Pool {
         let queue = self.queues.entry(request.writer).or_default();
         queue.bytes += request.bytes();
         queue.by_arrival.insert(self.arrivals, request.clone());
-        let (request, arrival, forward_at) = (request.clone(), self.arrivals, now + FORWARD_AFTER);
+        let request = request.clone();
+        let arrival = self.arrivals;
+        let forward_at = now + FORWARD_AFTER;
         self.waiting
             .insert(*request.id(), Waiting { request, arrival, forward_at, calls: Vec::new() });
     }
@@ -150,7 +152,8 @@ impl Pool {
 }
 
 fn within_a_block<'a>(requests: impl Iterator<Item = &'a Request>) -> Vec<Request> {
-    let (mut taken, mut bytes) = (Vec::new(), 0);
+    let mut taken = Vec::new();
+    let mut bytes = 0;
     for request in requests {
         bytes += request.bytes();
         if bytes > BLOCK_BYTES_MAX {

@@ -201,7 +201,9 @@ impl Stage {
         match effect {
             Effect::Keep(decided) => {
                 let Decided { block, precommits } = &decided;
-                let (height, hash, count) = (block.height, block.hash(), block.requests().len());
+                let height = block.height;
+                let hash = block.hash();
+                let count = block.requests().len();
                 let line = format!(
                     "block {height} is {hash:.4}, with {count} request(s), from round {}",
                     precommits.round
@@ -308,10 +310,12 @@ impl Stage {
     fn status(&mut self) {
         for number in 1..=SPARE {
             let Some(machine) = &mut self.hosts.get_mut(&number).unwrap().machine else { continue };
-            let (status, proposers) = (machine.status(), machine.state().proposers());
+            let status = machine.status();
+            let proposers = machine.state().proposers();
             let round =
                 status.round.map_or("does not vote".to_owned(), |round| format!("round {round}"));
-            let (height, file) = (status.height, status.file.number());
+            let height = status.height;
+            let file = status.file.number();
             self.say(
                 Some(number),
                 format!("block {height}, file {file}, {round}, proposers {}", seats(proposers)),
@@ -342,8 +346,9 @@ impl Runner for Stage {
             "heal" => self.losses.clear(),
             "kill" => self.hosts.get_mut(&args.take()?).unwrap().machine = None,
             "start" => {
-                let (kept, is_full, number) =
-                    (args.key("blocks")?, args.flag("full"), args.take()?);
+                let kept = args.key("blocks")?;
+                let is_full = args.flag("full");
+                let number = args.take()?;
                 self.hosts.get_mut(&number).unwrap().blocks.truncate(kept.unwrap_or(usize::MAX));
                 self.start(
                     number,
@@ -351,7 +356,8 @@ impl Runner for Stage {
                 );
             }
             "lie" => {
-                let (number, lie) = (args.take()?, args.take::<String>()?.parse()?);
+                let number = args.take()?;
+                let lie = args.take::<String>()?.parse()?;
                 self.hosts.get_mut(&number).unwrap().liar = Some(Liar::new(lie, key(number), 1));
             }
             "resend" => self.ask(
@@ -428,8 +434,8 @@ fn describe(done: &Done) -> String {
                 Outcome::Done => "done".to_owned(),
                 Outcome::Failed(why) => why.to_string(),
             };
-            let (signers, file) =
-                (seats(receipt.signatures.iter().map(|it| it.0)), receipt.file.number());
+            let signers = seats(receipt.signatures.iter().map(|it| it.0));
+            let file = receipt.file.number();
             format!("{outcome}; in block {}, signed by {signers} of file {file}", receipt.height)
         }
         Done::Found(Found::Read(_, Ok(txn)), agreed) => {

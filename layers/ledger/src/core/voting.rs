@@ -208,9 +208,11 @@ impl Voting {
             self.votes.entry((vote.round, vote.kind, vote.seat)).or_insert(vote);
             polka_signatures.push(PolkaSignature::new(vote.seat, ()));
         }
-        let (round, value_id) = (polka.prevotes.round, polka.block);
+        let round = polka.prevotes.round;
+        let value_id = polka.block;
         self.polkas.insert(round, polka);
-        let (height, round) = (self.height(), round.into());
+        let height = self.height();
+        let round = round.into();
         Call::PolkaCertificate(PolkaCertificate { height, round, value_id, polka_signatures })
     }
 
@@ -259,7 +261,8 @@ impl Voting {
 
     /// Signs nothing if this key has proposed in the round, perhaps before its disk was rolled back.
     fn sign_proposal(&mut self, bare: &BareProposal, out: &mut Vec<Output>) -> Option<Call<Types>> {
-        let (round, polka_round) = (number(bare.round), bare.polka_round.as_u32());
+        let round = number(bare.round);
+        let polka_round = bare.polka_round.as_u32();
         if !self.proposals(round).is_empty() {
             return None;
         }

@@ -124,7 +124,9 @@ impl Disk {
         }
         let open =
             |name| RecordFile::recover(&dir.join(name)).map_err(DirError::at(&dir.join(name)));
-        let (blocks, mut votes, evidence) = (open(BLOCKS)?, open(VOTES)?, open(EVIDENCE)?);
+        let blocks = open(BLOCKS)?;
+        let mut votes = open(VOTES)?;
+        let evidence = open(EVIDENCE)?;
         if bound_to.is_empty() {
             let mut bind = || {
                 votes.truncate(0)?;
@@ -245,7 +247,8 @@ impl Disk {
 
     /// Some blocks from a height on; `None` if one is damaged.
     pub(super) fn load(&self, from: Height) -> io::Result<Option<Vec<Decided>>> {
-        let (mut blocks, mut bytes) = (Vec::new(), 0);
+        let mut blocks = Vec::new();
+        let mut bytes = 0;
         if !(Height(1)..=self.height).contains(&from) {
             return Ok(Some(blocks));
         }
@@ -308,7 +311,9 @@ impl Disk {
         let jitter = getrandom::u64().unwrap_or(0) % CHECKPOINT_AFTER_BYTES;
         self.checkpoint_at =
             self.blocks.end() + CHECKPOINT_AFTER_BYTES.max(state.len() as u64) + jitter;
-        let (dir, index, height) = (self.dir.clone(), self.index.clone(), self.height);
+        let dir = self.dir.clone();
+        let index = self.index.clone();
+        let height = self.height;
         self.saving = Some(std::thread::spawn(move || {
             let body = encode(&(index, bytes::Bytes::from(state)));
             match quorate_disk::replace(

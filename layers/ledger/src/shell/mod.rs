@@ -78,7 +78,8 @@ impl Server {
         stop: impl Future<Output = ()>,
     ) -> io::Result<()> {
         let Self { disk, config, shared } = self;
-        let (ledger, key) = (*config.file.id(), config.key.clone());
+        let ledger = *config.file.id();
+        let key = config.key.clone();
         let owners = Arc::clone(&shared);
         let tls =
             Tls::with_bare_key(key.seed(), None, Box::new(move |key| principal(&owners, key)));

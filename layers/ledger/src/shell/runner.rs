@@ -104,7 +104,8 @@ impl Runner {
             warn!(%height, "its own files are false; replaying all blocks");
             self.calls.clear();
             self.update_report(|report| {
-                (report.status, report.replays) = (None, report.replays + 1);
+                report.status = None;
+                report.replays = report.replays + 1;
             });
             self.disk.remove_checkpoint()?;
         }
@@ -166,7 +167,8 @@ impl Runner {
     }
 
     fn log_seat(&self, file: &LedgerFile) {
-        let (key, number) = (self.config.key.public(), file.number());
+        let key = self.config.key.public();
+        let number = file.number();
         match (file.seat_of(&key), file.seat_ever_of(&key)) {
             (Some(seat), _) => info!(file = number, %seat, "has a seat"),
             (None, Some(_)) => {

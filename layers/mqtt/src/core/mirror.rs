@@ -143,7 +143,8 @@ impl Mirror {
         if oldest <= self.revision || oldest > self.loaded_at {
             return false;
         }
-        (self.revision, self.began_after) = (oldest, oldest);
+        self.revision = oldest;
+        self.began_after = oldest;
         true
     }
 
@@ -178,7 +179,8 @@ impl Mirror {
         &'a self,
         id: &SessionId,
     ) -> impl Iterator<Item = &'a Message> + use<'a> {
-        let (session, own) = (self.sessions.get(id), id.hash());
+        let session = self.sessions.get(id);
+        let own = id.hash();
         let mut after = session.map_or(0, Session::position);
         std::iter::from_fn(move || {
             let subscriptions = &session?.subscriptions;

@@ -69,7 +69,8 @@ struct Office {
 
 impl Router {
     pub(crate) fn new(limits: LogLimits) -> Self {
-        let (awaited, called_at) = (Revision(0), Moment(0));
+        let awaited = Revision(0);
+        let called_at = Moment(0);
         Self { limits, is_calling: false, awaited, called_at, offline_calls: 0, office: None }
     }
 
@@ -110,7 +111,8 @@ impl Router {
                 Some(_) => self.route(shared),
             };
             if let Some(txn) = txn {
-                (self.is_calling, self.called_at) = (true, shared.clock.now);
+                self.is_calling = true;
+                self.called_at = shared.clock.now;
                 shared.change(Caller::Router, txn);
             }
         }
@@ -127,7 +129,9 @@ impl Router {
 
     /// When it has work again, unless an input comes first.
     pub(crate) fn next_timer(&self, shared: &Shared) -> Option<Moment> {
-        let (office, mirror, clock) = (self.office.as_ref()?, &shared.mirror, shared.clock);
+        let office = self.office.as_ref()?;
+        let mirror = &shared.mirror;
+        let clock = shared.clock;
         let moment_of = |time: Timestamp| clock.now + time.since(clock.time);
         let offline = office.by_time.first().filter(|_| self.offline_calls < OFFLINE_CALLS_MAX);
         let offline = offline.map(|(time, _)| moment_of(*time));
@@ -166,7 +170,8 @@ impl Router {
 
     /// The next transaction for the log, if one is needed.
     fn route(&mut self, shared: &Shared) -> Option<Txn> {
-        let (mirror, clock) = (&shared.mirror, shared.clock);
+        let mirror = &shared.mirror;
+        let clock = shared.clock;
         let must_move = self.idle_move_at(mirror).is_some_and(|at| at <= clock.now);
         let is_too_old = self.too_old_at(mirror).is_some_and(|at| at <= clock.time);
         let office = self.office.as_mut()?;
@@ -206,7 +211,8 @@ impl Router {
     fn settle(&mut self, id: SessionId, shared: &mut Shared, with_will: WithWill) {
         let offline = shared.mirror.session(&id).filter(|session| session.online.is_none());
         let Some(stored) = offline.and_then(|session| session.stored.as_ref()) else { return };
-        let (revision, now) = (stored.revision, shared.clock.time);
+        let revision = stored.revision;
+        let now = shared.clock.time;
         let mut record = stored.record.clone();
         let is_will_due = record.will_at().is_some_and(|at| at <= now);
         let will = record.will.take_if(|_| is_will_due).filter(|_| with_will == WithWill::IfDue);
@@ -340,7 +346,8 @@ fn append(mirror: &Mirror, head: &mut Head, operations: &mut Vec<Operation>) {
         if count >= ROUTED_MAX || (count > 0 && bytes > ROUTED_BYTES_MAX) {
             return;
         }
-        (head.last, head.routed) = (head.last + 1, message.place);
+        head.last = head.last + 1;
+        head.routed = message.place;
         operations.push(Operation::Put(Put::of(
             records::log_key(head.last),
             records::encode_logged(message),
@@ -373,7 +380,8 @@ fn cut(mirror: &Mirror, mut surplus: usize, before: Timestamp, head: &mut Head) 
         surplus = surplus.saturating_sub(message.content.bytes());
         through = number;
         if sweeper::needed_by(mirror, number, message).next().is_some() {
-            (head.cut, head.cut_through) = (head.cut + 1, number);
+            head.cut = head.cut + 1;
+            head.cut_through = number;
         }
     }
     through

@@ -99,7 +99,8 @@ impl Subscriptions {
     }
 
     pub(crate) fn insert(&mut self, filter: Arc<str>, subscription: Subscription) {
-        let (bytes, shape) = (Self::bytes_of(&filter), shape_of(&filter));
+        let bytes = Self::bytes_of(&filter);
+        let shape = shape_of(&filter);
         if self.all.insert(filter, subscription).is_some() {
             return;
         }
@@ -124,7 +125,8 @@ impl Subscriptions {
 
     /// `None` if the message is not for this session. `own` is the session's hash as a publisher.
     pub(crate) fn terms(&self, message: &Message, own: u64) -> Option<Terms> {
-        let (name, meta) = (&*message.content.topic, &message.content.meta);
+        let name = &*message.content.topic;
+        let meta = &message.content.meta;
         let mut found: Option<Terms> = None;
         for subscription in matching(&self.all, name) {
             let is_own = subscription.no_local && meta.publisher == own;

@@ -34,7 +34,8 @@ const PAYLOAD_BYTES_MAX: usize = 300;
 /// The sessions. The store shows them to administrators only.
 pub(super) async fn sessions(client: &Router) -> Result<Json, Error> {
     let mut devices = Devices::read(client, options()).await?;
-    let (count, online) = (devices.sessions.len(), devices.online());
+    let count = devices.sessions.len();
+    let online = devices.online();
     devices.sessions.sort_by_key(|it| std::cmp::Reverse(it.waiting_messages));
     devices.sessions.truncate(SESSIONS_MAX);
     devices.sessions.sort_by(|one, other| one.id.cmp(&other.id));
@@ -46,7 +47,8 @@ pub(super) async fn sessions(client: &Router) -> Result<Json, Error> {
     for (at, count) in subscribed.into_iter().enumerate() {
         all["sessions"][at]["subscription_count"] = count.into();
     }
-    (all["count"], all["online"]) = (count.into(), online.into());
+    all["count"] = count.into();
+    all["online"] = online.into();
     Ok(all)
 }
 
@@ -75,7 +77,9 @@ pub(super) async fn messages(client: &Router, parameters: &Json) -> Result<Json,
     let last = client.query(Txn::default(), options()).await?.result.revision;
     let after = parameters["after"].as_str().and_then(|it| it.parse().ok()).map_or(last, Revision);
     let mut changes = Changes::new(client, topic::keys(&prefix, filter), after).with_events();
-    let (mut messages, mut read_bytes, mut has_skipped) = (VecDeque::new(), 0, false);
+    let mut messages = VecDeque::new();
+    let mut read_bytes = 0;
+    let mut has_skipped = false;
     loop {
         let page = match changes.next_until(last).await {
             Ok(None) => break,

@@ -80,7 +80,8 @@ impl Mqtt {
         let of_relay = 2 * quorate_transport::relaying::connections_max(files);
         let spare = files.saturating_sub(4_096 + of_relay).max(files / 4);
         let connections_max = (spare / ports.len()).min(CONNECTIONS_MAX);
-        let (connect, node) = (assembly.connector(), assembly.node.clone());
+        let connect = assembly.connector();
+        let node = assembly.node.clone();
         let monitor = Monitor::default();
         let shown = monitor.clone();
         process.spawn("mqtt", move || async move {

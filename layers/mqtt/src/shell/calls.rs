@@ -34,8 +34,8 @@ async fn attempt(client: &Router, request: Request) -> Result<Reply, Failure> {
     let options = ReadOptions::default().timeout(TIMEOUT);
     match request {
         Request::Change { who, txn, needs_room } => {
-            let (user, options) =
-                (client.on_behalf_of(who.clone()), ChangeOptions::default().timeout(TIMEOUT));
+            let user = client.on_behalf_of(who.clone());
+            let options = ChangeOptions::default().timeout(TIMEOUT);
             match user.command(Command::Layer { txn, needs_room }, options).await {
                 Ok((_, Answer::Txn(result), _)) => {
                     Ok(Reply::Done { revision: result.revision, succeeded: result.succeeded })

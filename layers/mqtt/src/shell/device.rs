@@ -201,12 +201,14 @@ impl Device {
 
     /// Runs until the broker ends the connection.
     async fn run(&mut self, wire: &mut Wire) -> State {
-        let (gateway, mut event) = (self.gateway.clone(), None);
+        let gateway = self.gateway.clone();
+        let mut event = None;
         loop {
             let allowance = {
                 let hub = &mut *gateway.lock();
                 let outbox = hub.outboxes.get_mut(&self.id).expect("only this task removes it");
-                let (chunks, state) = (outbox.take(), outbox.state);
+                let chunks = outbox.take();
+                let state = outbox.state;
                 wire.queue(chunks);
                 if state != State::Open {
                     return state;

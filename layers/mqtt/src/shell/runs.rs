@@ -226,7 +226,8 @@ async fn feed(
     prefix: &str,
     mut after: WatchPosition,
 ) -> Result<&'static str, Error> {
-    let (range, tenures_seen) = (Range::prefix(&prefix.into()), Some(after.revision));
+    let range = Range::prefix(&prefix.into());
+    let tenures_seen = Some(after.revision);
     loop {
         let watch = Watch {
             range: range.clone(),

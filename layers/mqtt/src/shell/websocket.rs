@@ -186,7 +186,8 @@ mod tests {
         let bytes = [&[0x02, 0x85][..], &hello, &[0x89, 0x85], &hello, &[0x80, 0xfe, 0, 5], &hello]
             .concat();
         for size in 1..=bytes.len() {
-            let (mut frames, mut packets) = (Frames::default(), BytesMut::new());
+            let mut frames = Frames::default();
+            let mut packets = BytesMut::new();
             for piece in bytes.chunks(size) {
                 frames.raw.extend_from_slice(piece);
                 frames.unwrap_into(&mut packets).unwrap();

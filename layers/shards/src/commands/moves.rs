@@ -290,7 +290,8 @@ pub(super) async fn cancel(
     let stops = shards.iter().map(|shard| {
         stop(shard, move |(_, to)| only.is_none_or(|only| only == shard.id || only == *to))
     });
-    let (mut lines, mut cancelled) = (Vec::new(), Vec::new());
+    let mut lines = Vec::new();
+    let mut cancelled = Vec::new();
     for (shard, stopped) in shards.iter().zip(join_all(stops).await) {
         match stopped {
             Ok(None) => {}

@@ -82,7 +82,8 @@ enum RangeJson<'a> {
 
 /// `to` is null at the end of the key space.
 pub(super) fn json(range: &Range) -> Json {
-    let (from, end) = (BytesField::new("from", range.first().as_bytes()), range.end());
+    let from = BytesField::new("from", range.first().as_bytes());
+    let end = range.end();
     to_json(match &end {
         Some(end) => RangeJson::Bounded { from, to: BytesField::new("to", end.as_bytes()) },
         None => RangeJson::Open { from, to: () },

@@ -181,7 +181,8 @@ impl Plan {
         let minus = |all: &[Range], others: &[Range]| -> Vec<Range> {
             all.iter().flat_map(|range| ranges::without(range, others)).collect()
         };
-        let (empty, dropped) = (minus(&self.owned, &self.had), minus(&self.had, &self.owned));
+        let empty = minus(&self.owned, &self.had);
+        let dropped = minus(&self.had, &self.owned);
         let mut text = format!("{id} will own {}.\n", ranges::show_all(&self.owned));
         if !empty.is_empty() {
             let empty = ranges::show_all(&empty);

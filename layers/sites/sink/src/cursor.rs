@@ -116,7 +116,8 @@ impl Cursor {
                 self.lease.insert(Client::from(self.client.clone()).lease(LEASE_TTL).await?).id()
             }
         };
-        let (name, range) = (self.name.clone(), self.range.clone());
+        let name = self.name.clone();
+        let range = self.range.clone();
         let set = SetCursor { name, range, holder, from: None, to: Some(self.wanted) };
         let txn = Txn::of([Operation::SetCursor(Box::new(set))]);
         let moved = self.client.txn_with(txn, ChangeOptions::default().timeout(MOVE_TIMEOUT)).await;

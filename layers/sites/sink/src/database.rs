@@ -129,7 +129,8 @@ pub(crate) async fn prune(client: &mut Client, keep: Duration) -> Result<u64, Fa
         ) AS judged WHERE is_old ORDER BY 1 DESC, 2 DESC LIMIT 1"
     );
     let Some(last) = client.query_opt(&sql, &[&keep.as_secs_f64()]).await? else { return Ok(0) };
-    let (history, revision): (i64, i64) = (last.try_get(0)?, last.try_get(1)?);
+    let history: i64 = last.try_get(0)?;
+    let revision: i64 = last.try_get(1)?;
     let transaction = client.transaction().await?;
     // One sink at a time.
     transaction.execute("SELECT FROM sink FOR UPDATE", &[]).await?;
@@ -223,7 +224,8 @@ impl<'a> Advance<'a> {
             _ => "lost",
         };
         let sql = "INSERT INTO gaps VALUES ($1, $2, $3, $4, $5)";
-        let (after, last) = (after.to_sql(), last.to_sql());
+        let after = after.to_sql();
+        let last = last.to_sql();
         self.transaction.execute(sql, &[&after.0, &after.1, &last.0, &last.1, &reason]).await?;
         Ok(())
     }

@@ -44,7 +44,8 @@ impl From<tokio_postgres::Error> for Fault {
     fn from(error: tokio_postgres::Error) -> Self {
         let Some(answer) = error.as_db_error() else { return without_answer(&error) };
         // Only the message: the details may quote a payload.
-        let (code, message) = (answer.code(), answer.message());
+        let code = answer.code();
+        let message = answer.message();
         let with_hint = |hint: &str| format!("{message}; {hint}");
         match code.code().get(..2) {
             _ if *code == SqlState::DISK_FULL => Self::DiskFull(with_hint(

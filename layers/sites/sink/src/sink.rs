@@ -137,7 +137,8 @@ impl Sink {
             let stored = patience.wait(Stored::read(&connection.client)).await?;
             let mut source = Source::read(&self.client, &self.range()).await?;
             let Some(stored) = stored else {
-                let (client, prefix) = (&mut connection.client, &self.config.prefix);
+                let client = &mut connection.client;
+                let prefix = &self.config.prefix;
                 patience.wait(database::create(client, source.cluster, prefix)).await?;
                 continue;
             };
@@ -171,7 +172,8 @@ impl Sink {
         source: &Source,
     ) -> Result<Option<String>, Fault> {
         const ROLLED_BACK: &str = "if the cluster was put back to an older state";
-        let (position, range) = (stored.position, self.range());
+        let position = stored.position;
+        let range = self.range();
         if stored.cluster != source.cluster {
             return Ok(Some(format!(
                 "it has the history of cluster {}, and this is cluster {}; check --server. If this \

@@ -148,7 +148,8 @@ mod tests {
         #[test]
         fn the_text_matches_the_clock(steps in prop::collection::vec(step(), 0..60)) {
             let me = host("h");
-            let (mut local, mut clock) = (LocalClock::new(me.clone()), VectorClock::new());
+            let mut local = LocalClock::new(me.clone());
+            let mut clock = VectorClock::new();
             for step in steps {
                 if let Step::Receive(sender) = step {
                     local.merge(&sender);

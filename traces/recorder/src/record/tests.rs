@@ -26,10 +26,8 @@ fn events(file: &Path, host: &str) -> Vec<(u64, VectorClock, String)> {
 #[test]
 fn a_request_and_its_answer_are_four_events() {
     let dir = tempfile::tempdir().unwrap();
-    let (client, node) = (
-        start(dir.path(), "client", Options::default()),
-        start(dir.path(), "node", Options::default()),
-    );
+    let client = start(dir.path(), "client", Options::default());
+    let node = start(dir.path(), "node", Options::default());
     let sent = client.prepare_send(Level::Debug, "ask", |out| {
         out.field("to", node.host()).field("key", "a b");
     });
@@ -44,7 +42,8 @@ fn a_request_and_its_answer_are_four_events() {
     client.unpack_receive(&answer, Level::Debug, "answered", |out| {
         out.field("dir", "reply");
     });
-    let (of_client, of_node) = (client.file(), node.file());
+    let of_client = client.file();
+    let of_node = node.file();
     drop((client, node));
 
     let details: Vec<_> = events(&of_node, "node.1").into_iter().map(|event| event.2).collect();
@@ -62,7 +61,8 @@ fn a_request_and_its_answer_are_four_events() {
 fn every_event_has_its_time() {
     let dir = tempfile::tempdir().unwrap();
     let now = Arc::new(std::sync::atomic::AtomicU64::new(7));
-    let (identity, options) = (Identity::default(), Options::default());
+    let identity = Identity::default();
+    let options = Options::default();
     let time = Time::simulated(&now);
     let recorder = Recorder::start_at(dir.path(), "n", identity, options, time).unwrap();
     now.store(1_764_000_000_123_456_789, Ordering::Relaxed);

@@ -45,7 +45,8 @@ pub(crate) fn with_lane_clocks(
     for &index in &trace.order {
         let lane = lane_of[index as usize];
         for cause in remote_causes(index) {
-            let (clock, known) = (&mut clocks[lane], &sent[&cause]);
+            let clock = &mut clocks[lane];
+            let known = &sent[&cause];
             clock.iter_mut().zip(known).for_each(|(mine, theirs)| *mine = (*mine).max(*theirs));
             let left = readers.get_mut(&cause).expect("all causes were counted");
             *left -= 1;

@@ -84,7 +84,10 @@ fn range(event: EventRef<'_>) -> Option<Range> {
     {
         return None;
     }
-    let (mut prev, mut through, mut entries, mut held) = (None, None, None, None);
+    let mut prev = None;
+    let mut through = None;
+    let mut entries = None;
+    let mut held = None;
     for (name, value) in event.fields() {
         match name {
             "prev" => prev = version(&value),

@@ -36,7 +36,8 @@ impl Question {
 /// When `out` cannot be written.
 pub fn explain(trace: &Trace, question: &Question, out: impl Write) -> io::Result<usize> {
     let mut chosen = select_events(trace, question);
-    let (all, is_background) = (chosen.len(), background(trace));
+    let all = chosen.len();
+    let is_background = background(trace);
     chosen.retain(|&index| !is_background[index as usize]);
     write_events(trace, question, &chosen, all - chosen.len(), out)
 }

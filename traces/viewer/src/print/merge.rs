@@ -89,7 +89,8 @@ impl<W: Write> MergeWriter<W> {
     fn entry(&mut self, phase: char, process: usize, track: u64, at_ns: i64) -> io::Result<()> {
         let comma = if self.first { "" } else { "," };
         self.first = false;
-        let (pid, ts) = (process + 1, Micros(at_ns));
+        let pid = process + 1;
+        let ts = Micros(at_ns);
         write!(self.out, "{comma}\n{{\"ph\":\"{phase}\",\"pid\":{pid},\"tid\":{track},\"ts\":{ts}")
     }
 
@@ -108,7 +109,8 @@ impl<W: Write> MergeWriter<W> {
         arrows.sort_unstable();
         for event in trace.events() {
             let index = event.index();
-            let (process, at) = (trace.events[index as usize].process as usize, event.at_ns());
+            let process = trace.events[index as usize].process as usize;
+            let at = event.at_ns();
             let last = trace.processes[process].events.end - 1 == index as usize;
             let next = if last { i64::MAX } else { trace.events[index as usize + 1].at };
             let long = next.saturating_sub(at).min(SLICE_NS_MAX);

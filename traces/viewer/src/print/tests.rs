@@ -86,7 +86,8 @@ fn check_page(text: &str) {
         column(of, name).iter().map(|value| value.as_i64().unwrap()).collect()
     };
     let count = |name: &str| page[name].as_array().unwrap().len() as i64;
-    let (events, at) = (column("events", "process").len(), column("events", "at"));
+    let events = column("events", "process").len();
+    let at = column("events", "at");
     assert!(at.is_sorted_by(|a, b| a.as_f64() <= b.as_f64()));
     let bounds = [
         ("process", 0, count("processes")),

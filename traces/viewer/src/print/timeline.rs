@@ -135,7 +135,8 @@ fn first_attempt(trace: &Trace, first: u32) -> u32 {
     let start = trace.event(first).process().events.start as u32;
     let mut begin = first;
     for index in (start..first).rev() {
-        let (event, next) = (trace.event(index), trace.event(index + 1));
+        let event = trace.event(index);
+        let next = trace.event(index + 1);
         let pause_max = match (next.receives(), next.kind()) {
             // The client waited for this answer.
             (true, _) => i64::MAX,

@@ -284,7 +284,8 @@ fn negative_cycle(edges: &[Edge], clocks: usize) -> Option<Vec<Edge>> {
     for _ in 0..clocks {
         at = by[at]?.from;
     }
-    let (start, mut cycle) = (at, Vec::new());
+    let start = at;
+    let mut cycle = Vec::new();
     loop {
         let edge = by[at]?;
         cycle.push(edge);

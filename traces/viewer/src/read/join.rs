@@ -99,8 +99,10 @@ impl Trace {
         let torn = segments.last().is_some_and(|segment| segment.torn);
         let process = u32::try_from(self.processes.len()).expect("logs are limited");
         let start = self.events.len();
-        let (mut copies, mut misplaced) = (0, Tally::default());
-        let (mut missing, mut first_gap) = (0u64, None);
+        let mut copies = 0;
+        let mut misplaced = Tally::default();
+        let mut missing = 0u64;
+        let mut first_gap = None;
         for mut event in segments.into_iter().flat_map(|segment| segment.events) {
             event.process = process;
             let own = &self.events[start..];
@@ -160,7 +162,8 @@ impl Trace {
         let mut times: Vec<u64> = self.events[start..].iter().map(|event| event.unix_ns).collect();
         let middle = times.len() / 2;
         let median = *times.select_nth_unstable(middle).1;
-        let (mut wrong, mut last) = (Tally::default(), None);
+        let mut wrong = Tally::default();
+        let mut last = None;
         for event in &mut self.events[start..] {
             if event.unix_ns.abs_diff(median) > TRACE_NS_MAX {
                 wrong.add(event.count);
@@ -288,7 +291,8 @@ impl Trace {
                     let last = self.events[range.end - 1].count;
                     if count > last {
                         let (messages, highest) = lost_tails.entry(sender).or_default();
-                        (*messages, *highest) = (*messages + 1, count.max(*highest));
+                        *messages = *messages + 1;
+                        *highest = count.max(*highest);
                     }
                     self.infer_causes(index, &by_host);
                 }

@@ -208,7 +208,8 @@ impl Trace {
     pub(crate) fn read_spans(&self) -> (Vec<Span>, Vec<Finding>) {
         let mut all = Vec::new();
         let mut findings = Vec::new();
-        let (mut left_out, max) = (0, self.limits.spans_max);
+        let mut left_out = 0;
+        let max = self.limits.spans_max;
         for (process, files) in self.span_files() {
             let mut open: HashMap<u64, Vec<SpanEvent>> = HashMap::new();
             let mut opened = 0;

@@ -405,7 +405,9 @@ impl Cluster {
         let number = message.request.expect("an append has one");
         let Request { acks, ordered, client, .. } = &mut self.requests[number];
         *acks += 1;
-        let (first, began, client) = (*acks == 1, ordered.unwrap_or_default(), *client);
+        let first = *acks == 1;
+        let began = ordered.unwrap_or_default();
+        let client = *client;
         self.span(to, "append", began, self.now, Some(number));
         if first {
             self.note(to, "commit", 2, format!("version=({},{number})", self.epoch), Some(number));

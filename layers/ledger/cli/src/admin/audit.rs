@@ -32,7 +32,8 @@ pub(super) async fn audit(args: &LedgerAudit) -> Result<CommandOutput, Failure> 
     let found = FoundLedger::require(&args.options.which)?;
     let ledger = found.connect()?;
     let path = args.audit_state.clone().unwrap_or_else(|| found.path.with_added_extension("audit"));
-    let (earlier, next) = (read_state(&path, &found.file)?, NewFile::public(&path));
+    let earlier = read_state(&path, &found.file)?;
+    let next = NewFile::public(&path);
     let next = next.map_err(|it| {
         it.hint("--audit-state says where the audit remembers how far it has come")
     })?;
@@ -51,8 +52,10 @@ pub(super) async fn audit(args: &LedgerAudit) -> Result<CommandOutput, Failure> 
         let state = audit.save();
         next.save([&Hash::of(&[&state]).0[..], &state].concat())?;
     }
-    let (state, file) = (audit.state(), ledger.file());
-    let (height, requests) = (state.tip().height, state.head().size);
+    let state = audit.state();
+    let file = ledger.file();
+    let height = state.tip().height;
+    let requests = state.head().size;
     let mut lines = vec![match from.0 {
         0 => format!("checked all {height} blocks, with {requests} requests"),
         _ => format!(

@@ -88,7 +88,8 @@ fn describe(note: &str, file: &LedgerFile) -> CommandOutput {
 
 pub(super) async fn update(options: &LedgerOptions) -> Result<CommandOutput, Failure> {
     let found = FoundLedger::require(&options.which)?;
-    let (ledger, shown) = (found.connect()?, found.path.display());
+    let ledger = found.connect()?;
+    let shown = found.path.display();
     if ledger.survey(SURVEY_TIMEOUT.min(options.timeout)).await.vouched().is_none() {
         let why = format!(
             "too few machines of {shown} answer; if they were replaced, get a newer file from the administrator"
@@ -110,7 +111,8 @@ pub(super) async fn replace(
     options: &LedgerOptions,
 ) -> Result<CommandOutput, Failure> {
     let found = FoundLedger::require(&options.which)?;
-    let (ledger, new_file) = (found.connect()?, NewFile::public(&found.path)?);
+    let ledger = found.connect()?;
+    let new_file = NewFile::public(&found.path)?;
     let administrator = found.identity()?.filter(|key| key.public() == *found.file.administrator());
     let administrator = administrator
         .ok_or_else(|| Failure::refused(quorate_ledger::format::Failure::NotAdministrator))?;

@@ -26,11 +26,13 @@ pub(crate) async fn status(args: &LedgerStatus) -> Result<Code, Failure> {
 async fn show(ledger: &Ledger, timeout: Duration, format: Format) -> Result<(), Failure> {
     let given = ledger.file().number();
     let survey = ledger.survey(timeout).await;
-    let (file, height) = (&survey.file, survey.vouched().map(|(height, _)| height));
+    let file = &survey.file;
+    let height = survey.vouched().map(|(height, _)| height);
     let states: Vec<_> =
         survey.machines.iter().map(|it| state(&survey, it, height.unwrap_or_default())).collect();
     let count = |wanted: &[&str]| states.iter().filter(|(word, _)| wanted.contains(word)).count();
-    let (answering, lying) = (survey.statuses().count(), count(&["lied", "differs"]));
+    let answering = survey.statuses().count();
+    let lying = count(&["lied", "differs"]);
     let faulty = file.machines() - count(&["ok"]);
     let is_stalled = survey.vouched_by(|status| status.is_stalled) == Some(true);
     let able = answering - count(&["behind", "forked"]);
@@ -42,7 +44,8 @@ async fn show(ledger: &Ledger, timeout: Duration, format: Format) -> Result<(), 
     })?;
     if !serves {
         let weak = if height.is_some() { "; reads with --level weak still work" } else { "" };
-        let (all, quorum) = (file.machines(), file.strong_quorum());
+        let all = file.machines();
+        let quorum = file.strong_quorum();
         let few = match (answering < quorum, is_stalled) {
             (true, _) => format!("{answering} answer"),
             (false, true) => "requests wait in vain; one that answers may not be voting".to_owned(),
@@ -104,7 +107,9 @@ fn state(survey: &Survey, machine: &Sighting, height: Height) -> (&'static str, 
 
 fn to_text(survey: &Survey, states: &[(&str, String)], given: u32) -> String {
     let file = &survey.file;
-    let (name, fingerprint, all) = (file.name(), file.fingerprint(), file.machines());
+    let name = file.name();
+    let fingerprint = file.fingerprint();
+    let all = file.machines();
     let mut text = format!(
         "ledger '{name}', file {} ({fingerprint}): {all} machines, of which {} may lie\n",
         file.number(),
@@ -113,11 +118,9 @@ fn to_text(survey: &Survey, states: &[(&str, String)], given: u32) -> String {
     if let Some((height, revision)) = survey.vouched() {
         // A figure that `f + 1` machines reach is at most that of an honest one.
         let vouched = |figure: fn(&Status) -> u64| survey.vouched_by(figure).unwrap_or(0);
-        let (keys, state, chain) = (
-            vouched(|it| it.keys),
-            size(vouched(|it| it.state_bytes)),
-            size(vouched(|it| it.chain_bytes)),
-        );
+        let keys = vouched(|it| it.keys);
+        let state = size(vouched(|it| it.state_bytes));
+        let chain = size(vouched(|it| it.chain_bytes));
         text += &format!(
             "block {height}, revision {revision}; {keys} keys take {state}, and all requests {chain}\n"
         );
@@ -189,7 +192,8 @@ fn status_json<'a>(
             evidence: survey.evidence.get(&member.key),
         }
     });
-    let (file, vouched) = (&survey.file, survey.vouched());
+    let file = &survey.file;
+    let vouched = survey.vouched();
     StatusJson {
         ledger: file.id().to_string(),
         name: file.name(),

@@ -53,15 +53,17 @@ pub(super) fn verify(path: &Path, options: &LedgerOptions) -> Result<CommandOutp
     let (receipt, signers) = read(path, &file)?;
     let is_strong = signers.len() >= file.strong_quorum();
     let mut facts = Facts::default();
-    let (actions, outcomes) =
-        (receipt.request.decode_actions().unwrap_or_default(), receipt.decode_outcomes());
+    let actions = receipt.request.decode_actions().unwrap_or_default();
+    let outcomes = receipt.decode_outcomes();
     for (action, outcome) in actions.iter().zip(&outcomes) {
         facts.action(action, outcome);
     }
     let names = |seats: &[Seat]| seats.iter().map(Seat::to_string).collect::<Vec<_>>();
-    let (writer, retired) = (receipt.request.writer, names(&receipt.retired(&file)));
+    let writer = receipt.request.writer;
+    let retired = names(&receipt.retired(&file));
     let role = if writer == *file.administrator() { " (the administrator)" } else { "" };
-    let (liars, stands_alone) = (file.liars_max(), receipt.stands_alone(&file));
+    let liars = file.liars_max();
+    let stands_alone = receipt.stands_alone(&file);
     let mut text = format!(
         "{}: signed by {} of the {} machines of the ledger '{}', file {} ({})\n\
          block {} has a request of the key {writer}{role}:\n{}",
@@ -212,7 +214,8 @@ impl Facts {
                     );
                 }
                 (Operation::Delete(delete), OperationResult::Delete { count, .. }) => {
-                    let (range, revision) = (keys(&delete.range), self.revision);
+                    let range = keys(&delete.range);
+                    let revision = self.revision;
                     let line =
                         format!("at revision {revision}, it deleted {count} key(s): {range}");
                     self.add(&line, Fact::Deleted { revision, range, count: *count });
@@ -240,7 +243,8 @@ impl Facts {
             }
             Range::Key(_) => {}
             range => {
-                let (range, count) = (keys(range), got.items.len());
+                let range = keys(range);
+                let count = got.items.len();
                 let line = format!("at revision {at}, a list of {range} had {count} key(s)");
                 self.add(&line, Fact::Listed { revision: at, range, count });
             }

@@ -137,7 +137,8 @@ pub(super) async fn import(
 ) -> Result<(), Failure> {
     let (opened, name) = open(path)?;
     // Check the whole file before writing any of it.
-    let (mut checked, mut all) = (Source::new(&opened, name)?, 0);
+    let mut checked = Source::new(&opened, name)?;
+    let mut all = 0;
     while let Some(put) = checked.next_key(name)? {
         if put.lease != Some(LeaseId::NONE) {
             return Err(Failure::refused(

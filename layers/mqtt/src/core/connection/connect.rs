@@ -117,7 +117,9 @@ pub fn refusal(reason_code: Reason) -> Packet {
 impl Connection {
     /// Takes the session from its last connection, wherever that is, unless the mirror is before `after`.
     pub(super) fn connect(&mut self, after: Revision, shared: &mut Shared) {
-        let (mirror, id, now) = (&shared.mirror, &self.link.session, shared.clock.time);
+        let mirror = &shared.mirror;
+        let id = &self.link.session;
+        let now = shared.clock.time;
         if !mirror.has_caught_up() || mirror.head().is_none() || mirror.revision() < after {
             shared.awaiting_feed.insert(self.link.id);
             return;
@@ -180,7 +182,8 @@ impl Connection {
             Ok((revision, true)) => {
                 shared.counts.wills += u64::from(has_old_will);
                 self.terms.is_resumed = is_resumed;
-                (self.phase, self.generation) = (Phase::Committed, revision);
+                self.phase = Phase::Committed;
+                self.generation = revision;
                 return;
             }
             _ if !self.link.is_open() => return self.phase = Phase::Gone,
@@ -238,7 +241,8 @@ impl Connection {
             shared_subscription_available: false,
             ..ConnectAck::default()
         };
-        (self.phase, self.heard_at) = (Phase::Open, shared.clock.now);
+        self.phase = Phase::Open;
+        self.heard_at = shared.clock.now;
         shared.counts.connected += 1;
         for packet in [Packet::ConnectAck(Box::new(ack))].into_iter().chain(releases) {
             self.link.send(packet, shared);

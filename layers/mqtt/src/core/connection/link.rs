@@ -94,7 +94,8 @@ impl Link {
     }
 
     pub(super) fn drained(&mut self) {
-        (self.unsent_messages, self.unsent_answers) = (0, 0);
+        self.unsent_messages = 0;
+        self.unsent_answers = 0;
     }
 
     /// Only version 5 can tell the reason.

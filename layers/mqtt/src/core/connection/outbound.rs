@@ -168,7 +168,8 @@ impl Outbound {
 
     pub(super) fn offer_logged(&mut self, number: u64) {
         if let Some(log) = self.log.as_mut().filter(|log| log.is_drained) {
-            (log.scanned, log.is_drained) = (number - 1, false);
+            log.scanned = number - 1;
+            log.is_drained = false;
         }
     }
 
@@ -195,7 +196,8 @@ impl Outbound {
         self.clear_queue();
         self.retained.discard();
         if let Some(log) = &mut self.log {
-            (log.held, log.held_bytes) = (VecDeque::new(), 0);
+            log.held = VecDeque::new();
+            log.held_bytes = 0;
         }
     }
 
@@ -430,7 +432,8 @@ impl Outbound {
         if self.retained.barrier().is_none() && !self.window.has_own() {
             log.retained_through = log.subscribed_at;
         }
-        (log.store_at, log.storing) = (None, Some((position, log.held.len())));
+        log.store_at = None;
+        log.storing = Some((position, log.held.len()));
         let sent = self.window.sent(position);
         Progress { position, retained_through: log.retained_through, sent, received: Vec::new() }
     }

@@ -33,8 +33,9 @@ impl Connection {
     /// Sends the publishes and releases at the front. A key changes once in a transaction, so they end before the second
     /// retained message of a topic.
     pub(super) fn publish(&mut self, shared: &mut Shared) {
-        let (mut batch, mut operations, mut retained) =
-            (Batch::default(), Vec::new(), BTreeSet::new());
+        let mut batch = Batch::default();
+        let mut operations = Vec::new();
+        let mut retained = BTreeSet::new();
         let received = || self.inbound.received.clone();
         for waiting in self.inbound.iter().take(if self.inbound.singly > 0 { 1 } else { BATCH_MAX })
         {

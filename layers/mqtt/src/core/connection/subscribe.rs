@@ -58,7 +58,8 @@ impl Connection {
             status: Vec::new(),
         };
         let mut subscribing = Subscribing { ack, granted: BTreeMap::new() };
-        let (mut count, mut bytes) = (self.outbound.subscriptions.len(), self.subscription_bytes());
+        let mut count = self.outbound.subscriptions.len();
+        let mut bytes = self.subscription_bytes();
         let mut shapes: BTreeSet<Shape> = self.outbound.subscriptions.shapes().cloned().collect();
         for (filter, options) in &subscribe.topic_filters {
             let new_shape =
@@ -81,7 +82,8 @@ impl Connection {
                 Reason::QuotaExceeded
             } else {
                 shapes.extend(new_shape);
-                (count, bytes) = (count + usize::from(is_new), bytes + more_bytes);
+                count = count + usize::from(is_new);
+                bytes = bytes + more_bytes;
                 let subscription =
                     Subscription { id: subscribe.id, ..self.subscription_of(filter, *options) };
                 subscribing.granted.insert(Arc::from(&**filter), subscription);

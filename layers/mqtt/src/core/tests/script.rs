@@ -30,7 +30,8 @@ impl Runner for Rig {
 
     fn run(&mut self, line: &Line, _: &Context) -> ScriptResult<String> {
         let mut args = Args::of(line);
-        let (is_later, count) = (args.flag("later"), args.key::<usize>("count")?);
+        let is_later = args.flag("later");
+        let count = args.key::<usize>("count")?;
         if count.is_some() && line.name != "publish" {
             return Err("only publish has a count".into());
         }
@@ -55,7 +56,8 @@ impl Runner for Rig {
 impl Rig {
     /// `connect NAME GATEWAY [id=] [user=] [v3=] [expiry=] [clean=] [window=] [will=TOPIC [delay=]]`. A will is retained.
     fn connect(&mut self, args: &mut Args<'_>) -> ScriptResult<()> {
-        let (name, gateway): (String, String) = (args.take()?, args.take()?);
+        let name: String = args.take()?;
+        let gateway: String = args.take()?;
         let will_delay_interval_sec = args.key("delay")?;
         let last_will = args.text("will").map(|topic| LastWill {
             qos: QoS::AtLeastOnce,
@@ -99,7 +101,8 @@ impl Rig {
     /// `publish NAME TOPIC PAYLOAD [qos=] [id=] [retain=] [dup=] [times=]`. `times` repeats the payload.
     fn publish(&mut self, args: &mut Args<'_>, count: usize) -> ScriptResult<()> {
         let device = self.device(args)?;
-        let (topic, payload): (String, String) = (args.take()?, args.take()?);
+        let topic: String = args.take()?;
+        let payload: String = args.take()?;
         let qos = qos(args)?;
         let id = args.key("id")?.unwrap_or(NonZeroU16::MIN);
         let publish = Publish {
@@ -120,7 +123,8 @@ impl Rig {
     }
 
     fn of_device(&mut self, command: &str, args: &mut Args<'_>) -> ScriptResult<()> {
-        let (id, packet_id) = (self.device(args)?, NonZeroU16::MAX);
+        let id = self.device(args)?;
+        let packet_id = NonZeroU16::MAX;
         let ack = |packet_id| PublishAck { packet_id, ..PublishAck::default() };
         let ack2 = |packet_id| PublishAck2 { packet_id, ..PublishAck2::default() };
         let packet = match command {

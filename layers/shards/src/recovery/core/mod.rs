@@ -177,7 +177,8 @@ impl Planner {
             begin(JobId::Move, &mut || Job::Move(map.clone()));
         }
         if must_claim {
-            let (shard, revision) = (status.id, status.revision);
+            let shard = status.id;
+            let revision = status.revision;
             begin(JobId::Claim, &mut || {
                 Job::Claim(ShardCommand::Claim { shard, revision, ranges: status.owned.clone() })
             });
@@ -313,7 +314,9 @@ async fn move_range(host: &impl Host, me: ShardId, map: &ShardMap) -> Result<Don
                 }
             }
             NextStep::Deliver(slice) => {
-                let (to, number, is_empty) = (slice.to, slice.number, slice.range.is_empty());
+                let to = slice.to;
+                let number = slice.number;
+                let is_empty = slice.range.is_empty();
                 if !is_removed(to) {
                     match host.send(to, ShardCommand::Take(slice)).await {
                         Err(Error::Failed(_)) if is_empty => {}

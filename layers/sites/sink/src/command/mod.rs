@@ -54,7 +54,8 @@ async fn run_until_signal(mut sink: Sink, mut signals: Signals) -> Result<(), Er
 /// The port shows no key or value, so it needs no protection.
 fn serve_metrics(process: &Process, address: &str, sink: &Sink) -> Result<(), Failure> {
     let port = Port::open(&with_port(address, METRICS_PORT), "--http")?;
-    let (metrics, progress) = (sink.metrics(), process.progress());
+    let metrics = sink.metrics();
+    let progress = process.progress();
     let gauges = move || Gauges {
         prefix: "quorate_sink",
         values: metrics.values(),

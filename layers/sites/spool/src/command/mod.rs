@@ -113,7 +113,8 @@ impl Run {
     /// Reads the input to its end. Returns only if `--wait` is over after that.
     async fn read(&self, args: &Spool, cluster: &Target) -> Failure {
         let (sender, ended) = oneshot::channel();
-        let (shared, when_full) = (self.shared.clone(), args.when_full);
+        let shared = self.shared.clone();
+        let when_full = args.when_full;
         // Not a task of the runtime, which would wait for the blocked read when it ends.
         std::thread::spawn(move || sender.send(input::read(std::io::stdin(), &shared, when_full)));
         // What is durable is still published. On a full disk, that makes room for the next start.
