@@ -36,7 +36,8 @@ impl Usage {
         let mut calls = JoinSet::new();
         for node in &health.found.nodes {
             let is_newest = node.status.as_ref().is_ok_and(|status| status.node == newest.node);
-            if is_newest || (newest.access_is_on && node.status.is_ok()) {
+            let has_user_costs = newest.access_is_on && node.status.is_ok();
+            if is_newest || has_user_costs {
                 let client = client.clone();
                 let address = node.address.clone();
                 calls.spawn(async move {

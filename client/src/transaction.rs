@@ -307,7 +307,8 @@ impl Transaction {
             (Txn { compares, then, ..Txn::default() }, recorded.held.clone(), recorded.is_outdated)
         };
         let requester = &self.0.requester;
-        if is_outdated || (txn.then.is_empty() && held.is_empty()) {
+        let only_reads = txn.then.is_empty() && held.is_empty();
+        if is_outdated || only_reads {
             return self.check_reads().await;
         }
         if requester.router.txn_with(txn, requester.change_options()).await?.result.succeeded {

@@ -339,8 +339,9 @@ impl Core {
             // The higher epoch is our own proposal, whose answer is late or was lost: ask for it again.
             return self.propose_again(step);
         }
-        let deposed = promised.epoch > ours.epoch
-            || promised.epoch == ours.epoch && promised.coordinator != ours.coordinator;
+        let has_other_coordinator =
+            promised.epoch == ours.epoch && promised.coordinator != ours.coordinator;
+        let deposed = promised.epoch > ours.epoch || has_other_coordinator;
         if deposed {
             self.step_down(Some(promised), step.effects);
         }
@@ -420,8 +421,8 @@ impl Core {
         let in_own_log = self.streams.own_acked();
         let has_rested =
             in_own_log >= self.streams.tail && step.now >= self.ordered_at + BATCH_INTERVAL_MIN;
-        (has_rested || self.orderer.has_as_many_as_in_flight(self.committed))
-            && !self.streams.recent.is_too_far_behind(in_own_log)
+        let is_due = has_rested || self.orderer.has_as_many_as_in_flight(self.committed);
+        is_due && !self.streams.recent.is_too_far_behind(in_own_log)
     }
 
     fn tick(&mut self, step: &mut Step<'_>) {

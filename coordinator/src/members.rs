@@ -162,9 +162,9 @@ impl Core {
         let has_waited =
             |node| self.membership.standing.get(&node).is_none_or(|it| now >= it.not_before);
         let others = nodes.keys().copied().filter(|node| !members.contains(*node));
-        let ready: Members = others
-            .filter(|node| self.is_ready(*node, now) && (has_waited(*node) || !has_spare))
-            .collect();
+        let may_join = |node| has_waited(node) || !has_spare;
+        let ready: Members =
+            others.filter(|node| self.is_ready(*node, now) && may_join(*node)).collect();
         let view_of = |kept: &Members| {
             copies.fill(&with_room_for(kept, &ready), members, |node| self.has_lost_data(node))
         };

@@ -51,12 +51,15 @@ impl Recent {
     pub(super) fn push(&mut self, prev: EntryId, batch: Batch) {
         self.bytes += batch.bytes.len();
         self.batches.push_back((prev, batch));
-        while self.batches.len() > RECENT_BATCHES_MAX
-            || self.bytes > RECENT_BYTES_MAX && self.batches.len() > 1
-        {
+        while self.is_over_limit() {
             let Some((_, oldest)) = self.batches.pop_front() else { break };
             self.bytes -= oldest.bytes.len();
         }
+    }
+
+    fn is_over_limit(&self) -> bool {
+        let has_too_many_bytes = self.bytes > RECENT_BYTES_MAX && self.batches.len() > 1;
+        self.batches.len() > RECENT_BATCHES_MAX || has_too_many_bytes
     }
 
     /// Whether a log that ends with `held` lacks so much that nothing more may be ordered.

@@ -188,7 +188,8 @@ impl Streams {
                 Mode::Flowing { sent, feeding: None } => {
                     let idle = stream.in_flight == 0;
                     let news = stream.committed_sent < header.committed;
-                    if idle && *sent == tail && (news || step.now >= stream.sent_at + idle_after) {
+                    let is_notice_due = news || step.now >= stream.sent_at + idle_after;
+                    if idle && *sent == tail && is_notice_due {
                         self.send_notice(step, node, tail, header);
                     }
                     continue;

@@ -189,8 +189,8 @@ impl Restore<'_> {
         let stays = |put: &Put| {
             existing.get(&put.key).is_some_and(|item| {
                 let is_held = item.lease != LeaseId::NONE && put.lease == Some(item.lease);
-                (is_held && put.value.as_ref() == Some(&item.value))
-                    || self.existing == Existing::Keep
+                let is_unchanged = is_held && put.value.as_ref() == Some(&item.value);
+                is_unchanged || self.existing == Existing::Keep
             })
         };
         counts.kept += puts.extract_if(.., |put| stays(put)).count() as u64;

@@ -73,7 +73,8 @@ fn check(plan: &Bench) -> Result<(), Failure> {
             "--reads is for mixed and zipf; leave it out, or say --workload mixed",
         ));
     }
-    if plan.batch > 1 && (plan.workload == Workload::Transfer || plan.batch > plan.keys) {
+    let allows_batch = plan.workload != Workload::Transfer && plan.batch <= plan.keys;
+    if plan.batch > 1 && !allows_batch {
         return Err(Failure::usage("--batch is for plain writes, and can be at most --keys"));
     }
     let connections = plan.connections();

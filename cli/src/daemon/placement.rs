@@ -136,7 +136,8 @@ fn expand(
         .into());
     };
     let found: Vec<_> = resolve(name).iter().map(SocketAddr::to_string).collect();
-    if found.is_empty() || (is_new && found.len() != size) {
+    let has_wrong_size = is_new && found.len() != size;
+    if found.is_empty() || has_wrong_size {
         let count = found.len();
         return Err(Unplaced::Waits(format!(
             "{name} has {size} addresses, as --cluster-size says; it has {count}"
@@ -174,8 +175,10 @@ fn find_own(cluster: &[String], is_new: bool, resolve: Resolve<'_>) -> Result<St
     // A name that does not resolve yet, or still has its old address, may be ours. A machine that has run before does not
     // wait for others, which may be gone permanently.
     let other = found.iter().find_map(|(_, addresses)| addresses.first());
+    let waits_for_unresolved = is_new || other.is_none();
     let may_be_ours = |(name, addresses): &&(&String, Vec<_>)| {
-        has_our_host_name(name) || (addresses.is_empty() && (is_new || other.is_none()))
+        let is_awaited = addresses.is_empty() && waits_for_unresolved;
+        has_our_host_name(name) || is_awaited
     };
     if let Some((name, _)) = found.iter().find(may_be_ours) {
         return Err(Unplaced::Waits(format!(

@@ -349,7 +349,8 @@ async fn list(
         let key = item.key.as_bytes();
         let end = key.iter().rposition(|byte| *byte == b'/').unwrap_or(0);
         // The keys of a lock `a/b` are also below those of `a`.
-        is_in_queue(item, &key[..end]) && (only.is_none() || end + 1 == within.len())
+        let is_selected = only.is_none() || end + 1 == within.len();
+        is_in_queue(item, &key[..end]) && is_selected
     });
     all.sort_by_key(|item| (name(item.key.as_bytes()).0, item.created));
     let mut before = None;

@@ -93,7 +93,10 @@ async fn grant_missing(
 ) -> Result<(), Failure> {
     let may_share = wanted.len() > 1 && client.shard_status(request.timeout).await?.is_none();
     for (key, ttl) in wanted {
-        let fits = |(other, same): &(Key, Duration)| *same == ttl && (may_share || *other == key);
+        let fits = |(other, same): &(Key, Duration)| {
+            let covers_key = may_share || *other == key;
+            *same == ttl && covers_key
+        };
         let lease = match leases.iter().find(|(granted, _)| fits(granted)) {
             Some((_, lease)) => lease.clone(),
             None => lease_for(client, request, &key, ttl).await?,

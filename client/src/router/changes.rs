@@ -198,7 +198,8 @@ impl Changes {
         if !self.held.is_empty() {
             return Ok(std::mem::take(&mut self.held));
         }
-        if self.polls.is_none() && (self.is_local || !self.router.is_sharded()) {
+        let is_in_one_cluster = || self.is_local || !self.router.is_sharded();
+        if self.polls.is_none() && is_in_one_cluster() {
             match poll_until_answered(&self.router, &self.watch, timeout).await? {
                 WatchReply::Changes { changes, up_to, .. } => {
                     self.watch.after = up_to;

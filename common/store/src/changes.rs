@@ -81,9 +81,8 @@ impl Change {
         if self.key.is_system() {
             return scope == WatchScope::Layers && self.key.is_layer();
         }
-        !self.is_move
-            && range.contains(&self.key)
-            && (!self.is_event || scope >= WatchScope::Events)
+        let is_in_scope = !self.is_event || scope >= WatchScope::Events;
+        !self.is_move && range.contains(&self.key) && is_in_scope
     }
 }
 

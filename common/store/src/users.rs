@@ -269,11 +269,10 @@ impl Draft<'_> {
         let mut exists = false;
         for key in all {
             let Some(SystemKey::Quota(other)) = SystemKey::of(key) else { continue };
+            let overlaps = other.starts_with(&prefix) || prefix.starts_with(&other);
             if other == prefix {
                 exists = true;
-            } else if bytes_max.is_some()
-                && (other.starts_with(&prefix) || prefix.starts_with(&other))
-            {
+            } else if bytes_max.is_some() && overlaps {
                 return Err(invalid(format!(
                     "quotas must not overlap, and '{other}' has one; remove that, or choose another prefix"
                 )));

@@ -216,7 +216,8 @@ impl Connections {
         let may_go = |usage: &Usage| {
             let theirs = count(&usage.owner);
             let is_idle = usage.calls == 0;
-            usage.owner == Owner::Stranger || theirs > own + 1 || (is_idle && theirs >= own)
+            let has_too_many = if is_idle { theirs >= own } else { theirs > own + 1 };
+            usage.owner == Owner::Stranger || has_too_many
         };
         let rank =
             |usage: &Usage| (count(&usage.owner), usage.calls == 0, Reverse(usage.idle_since));

@@ -353,7 +353,8 @@ pub(crate) async fn handshake(
             // An observer must not pass for a node or a server, even at the address of one.
             let is_of_machine = credentials.is_machine && tls.owner() == Principal::Machine;
             let is_direct_kv = hello.service == Service::Kv && matches!(leg, Leg::Direct);
-            if peer == Principal::Observer && (!is_direct_kv || is_of_machine) {
+            let accepts_observer = is_direct_kv && !is_of_machine;
+            if peer == Principal::Observer && !accepts_observer {
                 let address = address.to_owned();
                 let service = hello.service;
                 return Err(ConnectError::NotServed { address, service });

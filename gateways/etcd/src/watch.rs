@@ -154,9 +154,8 @@ impl WatchStream {
         if matches!(&range, Range::Span(from, Some(to)) if from >= to) {
             return Err(refused("mvcc: watcher range is empty"));
         }
-        if request.watch_id == ALL
-            || self.open.contains_key(&request.watch_id) && request.watch_id != 0
-        {
+        let is_in_use = request.watch_id != 0 && self.open.contains_key(&request.watch_id);
+        if request.watch_id == ALL || is_in_use {
             return Err(refused("mvcc: duplicate watch ID provided on the WatchStream"));
         }
         let held = self.caller.budget.try_hold(WATCH_BYTES + range.bytes());
@@ -283,8 +282,9 @@ impl WatchStream {
             let mut bytes = 0;
             for fed in rest {
                 let length = encode(fed).len();
-                let may_split = count > 0
-                    && (accepts_fragments || revision_at(count) != revision_at(count - 1));
+                let is_boundary =
+                    || accepts_fragments || revision_at(count) != revision_at(count - 1);
+                let may_split = count > 0 && is_boundary();
                 if may_split && bytes + length > RESPONSE_BYTES {
                     break;
                 }

@@ -86,7 +86,8 @@ fn check_page(gateway: &Gateway, request: &Request, is_allowed: bool) -> Result<
             .to_owned());
     }
     // Without TLS, nothing else stops a page that points its own host name at this machine.
-    let is_exposed = gateway.is_loopback || (!gateway.has_tls() && !request.method().is_safe());
+    let is_plaintext_write = !gateway.has_tls() && !request.method().is_safe();
+    let is_exposed = gateway.is_loopback || is_plaintext_write;
     let name = host.and_then(|host| parse_host(host).ok());
     let is_known = name.is_some_and(|name| gateway.config.hosts.contains(&name));
     if is_exposed && !is_known && browser::check(host, None, true).is_err() {

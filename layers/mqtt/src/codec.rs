@@ -38,7 +38,8 @@ pub fn packet_length(
     };
     let is_publish = bytes[0] >> 4 == 3;
     let length = 1 + header + rest;
-    if length > bytes_max || (!is_publish && length > LIST_BYTES_MAX) {
+    let is_list_too_long = !is_publish && length > LIST_BYTES_MAX;
+    if length > bytes_max || is_list_too_long {
         return Err(DisconnectReasonCode::PacketTooLarge);
     }
     Ok(Some(length))

@@ -160,7 +160,8 @@ impl FailureDetector {
         }
         let coordinator = view.coordinator;
         let lost_server = self.peers.get(&coordinator).is_some_and(|peer| peer.beat.lost_server);
-        if coordinator != me && (self.suspects(now, coordinator, settings) || lost_server) {
+        let has_failed = || self.suspects(now, coordinator, settings) || lost_server;
+        if coordinator != me && has_failed() {
             if self.begin_report(now, coordinator) {
                 let vote = self.vote(now, me, position, view, settings);
                 let report = Report { epoch: view.epoch, reporter: me, vote };

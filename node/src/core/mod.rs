@@ -349,7 +349,10 @@ impl Core {
     }
 
     fn report(&mut self, now: Moment, effects: &mut Vec<Effect>) {
-        let (Some(me), true) = (self.node(), self.registered && !self.stopping) else { return };
+        let Some(me) = self.node() else { return };
+        if !self.registered || self.stopping {
+            return;
+        }
         let position = self.replica.position();
         self.detector.report(now, me, position, &self.view, &self.settings, effects);
     }

@@ -94,7 +94,8 @@ impl Driver {
         let Applying { through, waits_for_log, progress, is_paused, .. } = &self.applying;
         let Some(store) = &self.store else { return false };
         let has_more = through.index > store.applied().index && waits_for_log.is_none();
-        (has_more || progress.is_within_entry()) && !is_paused
+        let has_work = has_more || progress.is_within_entry();
+        has_work && !is_paused
     }
 
     /// Gives reading and applying their full share again.

@@ -348,7 +348,8 @@ impl Driver {
         let Some(epoch) = hands_over else { return is_announced };
         let taken_over = self.node.view().is_some_and(|view| view.epoch > epoch);
         let is_late = now >= begun_at + settings.stop_timeout_ms;
-        is_late || !self.node.can_hand_over(now) || taken_over && is_announced
+        let has_handed_over = taken_over && is_announced;
+        is_late || !self.node.can_hand_over(now) || has_handed_over
     }
 
     #[must_use]

@@ -240,10 +240,12 @@ impl<F: Files> DiskLog<F> {
             let is_full = self.bytes() > keep.bytes_max;
             let later = self.segments.iter().skip(1);
             let tail_bytes: u64 = later.map(|it| it.used - segment::HEADER_BYTES as u64).sum();
-            let is_kept = |last| last > through || !is_full && tail_bytes < keep.tail_bytes;
+            let is_needed_for_tail = !is_full && tail_bytes < keep.tail_bytes;
+            let is_kept = |last| last > through || is_needed_for_tail;
             // Segments from before a `Rebase` have no entries (`None`), and are always dropped.
             let last = self.index.last_within(self.segments[0].number);
-            if last.is_some_and(is_kept) || !is_full && dropped >= DROPPED_BYTES_MAX {
+            let has_dropped_enough = !is_full && dropped >= DROPPED_BYTES_MAX;
+            if last.is_some_and(is_kept) || has_dropped_enough {
                 break;
             }
             dropped += self.segments[0].bytes;

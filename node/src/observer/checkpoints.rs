@@ -107,7 +107,8 @@ impl Driver {
     /// A planned stop does not try again after a failure.
     pub(super) fn is_done_saving(&self) -> bool {
         let Checkpoints { writing, failure, .. } = &self.checkpoints;
-        writing.is_none() && (!self.has_unsaved_state() || failure.is_some())
+        let must_save = self.has_unsaved_state() && failure.is_none();
+        writing.is_none() && !must_save
     }
 
     pub(super) fn save_if_due(&mut self) {

@@ -238,7 +238,8 @@ impl Core {
             // Without a view it cannot have acknowledged anything.
             let has_view = self.state.active.is_some();
             let is_damaged_member = identity.lost_data && self.state.members().contains(node);
-            return has_view && (floor > EntryId::ZERO || is_damaged_member);
+            let may_have_acknowledged = floor > EntryId::ZERO || is_damaged_member;
+            return has_view && may_have_acknowledged;
         }
         identity.lost_data || identity.position < floor
     }

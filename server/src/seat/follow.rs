@@ -157,7 +157,8 @@ impl Seat {
         // A new registry needs the promises of all its seats.
         let is_new = *step == Step::default();
         let all = promised == state.seats.len();
-        let enough = all || (!is_new && is_majority(promised, &state.seats));
+        let majority_suffices = !is_new && is_majority(promised, &state.seats);
+        let enough = all || majority_suffices;
         if enough && state.seats.contains_key(&self.start.record.disk_id) {
             let ballot = campaign.ballot;
             let state = state.clone();
@@ -202,7 +203,8 @@ impl Seat {
         let has_moved = known_at.is_some_and(|at| *at != self.start.address);
         let must_be_told = |seen: &PeerStatus| {
             let leads = seen.leader.as_ref().is_some_and(|(leader, _)| leader.seat == seen.disk_id);
-            leads && (has_moved || !seen.has_seat)
+            let must_join = has_moved || !seen.has_seat;
+            leads && must_join
         };
         if peer.seen.as_ref().is_some_and(|(_, seen)| must_be_told(seen)) && !peer.asked_to_join {
             let disk_id = self.disk_id();

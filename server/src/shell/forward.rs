@@ -42,7 +42,7 @@ impl Forwarder {
         let listed = self.listed.clone();
         tokio::spawn(async move {
             let Ok(mut answer) = link.call(request, TIMEOUT).await else { return };
-            if let (RegistryResponse::Coordinator(found), false) = (&mut answer, is_machine) {
+            if !is_machine && let RegistryResponse::Coordinator(found) = &mut answer {
                 let nodes = link.call(RegistryRequest::Nodes {}, TIMEOUT).await;
                 let Ok(RegistryResponse::Nodes(nodes)) = nodes else { return };
                 found.use_public_addresses(&nodes);

@@ -231,7 +231,8 @@ impl ChangeTask {
         };
         // The caller may repeat a change whose outcome is unknown, or whose token it has chosen, at any time.
         let is_unknown = matches!(outcome, Err(Error::Unknown { .. }));
-        if is_own_token && (!is_unknown || cx.waiting.is_cancelled) {
+        let may_be_repeated = is_unknown && !cx.waiting.is_cancelled;
+        if is_own_token && !may_be_repeated {
             cx.shared.tokens.close(token);
         }
         Some(outcome)
@@ -347,7 +348,8 @@ impl DiscoverTask {
                     Failure::TimedOut(_) | Failure::Silent(_) => false,
                     _ => cx.now >= self.refusals_until,
                 };
-                if is_over || (is_fresh && failures.values().all(is_hopeless)) {
+                let fails_early = is_fresh && failures.values().all(is_hopeless);
+                if is_over || fails_early {
                     return Some(Err(explain_silence(failures)));
                 }
             }

@@ -51,7 +51,8 @@ impl Position {
     #[must_use]
     pub fn is_ahead_of(&self, other: &Self) -> bool {
         let is_later = (self.incarnation, self.applied) > (other.incarnation, other.applied);
-        is_later && (self.revision >= other.revision || self.has_newer_history_than(other))
+        let loses_revisions = self.revision < other.revision && !self.has_newer_history_than(other);
+        is_later && !loses_revisions
     }
 
     /// Whether `abandon-data` or `rebuild` has begun a new history since `other`.

@@ -104,7 +104,8 @@ impl Store {
         let map = &shard.head.map;
         let known = map.shards.iter().find(|(_, site)| site.cluster == new.cluster);
         let id = known.map_or(map.last.next(), |(id, _)| *id);
-        if known.is_none() && (map.shards.len() >= SHARDS_MAX || id > ShardId::LAST) {
+        let is_full = map.shards.len() >= SHARDS_MAX || id > ShardId::LAST;
+        if known.is_none() && is_full {
             return Err(
                 ShardError::Invalid(format!("there can be {SHARDS_MAX} shards at most")).into()
             );

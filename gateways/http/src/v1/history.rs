@@ -69,8 +69,8 @@ pub(super) async fn history(
         {
             bytes += size(&change);
             newest.push_front(change);
-            while newest.len() > limit as usize || (newest.len() > 1 && bytes > RESPONSE_BYTES_MAX)
-            {
+            let is_too_large = |count, bytes| count > 1 && bytes > RESPONSE_BYTES_MAX;
+            while newest.len() > limit as usize || is_too_large(newest.len(), bytes) {
                 bytes -= newest.pop_back().as_ref().map_or(0, size);
                 more = true;
             }

@@ -90,9 +90,8 @@ impl Ledger {
         // Receipts of earlier blocks need their roots again.
         let earlier = earlier.filter(|_| receipts.iter().all(|receipt| receipt.height >= audited));
         let mut report = replay(earlier.unwrap_or_else(|| Audit::new(file, Limits::REAL))).await;
-        if report.from > Height(0)
-            && (report.is_broken() || report.audit.state().tip().height < end)
-        {
+        let is_incomplete = report.is_broken() || report.audit.state().tip().height < end;
+        if report.from > Height(0) && is_incomplete {
             // The machines may be on another side of a fork. Only that side from its start shows who has signed both.
             let mut broken = std::mem::take(&mut report.findings);
             report = replay(Audit::new(file, Limits::REAL)).await;

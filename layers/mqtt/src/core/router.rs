@@ -343,7 +343,8 @@ fn append(mirror: &Mirror, head: &mut Head, operations: &mut Vec<Operation>) {
     for (count, message) in mirror.unrouted().iter().enumerate() {
         bytes += message.content.bytes();
         // The longest value fills most of a command, so it goes alone.
-        if count >= ROUTED_MAX || (count > 0 && bytes > ROUTED_BYTES_MAX) {
+        let is_too_large = count > 0 && bytes > ROUTED_BYTES_MAX;
+        if count >= ROUTED_MAX || is_too_large {
             return;
         }
         head.last = head.last + 1;

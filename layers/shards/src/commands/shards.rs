@@ -177,7 +177,9 @@ impl Shard {
             return Ok(report);
         }
         let health = Health::take(&self.client, STATUS_TIMEOUT).await;
-        if let (false, Err(why)) = (health.reached(), &health.found.server) {
+        if !health.reached()
+            && let Err(why) = &health.found.server
+        {
             return Err(self.down(why));
         }
         let coordinator = health.view.as_ref().map(|view| view.coordinator);

@@ -108,14 +108,12 @@ impl Replica {
         let has_state = self.has_state();
         let mut waiting = VecDeque::new();
         for round in self.rounds.drain(..) {
+            let waits_for_apply = has_state && round.at.index > applied.index;
             if round.promise != promised {
                 let refused = ReplicaRefused::Fenced { promised };
                 let reply = ReplicaResponse::Append(Appended::Refused(refused));
                 effects.push(Effect::Reply(round.call, reply));
-            } else if promise_is_durable
-                && (round.at.index <= applied.index || !has_state)
-                && round.last.index <= durable.index
-            {
+            } else if promise_is_durable && !waits_for_apply && round.last.index <= durable.index {
                 effects.push(Effect::AnswerRound(round));
             } else {
                 waiting.push_back(round);

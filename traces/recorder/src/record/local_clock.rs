@@ -50,9 +50,11 @@ impl LocalClock {
             match self.entries.get(index) {
                 // Only the process itself raises its own count. A higher one comes from another
                 // process of the same name.
-                Some(entry)
-                    if entry.host == *host && (index == self.own || entry.count >= count) => {}
-                Some(entry) if entry.host == *host => self.set_count(index, count),
+                Some(entry) if entry.host == *host => {
+                    if index != self.own && entry.count < count {
+                        self.set_count(index, count);
+                    }
+                }
                 _ if self.entries.len() < CLOCK_HOSTS_MAX => {
                     let host = host.clone();
                     self.entries.insert(index, Entry { host, count, digits: 0..0 });

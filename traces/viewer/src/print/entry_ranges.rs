@@ -120,7 +120,9 @@ fn range(event: EventRef<'_>) -> Option<Range> {
 fn begins<'a>(ranges: impl Iterator<Item = &'a Range>) -> BTreeMap<u64, u64> {
     let mut begins = BTreeMap::new();
     for range in ranges {
-        if let (Some(after), true) = (range.after, range.after_epoch < range.epoch) {
+        if let Some(after) = range.after
+            && range.after_epoch < range.epoch
+        {
             // A member that lacked more was sent older entries first, so the highest one counts.
             let begin = begins.entry(range.epoch).or_insert(after);
             *begin = after.max(*begin);
@@ -131,10 +133,12 @@ fn begins<'a>(ranges: impl Iterator<Item = &'a Range>) -> BTreeMap<u64, u64> {
 
 /// Whether an entry still exists in a later epoch.
 fn survives(begins: &BTreeMap<u64, u64>, (of, index): EntryId, epoch: u64) -> bool {
-    of == epoch
-        || of < epoch
-            && begins.contains_key(&epoch)
-            && begins.range(of + 1..=epoch).all(|(_, &last)| index <= last)
+    if of == epoch {
+        return true;
+    }
+    of < epoch
+        && begins.contains_key(&epoch)
+        && begins.range(of + 1..=epoch).all(|(_, &last)| index <= last)
 }
 
 /// `EPOCH.INDEX`.

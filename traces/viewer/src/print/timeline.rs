@@ -110,7 +110,7 @@ fn requests(trace: &Trace) -> Vec<Request> {
         let event = &trace.events[index as usize];
         // Every server and node has an address.
         let is_client = trace.processes[event.process as usize].address.is_none();
-        let (Some(key), true) = (event.key, is_client) else { continue };
+        let Some(key) = event.key.filter(|_| is_client) else { continue };
         let about = (event.process, event.kind, event.request.unwrap_or(key));
         let details = trace.event(index);
         if details.sends() {

@@ -303,8 +303,8 @@ impl Outbound {
         });
         match (publish, resumed) {
             (Some(mut publish), _) => {
-                publish.dup =
-                    resumed.is_some() || (log.dups_left > 0 && number <= log.dups_through);
+                let may_have_been_sent = log.dups_left > 0 && number <= log.dups_through;
+                publish.dup = resumed.is_some() || may_have_been_sent;
                 log.dups_left = log.dups_left.saturating_sub(1);
                 self.send(publish, Some(number), link, shared);
             }

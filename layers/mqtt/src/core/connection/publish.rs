@@ -86,7 +86,8 @@ impl Connection {
         shared: &mut Shared,
     ) {
         let is_due = self.outbound.store_at().is_some_and(|at| at <= shared.clock.now);
-        if self.outbound.is_stored() && (is_due || batch.received.is_some()) {
+        let needs_storing = is_due || batch.received.is_some();
+        if self.outbound.is_stored() && needs_storing {
             let received = batch.received.as_ref().unwrap_or(&self.inbound.received);
             operations.push(self.put_progress(received.iter().copied().collect(), shared));
         }

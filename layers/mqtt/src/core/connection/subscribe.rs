@@ -116,7 +116,8 @@ impl Connection {
 
     /// Whether the session may have so many subscriptions of this size. Takes that from the user's budget.
     fn has_room_for(&mut self, count: usize, bytes: usize, shared: &Shared) -> bool {
-        if bytes > SESSION_BYTES_MAX || (self.outbound.is_stored() && count > STORED_MAX) {
+        let has_too_many = self.outbound.is_stored() && count > STORED_MAX;
+        if bytes > SESSION_BYTES_MAX || has_too_many {
             return false;
         }
         let who = &self.link.who;
