@@ -13,10 +13,10 @@ use rustix::process::Signal;
 use crate::args::{Control, LocalCluster, Start, Up};
 use crate::daemon;
 use crate::shell;
-use crate::shell::session::Session;
+use crate::shell::session::ShellSession;
 use quorate_cli_common::address::ETCD_PORT;
 use quorate_cli_common::args::{Launch, Tracing};
-use quorate_cli_common::connect::{Target, data_dir};
+use quorate_cli_common::connect::{ClusterTarget, data_dir};
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::local::runtime::{Lock, ObserverEntry, RuntimeFile};
 use quorate_cli_common::local::{
@@ -98,8 +98,9 @@ fn run(args: &Start) -> Result<Code, Failure> {
             return Ok(Code::Done);
         }
         let Launch { request, consistency, .. } = args.launch;
-        let target = Target::plain(cluster.runtime.addresses(), "see the logs of the cluster");
-        let session = Session { client, target, request, consistency, up: Some(dir.clone()) };
+        let target =
+            ClusterTarget::plain(cluster.runtime.addresses(), "see the logs of the cluster");
+        let session = ShellSession { client, target, request, consistency, up: Some(dir.clone()) };
         let reap = || {
             cluster.reap();
             shards.reap();
@@ -265,7 +266,7 @@ fn describe_dashboards(cluster: &Cluster, status: &ClusterStatus) -> String {
 }
 
 /// Runs the shell or the script, and reports child processes that end.
-async fn serve(mut reap: impl FnMut(), session: &Session, signals: &mut Signals) -> Code {
+async fn serve(mut reap: impl FnMut(), session: &ShellSession, signals: &mut Signals) -> Code {
     let interactive = shell::is_interactive();
     let mut shell = pin!(shell::run_lines(session, shell::input(session), interactive));
     let mut ticks = tokio::time::interval(SUPERVISE_INTERVAL);

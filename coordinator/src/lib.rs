@@ -69,7 +69,7 @@ use takeover::Phase;
 pub const BATCH_INTERVAL_MIN: Millis = Millis(1);
 
 /// One step of the core: its time, our own replica as it is now, and the effects so far.
-struct Step<'a> {
+struct StepContext<'a> {
     now: Moment,
     replica: &'a OwnReplica<'a>,
     effects: &'a mut Vec<Effect>,
@@ -157,7 +157,7 @@ impl Core {
         replica: &OwnReplica<'_>,
         effects: &mut Vec<Effect>,
     ) {
-        let step = &mut Step { now, replica, effects };
+        let step = &mut StepContext { now, replica, effects };
         match event {
             // Ignore answers to questions of an earlier epoch.
             Event::Prepared { epoch, .. } | Event::Pulled { epoch, .. }
@@ -212,7 +212,12 @@ impl Core {
     }
 
     /// Our own state has applied more.
-    fn applied(&mut self, step: &mut Step<'_>, through: EntryId, replies: Vec<EntryApplied>) {
+    fn applied(
+        &mut self,
+        step: &mut StepContext<'_>,
+        through: EntryId,
+        replies: Vec<EntryApplied>,
+    ) {
         if matches!(self.phase, Phase::Finishing) {
             // After a restart there may be a long log to apply. Another node would need as long.
             self.progress_at = step.now;
@@ -226,7 +231,7 @@ impl Core {
     /// The server answered. Ignores answers to questions of an earlier epoch.
     fn server_answered(
         &mut self,
-        step: &mut Step<'_>,
+        step: &mut StepContext<'_>,
         request: RegistryRequest,
         answer: Option<RegistryResponse>,
     ) {
@@ -259,7 +264,7 @@ impl Core {
     /// quorum (INV-4).
     fn appended(
         &mut self,
-        step: &mut Step<'_>,
+        step: &mut StepContext<'_>,
         from: NodeId,
         sequence: Sequence,
         epoch: Epoch,
@@ -298,7 +303,7 @@ impl Core {
 
     /// A node that lags has come closer. If it is a member, a commit may depend on it, so this is progress: any other
     /// coordinator would have to wait for it as well.
-    fn catches_up(&mut self, step: &mut Step<'_>, node: NodeId) {
+    fn catches_up(&mut self, step: &mut StepContext<'_>, node: NodeId) {
         if !self.view.members.contains(node) {
             return;
         }
@@ -322,7 +327,7 @@ impl Core {
 
     /// Steps down if our own replica has promised another coordinator. Its state must not count any
     /// more, or a read round could miss newer writes.
-    fn step_down_if_fenced(&mut self, step: &mut Step<'_>) -> bool {
+    fn step_down_if_fenced(&mut self, step: &mut StepContext<'_>) -> bool {
         let promised = step.replica.promised;
         let fenced = !promised.admits(&self.view.promise());
         if fenced {
@@ -332,7 +337,7 @@ impl Core {
     }
 
     /// A node refused. If it has promised a higher epoch, we are deposed.
-    fn refused(&mut self, step: &mut Step<'_>, refused: ReplicaRefused) {
+    fn refused(&mut self, step: &mut StepContext<'_>, refused: ReplicaRefused) {
         let ReplicaRefused::Fenced { promised } = refused else { return };
         let ours = self.view.promise();
         if promised.coordinator == self.me && promised.epoch > ours.epoch {
@@ -348,7 +353,7 @@ impl Core {
     }
 
     /// Computes what is committed, and tells our own replica to apply it.
-    fn advance(&mut self, step: &mut Step<'_>) {
+    fn advance(&mut self, step: &mut StepContext<'_>) {
         if !self.is_activated() {
             return;
         }
@@ -372,7 +377,7 @@ impl Core {
     }
 
     /// All ready events were handled: batches and read rounds leave.
-    fn drained(&mut self, step: &mut Step<'_>) {
+    fn drained(&mut self, step: &mut StepContext<'_>) {
         if self.step_down_if_fenced(step) {
             return;
         }
@@ -401,7 +406,7 @@ impl Core {
     }
 
     /// Our own state is damaged or differs from the majority's: another node must coordinate.
-    fn resign_damaged(&mut self, step: &mut Step<'_>) {
+    fn resign_damaged(&mut self, step: &mut StepContext<'_>) {
         step.effects.push(Effect::DiscardState);
         self.resign(step, false);
         self.step_down(None, step.effects);
@@ -414,7 +419,7 @@ impl Core {
     /// once our own log has everything and [`BATCH_INTERVAL_MIN`] has passed. A stalled local log does not
     /// block commits while the other members form a majority. [`Recent`](recent::Recent) limits how
     /// far it may lag.
-    fn may_order(&self, step: &mut Step<'_>) -> bool {
+    fn may_order(&self, step: &mut StepContext<'_>) -> bool {
         if !self.orderer.has_work() || !step.replica.has_room || self.waits_for_room(step.now) {
             return false;
         }
@@ -425,7 +430,7 @@ impl Core {
         is_due && !self.streams.recent.is_too_far_behind(in_own_log)
     }
 
-    fn tick(&mut self, step: &mut Step<'_>) {
+    fn tick(&mut self, step: &mut StepContext<'_>) {
         if self.step_down_if_fenced(step) {
             return;
         }
@@ -457,7 +462,7 @@ impl Core {
     }
 
     /// Reports to the server which nodes are live, with the floor of each.
-    fn report_live(&mut self, step: &mut Step<'_>) {
+    fn report_live(&mut self, step: &mut StepContext<'_>) {
         self.reported_at = step.now;
         let fresh = self.settings.suspect_after_ms;
         let is_fresh = |stream: &Stream| stream.last_ack.is_some_and(|at| step.now <= at + fresh);
@@ -467,7 +472,7 @@ impl Core {
         step.effects.push(Effect::AskServer(RegistryRequest::ReportLive { live }));
     }
 
-    fn live(&mut self, step: &mut Step<'_>, answer: Result<LiveReply, RegistryError>) {
+    fn live(&mut self, step: &mut StepContext<'_>, answer: Result<LiveReply, RegistryError>) {
         self.server_failures = 0;
         match answer {
             Err(RegistryError::Stale { newest, .. }) if newest != self.view.promise() => {
@@ -535,7 +540,7 @@ impl Core {
 
     /// Resigns if for `resign_after` nothing was committed or no round was finished, or if our own log does not answer.
     /// It does so even if no member answers: an election also asks the other nodes, and may find a majority.
-    fn resign_if_stuck(&mut self, step: &mut Step<'_>) {
+    fn resign_if_stuck(&mut self, step: &mut StepContext<'_>) {
         let own_log = self.streams.peers.get(&self.me).and_then(|stream| stream.waiting_since);
         // Until it serves, it always waits for something, at least for its own state.
         let all_committed = self.is_serving() && self.orderer.is_all_committed(self.committed);
@@ -553,20 +558,20 @@ impl Core {
     }
 
     /// Resigns, unless it has just done so.
-    fn resign_once(&mut self, step: &mut Step<'_>, leaving: bool) {
+    fn resign_once(&mut self, step: &mut StepContext<'_>, leaving: bool) {
         if self.resigned_at.is_none_or(|at| step.now >= at + self.settings.resign_after_ms) {
             self.resign(step, leaving);
         }
     }
 
-    fn resign(&mut self, step: &mut Step<'_>, leaving: bool) {
+    fn resign(&mut self, step: &mut StepContext<'_>, leaving: bool) {
         self.resigned_at = Some(step.now);
         let resignation = Resignation { epoch: self.view.epoch, node: self.me, leaving };
         step.effects.push(Effect::AskServer(RegistryRequest::Resign { resignation }));
     }
 
     /// A planned stop: resigns, and serves on until the successor's `prepare` fences it off.
-    fn stop(&mut self, step: &mut Step<'_>) {
+    fn stop(&mut self, step: &mut StepContext<'_>) {
         self.stopping = true;
         if !matches!(self.phase, Phase::Idle) {
             self.resign(step, true);

@@ -16,7 +16,7 @@ use quorate_protocol::view::{Directory, MEMBERS_MAX, Members, View};
 use super::effect::Effect;
 use super::order::BATCH_ENTRIES_MAX;
 use super::takeover::RETRY_INTERVAL;
-use super::{Core, Step};
+use super::{Core, StepContext};
 
 /// A member that acknowledges no append for this many times `suspect_after` may be evicted without
 /// any reports, however well it heartbeats.
@@ -31,7 +31,7 @@ pub const EVICTIONS_FORGOTTEN_AFTER: Millis = Millis(600_000);
 pub const PROPOSAL_RETRY_INTERVAL: Millis = Millis(1_000);
 
 #[derive(Clone, Debug, Default)]
-struct Standing {
+struct MemberHistory {
     evictions: u32,
     /// It may not become a member before this.
     not_before: Moment,
@@ -54,7 +54,7 @@ struct SilenceReports {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Membership {
     pub(super) nodes: Directory,
-    standing: BTreeMap<NodeId, Standing>,
+    history: BTreeMap<NodeId, MemberHistory>,
     reports: BTreeMap<NodeId, SilenceReports>,
     /// What was proposed last, and when.
     proposed: Option<(Proposal, Moment)>,
@@ -69,20 +69,20 @@ impl Membership {
         let joined = view.members.filter(|node| !before.contains(node));
         self.nodes.activate(&view.members, &joined);
         for node in joined.iter() {
-            let standing = self.standing.entry(node).or_default();
-            standing.member_since = now;
-            standing.leaving_until = None;
+            let history = self.history.entry(node).or_default();
+            history.member_since = now;
+            history.leaving_until = None;
         }
         for node in evicted.iter().filter(|node| !view.members.contains(*node)) {
-            let standing = self.standing.entry(node).or_default();
-            if now >= standing.member_since + EVICTIONS_FORGOTTEN_AFTER {
-                standing.evictions = 0;
+            let history = self.history.entry(node).or_default();
+            if now >= history.member_since + EVICTIONS_FORGOTTEN_AFTER {
+                history.evictions = 0;
             }
-            let wait = READMIT_AFTER.times(1 << standing.evictions.min(10));
-            standing.evictions += 1;
-            standing.evicted_at = Some(now);
-            standing.not_before = now + wait.min(READMIT_AFTER_MAX);
-            standing.leaving_until = None;
+            let wait = READMIT_AFTER.times(1 << history.evictions.min(10));
+            history.evictions += 1;
+            history.evicted_at = Some(now);
+            history.not_before = now + wait.min(READMIT_AFTER_MAX);
+            history.leaving_until = None;
         }
     }
 
@@ -95,7 +95,7 @@ impl Membership {
 
 impl Core {
     /// Counts a report, if it comes from a member that knows this view, and within the voting window of the first one.
-    pub(super) fn reported(&mut self, step: &mut Step<'_>, report: NodeReport) {
+    pub(super) fn reported(&mut self, step: &mut StepContext<'_>, report: NodeReport) {
         let NodeReport { epoch, reporter, silent } = report;
         if !self.is_serving() {
             return;
@@ -115,14 +115,14 @@ impl Core {
 
     /// A node is about to stop, or no longer is.
     pub(super) fn leaving(&mut self, now: Moment, node: NodeId, leaving: bool) {
-        let standing = self.membership.standing.entry(node).or_default();
-        standing.leaving_until = leaving.then(|| now + self.settings.stop_grace_ms);
+        let history = self.membership.history.entry(node).or_default();
+        history.leaving_until = leaving.then(|| now + self.settings.stop_grace_ms);
         // Either way it was in contact just now.
         self.membership.reports.remove(&node);
     }
 
     /// Proposes other members, if they should change.
-    pub(super) fn consider_members(&mut self, step: &mut Step<'_>) {
+    pub(super) fn consider_members(&mut self, step: &mut StepContext<'_>) {
         let just_proposed = |(_, at): &(Proposal, Moment)| step.now < *at + PROPOSAL_RETRY_INTERVAL;
         if !self.is_serving()
             || self.stopping
@@ -160,7 +160,7 @@ impl Core {
         let live = staying.filter(|node| self.is_alive(node, now));
         let has_spare = live.len() > copies.size(members) / 2 + 1;
         let has_waited =
-            |node| self.membership.standing.get(&node).is_none_or(|it| now >= it.not_before);
+            |node| self.membership.history.get(&node).is_none_or(|it| now >= it.not_before);
         let others = nodes.keys().copied().filter(|node| !members.contains(*node));
         let may_join = |node| has_waited(node) || !has_spare;
         let ready: Members =
@@ -191,7 +191,7 @@ impl Core {
 
     /// Whether a node has acknowledged an append lately, and since it was last evicted.
     fn is_alive(&self, node: NodeId, now: Moment) -> bool {
-        let evicted_at = self.membership.standing.get(&node).and_then(|it| it.evicted_at);
+        let evicted_at = self.membership.history.get(&node).and_then(|it| it.evicted_at);
         let last_ack = self.streams.peers.get(&node).and_then(|stream| stream.last_ack);
         last_ack.is_some_and(|at| {
             now <= at + self.settings.suspect_after_ms.times(2)
@@ -201,8 +201,8 @@ impl Core {
 
     /// Whether `r(n)` members reported it within the window, or it has acknowledged nothing for too long.
     fn is_evictable(&self, node: NodeId, now: Moment) -> bool {
-        let Membership { nodes, standing, reports, .. } = &self.membership;
-        let leaving = standing.get(&node).and_then(|standing| standing.leaving_until);
+        let Membership { nodes, history, reports, .. } = &self.membership;
+        let leaving = history.get(&node).and_then(|history| history.leaving_until);
         if leaving.is_some_and(|until| now < until) && !nodes.is_replaced(node) {
             return false;
         }
@@ -217,7 +217,7 @@ impl Core {
 
     /// Whether a node is alive, is going to stay, and is within one batch of the end.
     fn is_ready(&self, node: NodeId, now: Moment) -> bool {
-        let leaving_until = self.membership.standing.get(&node).and_then(|it| it.leaving_until);
+        let leaving_until = self.membership.history.get(&node).and_then(|it| it.leaving_until);
         let Some(stream) = self.streams.peers.get(&node) else { return false };
         self.is_alive(node, now)
             && leaving_until.is_none_or(|until| now >= until)
@@ -230,7 +230,11 @@ impl Core {
     }
 
     /// The server answered a proposal.
-    pub(super) fn proposed(&mut self, step: &mut Step<'_>, answer: Result<View, RegistryError>) {
+    pub(super) fn proposed(
+        &mut self,
+        step: &mut StepContext<'_>,
+        answer: Result<View, RegistryError>,
+    ) {
         if !self.is_serving() {
             return;
         }
@@ -244,7 +248,7 @@ impl Core {
     }
 
     /// Proposes the same again: the server has issued it, but the answer was lost. The server recognises it.
-    pub(super) fn propose_again(&mut self, step: &mut Step<'_>) {
+    pub(super) fn propose_again(&mut self, step: &mut StepContext<'_>) {
         if self.is_serving()
             && let Some((proposal, at)) = &mut self.membership.proposed
             && step.now >= *at + RETRY_INTERVAL

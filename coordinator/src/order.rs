@@ -18,10 +18,10 @@ use quorate_protocol::settings::Patterns;
 use quorate_protocol::time::{Moment, Timestamp};
 use quorate_store::{Shares, Store};
 
-use super::Step;
+use super::StepContext;
 use super::effect::Effect;
 use super::event::{CallId, EntryApplied, OwnReplica};
-use super::queue::{Claim, Queue, Waiting, Work};
+use super::queue::{Claim, Queue, QueuedChange, Work};
 use super::recent::{BATCH_BYTES_MAX, Batch};
 
 /// The leases of one user may take the size limit of the state, divided by this number.
@@ -62,7 +62,7 @@ impl Orderer {
         effects: &mut Vec<Effect>,
     ) {
         let bytes = change.command.bytes();
-        if !self.waiting.push(Waiting { call, author, change, bytes, deadline }) {
+        if !self.waiting.push(QueuedChange { call, author, change, bytes, deadline }) {
             effects.push(refuse(call, Refused::Busy));
         }
     }
@@ -109,7 +109,7 @@ impl Orderer {
     /// Orders what waits, behind `tail`, as much as one batch holds. Refuses what fails its [`check`].
     pub(super) fn order(
         &mut self,
-        step: &mut Step<'_>,
+        step: &mut StepContext<'_>,
         tail: EntryId,
         patterns: &Patterns,
         shares: &mut Shares,
@@ -126,7 +126,7 @@ impl Orderer {
             id.index = id.index.next();
             self.add(&mut batch, &Entry { time, ..Entry::of(id, command) }, None);
         }
-        let mut admit = |waiting: &Waiting| {
+        let mut admit = |waiting: &QueuedChange| {
             let checked = check(waiting, now, replica, patterns);
             checked.map_err(|refused| step.effects.push(refuse(waiting.call, refused))).ok()
         };
@@ -143,7 +143,8 @@ impl Orderer {
                     continue;
                 }
             };
-            let Waiting { call, author, change: Change { token, command }, bytes, .. } = waiting;
+            let QueuedChange { call, author, change: Change { token, command }, bytes, .. } =
+                waiting;
             if batch.capacity() == 0 {
                 // Growing the buffer would copy all of it.
                 let all =
@@ -174,7 +175,7 @@ impl Orderer {
     /// it. Returns the leases that may have begun or ended.
     pub(super) fn applied(
         &mut self,
-        step: &mut Step<'_>,
+        step: &mut StepContext<'_>,
         through: EntryId,
         replies: Vec<EntryApplied>,
         shares: &mut Shares,
@@ -213,7 +214,7 @@ impl Orderer {
     }
 
     /// Refuses what has waited past its deadline.
-    pub(super) fn expire(&mut self, step: &mut Step<'_>) {
+    pub(super) fn expire(&mut self, step: &mut StepContext<'_>) {
         let calls = self.waiting.remove(|waiting| step.now >= waiting.deadline);
         step.effects.extend(calls.into_iter().map(|call| refuse(call, Refused::NotServing)));
     }
@@ -233,7 +234,7 @@ impl Orderer {
 ///
 /// The rights are checked here only to keep strangers out of the log. What counts is the check when it is applied.
 fn check(
-    waiting: &Waiting,
+    waiting: &QueuedChange,
     now: Moment,
     replica: &OwnReplica<'_>,
     patterns: &Patterns,

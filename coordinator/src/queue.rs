@@ -37,7 +37,7 @@ const LARGE_BYTES: usize = 16 << 10;
 
 /// A change that waits to be ordered.
 #[derive(Clone, Debug)]
-pub(super) struct Waiting {
+pub(super) struct QueuedChange {
     pub(super) call: CallId,
     pub(super) author: Author,
     pub(super) change: Change,
@@ -48,7 +48,7 @@ pub(super) struct Waiting {
 /// What is ordered in a user's turn.
 #[derive(Clone, Debug)]
 pub(super) enum Work {
-    Change(Waiting),
+    Change(QueuedChange),
     /// The command that ends one of the user's leases.
     Expiry(Command),
 }
@@ -70,9 +70,9 @@ pub(super) struct Claim {
 struct Lane {
     /// The commands that end leases, each with its estimate: the cheap ones, and the costly ones.
     expiries: [VecDeque<(Command, u64)>; 2],
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<QueuedChange>,
     /// Costly ones that have passed their checks, each with its estimate.
-    held_back: VecDeque<(Waiting, u64)>,
+    held_back: VecDeque<(QueuedChange, u64)>,
     /// The sum of the user's claims, and how many of them are costly.
     ordered_cost: u64,
     ordered_costly: usize,
@@ -100,7 +100,7 @@ pub(super) struct Queue {
 
 impl Queue {
     /// Adds a change. `false` if there is no room.
-    pub(super) fn push(&mut self, waiting: Waiting) -> bool {
+    pub(super) fn push(&mut self, waiting: QueuedChange) -> bool {
         if self.len >= CHANGES_WAITING_MAX || self.bytes + waiting.bytes > CHANGES_WAITING_BYTES_MAX
         {
             return false;
@@ -139,7 +139,7 @@ impl Queue {
         &mut self,
         shares: &mut Shares,
         now: Moment,
-        mut admit: impl FnMut(&Waiting) -> Option<u64>,
+        mut admit: impl FnMut(&QueuedChange) -> Option<u64>,
     ) -> Option<(Work, Claim)> {
         let mut passed = 0;
         while passed < self.turns.len() {
@@ -209,9 +209,9 @@ impl Queue {
     }
 
     /// Removes the changes that `is_over` selects, and returns their calls.
-    pub(super) fn remove(&mut self, is_over: impl Fn(&Waiting) -> bool) -> Vec<CallId> {
+    pub(super) fn remove(&mut self, is_over: impl Fn(&QueuedChange) -> bool) -> Vec<CallId> {
         let mut calls = Vec::new();
-        let mut stays = |waiting: &Waiting| {
+        let mut stays = |waiting: &QueuedChange| {
             let is_over = is_over(waiting);
             if is_over {
                 calls.push(waiting.call);
@@ -267,7 +267,7 @@ impl Lane {
     fn take_turn(
         &mut self,
         may_be_costly: bool,
-        admit: impl FnOnce(&Waiting) -> Option<u64>,
+        admit: impl FnOnce(&QueuedChange) -> Option<u64>,
     ) -> Turn {
         if self.ordered_cost >= ORDERED_COST_MAX {
             return Turn::Pass;

@@ -27,7 +27,7 @@ use super::event::{CallId, Query};
 use super::leases::Leases;
 use super::streams::{COPY_ORDER_INTERVAL, Streams, copy_order};
 use super::takeover::RETRY_INTERVAL;
-use super::{BATCH_INTERVAL_MIN, Core, Phase, Step, order};
+use super::{BATCH_INTERVAL_MIN, Core, Phase, StepContext, order};
 
 /// How many requests may wait for a round. More are refused as busy.
 pub const QUERIES_WAITING_MAX: usize = 1 << 16;
@@ -41,7 +41,7 @@ pub const ROUNDS_CONFIRMED_MAX: usize = 16;
 pub const ROUND_INTERVAL_MAX: Millis = Millis(1_000);
 
 #[derive(Clone, Debug)]
-struct Waiting {
+struct QueuedQuery {
     call: CallId,
     query: Query,
     deadline: Moment,
@@ -53,7 +53,7 @@ struct Round {
     /// The entry that it is about, and our own fingerprint there.
     at: EntryId,
     ours: Fingerprint,
-    waiting: Vec<Waiting>,
+    waiting: Vec<QueuedQuery>,
     answers: BTreeMap<NodeId, Holds>,
     begun: Moment,
     asked_at: Moment,
@@ -62,7 +62,7 @@ struct Round {
 /// The rounds of a coordinator.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Rounds {
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<QueuedQuery>,
     running: VecDeque<Round>,
     /// Rounds that a majority has confirmed, with its fingerprint.
     confirmed: VecDeque<(u64, Fingerprint)>,
@@ -76,7 +76,7 @@ pub(super) struct Rounds {
 
 impl Rounds {
     /// Queues a request for the next round.
-    fn enqueue(&mut self, waiting: Waiting, effects: &mut Vec<Effect>) {
+    fn enqueue(&mut self, waiting: QueuedQuery, effects: &mut Vec<Effect>) {
         if self.waiting.len() >= QUERIES_WAITING_MAX {
             effects.push(refuse(&waiting, Refused::Busy));
         } else {
@@ -99,7 +99,7 @@ impl Rounds {
     /// Takes a member's answer. Answers from another epoch are ignored.
     pub(super) fn answer(
         &mut self,
-        step: &mut Step<'_>,
+        step: &mut StepContext<'_>,
         from: NodeId,
         header: &Append,
         answer: RoundReply,
@@ -122,7 +122,7 @@ impl Rounds {
     }
 
     /// Orders a member to replace its state by a copy of ours, because of what it `holds`.
-    fn replace(&mut self, step: &mut Step<'_>, node: NodeId, holds: Holds, header: &Append) {
+    fn replace(&mut self, step: &mut StepContext<'_>, node: NodeId, holds: Holds, header: &Append) {
         if self.damaged.get(&node).is_none_or(|at| step.now >= *at + COPY_ORDER_INTERVAL) {
             self.damaged.insert(node, step.now);
             let order = CopyOrder { differs: holds != Holds::Nothing, ..copy_order(header) };
@@ -131,8 +131,8 @@ impl Rounds {
     }
 
     /// Refuses what has waited past its deadline.
-    pub(super) fn expire(&mut self, step: &mut Step<'_>) {
-        let mut refuse_late = |waiting: &Waiting| {
+    pub(super) fn expire(&mut self, step: &mut StepContext<'_>) {
+        let mut refuse_late = |waiting: &QueuedQuery| {
             let keep = step.now < waiting.deadline;
             if !keep {
                 step.effects.push(refuse(waiting, Refused::NotServing));
@@ -180,7 +180,7 @@ enum Verdict {
 
 impl Round {
     /// Asks every other member that has not answered and can hold the round's entry.
-    fn ask(&self, step: &mut Step<'_>, view: &View, header: &Append, streams: &mut Streams) {
+    fn ask(&self, step: &mut StepContext<'_>, view: &View, header: &Append, streams: &mut Streams) {
         let header = Append { committed: self.at, ..header.clone() };
         for node in view.members.iter().filter(|node| *node != view.coordinator) {
             let able = streams.peers.get(&node).is_some_and(|stream| stream.acked >= self.at);
@@ -228,7 +228,7 @@ impl Round {
     /// Answers all requests from our own state.
     fn answer_all(
         &mut self,
-        step: &mut Step<'_>,
+        step: &mut StepContext<'_>,
         by: NodeId,
         members: &Members,
         leases: &mut Leases,
@@ -297,7 +297,7 @@ impl Round {
     }
 }
 
-fn refuse(waiting: &Waiting, refused: Refused) -> Effect {
+fn refuse(waiting: &QueuedQuery, refused: Refused) -> Effect {
     let call = waiting.call;
     let reply = match waiting.query {
         Query::Read(..) => KvResponse::Read(ReadReply::Refused(refused)),
@@ -311,7 +311,7 @@ impl Core {
     /// Begins and judges rounds.
     pub(super) fn run_rounds(
         &mut self,
-        step: &mut Step<'_>,
+        step: &mut StepContext<'_>,
         header: &Append,
     ) -> Result<(), OwnStateDamaged> {
         self.begin_rounds(step, header)?;
@@ -324,7 +324,7 @@ impl Core {
     /// Begins rounds with the waiting requests, if any are due.
     fn begin_rounds(
         &mut self,
-        step: &mut Step<'_>,
+        step: &mut StepContext<'_>,
         header: &Append,
     ) -> Result<(), OwnStateDamaged> {
         let rounds = &mut self.rounds;
@@ -352,7 +352,7 @@ impl Core {
     /// Judges the running rounds, and answers those that are decided.
     fn judge_rounds(
         &mut self,
-        step: &mut Step<'_>,
+        step: &mut StepContext<'_>,
         header: &Append,
     ) -> Result<(), OwnStateDamaged> {
         let Self { rounds, view, me, .. } = self;
@@ -405,7 +405,7 @@ impl Core {
     }
 
     /// Asks members again whose answer may be lost.
-    pub(super) fn repeat_rounds(&mut self, step: &mut Step<'_>, header: &Append) {
+    pub(super) fn repeat_rounds(&mut self, step: &mut StepContext<'_>, header: &Append) {
         for round in &mut self.rounds.running {
             if step.now >= round.asked_at + RETRY_INTERVAL {
                 round.asked_at = step.now;
@@ -426,12 +426,12 @@ impl Core {
     /// A request came whose answer a majority must confirm.
     pub(super) fn query(
         &mut self,
-        step: &mut Step<'_>,
+        step: &mut StepContext<'_>,
         call: CallId,
         query: Query,
         deadline: Moment,
     ) {
-        let waiting = Waiting { call, query, deadline };
+        let waiting = QueuedQuery { call, query, deadline };
         let refused = match &waiting.query {
             _ if matches!(self.phase, Phase::Idle) => Some(Refused::NotCoordinator { hint: None }),
             Query::Read(_, txn) => order::check_txn(txn, &self.patterns).err(),

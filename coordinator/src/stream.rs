@@ -14,7 +14,7 @@ use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::replica::Appended;
 use quorate_protocol::time::{Millis, Moment};
 
-use super::Step;
+use super::StepContext;
 use super::event::Sequence;
 use super::recent::{Batch, Recent};
 
@@ -160,7 +160,7 @@ impl Stream {
     /// whether it acknowledged more than before.
     pub(super) fn answered(
         &mut self,
-        step: &Step<'_>,
+        step: &StepContext<'_>,
         sequence: Sequence,
         next: Sequence,
         tail: EntryId,

@@ -12,7 +12,7 @@ use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Millis;
 use quorate_protocol::view::Members;
 
-use super::Step;
+use super::StepContext;
 use super::effect::Effect;
 use super::event::Sequence;
 use super::recent::{Batch, Recent};
@@ -92,7 +92,7 @@ impl Streams {
     }
 
     /// Takes a batch that was just ordered and sends it on every stream that is free.
-    pub(super) fn push(&mut self, step: &mut Step<'_>, header: &Append, batch: Batch) {
+    pub(super) fn push(&mut self, step: &mut StepContext<'_>, header: &Append, batch: Batch) {
         if !batch.bytes.is_empty() {
             let prev = std::mem::replace(&mut self.tail, batch.last);
             self.recent.push(prev, batch);
@@ -102,14 +102,14 @@ impl Streams {
 
     /// Sends whatever each stream is free to take. Our own replica comes first, so that the log
     /// thread works while the rest is sent.
-    pub(super) fn pump_all(&mut self, step: &mut Step<'_>, header: &Append) {
+    pub(super) fn pump_all(&mut self, step: &mut StepContext<'_>, header: &Append) {
         let others = self.peers.keys().copied().filter(|node| *node != self.me);
         for node in [self.me].into_iter().chain(others).collect::<Vec<_>>() {
             self.pump(step, node, header);
         }
     }
 
-    fn pump(&mut self, step: &mut Step<'_>, node: NodeId, header: &Append) {
+    fn pump(&mut self, step: &mut StepContext<'_>, node: NodeId, header: &Append) {
         while let Some(stream) = self.peers.get_mut(&node)
             && let Some((prev, batch)) =
                 stream.next(self.next_sequence, self.tail, &self.recent, step.replica.log)
@@ -121,7 +121,7 @@ impl Streams {
     /// Sends an append that follows `prev`. Without a batch the shell reads one from our own log.
     pub(super) fn send(
         &mut self,
-        step: &mut Step<'_>,
+        step: &mut StepContext<'_>,
         to: NodeId,
         header: &Append,
         prev: EntryId,
@@ -147,7 +147,7 @@ impl Streams {
     /// A node answered an append, or did not. Returns whether it acknowledged more than before.
     pub(super) fn answered(
         &mut self,
-        step: &Step<'_>,
+        step: &StepContext<'_>,
         node: NodeId,
         sequence: Sequence,
         answer: Option<&Appended>,
@@ -165,7 +165,12 @@ impl Streams {
 
     /// Time has passed: asks again if an answer was lost, tells idle receivers what is
     /// committed, and gives copy orders.
-    pub(super) fn tick(&mut self, step: &mut Step<'_>, settings: &Settings, header: &Append) {
+    pub(super) fn tick(
+        &mut self,
+        step: &mut StepContext<'_>,
+        settings: &Settings,
+        header: &Append,
+    ) {
         let tail = self.tail;
         let idle_after = settings.heartbeat_ms;
         self.ping_delayed(step, settings.suspect_after_ms, header);
@@ -202,7 +207,7 @@ impl Streams {
 
     /// Sends a notice to each member that has not answered a round for `interval`. A member that is still applying a long
     /// entry acknowledges that at once, and so is not evicted.
-    fn ping_delayed(&mut self, step: &mut Step<'_>, interval: Millis, header: &Append) {
+    fn ping_delayed(&mut self, step: &mut StepContext<'_>, interval: Millis, header: &Append) {
         let is_due = |stream: &Stream| {
             stream.delays_round(step.now, interval)
                 && step.now >= stream.sent_at + interval
@@ -216,12 +221,18 @@ impl Streams {
     }
 
     /// Sends an append without entries, which says only what is committed.
-    fn send_notice(&mut self, step: &mut Step<'_>, node: NodeId, prev: EntryId, header: &Append) {
+    fn send_notice(
+        &mut self,
+        step: &mut StepContext<'_>,
+        node: NodeId,
+        prev: EntryId,
+        header: &Append,
+    ) {
         self.send(step, node, header, prev, Some(Batch::empty(prev)));
     }
 
     /// Tells our own replica what is committed, at once.
-    pub(super) fn notify_own_replica(&mut self, step: &mut Step<'_>, header: &Append) {
+    pub(super) fn notify_own_replica(&mut self, step: &mut StepContext<'_>, header: &Append) {
         let me = self.me;
         let Some(stream) = self.peers.get(&me) else { return };
         if stream.committed_sent < header.committed {
@@ -245,7 +256,7 @@ impl Streams {
     /// member must hold exactly.
     pub(super) fn send_round(
         &mut self,
-        step: &mut Step<'_>,
+        step: &mut StepContext<'_>,
         node: NodeId,
         header: &Append,
         round: u64,

@@ -29,7 +29,7 @@ use super::leases::Leases;
 use super::opening::Next;
 use super::recent::Batch;
 use super::streams::copy_order;
-use super::{Core, Step};
+use super::{Core, StepContext};
 
 /// About how many bytes one pull asks for.
 pub const PULL_BYTES_MAX: u32 = 4 << 20;
@@ -73,7 +73,7 @@ pub(super) enum Phase {
 
 impl Core {
     /// The server appointed us: takes over, or restores the old members after a failed change.
-    pub(super) fn appointed(&mut self, step: &mut Step<'_>, appointment: Appointment) {
+    pub(super) fn appointed(&mut self, step: &mut StepContext<'_>, appointment: Appointment) {
         let Appointment { view, active, nodes, settings, .. } = appointment;
         self.learn_settings(settings);
         self.learn_nodes(nodes);
@@ -81,7 +81,12 @@ impl Core {
     }
 
     /// Begins a takeover under a new epoch.
-    pub(super) fn begin_takeover(&mut self, step: &mut Step<'_>, view: View, active: Members) {
+    pub(super) fn begin_takeover(
+        &mut self,
+        step: &mut StepContext<'_>,
+        view: View,
+        active: Members,
+    ) {
         let ours = view.coordinator == self.me && view.members.contains(self.me);
         if !ours || view.epoch <= self.view.epoch {
             return;
@@ -102,7 +107,7 @@ impl Core {
     }
 
     /// Asks every member of the active and the proposed view that has not promised yet.
-    fn prepare_all(&mut self, step: &mut Step<'_>) {
+    fn prepare_all(&mut self, step: &mut StepContext<'_>) {
         self.retry_at = Some(step.now + RETRY_INTERVAL);
         let prepare = Prepare { incarnation: self.view.incarnation, promise: self.view.promise() };
         for to in self.active.union(&self.view.members).iter() {
@@ -116,7 +121,7 @@ impl Core {
     /// known.
     pub(super) fn prepared(
         &mut self,
-        step: &mut Step<'_>,
+        step: &mut StepContext<'_>,
         from: NodeId,
         answer: Result<Prepared, ReplicaRefused>,
     ) {
@@ -155,7 +160,7 @@ impl Core {
         }
     }
 
-    fn pull(&mut self, step: &mut Step<'_>, from: EntryId) {
+    fn pull(&mut self, step: &mut StepContext<'_>, from: EntryId) {
         let Phase::Pulling { source, after, .. } = &mut self.phase else { return };
         self.retry_at = Some(step.now + PULL_RETRY_INTERVAL);
         *after = from;
@@ -168,7 +173,12 @@ impl Core {
         step.effects.push(Effect::Pull { from: *source, pull });
     }
 
-    pub(super) fn pulled(&mut self, step: &mut Step<'_>, from: NodeId, answer: Option<Pulled>) {
+    pub(super) fn pulled(
+        &mut self,
+        step: &mut StepContext<'_>,
+        from: NodeId,
+        answer: Option<Pulled>,
+    ) {
         let Phase::Pulling { source, after, saving, copying, .. } = &mut self.phase else { return };
         if from != *source || self.retry_at.is_none() || *copying {
             return;
@@ -201,7 +211,7 @@ impl Core {
     }
 
     /// Our own log has more of what it lacked: pulls the rest, or opens the epoch.
-    pub(super) fn continue_pull(&mut self, step: &mut Step<'_>) {
+    pub(super) fn continue_pull(&mut self, step: &mut StepContext<'_>) {
         let last = step.replica.log.last();
         let Phase::Pulling { target, saving, copying, stuck, .. } = &mut self.phase else { return };
         if *copying || saving.is_some_and(|saving| saving != last) {
@@ -218,7 +228,7 @@ impl Core {
     }
 
     /// Our own replica did not take what was pulled, for example because it was copying. Pulls it again.
-    pub(super) fn retry_pull(&mut self, step: &mut Step<'_>) {
+    pub(super) fn retry_pull(&mut self, step: &mut StepContext<'_>) {
         if let Phase::Pulling { after, saving: saving @ Some(_), .. } = &mut self.phase {
             *saving = None;
             *after = step.replica.log.last();
@@ -227,7 +237,7 @@ impl Core {
     }
 
     /// Our own replica's state copy is complete, or was given up.
-    pub(super) fn copied(&mut self, step: &mut Step<'_>, done: bool) {
+    pub(super) fn copied(&mut self, step: &mut StepContext<'_>, done: bool) {
         if let Phase::Pulling { copying, saving, stuck, after, .. } = &mut self.phase
             && *copying
         {
@@ -247,7 +257,7 @@ impl Core {
     }
 
     /// Appends the barrier and sends it to everyone.
-    fn append_barrier(&mut self, step: &mut Step<'_>) {
+    fn append_barrier(&mut self, step: &mut StepContext<'_>) {
         self.phase = Phase::Opening;
         self.progress_at = step.now;
         let last = step.replica.log.last();
@@ -286,7 +296,7 @@ impl Core {
     }
 
     /// Asks for activation, once a write quorum holds the barrier.
-    pub(super) fn try_activate(&mut self, step: &mut Step<'_>) {
+    pub(super) fn try_activate(&mut self, step: &mut StepContext<'_>) {
         if matches!(self.phase, Phase::Opening)
             && self.streams.held_by_quorum(&self.view.members) >= self.barrier
         {
@@ -296,13 +306,17 @@ impl Core {
     }
 
     /// Asks the server. A lost answer does not matter: activation is idempotent.
-    fn activate(&mut self, step: &mut Step<'_>) {
+    fn activate(&mut self, step: &mut StepContext<'_>) {
         self.retry_at = Some(step.now + RETRY_INTERVAL);
         let request = RegistryRequest::Activate { view: self.claim() };
         step.effects.push(Effect::AskServer(request));
     }
 
-    pub(super) fn activation(&mut self, step: &mut Step<'_>, answer: Result<View, RegistryError>) {
+    pub(super) fn activation(
+        &mut self,
+        step: &mut StepContext<'_>,
+        answer: Result<View, RegistryError>,
+    ) {
         match answer {
             _ if !matches!(self.phase, Phase::Activating) => {}
             Ok(view) if view == self.view => {
@@ -317,8 +331,8 @@ impl Core {
     }
 
     /// Serves once the view is active, and our own state has applied the barrier and the commands that open the epoch.
-    pub(super) fn try_serve(&mut self, step: &mut Step<'_>) {
-        let has_applied_all = |core: &Self, step: &Step<'_>| {
+    pub(super) fn try_serve(&mut self, step: &mut StepContext<'_>) {
+        let has_applied_all = |core: &Self, step: &StepContext<'_>| {
             matches!(core.phase, Phase::Finishing) && step.replica.applied >= core.streams.tail
         };
         if has_applied_all(self, step) && self.streams.tail == self.barrier {
@@ -344,7 +358,7 @@ impl Core {
     }
 
     /// Time has passed: repeats the step that may have been lost.
-    pub(super) fn tick_takeover(&mut self, step: &mut Step<'_>) {
+    pub(super) fn tick_takeover(&mut self, step: &mut StepContext<'_>) {
         let is_due = self.retry_at.is_some_and(|at| step.now >= at);
         match self.phase {
             // Members take the barrier once they have room. Another coordinator would have to wait as well.
@@ -373,7 +387,7 @@ impl Core {
     }
 
     /// The barrier waits for members that are not to blame. Tells the server from time to time.
-    pub(super) fn barrier_progresses(&mut self, step: &mut Step<'_>) {
+    pub(super) fn barrier_progresses(&mut self, step: &mut StepContext<'_>) {
         if matches!(self.phase, Phase::Opening) && step.now >= self.progress_at + RETRY_INTERVAL {
             self.progress_at = step.now;
             self.report_progress(step);
@@ -381,7 +395,7 @@ impl Core {
     }
 
     /// Tells the server that the takeover goes on.
-    fn report_progress(&self, step: &mut Step<'_>) {
+    fn report_progress(&self, step: &mut StepContext<'_>) {
         let request = RegistryRequest::Progress { view: self.claim() };
         step.effects.push(Effect::AskServer(request));
     }

@@ -29,7 +29,7 @@ use crate::{AdminError, ErrorKind, Progress, shards};
 use setup::Setup;
 
 pub use leases::{Placement, grant_leases};
-pub use source::Source;
+pub use source::RestoreSource;
 
 /// The size of a transaction of `restore`, in keys and approximate bytes.
 pub const BATCH_KEYS: u64 = 500;
@@ -102,7 +102,7 @@ impl Restore<'_> {
     /// Checks the whole file, and then writes it to the cluster. Messages call it `file`.
     #[boxed(?Send)]
     pub async fn run(&self, opened: &File, file: &Path) -> Result<(), AdminError> {
-        let mut checked = Source::new(opened, file)?;
+        let mut checked = RestoreSource::new(opened, file)?;
         let mut all = 0;
         while checked.next_key(file)?.is_some() {
             all += 1;
@@ -111,14 +111,14 @@ impl Restore<'_> {
         let is_new_cluster =
             self.existing != Existing::Overwrite && self.is_empty(&Range::all()).await?;
         let (done, ttls, found) = match checked {
-            Source::Backup(reader) => {
+            RestoreSource::Backup(reader) => {
                 if is_new_cluster && !self.is_dry_run {
                     self.skip_past_backup(reader.as_of().highest()).await?;
                 }
                 let done = format!("as of {} are restored", reader.as_of());
                 (done, reader.ttls().clone(), reader.into_setup())
             }
-            Source::Plain(_, expiring) => {
+            RestoreSource::Plain(_, expiring) => {
                 (format!("are imported{}", left_out(expiring)), Ttls::new(), BackupSetup::default())
             }
         };
@@ -140,7 +140,7 @@ impl Restore<'_> {
             let hint = format!("{done} keys are written; go on with {resume} --skip {done}");
             self.restore_batch((puts, &ttls), limits_hold, &hint, &mut counts).await
         };
-        Source::new(opened, file)?
+        RestoreSource::new(opened, file)?
             .write_batches(file, self.skip, all, self.progress, write)
             .await?;
         self.report(&counts, &done);

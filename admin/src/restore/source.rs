@@ -16,13 +16,13 @@ use crate::json::{ITEM_FIELDS, put_from_json};
 use crate::{AdminError, Progress};
 
 /// A file that can be restored.
-pub enum Source {
+pub enum RestoreSource {
     Backup(BackupReader<BufReader<File>>),
     /// Lines as `list --json` prints them, without a checksum, and how many keys that expire were left out so far.
     Plain(Enumerate<io::Split<BufReader<File>>>, u64),
 }
 
-impl Source {
+impl RestoreSource {
     /// Reads `opened` from its beginning. Errors call it `file`.
     pub fn new(mut opened: &File, file: &Path) -> Result<Self, AdminError> {
         let cannot = |error: io::Error| bad(file, &error.into());

@@ -55,7 +55,7 @@ fn note_named_cluster(connect: &ConnectArgs) {
 
 /// The cluster to connect to.
 #[derive(Clone, Debug)]
-pub struct Target {
+pub struct ClusterTarget {
     pub addresses: Vec<String>,
     /// What to do if no process answers.
     pub hint: &'static str,
@@ -66,7 +66,7 @@ pub struct Target {
     pub relays: Vec<String>,
 }
 
-impl Target {
+impl ClusterTarget {
     /// A cluster without TLS or users.
     pub fn plain(addresses: Vec<String>, hint: &'static str) -> Self {
         let credentials = Credentials::default();
@@ -114,12 +114,12 @@ impl Target {
         Ok(Self { credentials, ..Self::plain(addresses, hint) })
     }
 
-    /// As [`Target::find`], with the context and the login of `--user`. May ask for the password.
+    /// As [`ClusterTarget::find`], with the context and the login of `--user`. May ask for the password.
     pub fn with_login(connect: &ConnectArgs) -> Result<Self, Failure> {
         Self::with_login_via(connect, None)
     }
 
-    /// As [`Target::with_login`]. `via` replaces the cluster's addresses: the rest of it may be stopped or out of reach.
+    /// As [`ClusterTarget::with_login`]. `via` replaces the cluster's addresses: the rest of it may be stopped or out of reach.
     pub fn with_login_via(connect: &ConnectArgs, via: Option<&str>) -> Result<Self, Failure> {
         check_meant_for_cluster(connect)?;
         note_named_cluster(connect);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_admin::certificates::{AUTHORITY_KEY, Holder, Issued};
 use quorate_admin::users::{change_access, revoke_at_servers};
 use quorate_admin::{Access, certificates};
-use quorate_cli_common::connect::Target;
+use quorate_cli_common::connect::ClusterTarget;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{Terminal, print_message};
 use quorate_client::router::{ReadOptions, Router};
@@ -55,7 +55,7 @@ pub(crate) fn renew(args: &Renew) -> Result<Code, Failure> {
 /// The servers revoke the certificates of machines, of observers and of root. Those of other users are revoked in their records.
 pub(crate) async fn revoke(args: &Revoke) -> Result<Code, Failure> {
     let timeout = args.operator.timeout;
-    let target = Target::with_login(&args.operator.connect)?;
+    let target = ClusterTarget::with_login(&args.operator.connect)?;
     let Some(tls) = &target.credentials.tls else {
         return Err(Failure::usage("give the certificate of root or of a machine with --tls DIR"));
     };

@@ -16,7 +16,7 @@ use quorate_protocol::shard::Site;
 use super::machine_table::WARN_DAYS;
 use super::{observers, upgrade, zones};
 use quorate_cli_common::args::OperatorArgs;
-use quorate_cli_common::connect::Target;
+use quorate_cli_common::connect::ClusterTarget;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{print_data, print_message};
 
@@ -36,13 +36,16 @@ struct Finding {
 }
 
 pub(crate) async fn doctor(args: OperatorArgs) -> Result<Code, Failure> {
-    let (code, summary) = examine(&Target::with_login(&args.connect)?, args.timeout).await?;
+    let (code, summary) = examine(&ClusterTarget::with_login(&args.connect)?, args.timeout).await?;
     print_message(&summary);
     Ok(code)
 }
 
 /// Prints the findings. Returns the exit code and a summary.
-pub(crate) async fn examine(target: &Target, timeout: Duration) -> Result<(Code, String), Failure> {
+pub(crate) async fn examine(
+    target: &ClusterTarget,
+    timeout: Duration,
+) -> Result<(Code, String), Failure> {
     let client = target.client_of(&target.addresses)?;
     let health = Health::diagnose(&client, timeout).await;
     if let Err(why @ NoServer::Unreachable(ConnectError::CertificateRevoked)) = &health.found.server
@@ -84,7 +87,7 @@ pub(crate) async fn examine(target: &Target, timeout: Duration) -> Result<(Code,
 
 /// The findings for one cluster, or one shard.
 async fn check_machines(
-    target: &Target,
+    target: &ClusterTarget,
     client: &Router,
     health: &Health,
     timeout: Duration,
@@ -152,7 +155,7 @@ async fn check_machines(
 
 /// The findings for the other shards, and for what is between shards.
 async fn check_shards(
-    target: &Target,
+    target: &ClusterTarget,
     client: &Router,
     shards: &ShardsHealth,
     timeout: Duration,
@@ -170,7 +173,7 @@ async fn check_shards(
     for shard in shards.iter().filter(|it| it.health.reached()) {
         let client = client.shard(shard.id)?;
         if shard.id != shards.own {
-            let target = Target { addresses: shard.addresses.clone(), ..target.clone() };
+            let target = ClusterTarget { addresses: shard.addresses.clone(), ..target.clone() };
             let found = check_machines(&target, &client, &shard.health, timeout).await?;
             findings.extend(name_shard(shard.id, found));
         }
@@ -245,7 +248,7 @@ async fn observer_routes(client: &Router, health: &Health, timeout: Duration) ->
 }
 
 /// Whether others can listen in, or do what they should not.
-fn security(target: &Target, health: &Health) -> Option<Finding> {
+fn security(target: &ClusterTarget, health: &Health) -> Option<Finding> {
     if target.credentials.tls.is_none() {
         let remedy = "make certificates with `quorate certs`, and use them with --tls";
         return (!is_local(target, health))
@@ -286,7 +289,7 @@ fn silence(health: &Health, report: &NodeReport, name: &str, why: &str) -> Findi
 }
 
 /// Whether all servers and nodes are on this machine, where connections need no encryption.
-fn is_local(target: &Target, health: &Health) -> bool {
+fn is_local(target: &ClusterTarget, health: &Health) -> bool {
     let servers = health.server().into_iter().flat_map(|server| &server.servers);
     let nodes = health.found.nodes.iter().map(|node| &node.address);
     let all = servers.map(|seat| &seat.address).chain(nodes).chain(&target.addresses);

@@ -3,14 +3,14 @@
 use quorate_admin::membership::Registry;
 use quorate_cli_common::address::server_address;
 use quorate_cli_common::args::OperatorArgs;
-use quorate_cli_common::connect::Target;
+use quorate_cli_common::connect::ClusterTarget;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{Terminal, print_message};
 
 use crate::args::MachineCommand;
 
 pub(crate) async fn machine(command: MachineCommand, args: &OperatorArgs) -> Result<Code, Failure> {
-    let target = Target::with_login(&args.connect)?;
+    let target = ClusterTarget::with_login(&args.connect)?;
     let given = target.connect(args.timeout).await?;
     let has_tls = target.credentials.tls.is_some();
     let registry = Registry::connect(&given, has_tls, args.timeout, &Terminal).await?;

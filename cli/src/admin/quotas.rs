@@ -2,7 +2,7 @@
 
 use quorate_admin::quotas::{self, Quota};
 use quorate_cli_common::args::{Format, OperatorArgs};
-use quorate_cli_common::connect::Target;
+use quorate_cli_common::connect::ClusterTarget;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{Terminal, escaped, print_data, print_message, size, table};
 
@@ -10,7 +10,7 @@ use crate::args::QuotaCommand;
 
 pub(crate) async fn quota(command: QuotaCommand, args: &OperatorArgs) -> Result<Code, Failure> {
     let timeout = args.timeout;
-    let client = Target::with_login(&args.connect)?.connect(timeout).await?;
+    let client = ClusterTarget::with_login(&args.connect)?.connect(timeout).await?;
     match command {
         QuotaCommand::Set { prefix, size } => {
             quotas::set(&client, (prefix.clone(), Some(size)), timeout, &Terminal).await?;

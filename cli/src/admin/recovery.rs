@@ -13,7 +13,7 @@ use quorate_server::rebuild;
 use crate::args::Rebuild;
 use quorate_cli_common::address::server_address;
 use quorate_cli_common::args::OperatorArgs;
-use quorate_cli_common::connect::{STATUS_TIMEOUT, Target};
+use quorate_cli_common::connect::{ClusterTarget, STATUS_TIMEOUT};
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{confirm, print_message};
 
@@ -33,7 +33,7 @@ const HISTORY_IS_LOST: &str = "The history is LOST too: old values for `undo`, a
 /// Gives up the data of the lost majority, and continues with that of one node.
 pub(crate) async fn abandon_data(yes: bool, args: &OperatorArgs) -> Result<Code, Failure> {
     let timeout = args.timeout;
-    let client = Target::with_login(&args.connect)?.connect(timeout).await?;
+    let client = ClusterTarget::with_login(&args.connect)?.connect(timeout).await?;
     let health = Health::diagnose(&client, timeout.min(STATUS_TIMEOUT)).await;
     if health.is_unknown() {
         let why = "nothing was changed: this client cannot tell whether the cluster is available";
@@ -72,7 +72,7 @@ pub(crate) async fn abandon_data(yes: bool, args: &OperatorArgs) -> Result<Code,
 /// Makes a new registry from the nodes that are left.
 pub(crate) async fn rebuild(args: Rebuild) -> Result<Code, Failure> {
     let OperatorArgs { timeout, connect } = args.operator;
-    let target = Target::with_login(&connect)?;
+    let target = ClusterTarget::with_login(&connect)?;
     check_servers(&target, timeout).await?;
     let servers = &target.addresses;
     let machines = if args.machines.is_empty() { servers } else { &args.machines };
@@ -129,7 +129,7 @@ pub(crate) async fn rebuild(args: Rebuild) -> Result<Code, Failure> {
 
 /// Refuses if a registry works, or if a server of the `--cluster` lists is not in `target`. Each of them needs the
 /// command: an empty server without it would create another, empty cluster.
-async fn check_servers(target: &Target, timeout: Duration) -> Result<(), Failure> {
+async fn check_servers(target: &ClusterTarget, timeout: Duration) -> Result<(), Failure> {
     for address in &target.addresses {
         let client = target.client_of(std::slice::from_ref(address))?;
         let status = Operator::new(&client).status(timeout).await;
@@ -161,7 +161,7 @@ async fn check_servers(target: &Target, timeout: Duration) -> Result<(), Failure
 
 /// The status of the nodes on these machines. All must have restarted since the registry was lost.
 async fn node_statuses(
-    target: &Target,
+    target: &ClusterTarget,
     machines: &[String],
     timeout: Duration,
 ) -> Result<Vec<(String, NodeStatus)>, Failure> {

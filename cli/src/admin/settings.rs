@@ -11,13 +11,13 @@ use quorate_protocol::settings::Settings;
 use super::upgrade;
 use crate::args::{self, SettingsCommand};
 use quorate_cli_common::args::Format;
-use quorate_cli_common::connect::Target;
+use quorate_cli_common::connect::ClusterTarget;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{print_data, table};
 
 pub(crate) async fn settings(args: args::Settings) -> Result<Code, Failure> {
     let args::Settings { command, timeout, output, connect } = args;
-    let client = Target::with_login(&connect)?.connect(timeout).await?;
+    let client = ClusterTarget::with_login(&connect)?.connect(timeout).await?;
     perform(&client, command, timeout, output.format()).await?;
     Ok(Code::Done)
 }

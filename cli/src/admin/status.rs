@@ -19,7 +19,7 @@ use super::machine_table::{self, Row};
 use super::{observers, shard_table, upgrade};
 use crate::args::Status;
 use quorate_cli_common::args::Format;
-use quorate_cli_common::connect::Target;
+use quorate_cli_common::connect::ClusterTarget;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{print_data, print_message, size, table};
 
@@ -31,7 +31,7 @@ const RESTART: &str =
     "start the machines that are down; if they are lost for good, run `quorate doctor`";
 
 pub(crate) async fn status(args: Status) -> Result<Code, Failure> {
-    let target = Target::with_login(&args.connect)?;
+    let target = ClusterTarget::with_login(&args.connect)?;
     let format = args.output.format();
     let client = target.client_of(&target.addresses)?;
     loop {
@@ -54,7 +54,7 @@ pub(crate) async fn status(args: Status) -> Result<Code, Failure> {
 }
 
 /// Prints the status of a cluster. Returns an error unless all is well.
-async fn show(client: &Router, target: &Target, args: &Status) -> Result<(), Failure> {
+async fn show(client: &Router, target: &ClusterTarget, args: &Status) -> Result<(), Failure> {
     let format = args.output.format();
     let health = Health::diagnose(client, args.timeout).await;
     let usage = Usage::take(client, &health, args.timeout).await;

@@ -6,12 +6,12 @@ use quorate_client::router::command::Command;
 
 use super::observers;
 use quorate_cli_common::args::OperatorArgs;
-use quorate_cli_common::connect::Target;
+use quorate_cli_common::connect::ClusterTarget;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::print_message;
 
 pub(crate) async fn finish(args: &OperatorArgs) -> Result<Code, Failure> {
-    let client = Target::with_login(&args.connect)?.connect(args.timeout).await?;
+    let client = ClusterTarget::with_login(&args.connect)?.connect(args.timeout).await?;
     let health = Health::take(&client, args.timeout).await;
     // Only a server that leads knows all nodes.
     if health.found.server.clone()?.1.is_leaderless() {

@@ -18,7 +18,7 @@ use serde::Serialize;
 
 use crate::args::{AuthCommand, RoleCommand, UserCommand, UserLogin, UserRole};
 use quorate_cli_common::args::{Format, OperatorArgs};
-use quorate_cli_common::connect::{STATUS_TIMEOUT, Target};
+use quorate_cli_common::connect::{ClusterTarget, STATUS_TIMEOUT};
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{
     Terminal, confirm_at_terminal, is_at_terminal, json_line, print_data, print_message,
@@ -31,7 +31,7 @@ const IS_OFF: &str = "warning: access control is off, so users and roles limit n
     with `quorate user add root`, or with `quorate auth enable` if there is a root";
 
 pub(crate) async fn user(command: UserCommand, args: &OperatorArgs) -> Result<Code, Failure> {
-    let target = Target::with_login(&args.connect)?;
+    let target = ClusterTarget::with_login(&args.connect)?;
     let users = Users { client: target.connect(args.timeout).await?, timeout: args.timeout };
     let role = |UserRole { name: user, role }, has| AccessChange::SetRole { user, role, has };
     match command {
@@ -71,7 +71,7 @@ pub(crate) async fn user(command: UserCommand, args: &OperatorArgs) -> Result<Co
 }
 
 /// Without TLS, a certificate is useless and a password is not secret.
-fn check_tls(target: &Target, login: &UserLogin) -> Result<(), Failure> {
+fn check_tls(target: &ClusterTarget, login: &UserLogin) -> Result<(), Failure> {
     if target.credentials.tls.is_some() {
         return Ok(());
     }
@@ -148,7 +148,7 @@ struct Users {
 
 impl Users {
     async fn connect(args: &OperatorArgs) -> Result<Self, Failure> {
-        let client = Target::with_login(&args.connect)?.connect(args.timeout).await?;
+        let client = ClusterTarget::with_login(&args.connect)?.connect(args.timeout).await?;
         Ok(Self { client, timeout: args.timeout })
     }
 

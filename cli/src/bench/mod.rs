@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use crate::args::{Bench, Workload};
 use load::{Load, Run};
 use quorate_cli_common::args::Format;
-use quorate_cli_common::connect::Target;
+use quorate_cli_common::connect::ClusterTarget;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{print_data, print_message, progress};
 use quorate_cli_common::process::raise_open_files;
@@ -39,7 +39,7 @@ const GRACE: Duration = Duration::from_secs(1);
 /// Runs a benchmark and prints its report.
 pub(crate) async fn bench(plan: Bench) -> Result<Code, Failure> {
     check(&plan)?;
-    let target = Target::with_login(&plan.connect)?;
+    let target = ClusterTarget::with_login(&plan.connect)?;
     if plan.clean {
         return clean(&target, plan.timeout).await;
     }
@@ -88,7 +88,7 @@ fn check(plan: &Bench) -> Result<(), Failure> {
 }
 
 /// Deletes the keys of earlier runs.
-async fn clean(target: &Target, timeout: Duration) -> Result<Code, Failure> {
+async fn clean(target: &ClusterTarget, timeout: Duration) -> Result<Code, Failure> {
     let delete = Txn::of([Operation::Delete(Delete::of(Range::prefix(&PREFIX.into())))]);
     let options = ChangeOptions::default().timeout(timeout);
     let committed = target.connect(timeout).await?.txn_with(delete, options).await?;
@@ -97,7 +97,7 @@ async fn clean(target: &Target, timeout: Duration) -> Result<Code, Failure> {
 }
 
 /// Connects, tries one write, and writes all keys if the workload reads.
-async fn prepare(plan: Bench, target: &Target) -> Result<Arc<Load>, Failure> {
+async fn prepare(plan: Bench, target: &ClusterTarget) -> Result<Arc<Load>, Failure> {
     let timeout = plan.timeout;
     let connections = plan.connections();
     let mut load = Load::new(plan, target.connect(timeout).await?);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quorate_cli_common::address::{ETCD_PORT, OBSERVER_PORT, server_address, with_port};
 use quorate_cli_common::args::{ProcessArgs, TlsArgs};
-use quorate_cli_common::connect::{Target, nearest_dir};
+use quorate_cli_common::connect::{ClusterTarget, nearest_dir};
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::logging;
 use quorate_cli_common::output::{print_data, print_message};
@@ -82,7 +82,7 @@ pub(crate) fn node(args: args::Node) -> Result<Code, Failure> {
         listen: with_port(&args.listen, 0),
         address: args.process.advertise.clone(),
         // `--data` is the directory of this node here, not that of a local `quorate up`.
-        servers: Target::find(&args.cluster, &nearest_dir())?.addresses,
+        servers: ClusterTarget::find(&args.cluster, &nearest_dir())?.addresses,
         data: args.data,
         relay: !args.relay.no_relay,
         node: node_options(&args.options),

@@ -5,7 +5,7 @@ use std::{fs, io};
 
 use quorate_admin::backup::{AsOf, Backup};
 use quorate_admin::json::BytesField;
-use quorate_admin::restore::{Existing, Restore, Source};
+use quorate_admin::restore::{Existing, Restore, RestoreSource};
 use quorate_cli_common::args::Format;
 use quorate_cli_common::data::backup_file::{BackupFile, open};
 use quorate_cli_common::exit::{Code, Failure};
@@ -124,9 +124,9 @@ struct VerifiedJson<'a> {
 /// Checks that a backup is complete and undamaged.
 pub(crate) fn verify(path: &Path, format: Format) -> Result<Code, Failure> {
     let (opened, file) = open(path)?;
-    let mut source = Source::new(&opened, file)?;
-    while matches!(source, Source::Backup(_)) && source.next_key(file)?.is_some() {}
-    let Source::Backup(reader) = source else {
+    let mut source = RestoreSource::new(&opened, file)?;
+    while matches!(source, RestoreSource::Backup(_)) && source.next_key(file)?.is_some() {}
+    let RestoreSource::Backup(reader) = source else {
         let why = format!("{} is not a backup, so it has no checksum to verify", file.display());
         return Err(Failure::usage(why).hint("for a receipt, use `quorate ledger verify`"));
     };

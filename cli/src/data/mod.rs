@@ -35,7 +35,7 @@ use quorate_client::router::Router;
 use self::hints::DirectoryHint;
 use crate::args::Data;
 use quorate_cli_common::args::ConnectArgs;
-use quorate_cli_common::connect::{Target, data_dir};
+use quorate_cli_common::connect::{ClusterTarget, data_dir};
 use quorate_cli_common::data::value::take_value;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::local::runtime::RuntimeFile;
@@ -98,7 +98,7 @@ pub(crate) async fn data(connect: &ConnectArgs, mut command: Data) -> Result<Cod
     if let Some(done) = checkpoint::backup_if_named(&command) {
         return done.map(|()| Code::Done);
     }
-    let target = Target::with_login_via(connect, command.via())?;
+    let target = ClusterTarget::with_login_via(connect, command.via())?;
     let client = via(&target.connect(request.timeout).await?, &command)?;
     let hint = DirectoryHint::of(&mut command);
     let mut reply = answer(&client, command, input).await?;

@@ -15,11 +15,11 @@ use quorate_cli_common::data::words::split_words;
 #[command(multicall = true, about = None, help_template = "{subcommands}")]
 struct Line {
     #[command(subcommand)]
-    step: Step,
+    step: ShellStep,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Step {
+pub(crate) enum ShellStep {
     #[command(flatten)]
     Data(Box<Data>),
     /// Do nothing for a while
@@ -110,11 +110,11 @@ impl Grammar {
         }
     }
 
-    pub(crate) fn parse(&mut self, line: &str) -> Result<Step, ParseError> {
+    pub(crate) fn parse(&mut self, line: &str) -> Result<ShellStep, ParseError> {
         self.parse_words(split_words(line).map_err(ParseError::Wrong)?)
     }
 
-    fn parse_words(&mut self, mut words: Vec<String>) -> Result<Step, ParseError> {
+    fn parse_words(&mut self, mut words: Vec<String>) -> Result<ShellStep, ParseError> {
         // Lines are often pasted from a terminal or a document.
         if words.first().is_some_and(|first| first == "quorate") {
             words.remove(0);
@@ -135,7 +135,7 @@ impl Grammar {
             .try_get_matches_from_mut(words)
             .map_err(|error| from_clap(&with_tip(error)))?;
         let mut step = Line::from_arg_matches(&matches).map_err(|error| from_clap(&error))?.step;
-        if let (Step::Data(data), Some((_, given))) = (&mut step, matches.subcommand()) {
+        if let (ShellStep::Data(data), Some((_, given))) = (&mut step, matches.subcommand()) {
             // `cursor` has commands of its own, which have the options.
             self.inherit_options(data, given.subcommand().map_or(given, |(_, inner)| inner))?;
         }
@@ -170,7 +170,7 @@ impl Grammar {
     }
 
     /// Parses a short step such as `R,key`. The error names the correct form.
-    pub(crate) fn parse_short_step(&mut self, text: &str) -> Result<Step, String> {
+    pub(crate) fn parse_short_step(&mut self, text: &str) -> Result<ShellStep, String> {
         let parts: Vec<&str> = text.splitn(3, ',').collect();
         let words = match parts.as_slice() {
             // Only a value may contain commas.
@@ -231,11 +231,11 @@ mod tests {
 
     #[test]
     fn a_line_inherits_the_options_that_it_omits() {
-        let Step::Data(mut data) = grammar().parse("GET k --json").unwrap() else { panic!() };
+        let ShellStep::Data(mut data) = grammar().parse("GET k --json").unwrap() else { panic!() };
         assert_eq!(data.common().request.format(), Format::Json);
         assert_eq!(data.common().request.timeout, Duration::from_secs(7));
         assert_eq!(data.consistency().unwrap().level, Level::Weak);
-        let Step::Data(mut data) = grammar().parse("read k --level majority").unwrap() else {
+        let ShellStep::Data(mut data) = grammar().parse("read k --level majority").unwrap() else {
             panic!()
         };
         assert_eq!(data.consistency().unwrap().level, Level::Majority);
@@ -266,7 +266,7 @@ mod tests {
             matches!(grammar().parse("help"), Err(ParseError::Help(text)) if text.contains("quit"))
         );
         assert!(matches!(grammar().parse(" # why"), Err(ParseError::Empty)));
-        assert!(matches!(grammar().parse("restart n1"), Ok(Step::Restart { .. })));
+        assert!(matches!(grammar().parse("restart n1"), Ok(ShellStep::Restart { .. })));
     }
 
     #[test]
@@ -296,7 +296,7 @@ mod tests {
     #[test]
     fn short_steps_are_parsed() {
         let mut grammar = grammar();
-        let Ok(Step::Data(data)) = grammar.parse_short_step("W,k,v,-w") else { panic!() };
+        let Ok(ShellStep::Data(data)) = grammar.parse_short_step("W,k,v,-w") else { panic!() };
         assert!(
             matches!(*data, Data::Write(write) if (&*write.key, &*write.value) == ("k", "v,-w"))
         );

@@ -15,8 +15,8 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use self::completion::Completion;
-use self::grammar::{Grammar, ParseError, Step, is_short_step};
-use self::session::{Session, Source};
+use self::grammar::{Grammar, ParseError, ShellStep, is_short_step};
+use self::session::{InputSource, ShellSession};
 use self::terminal::{LineReader, TerminalGuard};
 use crate::args::{self, Data, Run, Shell};
 use quorate_cli_common::args::Format;
@@ -27,7 +27,7 @@ use quorate_cli_common::output::{print_error, print_message, print_named_error};
 use quorate_cli_common::signals::Signals;
 
 pub(crate) async fn shell(args: Shell) -> Result<Code, Failure> {
-    let session = Session::open(&args.connect, args.request, args.consistency).await?;
+    let session = ShellSession::open(&args.connect, args.request, args.consistency).await?;
     Ok(run_lines(&session, input(&session), is_interactive()).await)
 }
 
@@ -39,7 +39,9 @@ pub(crate) async fn run(args: Run) -> Result<Code, Failure> {
         let mut grammar = Grammar::new(request, consistency);
         let steps = script.iter().map(|part| grammar.parse_short_step(part));
         let steps = steps.collect::<Result<Vec<_>, _>>().map_err(Failure::usage)?;
-        return Ok(run_steps(&Session::open(&connect, request, consistency).await?, steps).await);
+        return Ok(
+            run_steps(&ShellSession::open(&connect, request, consistency).await?, steps).await
+        );
     }
     let [file] = script.as_slice() else {
         return Err(Failure::usage(
@@ -54,7 +56,7 @@ pub(crate) async fn run(args: Run) -> Result<Code, Failure> {
         })?),
     };
     // This may ask for a password, so it comes before `standard_input`, which locks stdin.
-    let session = Session::open(&connect, request, consistency).await?;
+    let session = ShellSession::open(&connect, request, consistency).await?;
     let lines = script.map_or_else(standard_input, |script| {
         Lines::spawn(|| Ok(lines_in(io::Cursor::new(script))))
     });
@@ -103,7 +105,7 @@ pub(crate) fn is_interactive() -> bool {
 }
 
 /// Lines typed at a prompt, or those of standard input if it is not a terminal.
-pub(crate) fn input(session: &Session) -> Lines {
+pub(crate) fn input(session: &ShellSession) -> Lines {
     if !is_interactive() {
         return standard_input();
     }
@@ -129,7 +131,7 @@ fn lines_in(from: impl BufRead) -> impl Iterator<Item = io::Result<String>> {
 }
 
 /// Runs lines until the end or `quit`. Returns the exit code.
-pub(crate) async fn run_lines(session: &Session, mut lines: Lines, interactive: bool) -> Code {
+pub(crate) async fn run_lines(session: &ShellSession, mut lines: Lines, interactive: bool) -> Code {
     let mut first_failure = None;
     let mut number = 0;
     let mut grammar = session.grammar();
@@ -151,17 +153,17 @@ pub(crate) async fn run_lines(session: &Session, mut lines: Lines, interactive: 
             Err(why) => Err(ParseError::Wrong(format!("cannot read the line: {why}"))),
         };
         let format = match &mut parsed {
-            Ok(Step::Data(data)) => data.common().request.format(),
+            Ok(ShellStep::Data(data)) => data.common().request.format(),
             _ => session.request.format(),
         };
         let outcome = match parsed {
-            Ok(Step::Quit) => break,
+            Ok(ShellStep::Quit) => break,
             // If Ctrl-C ended the step, the command might run on without its lock.
             Ok(step) if interactive && runs_command(&step) => {
-                session.perform(step, Source::Prompt).await
+                session.perform(step, InputSource::Prompt).await
             }
             Ok(step) if interactive => tokio::select! {
-                outcome = session.perform(step, Source::Prompt) => outcome,
+                outcome = session.perform(step, InputSource::Prompt) => outcome,
                 _ = tokio::signal::ctrl_c() => Err(Failure::unavailable("interrupted")),
             },
             Ok(step) => perform_in_script(session, step, &mut ending).await,
@@ -196,8 +198,8 @@ pub(crate) async fn run_lines(session: &Session, mut lines: Lines, interactive: 
 }
 
 /// Whether a step runs a command until that ends, and passes signals on to it.
-fn runs_command(step: &Step) -> bool {
-    let Step::Data(data) = step else { return false };
+fn runs_command(step: &ShellStep) -> bool {
+    let ShellStep::Data(data) = step else { return false };
     matches!(
         **data,
         Data::Lock(args::Lock { list: false, .. })
@@ -212,13 +214,13 @@ fn runs_command(step: &Step) -> bool {
 /// `lock`, `elect`, `register` and `watch` catch signals, and tokio never removes its handlers. So from then on, a task
 /// in `ending` ends the process at a signal, as the system would.
 async fn perform_in_script(
-    session: &Session,
-    step: Step,
+    session: &ShellSession,
+    step: ShellStep,
     ending: &mut JoinSet<()>,
 ) -> Result<(), Failure> {
     let signals = match &step {
         // `quorate up` catches signals itself.
-        Step::Data(data) if session.up.is_none() => match **data {
+        ShellStep::Data(data) if session.up.is_none() => match **data {
             Data::Lock(_)
             | Data::Elect(_)
             | Data::Register(_)
@@ -232,7 +234,7 @@ async fn perform_in_script(
         },
         _ => None,
     };
-    let outcome = session.perform(step, Source::Script).await;
+    let outcome = session.perform(step, InputSource::Script).await;
     if let Some(mut signals) = signals {
         ending.spawn(async move {
             let signal = signals.next().await;
@@ -246,10 +248,10 @@ async fn perform_in_script(
 }
 
 /// Runs parsed steps. Returns the exit code.
-async fn run_steps(session: &Session, steps: Vec<Step>) -> Code {
+async fn run_steps(session: &ShellSession, steps: Vec<ShellStep>) -> Code {
     let mut first_failure = None;
     for (at, step) in steps.into_iter().enumerate() {
-        match session.perform(step, Source::Script).await {
+        match session.perform(step, InputSource::Script).await {
             Ok(()) => {}
             Err(Failure::StdoutClosed) => break,
             Err(Failure::Error { code, why, .. }) => {

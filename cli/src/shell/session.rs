@@ -8,41 +8,41 @@ use quorate_admin::Usage;
 use quorate_admin::health::{Health, ShardsHealth};
 use quorate_client::router::Router;
 
-use super::grammar::{Grammar, Step};
+use super::grammar::{Grammar, ShellStep};
 use crate::admin::{doctor, settings, status};
 use crate::data::hints::DirectoryHint;
 use crate::data::{Input, answer};
 use quorate_cli_common::args::{ConnectArgs, Consistency, Format, RequestArgs};
-use quorate_cli_common::connect::{STATUS_TIMEOUT, Target};
+use quorate_cli_common::connect::{ClusterTarget, STATUS_TIMEOUT};
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{is_at_terminal, print_data, print_message};
 use quorate_local::control;
 
 /// Where a step comes from. A script is never asked a question.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Source {
+pub(crate) enum InputSource {
     Prompt,
     Script,
 }
 
 /// A client, and the options that the shell or script was started with.
 #[derive(Clone, Debug)]
-pub(crate) struct Session {
+pub(crate) struct ShellSession {
     pub(crate) client: Router,
-    pub(crate) target: Target,
+    pub(crate) target: ClusterTarget,
     pub(crate) request: RequestArgs,
     pub(crate) consistency: Consistency,
     /// In the shell of `quorate up`: the directory of its cluster.
     pub(crate) up: Option<PathBuf>,
 }
 
-impl Session {
+impl ShellSession {
     pub(crate) async fn open(
         connect: &ConnectArgs,
         request: RequestArgs,
         consistency: Consistency,
     ) -> Result<Self, Failure> {
-        let target = Target::with_login(connect)?;
+        let target = ClusterTarget::with_login(connect)?;
         let client = target.connect(request.timeout).await?;
         Ok(Self { client, target, request, consistency, up: None })
     }
@@ -53,13 +53,13 @@ impl Session {
     }
 
     /// Runs one step and prints its result. A missing key is a result, not an error.
-    pub(crate) async fn perform(&self, step: Step, from: Source) -> Result<(), Failure> {
+    pub(crate) async fn perform(&self, step: ShellStep, from: InputSource) -> Result<(), Failure> {
         match step {
-            Step::Data(mut command) => {
+            ShellStep::Data(mut command) => {
                 let format = command.common().request.format();
                 let stdin_is_free = false;
                 let mut input = Input::take(&command, stdin_is_free)?;
-                input.may_ask = from == Source::Prompt && is_at_terminal();
+                input.may_ask = from == InputSource::Prompt && is_at_terminal();
                 // A hint costs a request, which a script should not pay for each missing key.
                 let hint = DirectoryHint::of(&mut command).filter(|_| io::stdin().is_terminal());
                 let reply = answer(&self.client, *command, input).await?;
@@ -75,26 +75,26 @@ impl Session {
                     return Err(Failure::new(Code::Unmet, reply.note));
                 }
             }
-            Step::Settings { command } => {
+            ShellStep::Settings { command } => {
                 let request = self.request;
                 settings::perform(&self.client, command, request.timeout, request.format()).await?;
             }
-            Step::Sleep { ms } => tokio::time::sleep(Duration::from_millis(ms)).await,
-            Step::Status => {
+            ShellStep::Sleep { ms } => tokio::time::sleep(Duration::from_millis(ms)).await,
+            ShellStep::Status => {
                 let health = Health::diagnose(&self.client, STATUS_TIMEOUT).await;
                 let usage = Usage::take(&self.client, &health, STATUS_TIMEOUT).await;
                 let shards = ShardsHealth::take(&self.client, &health, STATUS_TIMEOUT).await;
                 status::print(&health, shards.as_ref(), &usage, self.request.format())?;
                 status::judge(&health, shards.as_ref())?;
             }
-            Step::Doctor => match doctor::examine(&self.target, self.request.timeout).await? {
+            ShellStep::Doctor => match doctor::examine(&self.target, self.request.timeout).await? {
                 (Code::Done, summary) => print_message(&summary),
                 (code, summary) => return Err(Failure::new(code, summary)),
             },
-            Step::Kill { node } => control::kill(self.own_cluster()?, node).await?,
-            Step::Restart { node } => control::restart(self.own_cluster()?, node).await?,
+            ShellStep::Kill { node } => control::kill(self.own_cluster()?, node).await?,
+            ShellStep::Restart { node } => control::restart(self.own_cluster()?, node).await?,
             // Never reached: `shell::run_lines` ends first.
-            Step::Quit => {}
+            ShellStep::Quit => {}
         }
         Ok(())
     }

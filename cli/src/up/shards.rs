@@ -10,7 +10,7 @@ use quorate_client::router::{Router, ShardId};
 use quorate_protocol::shard::ShardMap;
 
 use crate::args::Start;
-use quorate_cli_common::connect::Target;
+use quorate_cli_common::connect::ClusterTarget;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::local::process::Process;
 use quorate_cli_common::local::runtime::RuntimeFile;
@@ -71,7 +71,7 @@ impl Shards {
         for (cluster, client) in &mut self.started {
             cluster.wait_serving(client).await?;
         }
-        let target = Target::plain(first.runtime.addresses(), "see the logs of the cluster");
+        let target = ClusterTarget::plain(first.runtime.addresses(), "see the logs of the cluster");
         update_addresses(&target, first).await?;
         for (cluster, client) in &self.started {
             let status = Operator::new(client).status(ASK_TIMEOUT).await;
@@ -164,7 +164,7 @@ impl Shards {
 }
 
 /// Changes the map if a shard could not get its ports again. With access control that needs a login, which we lack.
-async fn update_addresses(first: &Target, cluster: &Cluster) -> Result<(), Failure> {
+async fn update_addresses(first: &ClusterTarget, cluster: &Cluster) -> Result<(), Failure> {
     let saved = cluster.saved_addresses();
     let is_same = cluster.addresses().iter().all(|(slot, at)| saved.get(slot) == Some(at));
     let servers = &cluster.runtime.servers;

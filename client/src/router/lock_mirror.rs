@@ -19,7 +19,7 @@ pub(super) struct Mirror {
 
 /// The place of a key in a queue.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum QueuePosition {
     First,
     Behind(Key),
     Missing,
@@ -54,12 +54,12 @@ impl Mirror {
         self.as_of = to;
     }
 
-    pub(super) fn place(&self, key: &Key, created: Revision) -> Place {
+    pub(super) fn place(&self, key: &Key, created: Revision) -> QueuePosition {
         if self.created.get(key) != Some(&created) {
-            return Place::Missing;
+            return QueuePosition::Missing;
         }
         let before = self.in_order.range(..(created, key.clone())).next_back();
-        before.map_or(Place::First, |(_, key)| Place::Behind(key.clone()))
+        before.map_or(QueuePosition::First, |(_, key)| QueuePosition::Behind(key.clone()))
     }
 }
 

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::changes::{Changes, wait_for_change, wait_for_key};
 use super::handle::Router;
 use super::leases::Leases;
-use super::lock_mirror::{Mirror, Place, is_in_queue};
+use super::lock_mirror::{Mirror, QueuePosition, is_in_queue};
 use super::options::{ChangeOptions, ReadOptions};
 use crate::error::Error;
 use crate::time::DEFAULT_TIMEOUT;
@@ -95,9 +95,9 @@ impl<'a> LockQueue<'a> {
             let as_of = mirror.as_of();
             drop(mirror);
             let before = match place {
-                Place::Missing => return Ok(Turn::Lost),
-                Place::First => return Ok(Turn::Ours),
-                Place::Behind(before) => before,
+                QueuePosition::Missing => return Ok(Turn::Lost),
+                QueuePosition::First => return Ok(Turn::Ours),
+                QueuePosition::Behind(before) => before,
             };
             needed = tokio::select! {
                 changed = wait_for_change(self.router, &before, as_of) => changed?,

@@ -109,14 +109,14 @@ pub enum TlsError {
 pub type KeyOwners = Box<dyn Fn(&[u8; 32]) -> Principal + Send + Sync>;
 
 /// Where identities come from.
-enum Source {
+enum IdentitySource {
     Directory(PathBuf),
     BareKeys(KeyOwners),
 }
 
 /// The certificates in one directory, or a bare key.
 pub struct Tls {
-    source: Source,
+    source: IdentitySource,
     loaded: Mutex<Arc<Loaded>>,
     revocations: Mutex<Revocations>,
 }
@@ -164,7 +164,7 @@ impl Tls {
     pub fn open(directory: &Path) -> Result<Arc<Self>, TlsError> {
         let loaded = Mutex::new(Arc::new(Loaded::read(directory)?));
         Ok(Arc::new(Self {
-            source: Source::Directory(directory.to_owned()),
+            source: IdentitySource::Directory(directory.to_owned()),
             loaded,
             revocations: Mutex::default(),
         }))
@@ -190,7 +190,11 @@ impl Tls {
             expires: None,
         };
         let loaded = Mutex::new(Arc::new(loaded));
-        Arc::new(Self { source: Source::BareKeys(owners), loaded, revocations: Mutex::default() })
+        Arc::new(Self {
+            source: IdentitySource::BareKeys(owners),
+            loaded,
+            revocations: Mutex::default(),
+        })
     }
 
     /// The owner of the certificate.
@@ -244,7 +248,7 @@ impl Tls {
         peer: &CommonState,
     ) -> io::Result<Option<Principal>> {
         let theirs = peer.peer_certificates().and_then(<[_]>::first);
-        if let Source::BareKeys(owners) = &self.source {
+        if let IdentitySource::BareKeys(owners) = &self.source {
             let key = theirs.and_then(pinned::key_of);
             return Ok(Some(key.map_or(Principal::Stranger, |key| owners(&key))));
         }
@@ -278,7 +282,7 @@ impl Tls {
     /// The current files. If new ones are invalid, the old ones stay in use.
     fn current(&self) -> Arc<Loaded> {
         let mut loaded = self.loaded.lock();
-        if let Source::Directory(directory) = &self.source
+        if let IdentitySource::Directory(directory) = &self.source
             && last_modified(directory) != Some(loaded.modified)
         {
             // They may be only half written. The next connection tries again.

@@ -35,14 +35,14 @@ const SORTED_KEYS_MAX: usize = 1 << 20;
 /// The keys of a range, in the order of the response.
 struct Pages {
     caller: Arc<Caller>,
-    source: Source,
+    source: RangeSource,
     /// The revision in the header.
     revision: Revision,
     /// How many keys were read from the store.
     read: u64,
 }
 
-enum Source {
+enum RangeSource {
     Store(Box<Listing>),
     Sorted { items: vec::IntoIter<Item>, more: bool, _turn: Option<OwnedSemaphorePermit> },
 }
@@ -50,7 +50,7 @@ enum Source {
 impl Pages {
     fn new(caller: Arc<Caller>, get: Get, serializable: bool) -> Self {
         let options = caller.key_options(serializable, get.at);
-        let source = Source::Store(Box::new(Listing::new(&caller.client, get, options)));
+        let source = RangeSource::Store(Box::new(Listing::new(&caller.client, get, options)));
         Self { caller, source, revision: Revision(0), read: 0 }
     }
 
@@ -87,20 +87,21 @@ impl Pages {
             }
         }
         convert::arrange(request, &mut got);
-        self.source = Source::Sorted { items: got.items.into_iter(), more: got.more, _turn: turn };
+        self.source =
+            RangeSource::Sorted { items: got.items.into_iter(), more: got.more, _turn: turn };
         Ok(())
     }
 
     /// The next page, which may be empty; `None` after the last one.
     async fn next(&mut self) -> Result<Option<Vec<Item>>, Status> {
         match &mut self.source {
-            Source::Store(listing) => {
+            RangeSource::Store(listing) => {
                 let page = listing.next().await.map_err(errors::of)?;
                 self.revision = listing.first().map(|it| it.result.revision).unwrap_or_default();
                 self.read += page.as_ref().map_or(0, Vec::len) as u64;
                 Ok(page)
             }
-            Source::Sorted { items, .. } => {
+            RangeSource::Sorted { items, .. } => {
                 let mut page = Vec::new();
                 let mut bytes = 0;
                 while bytes < PAGE_BYTES
@@ -117,8 +118,8 @@ impl Pages {
     /// What a response has besides its keys, once all pages are read.
     fn end(&self, request: &pb::RangeRequest) -> pb::RangeResponse {
         let (count, more) = match &self.source {
-            Source::Store(listing) => (listing.count(), listing.more() && !request.count_only),
-            Source::Sorted { more, .. } => (None, *more),
+            RangeSource::Store(listing) => (listing.count(), listing.more() && !request.count_only),
+            RangeSource::Sorted { more, .. } => (None, *more),
         };
         let header = Some(self.caller.header(self.revision));
         pb::RangeResponse {
@@ -172,7 +173,7 @@ async fn long_range(
 ) -> Result<Framed, Status> {
     let mut bytes = encoded_length(&first);
     let end;
-    if let Source::Sorted { items, .. } = &mut pages.source {
+    if let RangeSource::Sorted { items, .. } = &mut pages.source {
         bytes += encoded_length(items.as_slice());
         *items = first.into_iter().chain(std::mem::take(items)).collect::<Vec<_>>().into_iter();
         end = pages.end(&request);

@@ -15,7 +15,7 @@ use serde::Serialize;
 use serde_json::Value as Json;
 
 use crate::core::records::{self, End, Head, NEVER, SessionId, SessionRecord};
-use crate::core::{Mirror, Session};
+use crate::core::{Mirror, MqttSession};
 
 /// All sessions and the message log, at one revision.
 #[derive(Clone, Debug, Default)]
@@ -125,7 +125,7 @@ impl Device {
         Some(self.id.client_id()).filter(|id| !id.is_empty())
     }
 
-    fn of(mirror: &Mirror, id: &SessionId, session: &Session) -> Self {
+    fn of(mirror: &Mirror, id: &SessionId, session: &MqttSession) -> Self {
         let online = session.online.as_ref();
         let record = session.stored.as_ref().map(|stored| &stored.record);
         let ended =

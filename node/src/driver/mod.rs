@@ -53,7 +53,7 @@ use quorate_store::{ApplyResult, Store};
 use crate::core::Core;
 use crate::core::effect::Effect;
 use crate::core::event::Event;
-use crate::reader::Waiting;
+use crate::reader::WaitingCalls;
 use checkpoints::Checkpoints;
 use copies::Copies;
 use gate::WriteGate;
@@ -134,10 +134,10 @@ pub struct Driver {
     own_calls: BTreeMap<CallId, CallPurpose>,
     next_own_call: u64,
     applying: apply::Applying,
-    waiting: Waiting,
+    waiting: WaitingCalls,
     observers: Observers,
     write_gate: WriteGate,
-    shard: shard::Waiting,
+    shard: shard::ShardWaits,
     copies: Copies,
     checkpoints: Checkpoints,
     log_bytes: u64,
@@ -169,10 +169,10 @@ impl Driver {
             own_calls: BTreeMap::new(),
             next_own_call: OWN_CALLS,
             applying: apply::Applying::default(),
-            waiting: Waiting::default(),
+            waiting: WaitingCalls::default(),
             observers: Observers::default(),
             write_gate: WriteGate::default(),
-            shard: shard::Waiting::default(),
+            shard: shard::ShardWaits::default(),
             copies: Copies::default(),
             checkpoints: Checkpoints::default(),
             log_bytes,

@@ -23,7 +23,7 @@ const PAUSE_MAX: Millis = Millis(200);
 const RUN_FACTOR: u64 = 9;
 
 #[derive(Debug, Default)]
-pub(super) struct Waiting {
+pub(super) struct ShardWaits {
     /// The steward's call, the version that it has seen, and when it came.
     steward: Option<(CallId, u64, Moment)>,
     /// When the pause began, and when it ends.

@@ -69,7 +69,7 @@ impl From<CallFailed> for Problem {
 
 /// The node of the current attempt.
 #[derive(Debug)]
-pub(super) struct Source {
+pub(super) struct SourceNode {
     pub(super) address: String,
     /// `None` until it has answered a check-in.
     pub(super) node: Option<NodeId>,
@@ -79,7 +79,7 @@ pub(super) struct Source {
 #[derive(Debug)]
 pub(super) struct Following {
     pub(super) attempt: u64,
-    pub(super) source: Option<Source>,
+    pub(super) source: Option<SourceNode>,
     checked_in_at: Moment,
     check_in_after: Millis,
     /// When a node last answered a check-in, or a call for entries.
@@ -181,7 +181,7 @@ impl Driver {
             }
             None if following.is_applying || self.checkpoints.holds_up_following() => false,
             None => {
-                let begin = |address| Source { address, node: None, is_checking_in: false };
+                let begin = |address| SourceNode { address, node: None, is_checking_in: false };
                 following.source = self.sources.choose(&self.news, now).map(begin);
                 true
             }
@@ -202,7 +202,7 @@ impl Driver {
         purpose: Purpose,
         timeout: Millis,
     ) {
-        if let Some(Source { address, .. }) = &self.following.source {
+        if let Some(SourceNode { address, .. }) = &self.following.source {
             self.out.push(Output::Call { address: address.clone(), request, purpose, timeout });
         }
     }

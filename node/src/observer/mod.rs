@@ -37,7 +37,7 @@ use quorate_store::Store;
 
 use crate::core::event::CallId;
 use crate::driver::Probe;
-use crate::reader::{BEHIND_AFTER_SUSPECTS, Reader, Waiting};
+use crate::reader::{BEHIND_AFTER_SUSPECTS, Reader, WaitingCalls};
 use checkpoints::Checkpoints;
 use follow::Following;
 use requests::Forwarded;
@@ -80,7 +80,7 @@ pub struct Driver {
     sources: Sources,
     following: Following,
     checkpoints: Checkpoints,
-    waiting: Waiting,
+    waiting: WaitingCalls,
     forwarded: BTreeMap<CallId, Forwarded>,
     state_bytes_max: u64,
     part_bytes: usize,
@@ -118,7 +118,7 @@ impl Driver {
             following: Following::new(now),
             checkpoints: Checkpoints::new(now, &store),
             store,
-            waiting: Waiting::default(),
+            waiting: WaitingCalls::default(),
             forwarded: BTreeMap::new(),
             state_bytes_max,
             part_bytes,

@@ -38,7 +38,7 @@ use quorate_store::Loading;
 
 use super::*;
 use crate::driver::{CheckpointReply, CheckpointStep, PART_BYTES};
-use source::{Source, Unwatched};
+use source::{TestSource, Unwatched};
 
 const TICK_MS: u64 = 50;
 
@@ -47,7 +47,7 @@ type Call = (SourceRequest, Purpose);
 struct Runner {
     driver: Driver,
     now: Moment,
-    source: Option<Source>,
+    source: Option<TestSource>,
     /// Calls to the source, and calls to the coordinator, that wait for the script.
     calls: VecDeque<Call>,
     forwarded: VecDeque<Call>,
@@ -292,7 +292,7 @@ impl goldenscript::Runner for Runner {
     fn run(&mut self, command: &Command, _: &Context) -> ScriptResult<String> {
         let mut args = Args::of(command);
         match command.name.as_str() {
-            "source" => self.source = Some(Source::new(&mut args, self.driver.report())?),
+            "source" => self.source = Some(TestSource::new(&mut args, self.driver.report())?),
             "gone" => self.source = None,
             "answer" => {
                 let age = args.text("age").unwrap_or("0").parse().ok().map(Millis);

@@ -1,6 +1,6 @@
 //! What any copy of the state answers: reads, watches and a few lists. Nodes and observers share it.
 //!
-//! A driver keeps the calls that wait in [`Waiting`], and lends them to a [`Reader`] together with its state.
+//! A driver keeps the calls that wait in [`WaitingCalls`], and lends them to a [`Reader`] together with its state.
 //!
 //! * `reads`: weak reads, and those that the coordinator confirms.
 //! * `watches`: calls that wait for changes.
@@ -29,7 +29,7 @@ pub(crate) const BEHIND_AFTER_SUSPECTS: u64 = 2;
 
 /// The calls that wait, and what each user has cost.
 #[derive(Debug, Default)]
-pub(crate) struct Waiting {
+pub(crate) struct WaitingCalls {
     pub(crate) reads: reads::Reads,
     pub(crate) watches: watches::Watches,
     pub(crate) shares: Shares,
@@ -54,7 +54,7 @@ pub(crate) struct Reader<'a> {
     pub(crate) is_behind: bool,
     /// About how many bytes of changes a watch gets at once.
     pub(crate) part_bytes: usize,
-    pub(crate) waiting: &'a mut Waiting,
+    pub(crate) waiting: &'a mut WaitingCalls,
     pub(crate) out: &'a mut dyn Answers,
 }
 

@@ -46,7 +46,7 @@ const REVOKED: &str = "revoked";
 
 /// An open data directory. Dropping it releases the lock.
 #[derive(Debug)]
-pub(crate) struct Directory {
+pub(crate) struct DataDirectory {
     dir: PathBuf,
     owner: Owner,
     _lock: File,
@@ -57,7 +57,7 @@ pub(crate) struct Directory {
     may_be_revoked: bool,
 }
 
-impl Directory {
+impl DataDirectory {
     /// Opens the directory of a node or an observer, or creates one for the disk `new_disk` if there is none.
     pub(super) fn open(owner: Owner, dir: &Path, new_disk: DiskId) -> Result<Self, DirectoryError> {
         let lock = quorate_disk::claim(dir, owner)?;
@@ -186,14 +186,14 @@ mod tests {
     #[test]
     fn every_flipped_byte_is_noticed() {
         let dir = tempfile::tempdir().unwrap();
-        drop(Directory::open(NODE, dir.path(), DiskId(7)).unwrap());
+        drop(DataDirectory::open(NODE, dir.path(), DiskId(7)).unwrap());
         let file = dir.path().join("node");
         let good = fs::read(&file).unwrap();
         for at in 0..good.len() - 1 {
             let mut bad = good.clone();
             bad[at] ^= 1;
             fs::write(&file, &bad).unwrap();
-            let error = Directory::open(NODE, dir.path(), DiskId(8)).unwrap_err();
+            let error = DataDirectory::open(NODE, dir.path(), DiskId(8)).unwrap_err();
             assert!(matches!(error, DirectoryError::Unreadable { .. }), "byte {at}: {error}");
             assert_eq!(fs::read(&file).unwrap(), bad);
         }

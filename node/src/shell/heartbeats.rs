@@ -145,7 +145,7 @@ impl SharedBeats {
 }
 
 /// Where a node listens, and the disk that must answer there.
-type Place = (String, DiskId);
+type PeerAddress = (String, DiskId);
 
 /// The core's end of the heartbeat thread. The thread ends when this is dropped.
 pub(crate) struct HeartbeatThread {
@@ -154,7 +154,7 @@ pub(crate) struct HeartbeatThread {
     cluster: KnownCluster,
     pub(crate) runtime: Handle,
     /// The task that calls each node.
-    callers: BTreeMap<NodeId, (Place, JoinHandle<()>)>,
+    callers: BTreeMap<NodeId, (PeerAddress, JoinHandle<()>)>,
     _running: oneshot::Sender<()>,
 }
 
@@ -181,7 +181,7 @@ impl HeartbeatThread {
     /// Sends heartbeats to these nodes from now on, and to no others.
     pub(crate) fn set_peers(&mut self, me: Option<NodeId>, nodes: &Directory) {
         let others = nodes.iter().filter(|(node, _)| Some(**node) != me);
-        let peers: BTreeMap<NodeId, Place> =
+        let peers: BTreeMap<NodeId, PeerAddress> =
             others.map(|(node, known)| (*node, (known.address.clone(), known.disk_id))).collect();
         self.callers.retain(|node, (place, caller)| {
             let keep = peers.get(node) == Some(place);

@@ -59,7 +59,7 @@ use quorate_protocol::rpc::replica::{Append, ReplicaRequest, ReplicaResponse};
 use quorate_protocol::rpc::source::{SourceRequest, SourceResponse};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Moment, Timestamp};
-use quorate_protocol::view::{Directory as Nodes, Registration};
+use quorate_protocol::view::{Directory, Registration};
 use quorate_transport::relaying::Relay;
 use quorate_transport::sync::essential;
 use quorate_transport::{
@@ -70,7 +70,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep_until;
 
 use self::clients::{Caller, ClientCall};
-use self::directory::{Directory, NODE};
+use self::directory::{DataDirectory, NODE};
 use self::heartbeats::HeartbeatThread;
 use self::inbox::{Inbox, Input};
 use self::job_thread::JobThread;
@@ -187,7 +187,7 @@ impl Process for Node {
     const SERVICES: &[Service] = Service::OF_NODE;
     const AFTER_DAMAGE: &str = "damaged; the files are opened anew, without what is lost";
 
-    async fn open(config: &Config, directory: Directory, inbox: Inbox) -> Result<Self, Error> {
+    async fn open(config: &Config, directory: DataDirectory, inbox: Inbox) -> Result<Self, Error> {
         let cluster = &config.cluster;
         let server = Servers::new(&config.servers, cluster);
         if let Some((known, _)) = directory.identity {
@@ -448,7 +448,7 @@ impl Node {
         }
     }
 
-    fn follow_peers(&mut self, nodes: &Nodes) {
+    fn follow_peers(&mut self, nodes: &Directory) {
         self.heartbeats.set_peers(self.driver.node().node(), nodes);
         self.links.retain(|node, link| {
             nodes.get(node).is_some_and(|known| {

@@ -22,7 +22,7 @@ use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse};
 use quorate_protocol::rpc::source::{News, SourceRequest, SourceResponse};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Millis, Moment};
-use quorate_protocol::view::{Directory as Nodes, Registration, View};
+use quorate_protocol::view::{Directory, Registration, View};
 use quorate_store::Store;
 use quorate_transport::leader::RegistryLink;
 use quorate_transport::sync::essential;
@@ -35,7 +35,7 @@ use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::clients::{Caller, ClientCall, Host};
-use super::directory::{Directory, OBSERVER};
+use super::directory::{DataDirectory, OBSERVER};
 use super::inbox::{Inbox, Input};
 use super::process::{self, Process, Shell};
 use super::{BURST_MAX, Config, Error, gateways, memory, open};
@@ -67,7 +67,7 @@ pub async fn run(
 struct Observing {
     driver: Driver,
     view: Option<View>,
-    nodes: Nodes,
+    nodes: Directory,
 }
 
 impl Host for Observing {
@@ -79,7 +79,7 @@ impl Host for Observing {
         self.view.as_ref()
     }
 
-    fn nodes(&self) -> &Nodes {
+    fn nodes(&self) -> &Directory {
         &self.nodes
     }
 
@@ -126,7 +126,7 @@ impl Process for Observer {
 
     async fn open(
         config: &Config,
-        directory: Directory,
+        directory: DataDirectory,
         inbox: Inbox<observer::Input>,
     ) -> Result<Self, Error> {
         let outlook = "the observer has no data until its cluster answers";

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use quorate_store::Store;
 
-use super::directory::{Directory, DirectoryError};
+use super::directory::{DataDirectory, DirectoryError};
 use crate::checkpoint;
 use crate::core::replica::Recovered;
 use crate::log::disk::{DiskLog, DiskOptions};
@@ -27,7 +27,7 @@ pub enum OpenFailed {
 
 /// A node's data, ready to run.
 pub(super) struct Opened {
-    pub(super) directory: Directory,
+    pub(super) directory: DataDirectory,
     pub(super) log: DiskLog<RealFiles>,
     pub(super) state: Store,
     pub(super) found: Recovered,
@@ -35,7 +35,10 @@ pub(super) struct Opened {
 
 /// The state of the newest checkpoint; an empty one if there is none, or it is damaged. `outlook` tells the operator
 /// what follows from damage.
-pub(super) fn load_checkpoint(directory: &Directory, outlook: &str) -> Result<Store, OpenFailed> {
+pub(super) fn load_checkpoint(
+    directory: &DataDirectory,
+    outlook: &str,
+) -> Result<Store, OpenFailed> {
     let dir = directory.path();
     match checkpoint::load(dir, directory.disk_id) {
         Ok(state) => Ok(state.unwrap_or_default()),
@@ -50,7 +53,7 @@ pub(super) fn load_checkpoint(directory: &Directory, outlook: &str) -> Result<St
 }
 
 /// Opens what is in a data directory.
-pub(super) fn open(directory: Directory, log_segment_bytes: u64) -> Result<Opened, OpenFailed> {
+pub(super) fn open(directory: DataDirectory, log_segment_bytes: u64) -> Result<Opened, OpenFailed> {
     let disk_id = directory.disk_id;
     let identity = directory.identity;
     let failed = |source| OpenFailed::Write { dir: directory.path().to_owned(), source };

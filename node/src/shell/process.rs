@@ -20,7 +20,7 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::clients::Clients;
-use super::directory::Directory;
+use super::directory::DataDirectory;
 use super::inbox::{Inbox, Input};
 use super::job_thread::JobThread;
 use super::trace::Timeline;
@@ -44,7 +44,7 @@ pub(super) trait Process: Sized {
     /// Loads the data, and starts the threads.
     async fn open(
         config: &Config,
-        directory: Directory,
+        directory: DataDirectory,
         inbox: Inbox<Self::Input>,
     ) -> Result<Self, Error>;
 
@@ -90,7 +90,7 @@ async fn run_once<P: Process>(
     listener: TcpListener,
     stop: Pin<&mut impl Future<Output = ()>>,
 ) -> Result<(), Error> {
-    let directory = Directory::open(P::OWNER, &config.data, DiskId(random_u128()));
+    let directory = DataDirectory::open(P::OWNER, &config.data, DiskId(random_u128()));
     let directory = directory.map_err(OpenFailed::from)?;
     if let Some(tls) = &config.cluster.credentials().tls {
         tls.revoke(&directory.revoked);
@@ -131,7 +131,7 @@ pub(super) struct Shell<P: Process> {
     pub(super) clients: Clients,
     pub(super) checkpoint_thread: JobThread<(u64, CheckpointStep)>,
     pub(super) inbox: Inbox<P::Input>,
-    pub(super) directory: Directory,
+    pub(super) directory: DataDirectory,
     /// Bounded, because each connection has a bound on its unanswered requests.
     pub(super) pending_calls: BTreeMap<CallId, P::PendingCall>,
     next_call: u64,
@@ -144,7 +144,7 @@ impl<P: Process> Shell<P> {
     /// Starts the clock and the checkpoint thread. `checkpoint_reply` turns that thread's answers into inputs.
     pub(super) fn start(
         config: &Config,
-        directory: Directory,
+        directory: DataDirectory,
         inbox: Inbox<P::Input>,
         checkpoint_reply: fn(u64, CheckpointReply) -> P::Input,
     ) -> Result<Self, Error> {

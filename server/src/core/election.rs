@@ -22,7 +22,7 @@ use quorate_protocol::view::{MEMBERS_MAX, Members, View};
 use super::effect::Effect;
 use super::event::{NotAppointed, Silence, SurveyId};
 use super::state::{Ended, Kind};
-use super::survey::Standing;
+use super::survey::Fitness;
 use super::{Core, START_RETRY_INTERVAL, SURVEY_RETRY_INTERVAL};
 
 /// After so many failures, a first coordinator with less data may start.
@@ -46,7 +46,7 @@ pub(super) struct Election {
     pub(super) tried: BTreeSet<NodeId>,
     asked_at: Moment,
     /// The answer of each node surveyed in this round; `None` until it arrives.
-    pub(super) answers: BTreeMap<NodeId, Option<Standing>>,
+    pub(super) answers: BTreeMap<NodeId, Option<Fitness>>,
     /// What each node that answered has said.
     surveys: BTreeMap<NodeId, Survey>,
     phase: Phase,
@@ -107,13 +107,13 @@ impl Election {
     }
 
     /// What is known of a node in this round; `None` until it has answered or failed to.
-    fn standing(&self, node: NodeId) -> Option<Standing> {
+    fn fitness(&self, node: NodeId) -> Option<Fitness> {
         self.answers.get(&node).copied().flatten()
     }
 
     /// The nodes whose answer passes `test`.
-    fn answered(&self, test: impl Fn(Standing) -> bool) -> Members {
-        let passes = |standing: &Option<Standing>| standing.is_some_and(&test);
+    fn answered(&self, test: impl Fn(Fitness) -> bool) -> Members {
+        let passes = |fitness: &Option<Fitness>| fitness.is_some_and(&test);
         self.answers.iter().filter(|(_, it)| passes(it)).map(|(node, _)| *node).collect()
     }
 
@@ -124,7 +124,7 @@ impl Election {
 
     /// The nodes that may coordinate and were not tried yet.
     fn candidates(&self) -> Members {
-        self.answered(|it| it == Standing::Fit).filter(|node| !self.tried.contains(&node))
+        self.answered(|it| it == Fitness::Fit).filter(|node| !self.tried.contains(&node))
     }
 
     /// The last log entry of a node that answered.
@@ -165,7 +165,7 @@ impl Core {
     pub fn reaches_too_few_nodes(&self) -> bool {
         let Some(election) = &self.election else { return false };
         let patience = self.state.settings.suspect_after_ms.times(STUCK_AFTER_SUSPECTS);
-        let timed_out = election.answered(|it| it == Standing::Silent(Silence::Timeout));
+        let timed_out = election.answered(|it| it == Fitness::Silent(Silence::Timeout));
         let silent = timed_out.union(&election.unanswered());
         let has_failed = matches!(election.phase, Phase::Resting { .. });
         has_failed && !silent.is_empty() && self.now >= election.since + patience
@@ -211,11 +211,11 @@ impl Core {
             return;
         }
         let survey = result.clone().unwrap_or_default();
-        let Some(standing) = self.judge(node, result) else { return };
+        let Some(fitness) = self.judge(node, result) else { return };
         let Some(election) = &mut self.election else { return };
         let surveying = matches!(election.phase, Phase::Surveying { .. });
         if surveying && self.last_survey == id && election.answers.contains_key(&node) {
-            election.answers.insert(node, Some(standing));
+            election.answers.insert(node, Some(fitness));
             election.surveys.insert(node, survey);
             self.conclude(false);
         }
@@ -295,7 +295,7 @@ impl Core {
     /// view.
     fn waits_for_restarts(&self, active: &View) -> bool {
         self.election.as_ref().is_some_and(|election| {
-            let present = election.answered(Standing::counts);
+            let present = election.answered(Fitness::counts);
             election.cause == Cause::Vacant
                 && self.state.ended == Some(Ended::Restarted)
                 && self.now < election.since + self.state.settings.voting_window_ms
@@ -307,8 +307,8 @@ impl Core {
     fn incumbent_after_failed_change(&self, active: &View, closed: bool) -> Incumbent {
         let Some(election) = &self.election else { return Incumbent::Competes };
         let Some(incumbent) = election.to_restore else { return Incumbent::Competes };
-        match election.standing(incumbent) {
-            Some(Standing::Fit) if self.state.copies().allows(&active.members) => Incumbent::Stays,
+        match election.fitness(incumbent) {
+            Some(Fitness::Fit) if self.state.copies().allows(&active.members) => Incumbent::Stays,
             None if !closed => Incumbent::Awaited,
             _ => Incumbent::Competes,
         }
@@ -333,13 +333,13 @@ impl Core {
         if !self.incumbent_may_stay(election) || active.members.len() != 2 {
             return Incumbent::Competes;
         }
-        let is_alive = match election.standing(active.coordinator) {
+        let is_alive = match election.fitness(active.coordinator) {
             None if !closed => return Incumbent::Awaited,
             // A timeout proves nothing: recent contact decides.
-            None | Some(Standing::Silent(Silence::Timeout)) => {
+            None | Some(Fitness::Silent(Silence::Timeout)) => {
                 self.is_in_contact(active.coordinator)
             }
-            Some(standing) => standing.counts(),
+            Some(fitness) => fitness.counts(),
         };
         if is_alive { Incumbent::Stays } else { Incumbent::Competes }
     }
@@ -365,7 +365,7 @@ impl Core {
     /// answer to a registration: then the pause grows with the election's age.
     fn ask_again(&mut self, pause: Millis) {
         let Some(election) = &mut self.election else { return };
-        let is_early = !election.answered(|it| it == Standing::Unready).is_empty();
+        let is_early = !election.answered(|it| it == Fitness::Unready).is_empty();
         let pause = if is_early { self.now.since(election.since).min(pause) } else { pause };
         election.phase = Phase::Resting { until: self.now + pause };
     }
@@ -375,7 +375,7 @@ impl Core {
         let election = self.election.as_mut()?;
         let state = &self.state;
         let old = state.members();
-        let present = election.answered(Standing::counts).filter(|node| old.contains(node));
+        let present = election.answered(Fitness::counts).filter(|node| old.contains(node));
         if present.len() < old.takeover_quorum() {
             return None;
         }
@@ -384,7 +384,7 @@ impl Core {
         let candidates = election.candidates().filter(|node| old.contains(node));
         let winner = election.choose(&candidates, &mut self.rng)?;
         // However far behind the other nodes are: the new coordinator catches them up.
-        let others = election.answered(|it| matches!(it, Standing::Fit | Standing::Outdated));
+        let others = election.answered(|it| matches!(it, Fitness::Fit | Fitness::Outdated));
         let stays = |node| state.directory.get(&node).is_some_and(|known| !known.removed);
         let others = others.filter(|node| !old.contains(node) && stays(node));
         let live: Members = present.iter().chain(others.iter()).take(MEMBERS_MAX).collect();
@@ -407,7 +407,7 @@ impl Core {
     fn appoint_first(&mut self) {
         let Some(election) = &mut self.election else { return };
         let directory = &self.state.directory;
-        let fit = election.answered(|it| it == Standing::Fit);
+        let fit = election.answered(|it| it == Fitness::Fit);
         let fit = fit.filter(|node| directory.contains_key(&node));
         // After a rebuild, some node is known to hold this much. Wait for it.
         let floors = directory.values().map(|known| known.floor);
@@ -495,15 +495,15 @@ impl Core {
         // The node may have begun the epoch after a timeout, or when an earlier server appointed it.
         let timed_out = matches!(why, NotAppointed::Unreachable(Silence::Timeout));
         let perhaps_begun = timed_out || self.activation.as_ref().is_some_and(|it| it.inherited);
-        let standing = match why {
-            NotAppointed::Unreachable(silence) => Some(Standing::Silent(silence)),
+        let fitness = match why {
+            NotAppointed::Unreachable(silence) => Some(Fitness::Silent(silence)),
             NotAppointed::Refused(AppointRefused::LostData) => {
                 if self.state.active.is_some() {
                     self.mark(node);
                 }
-                Some(Standing::LostData)
+                Some(Fitness::LostData)
             }
-            NotAppointed::Refused(AppointRefused::Stopping) => Some(Standing::Leaving),
+            NotAppointed::Refused(AppointRefused::Stopping) => Some(Fitness::Leaving),
             NotAppointed::Refused(_) => None,
         };
         let Some(election) = self.election.as_mut().filter(|it| it.is_appointing()) else {
@@ -512,8 +512,8 @@ impl Core {
         election.tried.insert(node);
         // A first coordinator that did not answer may only be slow. The next survey shows whether it is gone.
         let may_be_slow = election.cause == Cause::Start && timed_out;
-        if standing.is_some() && !may_be_slow {
-            election.answers.insert(node, standing);
+        if fitness.is_some() && !may_be_slow {
+            election.answers.insert(node, fitness);
         }
         if election.cause == Cause::Start {
             self.failures = self.failures.saturating_add(1);

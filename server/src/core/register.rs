@@ -10,7 +10,7 @@ use quorate_protocol::view::{Members, NODES_MAX, Registration};
 
 use super::election::{Cause, Election};
 use super::state::{Ended, Kind};
-use super::survey::Standing;
+use super::survey::Fitness;
 use super::{ADDRESS_BYTES_MAX, Core};
 
 impl Core {
@@ -258,7 +258,7 @@ impl Core {
             self.change().ended = Some(Ended::Restarted);
         }
         // Among nodes that answer, the one with the most data must start.
-        let may_start = |it: &Option<Standing>| matches!(it, None | Some(Standing::Fit));
+        let may_start = |it: &Option<Fitness>| matches!(it, None | Some(Fitness::Fit));
         let is_choosing =
             self.election.as_ref().is_some_and(|it| it.answers.values().any(may_start));
         let has_machines = self.state.directory.values().any(|it| it.counted || it.lost_data);

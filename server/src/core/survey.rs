@@ -8,7 +8,7 @@ use super::event::Silence;
 
 /// What a survey shows about a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum Fitness {
     /// It counts and may coordinate.
     Fit,
     /// It counts, but it is about to stop.
@@ -25,7 +25,7 @@ pub(super) enum Standing {
     Silent(Silence),
 }
 
-impl Standing {
+impl Fitness {
     /// Whether the node can answer the takeover, if it is a member.
     pub(super) fn counts(self) -> bool {
         matches!(self, Self::Fit | Self::Leaving | Self::Outdated)
@@ -38,34 +38,34 @@ impl Core {
         &mut self,
         node: NodeId,
         result: Result<Survey, Silence>,
-    ) -> Option<Standing> {
+    ) -> Option<Fitness> {
         let survey = match result {
             Ok(survey) => survey,
-            Err(silence) => return Some(Standing::Silent(silence)),
+            Err(silence) => return Some(Fitness::Silent(silence)),
         };
         let known = &self.state.directory[&node];
         if known.is_expected() {
-            return Some(Standing::Unready);
+            return Some(Fitness::Unready);
         }
         if survey.disk_id != known.disk_id {
-            return Some(Standing::Replaced);
+            return Some(Fitness::Replaced);
         }
         // Outside the view nothing depends on what a node lost, so it counts as soon as it has lifted its own mark.
         let lost_data = known.lost_data && self.state.members().contains(node);
         let is_news = survey.lost_data && !known.lost_data;
         self.last_contact.insert(node, self.now);
         if survey.node != Some(node) {
-            return Some(Standing::Unready);
+            return Some(Fitness::Unready);
         }
         let epoch = survey.promised.epoch.max(survey.position.epoch);
         self.check_data(epoch, survey.incarnation).ok()?;
         if survey.incarnation < self.state.incarnation {
             return Some(match &self.state.active {
-                _ if survey.leaving => Standing::Unready,
+                _ if survey.leaving => Fitness::Unready,
                 // Without a view, any node may start one, even with data of an older incarnation.
-                None => Standing::Fit,
-                Some(_) if lost_data || survey.lost_data => Standing::LostData,
-                Some(_) => Standing::Outdated,
+                None => Fitness::Fit,
+                Some(_) if lost_data || survey.lost_data => Fitness::LostData,
+                Some(_) => Fitness::Outdated,
             });
         }
         // A position below the floor proves no loss here: the coordinator may have reported a newer
@@ -74,9 +74,9 @@ impl Core {
             self.mark(node);
         }
         Some(match survey.leaving {
-            _ if lost_data || survey.lost_data => Standing::LostData,
-            true => Standing::Leaving,
-            false => Standing::Fit,
+            _ if lost_data || survey.lost_data => Fitness::LostData,
+            true => Fitness::Leaving,
+            false => Fitness::Fit,
         })
     }
 
@@ -85,7 +85,7 @@ impl Core {
         self.change().mark(node);
         let answers = self.election.as_mut().map(|election| &mut election.answers);
         if let Some(answer) = answers.and_then(|answers| answers.get_mut(&node)) {
-            *answer = Some(Standing::LostData);
+            *answer = Some(Fitness::LostData);
         }
     }
 }

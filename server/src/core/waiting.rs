@@ -6,7 +6,7 @@ use quorate_protocol::view::{Members, View};
 
 use super::Core;
 use super::election::{Cause, Election};
-use super::survey::Standing;
+use super::survey::Fitness;
 
 /// The operator's last resort.
 const ABANDON: &str =
@@ -44,7 +44,7 @@ impl Core {
         let answers: Vec<_> = election
             .answers
             .iter()
-            .map(|(node, standing)| format!("{node} {}", describe(*standing)))
+            .map(|(node, fitness)| format!("{node} {}", describe(*fitness)))
             .collect();
         let answers = answers.join(", ");
         let members = self.state.members();
@@ -61,16 +61,16 @@ impl Core {
             String::new()
         };
         let is_there = |node| {
-            let standing = election.answers.get(&node).copied().flatten();
+            let fitness = election.answers.get(&node).copied().flatten();
             !matches!(
-                standing,
-                None | Some(Standing::Leaving | Standing::Replaced | Standing::Silent(_))
+                fitness,
+                None | Some(Fitness::Leaving | Fitness::Replaced | Fitness::Silent(_))
             )
         };
         let counted = self.state.directory.iter().filter(|(_, it)| it.counted && !it.removed);
         let machines = members.union(&counted.map(|(node, _)| *node).collect());
         let counts =
-            |node| election.answers.get(&node).copied().flatten().is_some_and(Standing::counts);
+            |node| election.answers.get(&node).copied().flatten().is_some_and(Fitness::counts);
         let has_enough =
             members.filter(counts).len() >= needed && machines.filter(counts).len() >= copies;
         let way_out = if has_enough { String::new() } else { Self::way_out(&machines, is_there) };
@@ -142,15 +142,15 @@ fn some_of(count: usize, nodes: &Members) -> String {
     }
 }
 
-fn describe(standing: Option<Standing>) -> String {
-    match standing {
+fn describe(fitness: Option<Fitness>) -> String {
+    match fitness {
         None => "is being asked".to_owned(),
-        Some(Standing::Fit) => "answers".to_owned(),
-        Some(Standing::Leaving) => "is stopping".to_owned(),
-        Some(Standing::LostData) => "lost acknowledged data".to_owned(),
-        Some(Standing::Outdated) => "has data of an older incarnation".to_owned(),
-        Some(Standing::Unready) => "is not ready".to_owned(),
-        Some(Standing::Replaced) => "is gone: another disk answers there".to_owned(),
-        Some(Standing::Silent(silence)) => silence.to_string(),
+        Some(Fitness::Fit) => "answers".to_owned(),
+        Some(Fitness::Leaving) => "is stopping".to_owned(),
+        Some(Fitness::LostData) => "lost acknowledged data".to_owned(),
+        Some(Fitness::Outdated) => "has data of an older incarnation".to_owned(),
+        Some(Fitness::Unready) => "is not ready".to_owned(),
+        Some(Fitness::Replaced) => "is gone: another disk answers there".to_owned(),
+        Some(Fitness::Silent(silence)) => silence.to_string(),
     }
 }

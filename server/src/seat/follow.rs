@@ -10,7 +10,7 @@ use quorate_protocol::time::{Millis, Moment};
 
 use super::message::{PeerRequest, PeerResponse, PeerStatus};
 use super::record::{Accepted, Ballot, Record, Step, is_majority};
-use super::{OtherSeat, POLL_INTERVAL, POLL_INTERVAL_IDLE, Place, Role, Seat};
+use super::{OtherSeat, POLL_INTERVAL, POLL_INTERVAL_IDLE, Role, Seat, SeatAddress};
 use crate::core::state::Seats;
 
 /// How much later each seat campaigns than the one before it.
@@ -72,7 +72,7 @@ impl Seat {
         if self.is_removed || !seats.contains_key(&me) {
             return;
         }
-        let hears_none = |place: &Place| {
+        let hears_none = |place: &SeatAddress| {
             let seen = self.peers.get(place).and_then(|peer| peer.seen.as_ref());
             seen.is_some_and(|(at, seen)| {
                 // A seat that was removed would lose the campaign, and delay those that can win.
@@ -198,7 +198,7 @@ impl Seat {
 
     /// Polls a seat. If that seat leads a registry in which this one has no seat, or one at another address, asks to join
     /// instead. Also returns when to ask again.
-    pub(super) fn poll(&self, place: &Place, peer: &OtherSeat) -> (PeerRequest, Millis) {
+    pub(super) fn poll(&self, place: &SeatAddress, peer: &OtherSeat) -> (PeerRequest, Millis) {
         let known_at = self.start.record.seats().and_then(|seats| seats.get(&self.disk_id()));
         let has_moved = known_at.is_some_and(|at| *at != self.start.address);
         let must_be_told = |seen: &PeerStatus| {

@@ -13,7 +13,7 @@ use quorate_protocol::time::Millis;
 
 use super::message::PeerStatus;
 use super::record::{Accepted, Step};
-use super::{OtherSeat, Place, Role, Seat};
+use super::{OtherSeat, Role, Seat, SeatAddress};
 use crate::core::effect::StopReason;
 use crate::core::event::Event as CoreEvent;
 use crate::core::state::Seats;
@@ -54,7 +54,7 @@ impl Seat {
         let mut seats = Seats::from([(start.record.disk_id, start.address.clone())]);
         let mut with_nodes = BTreeSet::from_iter(start.has_node.then(|| start.address.clone()));
         for address in start.servers.iter().filter(|at| **at != start.address) {
-            let place = Place { disk_id: DiskId::default(), address: address.clone() };
+            let place = SeatAddress { disk_id: DiskId::default(), address: address.clone() };
             let seen = self.peers.get(&place).and_then(|peer| peer.seen.as_ref());
             let Some((at, seen)) = seen else { return };
             if seen.cluster.is_some() || self.now >= *at + self.suspect_after() {

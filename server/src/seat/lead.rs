@@ -10,7 +10,7 @@ use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::Moment;
 
 use super::record::{Ballot, Step, is_majority};
-use super::{AskId, Effect, Place, Role, Seat};
+use super::{AskId, Effect, Role, Seat, SeatAddress};
 use crate::core::Core;
 use crate::core::effect::Effect as CoreEffect;
 use crate::core::event::{CallId, Event as CoreEvent, Ticket};
@@ -148,8 +148,9 @@ impl Seat {
         let Some((_, seats)) = lead.writing.zip(record.seats()) else { return false };
         // A leader saves nothing but its steps.
         let own = self.outbox.is_durable();
-        let has =
-            |place: &Place| self.peers.get(place).is_some_and(|peer| peer.step == record.step());
+        let has = |place: &SeatAddress| {
+            self.peers.get(place).is_some_and(|peer| peer.step == record.step())
+        };
         let others = self.places(seats).iter().filter(|place| has(place)).count();
         is_majority(others + usize::from(own), seats)
     }

@@ -110,7 +110,7 @@ pub enum Effect {
 
 /// The address of a seat and its disk; zero means any disk.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Place {
+struct SeatAddress {
     disk_id: DiskId,
     address: String,
 }
@@ -184,7 +184,7 @@ pub struct Seat {
     failures: u32,
     /// Whether this seat was removed in a newer state than its own.
     is_removed: bool,
-    peers: BTreeMap<Place, OtherSeat>,
+    peers: BTreeMap<SeatAddress, OtherSeat>,
     /// The addresses of servers that asked for a seat and may not have one, and when they last asked.
     applicants: BTreeMap<String, Moment>,
     last_ask: AskId,
@@ -508,7 +508,7 @@ impl Seat {
 
     /// The other seats of the newest known state. Then the configured addresses that none of them
     /// has: for the first start, and to find seats that moved.
-    fn peers_to_ask(&self) -> Vec<Place> {
+    fn peers_to_ask(&self) -> Vec<SeatAddress> {
         let best = match &self.role {
             Role::Candidate(campaign) => Some(&campaign.best.state.seats),
             _ => self.start.record.seats(),
@@ -519,24 +519,24 @@ impl Seat {
         for address in self.start.servers.iter().chain(&self.found_servers).chain(&leader) {
             let is_new = !places.iter().any(|place| place.address == *address);
             if is_new && *address != self.start.address {
-                places.push(Place { disk_id: DiskId::default(), address: address.clone() });
+                places.push(SeatAddress { disk_id: DiskId::default(), address: address.clone() });
             }
         }
         places
     }
 
     /// The disks and current addresses of `seats`, without this one.
-    fn places(&self, seats: &Seats) -> Vec<Place> {
+    fn places(&self, seats: &Seats) -> Vec<SeatAddress> {
         let others = seats.iter().filter(|(disk_id, _)| **disk_id != self.disk_id());
         let place = |(disk_id, address)| {
             let address = self.moved.get(disk_id).unwrap_or(address).clone();
-            Place { disk_id: *disk_id, address }
+            SeatAddress { disk_id: *disk_id, address }
         };
         others.map(place).collect()
     }
 
     /// What to ask a seat now, if anything, and when to ask again.
-    fn question(&self, place: &Place, peer: &OtherSeat) -> Option<(PeerRequest, Millis)> {
+    fn question(&self, place: &SeatAddress, peer: &OtherSeat) -> Option<(PeerRequest, Millis)> {
         let is_time = self.now >= peer.next;
         if place.disk_id == DiskId::default() {
             // Nobody is known at this address yet.

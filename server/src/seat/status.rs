@@ -4,7 +4,7 @@ use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse, SERVERS
 use quorate_protocol::seeded::SeededRng;
 
 use super::record::Step;
-use super::{Place, Role, Seat};
+use super::{Role, Seat, SeatAddress};
 use crate::core::Core;
 
 impl Seat {
@@ -57,7 +57,7 @@ impl Seat {
         let mut there =
             seats.filter(|(disk_id, at)| self.moved.get(disk_id).unwrap_or(at) == address);
         let Some((&disk_id, _)) = there.next() else { return false };
-        let peer = self.peers.get(&Place { disk_id, address: address.clone() });
+        let peer = self.peers.get(&SeatAddress { disk_id, address: address.clone() });
         match (&self.role, peer) {
             _ if disk_id == self.disk_id() => true,
             (_, None) => false,

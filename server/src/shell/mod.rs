@@ -49,7 +49,7 @@ use tracing::{debug, info, warn};
 
 use self::disk_thread::Disk;
 use self::forward::Forwarder;
-use self::node_calls::{NodeCalls, Place};
+use self::node_calls::{NodeAddress, NodeCalls};
 use self::seat_links::{SeatLinks, SeatRequest, SeatResponse};
 use self::state_file::{StateFile, StateFileError};
 use crate::core::Core;
@@ -532,7 +532,7 @@ impl Shell {
 
     /// A node's address with its disk. A node that was removed meanwhile gets disk zero, which no
     /// process has.
-    fn place(&self, node: NodeId, address: String) -> Place {
+    fn place(&self, node: NodeId, address: String) -> NodeAddress {
         let known = self.seat.core().and_then(|core| core.state().directory.get(&node));
         (known.map(|known| known.disk_id).unwrap_or_default(), address)
     }

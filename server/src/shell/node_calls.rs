@@ -22,7 +22,7 @@ use crate::core::event::{Event, NotAppointed, Silence, SurveyId};
 use crate::seat;
 
 /// The disk that must answer, and where it listens.
-pub(crate) type Place = (DiskId, String);
+pub(crate) type NodeAddress = (DiskId, String);
 
 /// Calls nodes.
 pub(crate) struct NodeCalls {
@@ -33,7 +33,7 @@ pub(crate) struct NodeCalls {
 
 impl NodeCalls {
     /// Asks a node for its identity.
-    pub(crate) fn survey(&self, id: SurveyId, node: NodeId, place: Place, timeout: Duration) {
+    pub(crate) fn survey(&self, id: SurveyId, node: NodeId, place: NodeAddress, timeout: Duration) {
         let node_client = self.client(place);
         self.report(async move {
             let result = match node_client.survey(within(timeout)).await.map_err(unwrap_error) {
@@ -48,7 +48,7 @@ impl NodeCalls {
     }
 
     /// Tells a node to coordinate.
-    pub(crate) fn appoint(&self, place: Place, appointment: Appointment, timeout: Duration) {
+    pub(crate) fn appoint(&self, place: NodeAddress, appointment: Appointment, timeout: Duration) {
         let epoch = appointment.view.epoch;
         let node = self.client(place);
         self.report(async move {
@@ -61,12 +61,17 @@ impl NodeCalls {
     }
 
     /// Sends a node the views and the directory. If that fails, it learns them from heartbeats.
-    pub(crate) fn announce(&self, place: Place, announcement: Announcement, timeout: Duration) {
+    pub(crate) fn announce(
+        &self,
+        place: NodeAddress,
+        announcement: Announcement,
+        timeout: Duration,
+    ) {
         let node = self.client(place);
         tokio::spawn(async move { node.announce(within(timeout), announcement).await });
     }
 
-    fn client(&self, (disk_id, address): Place) -> AppointeeClient<Retrying> {
+    fn client(&self, (disk_id, address): NodeAddress) -> AppointeeClient<Retrying> {
         Retrying(Link::to_disk(disk_id, address, Service::Appoint, self.cluster.clone())).into()
     }
 
@@ -129,7 +134,7 @@ mod tests {
     const PATIENCE: Duration = Duration::from_secs(20);
 
     /// A node that has not registered.
-    async fn node(disk_id: u128) -> (Listener, KnownCluster, Place) {
+    async fn node(disk_id: u128) -> (Listener, KnownCluster, NodeAddress) {
         let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = port.local_addr().unwrap().to_string();
         let disk_id = DiskId(disk_id);

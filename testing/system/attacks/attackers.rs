@@ -24,7 +24,7 @@ use tokio::net::TcpStream;
 pub(crate) const LARGE_LEASE: LeaseId = LeaseId(7);
 
 /// The addresses of a machine, and what the attackers hold.
-pub(crate) struct Target {
+pub(crate) struct AttackTarget {
     pub(crate) server: String,
     pub(crate) node: String,
     pub(crate) http: String,
@@ -34,7 +34,7 @@ pub(crate) struct Target {
     pub(crate) carol: String,
 }
 
-type Attack = fn(Target) -> LocalBoxFuture<'static, ()>;
+type Attack = fn(AttackTarget) -> LocalBoxFuture<'static, ()>;
 
 pub(crate) const ATTACKS: [(&str, Attack); 12] = [
     ("none", |_| pending().boxed_local()),
@@ -62,7 +62,7 @@ async fn flood(at_once: u64, step: impl AsyncFn(u64)) {
     join_all((0..at_once).map(lane)).await;
 }
 
-impl Target {
+impl AttackTarget {
     async fn alice(&self) -> Client {
         quorate_harness::connect_as([&self.server], self.alice.clone()).await.unwrap()
     }
@@ -81,7 +81,7 @@ impl Target {
     }
 }
 
-async fn wrong_logins(target: Target) {
+async fn wrong_logins(target: AttackTarget) {
     let login = json!({ "name": "carol", "password": "wrong" });
     let guess = async |_| {
         if let Some(mut stream) = target.post("auth/authenticate", "", &login).await {
@@ -92,7 +92,7 @@ async fn wrong_logins(target: Target) {
 }
 
 /// Large bodies without a login, while idle connections fill both ports.
-async fn strangers_bodies(target: Target) {
+async fn strangers_bodies(target: AttackTarget) {
     let mut idle = Vec::new();
     for (address, count) in [(&target.http, 300), (&target.etcd, 2_100)] {
         for _ in 0..count {
@@ -103,7 +103,7 @@ async fn strangers_bodies(target: Target) {
     flood(16, async |_| drop(target.post("kv/put", "", &put).await)).await;
 }
 
-async fn waiting_reads(target: Target) {
+async fn waiting_reads(target: AttackTarget) {
     let known = KnownCluster::with_credentials(target.alice);
     let read = Read { at_least: Revision(u64::MAX >> 1), ..Read::weak(Txn::get("app/k")) };
     let wait = async |_| {
@@ -114,7 +114,7 @@ async fn waiting_reads(target: Target) {
     flood(600, wait).await;
 }
 
-async fn unread_responses(target: Target) {
+async fn unread_responses(target: AttackTarget) {
     let get = json!({ "request_range": web::key("app/large") });
     let put = json!({ "request_put": web::key("app/hers") });
     let txn = json!({ "success": [put, get, get, get, get] });
@@ -126,7 +126,7 @@ async fn unread_responses(target: Target) {
 }
 
 /// Each under a new client id, so that none confirms an answer.
-async fn stored_answers(target: Target) {
+async fn stored_answers(target: AttackTarget) {
     let alice = target.alice().await;
     let token = alice.router().token(SHORT_TIMEOUT).await.unwrap();
     let ask = async |number: u64| {
@@ -148,7 +148,7 @@ fn conditions(range: Range, count: usize) -> Txn {
 }
 
 /// As changes and as reads.
-async fn range_conditions(target: Target) {
+async fn range_conditions(target: AttackTarget) {
     let alice = target.alice().await;
     let txn = conditions(Range::prefix(&"app/many/".into()), 500);
     let ask = async |number: u64| match number % 2 {
@@ -159,7 +159,7 @@ async fn range_conditions(target: Target) {
 }
 
 /// Conditions on a value that is still small when they are ordered.
-async fn large_conditions(target: Target) {
+async fn large_conditions(target: AttackTarget) {
     let alice = target.alice().await;
     let txn = conditions(Range::Key("app/grows".into()), 60);
     let race = async |_| {
@@ -170,7 +170,7 @@ async fn large_conditions(target: Target) {
     flood(1, race).await;
 }
 
-async fn denied_revokes(target: Target) {
+async fn denied_revokes(target: AttackTarget) {
     let alice = target.alice().await;
     flood(256, async |_| {
         drop(Leases::new(alice.router()).revoke(LARGE_LEASE, ChangeOptions::default()).await);
@@ -179,7 +179,7 @@ async fn denied_revokes(target: Target) {
 }
 
 /// Makes as many as she may, and lists them.
-async fn leases(target: Target) {
+async fn leases(target: AttackTarget) {
     let alice = target.alice().await;
     let ask = async |number: u64| match number % 8 {
         0 => drop(Leases::new(alice.router()).list(None, SHORT_TIMEOUT).await),
@@ -205,7 +205,7 @@ pub(crate) async fn fill(client: &Client, prefix: &str, keys: u32, lease: LeaseI
 }
 
 /// Deletes that fail at their end, and are undone: of as many keys as a user may delete, and of 100,000.
-async fn failing_deletes(target: Target) {
+async fn failing_deletes(target: AttackTarget) {
     let alice = target.alice().await;
     fill(&alice, "app/own/", USER_KEYS_MAX as u32, LeaseId::NONE).await;
     let fails = Operation::Put(Put::touch("app/missing".into()));
@@ -218,7 +218,7 @@ async fn failing_deletes(target: Target) {
 }
 
 /// Fifty leases, each with as many keys as a user may attach. They expire together.
-async fn expiring_leases(target: Target) {
+async fn expiring_leases(target: AttackTarget) {
     let alice = target.alice().await;
     let leases = (1_000_000_000..1_000_000_050).map(LeaseId);
     for lease in leases.clone() {

@@ -27,7 +27,7 @@ use quorate_protocol::time::Millis;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
 
-use self::attackers::{ATTACKS, LARGE_LEASE, Target, fill};
+use self::attackers::{ATTACKS, AttackTarget, LARGE_LEASE, fill};
 
 const ATTACK_LASTS: Duration = Duration::from_secs(30);
 const WRITE_INTERVAL: Duration = Duration::from_millis(10);
@@ -99,12 +99,12 @@ async fn start() -> [Machine; 3] {
 }
 
 /// The coordinator's machine.
-async fn target(machines: &[Machine], root: &Client) -> Target {
+async fn target(machines: &[Machine], root: &Client) -> AttackTarget {
     for machine in machines {
         if Operator::new(root.router()).status_of(&machine.node, SHORT_TIMEOUT).await.unwrap().role
             == Role::Coordinator
         {
-            return Target {
+            return AttackTarget {
                 server: machine.server.clone(),
                 node: machine.node.clone(),
                 http: machine.http.clone(),

@@ -19,7 +19,7 @@ use quorate_admin::restore::{BATCH_BYTES, BATCH_KEYS, Placement, SETTINGS_DELAY,
 use quorate_client::router::Router;
 use quorate_client::router::command::Range;
 use quorate_client::{Key, LeaseId, Revision};
-use quorate_etcd::source::{Certificates, Endpoint, Source, SourceError, SourceKey};
+use quorate_etcd::source::{Certificates, Endpoint, EtcdSource, SourceError, SourceKey};
 use quorate_protocol::settings::Patterns;
 use quorate_protocol::time::Millis;
 use serde::Serialize;
@@ -181,7 +181,7 @@ async fn read(
 ) -> Result<Snapshot, Failure> {
     let explain = |error| origin.explain(&error);
     let timeout = args.common.request.timeout;
-    let source = Source::connect(&origin.endpoint, origin.login.clone(), timeout).await;
+    let source = EtcdSource::connect(&origin.endpoint, origin.login.clone(), timeout).await;
     let source = source.map_err(explain)?;
     let mut pages = source.list(&args.prefix.as_deref().unwrap_or_default().into());
     let mut spool = Spool::new()?;
@@ -219,7 +219,7 @@ fn check(SourceKey { key, value, .. }: &SourceKey, patterns: &Patterns) -> Resul
 
 /// The leases of these keys that have not ended.
 async fn read_leases(
-    source: &Source,
+    source: &EtcdSource,
     keys: &[Spooled],
 ) -> Result<BTreeMap<LeaseId, Duration>, SourceError> {
     let all = leases_of(keys);

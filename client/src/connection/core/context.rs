@@ -76,7 +76,7 @@ impl Shared {
 
 /// The things that one request waits for.
 #[derive(Debug)]
-pub(super) struct Waiting {
+pub(super) struct WaitState {
     pub(super) deadline: Moment,
     pub(super) attempts: Vec<Attempt>,
     pub(super) wake_at: Option<Moment>,
@@ -99,7 +99,7 @@ pub(super) struct Attempt {
     pub(super) is_checked: bool,
 }
 
-impl Waiting {
+impl WaitState {
     pub(super) fn new(deadline: Moment) -> Self {
         Self {
             deadline,
@@ -131,7 +131,7 @@ pub(super) struct Context<'a> {
     pub(super) now: Moment,
     pub(super) id: RequestId,
     pub(super) shared: &'a mut Shared,
-    pub(super) waiting: &'a mut Waiting,
+    pub(super) waiting: &'a mut WaitState,
     pub(super) effects: &'a mut Vec<Effect>,
 }
 

@@ -36,7 +36,7 @@ const ADDRESSES_AGE_MAX: Millis = Millis(10_000);
 
 /// The coordinator, as far as is known.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Target {
+pub(super) struct CoordinatorTarget {
     pub(super) node: NodeId,
     pub(super) address: Address,
     /// Rises whenever the target is replaced.
@@ -52,7 +52,7 @@ pub(super) struct Discovery {
     /// The given addresses that belong to nodes or observers.
     given_nodes: BTreeSet<Address>,
     cluster: Option<ClusterId>,
-    target: Option<Target>,
+    target: Option<CoordinatorTarget>,
     /// A request has failed at the target, and no round has confirmed the target since.
     is_doubted: bool,
     generation: u64,
@@ -123,7 +123,7 @@ impl Discovery {
         self.given.iter().all(|address| self.given_nodes.contains(address))
     }
 
-    pub(super) fn target(&self) -> Option<&Target> {
+    pub(super) fn target(&self) -> Option<&CoordinatorTarget> {
         self.target.as_ref()
     }
 
@@ -169,13 +169,13 @@ impl Discovery {
     }
 
     /// A request has failed at this target.
-    pub(super) fn doubt(&mut self, target: &Target) {
+    pub(super) fn doubt(&mut self, target: &CoordinatorTarget) {
         self.is_doubted |= self.generation == target.generation;
         self.is_wanted = true;
     }
 
     /// This target does not coordinate, and names another node.
-    pub(super) fn follow_hint(&mut self, target: &Target, node: NodeId, address: &str) {
+    pub(super) fn follow_hint(&mut self, target: &CoordinatorTarget, node: NodeId, address: &str) {
         self.doubt(target);
         // The new target stays in doubt: the hint may be old, so the next round may replace it, whatever the epoch.
         if self.generation == target.generation && *target.address != *address {
@@ -188,7 +188,7 @@ impl Discovery {
         match (self.silence.as_ref().map(explain_silence), &self.target) {
             (Some(ConnectError::Unavailable { why }), _) => why,
             (Some(refused), _) => refused.to_string(),
-            (None, Some(Target { node, address, .. })) => {
+            (None, Some(CoordinatorTarget { node, address, .. })) => {
                 format!("the coordinator, {node} at {address}, does not answer")
             }
             (None, None) if self.is_in_first_round() => {
@@ -200,8 +200,12 @@ impl Discovery {
 
     fn replace_target(&mut self, node: NodeId, address: Address) {
         self.generation += 1;
-        self.target =
-            Some(Target { node, address, generation: self.generation, epoch: self.epoch });
+        self.target = Some(CoordinatorTarget {
+            node,
+            address,
+            generation: self.generation,
+            epoch: self.epoch,
+        });
     }
 }
 

@@ -30,7 +30,7 @@ use quorate_protocol::ids::{ClientId, ClusterId, NodeId, Revision};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
 
-use self::context::{Context, Input, Shared, Waiting};
+use self::context::{Context, Input, Shared, WaitState};
 use self::discovery::Discovery;
 use self::task::Task;
 use self::tokens::Tokens;
@@ -74,7 +74,7 @@ pub struct Core {
 #[derive(Debug)]
 struct Pending {
     task: Task,
-    waiting: Waiting,
+    waiting: WaitState,
 }
 
 impl Core {
@@ -97,7 +97,7 @@ impl Core {
         match event {
             Event::Begin { id, request, deadline } => {
                 let pending =
-                    Pending { task: Task::new(request, now), waiting: Waiting::new(deadline) };
+                    Pending { task: Task::new(request, now), waiting: WaitState::new(deadline) };
                 let earlier = self.requests.insert(id, pending);
                 assert!(earlier.is_none(), "each request has its own id");
                 self.drive(now, id, Input::Wake, effects);
@@ -126,7 +126,7 @@ impl Core {
         while generation != self.shared.discovery.generation() {
             generation = self.shared.discovery.generation();
             let is_outdated =
-                |waiting: &Waiting| waiting.follows.is_some_and(|it| it != generation);
+                |waiting: &WaitState| waiting.follows.is_some_and(|it| it != generation);
             for id in self.requests_where(is_outdated) {
                 self.drive(now, id, Input::NewCoordinator, effects);
             }
@@ -199,7 +199,7 @@ impl Core {
         effects.extend(slow.into_iter().cloned().map(Effect::Check));
     }
 
-    fn requests_where(&self, test: impl Fn(&Waiting) -> bool) -> Vec<RequestId> {
+    fn requests_where(&self, test: impl Fn(&WaitState) -> bool) -> Vec<RequestId> {
         self.requests.iter().filter(|(_, it)| test(&it.waiting)).map(|(id, _)| *id).collect()
     }
 

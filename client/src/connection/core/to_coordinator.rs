@@ -12,7 +12,7 @@ use quorate_protocol::time::Millis;
 
 use super::backoff::Backoff;
 use super::context::{Context, Input, Reply};
-use super::discovery::Target;
+use super::discovery::CoordinatorTarget;
 use super::message::Failure;
 use crate::error::Error;
 
@@ -29,7 +29,7 @@ const DEADLINE_MARGIN: Millis = Millis(5);
 pub(super) struct ToCoordinator {
     request: KvRequest,
     /// The target of the last attempt.
-    target: Option<Target>,
+    target: Option<CoordinatorTarget>,
     /// The newest epoch of any target. The waits start anew with each.
     epoch: Epoch,
     backoff: Backoff,
@@ -74,7 +74,7 @@ impl ToCoordinator {
                 None
             }
             Input::NewCoordinator if is_in_flight => {
-                let Target { node, address, .. } = self.last_target();
+                let CoordinatorTarget { node, address, .. } = self.last_target();
                 cx.shared.preferences.note_failure(cx.now, node, true);
                 self.why = Some(format!("no answer from {node} at {address}"));
                 self.abandon_calls(cx);
@@ -188,7 +188,7 @@ impl ToCoordinator {
         Err(Error::Unavailable { why })
     }
 
-    fn last_target(&self) -> Target {
+    fn last_target(&self) -> CoordinatorTarget {
         self.target.clone().expect("an attempt was made")
     }
 }

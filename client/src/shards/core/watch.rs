@@ -36,7 +36,7 @@ pub enum Interrupted {
 
 /// Where a part of the range is watched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Place {
+struct ShardWatch {
     shard: ShardId,
     /// The watch has all changes up to this revision.
     after: Revision,
@@ -63,7 +63,7 @@ impl Default for Stream {
 /// The state of a watch.
 #[derive(Clone, Debug)]
 pub struct Watcher {
-    places: RangeMap<Option<Place>>,
+    places: RangeMap<Option<ShardWatch>>,
     streams: BTreeMap<ShardId, Stream>,
     /// It has begun with a revision, and we do not know yet whether that is of this shard.
     is_guess: bool,
@@ -85,7 +85,9 @@ impl Watcher {
         let mut watcher =
             Self { places: RangeMap::of(None), streams: BTreeMap::new(), is_guess: false };
         for (range, shard, after) in &cut.0 {
-            watcher.places.set(range, &Some(Place { shard: *shard, after: *after, is_new: false }));
+            watcher
+                .places
+                .set(range, &Some(ShardWatch { shard: *shard, after: *after, is_new: false }));
             watcher.streams.entry(*shard).or_default();
         }
         watcher
@@ -103,7 +105,7 @@ impl Watcher {
     }
 
     /// The parts at a shard, cut by its tenures.
-    fn parts_at(&self, shard: ShardId) -> Vec<(Range, Place, Tenure)> {
+    fn parts_at(&self, shard: ShardId) -> Vec<(Range, ShardWatch, Tenure)> {
         let Some(stream) = self.streams.get(&shard) else { return Vec::new() };
         let mut parts = Vec::new();
         for (range, place) in self.places.iter() {
@@ -143,7 +145,7 @@ impl Watcher {
     /// The lowest position of any part. It means something only while one shard has the range.
     #[must_use]
     pub fn position(&self) -> WatchPosition {
-        let of = |place: &Place| {
+        let of = |place: &ShardWatch| {
             let partial = self.streams.get(&place.shard).and_then(|stream| stream.partial);
             partial
                 .filter(|it| it.revision == place.after)
@@ -160,7 +162,7 @@ impl Watcher {
     pub fn cut(&self) -> Cut {
         let mut parts = Vec::new();
         for (range, place) in self.places.iter() {
-            let Some(Place { shard, after, .. }) = *place else { continue };
+            let Some(ShardWatch { shard, after, .. }) = *place else { continue };
             let pieces = self.streams[&shard].tenures.cut(&range);
             parts.extend(pieces.map(|(piece, _)| (piece, shard, after)));
         }
@@ -217,7 +219,7 @@ impl Watcher {
         for (range, place, _) in awaited {
             for (piece, tenure) in stream.tenures.cut(&range) {
                 if last_revision(tenure, place.after).is_some() {
-                    self.places.set(&piece, &Some(Place { is_new: true, ..place }));
+                    self.places.set(&piece, &Some(ShardWatch { is_new: true, ..place }));
                 }
             }
         }
@@ -253,9 +255,9 @@ impl Watcher {
             let after = place.after.max(tenure.from).max(reached.revision).min(last);
             let next = match tenure.end {
                 TenureEnd::Given { to, at } if after == at => {
-                    Place { shard: to, after, is_new: true }
+                    ShardWatch { shard: to, after, is_new: true }
                 }
-                _ => Place { after, ..place },
+                _ => ShardWatch { after, ..place },
             };
             is_partial |= reached.changes > 0 && !next.is_new && after == reached.revision;
             self.places.set(&range, &Some(next));
@@ -275,7 +277,7 @@ impl Watcher {
             if stream.partial.is_none() {
                 // Its poll gets a larger range, whose tenures we have not seen.
                 *stream = Stream::default();
-                self.places.set(&range, &Some(Place { is_new: false, ..place }));
+                self.places.set(&range, &Some(ShardWatch { is_new: false, ..place }));
             }
         }
     }

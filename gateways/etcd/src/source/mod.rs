@@ -44,14 +44,14 @@ pub struct SourceKey {
 }
 
 /// A connection to an etcd.
-pub struct Source {
+pub struct EtcdSource {
     channel: Channel,
     login: Option<pb::AuthenticateRequest>,
     /// Of the last login, or empty.
     token: Mutex<String>,
 }
 
-impl Source {
+impl EtcdSource {
     /// Connects, and logs in with a name and a password if there are any. Nothing waits longer than `timeout` for etcd
     /// to go on.
     #[boxed]
@@ -127,7 +127,7 @@ impl Source {
 
 /// The keys of a range, page by page.
 pub struct Pages<'a> {
-    source: &'a Source,
+    source: &'a EtcdSource,
     /// Where the next page begins; `None` after the last.
     from: Option<Key>,
     end: Key,

@@ -124,12 +124,12 @@ pub(super) async fn lock(
         hold_or_leave(&client, &queue, &key, (lease.id, token)).await
     };
     match outcome.await {
-        Ok(Standing::Holds) => Ok(respond(&Lock { key: (&key).into(), token: token.0 })),
-        Ok(Standing::Left) => Err(Problem::new(
+        Ok(LockState::Holds) => Ok(respond(&Lock { key: (&key).into(), token: token.0 })),
+        Ok(LockState::Left) => Err(Problem::new(
             Code::LockHeld,
             "another client holds this lock; wait for it with ?wait=30s",
         )),
-        Ok(Standing::LeaseEnded) => {
+        Ok(LockState::LeaseEnded) => {
             Err(Problem::new(Code::LeaseEnded, "the lease has ended; renew it while waiting"))
         }
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Err(error.into()),
@@ -203,7 +203,7 @@ async fn enqueue(
     }
 }
 
-enum Standing {
+enum LockState {
     Holds,
     Left,
     LeaseEnded,
@@ -216,16 +216,16 @@ async fn hold_or_leave(
     queue: &LockQueue<'_>,
     key: &Key,
     (lease, token): (LeaseId, Revision),
-) -> Result<Standing, Error> {
+) -> Result<LockState, Error> {
     loop {
         let (items, _) = queue.read().await?;
         let before = match items.iter().position(|it| it.key == *key && it.created == token) {
             // Another request with this lease may have left the queue.
             None => {
                 let ends = Leases::of_key(client, key).ends(lease, DEFAULT_TIMEOUT).await?;
-                return Ok(if ends.is_some() { Standing::Left } else { Standing::LeaseEnded });
+                return Ok(if ends.is_some() { LockState::Left } else { LockState::LeaseEnded });
             }
-            Some(0) => return Ok(Standing::Holds),
+            Some(0) => return Ok(LockState::Holds),
             Some(at) => &items[at - 1],
         };
         let compares = vec![
@@ -233,7 +233,7 @@ async fn hold_or_leave(
             held_condition(key.clone(), token),
         ];
         if client.txn(Txn { compares, ..Txn::delete(key) }).await?.result.succeeded {
-            return Ok(Standing::Left);
+            return Ok(LockState::Left);
         }
     }
 }

@@ -20,7 +20,7 @@ use quorate_protocol::command::Txn;
 use quorate_protocol::ids::Revision;
 use quorate_protocol::time::{Millis, Moment};
 
-pub use session::Session;
+pub use session::LedgerSession;
 
 use crate::format::{
     Action, Ask, Body, Executed, Failure, Found, Height, Outcome, PublicKey, Query,
@@ -125,7 +125,7 @@ pub struct Call {
 impl Call {
     /// `nonce` is random. Weak reads have at least the revision `at_least`, and all that the session has seen.
     #[must_use]
-    pub fn new(session: &Session, task: Task, nonce: u128, at_least: Revision) -> Self {
+    pub fn new(session: &LedgerSession, task: Task, nonce: u128, at_least: Revision) -> Self {
         let stage = match &task {
             Task::Submit(..) => Stage::Terms,
             Task::Resend(request, _) => Stage::Submit(request.clone()),
@@ -160,7 +160,7 @@ impl Call {
         }
     }
 
-    pub fn next_round(&mut self, session: &Session, now: Moment) -> Result<Round, CallError> {
+    pub fn next_round(&mut self, session: &LedgerSession, now: Moment) -> Result<Round, CallError> {
         if self.file != session.file().number() {
             self.file = session.file().number();
             self.restart();
@@ -214,7 +214,7 @@ impl Call {
         }
     }
 
-    fn query(&self, session: &Session) -> Query {
+    fn query(&self, session: &LedgerSession) -> Query {
         let at = self.tally.common_revision(session.file().weak_quorum());
         match &self.task {
             Task::Read(txn, Strength::Strong) => Query::StrongRead(txn.clone()),
@@ -239,7 +239,7 @@ impl Call {
     }
 
     /// How many equal replies the current question needs.
-    fn quorum(&self, session: &Session) -> usize {
+    fn quorum(&self, session: &LedgerSession) -> usize {
         let strength = match (&self.stage, &self.task) {
             // With fewer, a machine that lags and a liar could give an anchor that has expired.
             (Stage::Terms, _) => return session.file().strong_quorum(),
@@ -257,7 +257,7 @@ impl Call {
     /// Takes a machine's reply, or why there is none. Returns the end of the call, if this is it.
     pub fn receive(
         &mut self,
-        session: &mut Session,
+        session: &mut LedgerSession,
         now: Moment,
         (question, from): (u32, Seat),
         reply: Result<Reply, String>,
@@ -287,7 +287,7 @@ impl Call {
     }
 
     /// Begins the next round sooner if this one is unlikely to do.
-    fn hurry(&mut self, session: &Session, now: Moment) {
+    fn hurry(&mut self, session: &LedgerSession, now: Moment) {
         let pause = Millis((1u64 << self.rounds.min(9)).saturating_sub(2)).min(PAUSE_MAX);
         let is_query = !matches!(self.stage, Stage::Submit(_));
         let wait = if self.file != session.file().number() {
@@ -304,7 +304,7 @@ impl Call {
 
     fn count_executed(
         &mut self,
-        session: &mut Session,
+        session: &mut LedgerSession,
         from: Seat,
         executed: Executed,
     ) -> Option<Result<Done, CallError>> {
@@ -336,7 +336,7 @@ impl Call {
     /// A refusal is final, so one honest machine is enough.
     fn count_refusal(
         &mut self,
-        session: &mut Session,
+        session: &mut LedgerSession,
         from: Seat,
         why: Refusal,
     ) -> Option<Result<Done, CallError>> {
@@ -376,7 +376,7 @@ impl Call {
 
     fn count_found(
         &mut self,
-        session: &mut Session,
+        session: &mut LedgerSession,
         now: Moment,
         from: Seat,
         found: Found,
@@ -415,7 +415,7 @@ impl Call {
 
     /// The error for a call whose time is up.
     #[must_use]
-    pub fn give_up(&self, session: &Session) -> CallError {
+    pub fn give_up(&self, session: &LedgerSession) -> CallError {
         let file = session.file();
         let quorum = self.quorum(session);
         let answering = self.tally.answering();

@@ -16,7 +16,7 @@ const TERMS_AGE_MAX: Millis = Millis(1_000);
 const CHECKED_MAX: usize = 4;
 
 #[derive(Debug)]
-pub struct Session {
+pub struct LedgerSession {
     file: LedgerFile,
     identity: Option<SecretKey>,
     terms: Option<(Moment, Anchor, Height)>,
@@ -28,7 +28,7 @@ pub struct Session {
     differed: BTreeSet<Seat>,
 }
 
-impl Session {
+impl LedgerSession {
     /// Without an identity, it can only read.
     #[must_use]
     pub fn new(file: LedgerFile, identity: Option<SecretKey>) -> Self {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_protocol::ids::Revision;
 use serde::Serialize;
 
-use super::session::Session;
+use super::session::LedgerSession;
 use crate::format::{Executed, Hash, Request, Seat, Signature, encode, leaf};
 
 #[derive(Debug, Default)]
@@ -63,7 +63,7 @@ impl Tally {
     /// The same for an ordered request, with their signatures. One without a true proof and signature counts for nothing.
     pub(super) fn count_executed(
         &mut self,
-        session: &mut Session,
+        session: &mut LedgerSession,
         request: &Request,
         from: Seat,
         executed: &Executed,

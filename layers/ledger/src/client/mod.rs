@@ -27,7 +27,7 @@ pub use error::Error;
 pub use reads::{Changes, Listing};
 pub use survey::{Sighting, Survey};
 
-use crate::caller::{Call, CallError, Done, Session, Strength, Task};
+use crate::caller::{Call, CallError, Done, LedgerSession, Strength, Task};
 use crate::format::{
     Action, Failure, Found, LedgerFile, Outcome, PublicKey, Receipt, Request, Seat, SecretKey,
     Writer,
@@ -46,7 +46,7 @@ pub struct Ledger {
 
 #[derive(Debug)]
 struct Shared {
-    session: Mutex<Session>,
+    session: Mutex<LedgerSession>,
     links: Links,
     started: Instant,
 }
@@ -102,7 +102,7 @@ impl Ledger {
     #[must_use]
     pub fn new(file: LedgerFile, identity: Option<SecretKey>) -> Self {
         let links = Links::new(*file.id(), identity.clone().unwrap_or_else(SecretKey::generate));
-        let session = Mutex::new(Session::new(file, identity));
+        let session = Mutex::new(LedgerSession::new(file, identity));
         Self { shared: Arc::new(Shared { session, links, started: Instant::now() }) }
     }
 
@@ -206,7 +206,7 @@ impl Ledger {
         }
     }
 
-    fn session(&self) -> MutexGuard<'_, Session> {
+    fn session(&self) -> MutexGuard<'_, LedgerSession> {
         self.shared.session.lock()
     }
 

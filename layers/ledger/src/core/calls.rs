@@ -8,7 +8,7 @@ use crate::format::{
     Action, Ask, Block, Executed, Found, Height, Query, Refusal, Reply, Request, Signature,
     Statement, Status, TreeHead, WatchQuery,
 };
-use crate::state::Standing;
+use crate::state::Eligibility;
 
 /// The most watches that wait. A further one ends the oldest early.
 const WATCHERS_MAX: usize = 1_024;
@@ -86,11 +86,11 @@ impl Machine {
 
     /// The reply to a request that the next block cannot have.
     fn settled(&mut self, request: &Request) -> Option<Reply> {
-        match self.state.standing(request) {
-            Standing::Open { .. } => None,
-            Standing::Early => Some(Reply::Later),
-            Standing::Refused(why) => Some(Reply::Refused(why)),
-            Standing::Applied(height) => {
+        match self.state.eligibility(request) {
+            Eligibility::Open { .. } => None,
+            Eligibility::Early => Some(Reply::Later),
+            Eligibility::Refused(why) => Some(Reply::Refused(why)),
+            Eligibility::Applied(height) => {
                 let mut answers = self.state.applied(height).into_iter().flat_map(|it| &it.answers);
                 Some(match answers.position(|(id, _)| id == request.id()) {
                     Some(at) => self.executed(height, at),

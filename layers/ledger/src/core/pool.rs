@@ -6,7 +6,7 @@ use quorate_protocol::time::{Millis, Moment};
 
 use super::event::CallId;
 use crate::format::{BLOCK_BYTES_MAX, BLOCK_REQUESTS_MAX, FORWARDED_MAX, Hash, PublicKey, Request};
-use crate::state::{Standing, State};
+use crate::state::{Eligibility, State};
 
 /// Beyond these, a request is told to come later. Once the pool is half full, a writer may have only one in it.
 const WRITER_BYTES_MAX: usize = 8 << 20;
@@ -24,14 +24,14 @@ const FORWARD_INTERVAL: Millis = Millis(2_000);
 /// It has only requests with true signatures that the next block may have.
 #[derive(Debug, Default)]
 pub(super) struct Pool {
-    waiting: BTreeMap<Hash, Waiting>,
+    waiting: BTreeMap<Hash, PooledRequest>,
     queues: BTreeMap<PublicKey, Queue>,
     arrivals: u64,
     bytes: usize,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct PooledRequest {
     request: Request,
     arrival: u64,
     forward_at: Moment,
@@ -83,8 +83,10 @@ impl Pool {
         let request = request.clone();
         let arrival = self.arrivals;
         let forward_at = now + FORWARD_AFTER;
-        self.waiting
-            .insert(*request.id(), Waiting { request, arrival, forward_at, calls: Vec::new() });
+        self.waiting.insert(
+            *request.id(),
+            PooledRequest { request, arrival, forward_at, calls: Vec::new() },
+        );
     }
 
     /// Lets a call wait for a request in the pool. Returns a call that has to give way.
@@ -96,7 +98,8 @@ impl Pool {
 
     /// Takes a request out, and returns the calls that wait for it.
     pub(super) fn remove(&mut self, request: &Hash) -> Vec<CallId> {
-        let Some(Waiting { request, arrival, calls, .. }) = self.waiting.remove(request) else {
+        let Some(PooledRequest { request, arrival, calls, .. }) = self.waiting.remove(request)
+        else {
             return Vec::new();
         };
         self.bytes -= request.bytes();
@@ -112,7 +115,9 @@ impl Pool {
     /// The requests that no block can have any more.
     pub(super) fn closed(&self, state: &State) -> Vec<Request> {
         let all = self.waiting.values().map(|it| &it.request);
-        all.filter(|it| !matches!(state.standing(it), Standing::Open { .. })).cloned().collect()
+        all.filter(|it| !matches!(state.eligibility(it), Eligibility::Open { .. }))
+            .cloned()
+            .collect()
     }
 
     /// Ends the wait of all calls. The requests stay.
@@ -127,7 +132,7 @@ impl Pool {
             let mut used = 0;
             for (rank, (arrival, request)) in queue.by_arrival.iter().enumerate() {
                 used += request.bytes() as u64;
-                let Standing::Open { quota_left } = state.standing(request) else { continue };
+                let Eligibility::Open { quota_left } = state.eligibility(request) else { continue };
                 if used > quota_left || rank == BLOCK_REQUESTS_MAX {
                     break;
                 }

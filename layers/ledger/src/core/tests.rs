@@ -19,7 +19,7 @@ use quorate_protocol::ids::Revision;
 use quorate_protocol::time::{Millis, Moment};
 
 use super::{CallId, Config, Effect, Event, Input, Machine, ROUND_TIMEOUT, Recovered};
-use crate::caller::{Call, Done, Session, Strength, Task};
+use crate::caller::{Call, Done, LedgerSession, Strength, Task};
 use crate::format::{
     Action, Ask, Decided, Found, Gossip, Height, LedgerFile, Member, Outcome, PublicKey, Reply,
     Request, Rights, Seat, SecretKey, VoteKind,
@@ -77,7 +77,7 @@ struct Stage {
     numbers: BTreeMap<PublicKey, u8>,
     now: Moment,
     hosts: BTreeMap<u8, Host>,
-    sessions: BTreeMap<u8, Session>,
+    sessions: BTreeMap<u8, LedgerSession>,
     clients: Vec<Client>,
     askers: Vec<Option<Asker>>,
     queue: VecDeque<(u8, Event)>,
@@ -92,7 +92,7 @@ impl Stage {
     fn new() -> Self {
         let file =
             LedgerFile::found("test", &key(ADMINISTRATOR), (1..=4).map(member).collect()).unwrap();
-        let session = |by| (by, Session::new(file.clone(), Some(key(by))));
+        let session = |by| (by, LedgerSession::new(file.clone(), Some(key(by))));
         let mut stage = Self {
             sessions: [ADMINISTRATOR, ALICE].map(session).into(),
             file,

@@ -121,7 +121,7 @@ pub struct Applied {
 
 /// Whether the next block may have a request. Its signature is a separate question.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum Eligibility {
     /// Yes, if the writer's requests in it stay within these bytes.
     Open {
         quota_left: u64,
@@ -236,27 +236,27 @@ impl State {
     }
 
     #[must_use]
-    pub fn standing(&self, request: &Request) -> Standing {
+    pub fn eligibility(&self, request: &Request) -> Eligibility {
         let Chain { limits, tip, writers, anchors, seen, .. } = &self.chain;
         if let Some(height) = seen.get(&request.id().short()) {
-            return Standing::Applied(*height);
+            return Eligibility::Applied(*height);
         }
         if request.anchor.height.max(request.since) > tip.height {
-            return Standing::Early;
+            return Eligibility::Early;
         }
         if request.anchor.height.plus(limits.window_blocks) < self.next_height() {
-            return Standing::Refused(Refusal::Expired);
+            return Eligibility::Refused(Refusal::Expired);
         }
         if !anchors.iter().rev().any(|anchor| *anchor == request.anchor) {
-            return Standing::Refused(Refusal::Invalid);
+            return Eligibility::Refused(Refusal::Invalid);
         }
         let Some(writer) = writers.get(&request.writer).filter(|it| it.since == request.since)
         else {
-            return Standing::Refused(Refusal::Outdated);
+            return Eligibility::Refused(Refusal::Outdated);
         };
         match writer.rights.quota_bytes.saturating_sub(writer.used_bytes) {
-            quota_left if quota_left >= request.bytes() as u64 => Standing::Open { quota_left },
-            _ => Standing::Refused(Refusal::OverQuota),
+            quota_left if quota_left >= request.bytes() as u64 => Eligibility::Open { quota_left },
+            _ => Eligibility::Refused(Refusal::OverQuota),
         }
     }
 
@@ -277,8 +277,8 @@ impl State {
             let used = used.entry(request.writer).or_insert(0);
             *used += request.bytes() as u64;
             let is_new = ids.insert(request.id().short());
-            match self.standing(request) {
-                Standing::Open { quota_left } if is_new && *used <= quota_left => {}
+            match self.eligibility(request) {
+                Eligibility::Open { quota_left } if is_new && *used <= quota_left => {}
                 _ => return Err(BlockFlaw::Request),
             }
         }

@@ -37,7 +37,7 @@ pub struct Stored<T> {
 
 /// All keys of one session.
 #[derive(Debug, Default)]
-pub struct Session {
+pub struct MqttSession {
     pub online: Option<Stored<Online>>,
     /// Its `end` is never [`End::Now`].
     pub stored: Option<Stored<SessionRecord>>,
@@ -45,7 +45,7 @@ pub struct Session {
     pub subscriptions: Subscriptions,
 }
 
-impl Session {
+impl MqttSession {
     /// It is done with the log up to this number.
     #[must_use]
     pub fn position(&self) -> u64 {
@@ -87,7 +87,7 @@ pub struct Mirror {
     place: Place,
     /// The keys with an empty event in that revision.
     emptied: BTreeSet<Key>,
-    sessions: BTreeMap<SessionId, Session>,
+    sessions: BTreeMap<SessionId, MqttSession>,
     subscribers: FilterIndex<SessionId>,
     pub(crate) log: Log,
     head: Option<Stored<Head>>,
@@ -165,12 +165,12 @@ impl Mirror {
         self.head.as_ref().map(|head| &head.record)
     }
 
-    pub fn sessions(&self) -> impl Iterator<Item = (&SessionId, &Session)> {
+    pub fn sessions(&self) -> impl Iterator<Item = (&SessionId, &MqttSession)> {
         self.sessions.iter()
     }
 
     #[must_use]
-    pub fn session(&self, id: &SessionId) -> Option<&Session> {
+    pub fn session(&self, id: &SessionId) -> Option<&MqttSession> {
         self.sessions.get(id)
     }
 
@@ -181,7 +181,7 @@ impl Mirror {
     ) -> impl Iterator<Item = &'a Message> + use<'a> {
         let session = self.sessions.get(id);
         let own = id.hash();
-        let mut after = session.map_or(0, Session::position);
+        let mut after = session.map_or(0, MqttSession::position);
         std::iter::from_fn(move || {
             let subscriptions = &session?.subscriptions;
             loop {
@@ -266,7 +266,7 @@ impl Mirror {
     pub(crate) fn recipients<'a>(
         &'a self,
         message: &'a Message,
-    ) -> impl Iterator<Item = (&'a SessionId, &'a Session)> {
+    ) -> impl Iterator<Item = (&'a SessionId, &'a MqttSession)> {
         let subscribed = self
             .subscribers
             .find(&message.content.topic)

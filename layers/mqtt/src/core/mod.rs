@@ -54,7 +54,7 @@ pub use io::{
     Call, Caller, Clock, ConnectionId, Effect, Failure, Hello, Input, LogLimits, PACKET_BYTES_MAX,
     Reply, Request, Version,
 };
-pub use mirror::{Mirror, Session, Stored};
+pub use mirror::{Mirror, MqttSession, Stored};
 pub use subscriptions::{Subscription, Subscriptions};
 
 #[cfg(test)]

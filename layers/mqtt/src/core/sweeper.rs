@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::message::Message;
-use super::mirror::{Mirror, Session};
+use super::mirror::{Mirror, MqttSession};
 use super::records::SessionId;
 
 /// The most messages that one sweep looks at. Each session that it finds for one counts as another.
@@ -27,7 +27,7 @@ impl Sweeper {
     /// A session has stored its position.
     pub(crate) fn moved(&mut self, id: &SessionId, mirror: &Mirror) {
         let Some(kept) = self.kept.get_mut(id) else { return };
-        let position = mirror.session(id).map_or(u64::MAX, Session::position);
+        let position = mirror.session(id).map_or(u64::MAX, MqttSession::position);
         let later = kept.split_off(&position.saturating_add(1));
         let passed = std::mem::replace(kept, later);
         self.doubtful.extend(passed);
@@ -93,6 +93,6 @@ pub(crate) fn needed_by<'a>(
     mirror: &'a Mirror,
     number: u64,
     message: &'a Message,
-) -> impl Iterator<Item = (&'a SessionId, &'a Session)> {
+) -> impl Iterator<Item = (&'a SessionId, &'a MqttSession)> {
     mirror.recipients(message).filter(move |(_, session)| session.position() < number)
 }

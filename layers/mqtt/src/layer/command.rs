@@ -25,7 +25,7 @@ use super::args::{DeviceCommand, NewDevice};
 use crate::core::records::{self, Part, SessionId};
 use crate::devices::{Device, Devices};
 use quorate_cli_common::args::{Format, OperatorArgs};
-use quorate_cli_common::connect::{STATUS_TIMEOUT, Target};
+use quorate_cli_common::connect::{ClusterTarget, STATUS_TIMEOUT};
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{Terminal, escaped, json_line, print_data, print_message, table};
 
@@ -48,7 +48,7 @@ pub fn device(
 }
 
 async fn run(command: DeviceCommand, args: &OperatorArgs, format: Format) -> Result<Code, Failure> {
-    let client = Target::with_login(&args.connect)?.connect(args.timeout).await?;
+    let client = ClusterTarget::with_login(&args.connect)?.connect(args.timeout).await?;
     let admin = Admin { client, timeout: args.timeout, format };
     match command {
         DeviceCommand::Add(new) => admin.add(&new).await?,

@@ -13,7 +13,7 @@ use serde::Serialize;
 
 use super::shards::{Report, Shard, Shards};
 use quorate_cli_common::address::server_address;
-use quorate_cli_common::connect::{STATUS_TIMEOUT, Target};
+use quorate_cli_common::connect::{ClusterTarget, STATUS_TIMEOUT};
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::CommandOutput;
 
@@ -40,7 +40,7 @@ struct AddedJson {
 }
 
 pub(super) async fn add(
-    target: &Target,
+    target: &ClusterTarget,
     addresses: &[String],
     timeout: Duration,
 ) -> Result<CommandOutput, Failure> {
@@ -66,7 +66,7 @@ pub(super) async fn add(
 /// Adds the cluster at these addresses to the shards of `target`, or updates its addresses.
 #[boxed(?Send)]
 pub async fn enter(
-    target: &Target,
+    target: &ClusterTarget,
     addresses: &[String],
     timeout: Duration,
 ) -> Result<Entered, Failure> {
@@ -76,7 +76,7 @@ pub async fn enter(
     let own = site(&shards.first().client).await?;
     // It has no users yet, so it would refuse a login.
     let credentials = Credentials { login: None, ..target.credentials.clone() };
-    let other = Target { credentials, ..Target::plain(addresses, UNREACHABLE) };
+    let other = ClusterTarget { credentials, ..ClusterTarget::plain(addresses, UNREACHABLE) };
     let client =
         other.connect(timeout).await.map_err(|it| it.hint_if(Code::Refused, UNREACHABLE))?;
     let new = site(&client).await?;
@@ -163,7 +163,11 @@ fn sorted(mut addresses: Vec<String>) -> Vec<String> {
 }
 
 /// Waits until the new shard has the map, and the others know it. So a move to it can follow at once.
-async fn wait_joined(target: &Target, id: ShardId, timeout: Duration) -> Result<(), Failure> {
+async fn wait_joined(
+    target: &ClusterTarget,
+    id: ShardId,
+    timeout: Duration,
+) -> Result<(), Failure> {
     let shards = Shards::open(target, timeout).await?;
     let report = shards.get(id)?.wait_for(Report::has_joined).await;
     if !report.is_ok_and(|report| report.has_joined()) {

@@ -31,7 +31,7 @@ const TOLERANCE: u64 = 10;
 /// With a lower mean, in requests per second, the load is noise.
 const LOAD_MIN: u64 = 10;
 
-struct Step {
+struct PlannedMove {
     from: ShardId,
     to: ShardId,
     range: Range,
@@ -84,7 +84,7 @@ pub(super) async fn balance(
         (false, false) => may_ask && ask("Carry it out?")?,
     };
     if is_agreed {
-        for Step { range, to, .. } in &steps {
+        for PlannedMove { range, to, .. } in &steps {
             let keys = moves::carry_out(shards, range, *to).await?;
             print_message(&moves::describe(range, *to, keys));
         }
@@ -94,7 +94,7 @@ pub(super) async fn balance(
         (false, true) => "done",
         (false, false) => "nothing was moved; add --yes to carry out the plan",
     };
-    let step_json = |Step { from, to, range, size }: &Step| {
+    let step_json = |PlannedMove { from, to, range, size }: &PlannedMove| {
         let range = ranges::json(range);
         StepJson { from: from.0, to: to.0, range, keys: size.keys, bytes: size.bytes }
     };
@@ -102,7 +102,7 @@ pub(super) async fn balance(
     Ok(CommandOutput::done(note, PlanJson { moves, carried_out: is_agreed }))
 }
 
-fn show(steps: &[Step]) -> String {
+fn show(steps: &[PlannedMove]) -> String {
     let mut lines = vec![["from", "to", "keys", "size", "range"].map(String::from)];
     lines.extend(steps.iter().map(|it| {
         let (from, to) = (it.from.0.to_string(), it.to.0.to_string());
@@ -125,11 +125,11 @@ async fn weigh(shards: &Shards, survey: &Survey, by: Measure) -> BTreeMap<ShardI
     if is_idle { BTreeMap::new() } else { loads }
 }
 
-async fn plan(shards: &Shards, survey: &Survey, by: Measure) -> Result<Vec<Step>, Failure> {
+async fn plan(shards: &Shards, survey: &Survey, by: Measure) -> Result<Vec<PlannedMove>, Failure> {
     let weights = weigh(shards, survey, by).await;
     let owned = survey.reports.iter().map(|(id, it)| (*id, it.status.owned.clone().into()));
     let mut unplanned: BTreeMap<ShardId, VecDeque<Range>> = owned.collect();
-    let mut steps: Vec<Step> = Vec::new();
+    let mut steps: Vec<PlannedMove> = Vec::new();
     for (from, to, amount) in transfers(&weights) {
         let source = &survey.reports[&from];
         let wanted = match by {
@@ -153,7 +153,7 @@ async fn plan(shards: &Shards, survey: &Survey, by: Measure) -> Result<Vec<Step>
                 }
                 None => range,
             };
-            steps.push(Step { from, to, range, size });
+            steps.push(PlannedMove { from, to, range, size });
         }
     }
     for (id, target) in &survey.reports {

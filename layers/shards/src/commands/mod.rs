@@ -24,7 +24,7 @@ use quorate_client::router::ShardId;
 use quorate_transport::boxed;
 
 use quorate_cli_common::args::{Format, OperatorArgs};
-use quorate_cli_common::connect::Target;
+use quorate_cli_common::connect::ClusterTarget;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{CommandOutput, print_data, print_message};
 use shards::Shards;
@@ -39,7 +39,7 @@ pub async fn run(
     args: &OperatorArgs,
     format: Format,
 ) -> Result<Code, Failure> {
-    let target = Target::with_login(&args.connect)?;
+    let target = ClusterTarget::with_login(&args.connect)?;
     let open = || Shards::open(&target, args.timeout);
     let output: CommandOutput = match command {
         ShardCommand::List => list::list(&open().await?).await?,

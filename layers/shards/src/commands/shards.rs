@@ -15,7 +15,7 @@ use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::steward::ShardStatus;
 use quorate_protocol::shard::ShardMap;
 
-use quorate_cli_common::connect::{STATUS_TIMEOUT, Target};
+use quorate_cli_common::connect::{ClusterTarget, STATUS_TIMEOUT};
 use quorate_cli_common::exit::{Code, Failure};
 
 /// The pause between two looks at a shard.
@@ -55,7 +55,7 @@ pub(super) struct Survey {
 }
 
 impl Shards {
-    pub(super) async fn open(target: &Target, timeout: Duration) -> Result<Self, Failure> {
+    pub(super) async fn open(target: &ClusterTarget, timeout: Duration) -> Result<Self, Failure> {
         let client = target.connect(timeout).await?.pinned();
         let mut entry = Shard::new(ShardId::FIRST, &target.addresses, client, timeout);
         let status = match entry.look().await {

@@ -43,4 +43,4 @@ pub use command::{PostgresSink, SinkCommand, run};
 pub use error::Error;
 pub use metrics::{METRICS_PORT, Metrics};
 pub use sink::{Config, Sink};
-pub use target::Target;
+pub use target::DatabaseTarget;

@@ -14,8 +14,8 @@ use crate::database::{Advance, Stored};
 use crate::error::{Error, Fault};
 use crate::patience::Patience;
 use crate::position::Position;
-use crate::source::Source;
-use crate::target::{Connection, Target};
+use crate::source::SourceCluster;
+use crate::target::{Connection, DatabaseTarget};
 
 /// A user may add columns of their own, so the copy names ours.
 const CHANGES: &str = "cluster, history, revision, ordinal, time, author, kind, key, key_text, value, \
@@ -29,7 +29,7 @@ const IS_ACTIVE: &str =
 
 /// A snapshot of a sibling that is ahead of us.
 pub(crate) struct Sibling<'a> {
-    pub(crate) target: &'a Target,
+    pub(crate) target: &'a DatabaseTarget,
     connection: Connection,
     patience: Patience,
     cluster: ClusterId,
@@ -42,9 +42,9 @@ pub(crate) struct Sibling<'a> {
 ///
 /// A recorded gap stays for ever. So while a sibling that might close it cannot be read, this fails.
 pub(crate) async fn choose<'a>(
-    targets: &'a [Target],
+    targets: &'a [DatabaseTarget],
     ours: &Stored,
-    source: &Source,
+    source: &SourceCluster,
     patience: Patience,
 ) -> Result<Option<Sibling<'a>>, Fault> {
     let mut ahead = Vec::new();
@@ -66,9 +66,9 @@ pub(crate) async fn choose<'a>(
 
 impl<'a> Sibling<'a> {
     async fn open(
-        target: &'a Target,
+        target: &'a DatabaseTarget,
         ours: &Stored,
-        source: &Source,
+        source: &SourceCluster,
         patience: Patience,
     ) -> Result<Option<Self>, Fault> {
         let connection = target.connect(patience).await?;
@@ -160,7 +160,7 @@ impl<'a> Sibling<'a> {
 }
 
 /// Whether a sibling's positions mean the same as ours. While we adopt a cluster, it may have the old one or the new one.
-fn counts_alike(theirs: &Stored, ours: &Stored, source: &Source) -> Result<bool, Fault> {
+fn counts_alike(theirs: &Stored, ours: &Stored, source: &SourceCluster) -> Result<bool, Fault> {
     let adoptions = theirs.position.adoptions();
     if theirs.cluster == source.cluster {
         Ok(adoptions == source.adoptions || ours.position == Position::START)
@@ -177,7 +177,7 @@ fn counts_alike(theirs: &Stored, ours: &Stored, source: &Source) -> Result<bool,
 }
 
 /// Says that a fault is a sibling's, and not one of our own database.
-fn blame(target: &Target, fault: Fault) -> Fault {
+fn blame(target: &DatabaseTarget, fault: Fault) -> Fault {
     match fault {
         Fault::DatabaseAway(why) | Fault::DatabaseRefuses(why) | Fault::DiskFull(why) => {
             Fault::SiblingAway(format!("{target}: {why}"))

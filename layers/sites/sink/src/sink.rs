@@ -21,8 +21,8 @@ use crate::position::{Position, Tail};
 use crate::report::Report;
 use crate::row::Row;
 use crate::sibling;
-use crate::source::{self, Batch, Source};
-use crate::target::{Connection, Target};
+use crate::source::{self, Batch, SourceCluster};
+use crate::target::{Connection, DatabaseTarget};
 
 /// The pause after a failed attempt. It doubles until the sink works again.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -40,10 +40,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// What a sink does.
 #[derive(Clone, Debug)]
 pub struct Config {
-    pub database: Target,
+    pub database: DatabaseTarget,
     pub prefix: Key,
     /// Databases of other sinks, for changes that the cluster no longer has.
-    pub siblings: Vec<Target>,
+    pub siblings: Vec<DatabaseTarget>,
     /// The field of a JSON object that has the device's time.
     pub time_field: Option<String>,
     /// Older changes are deleted.
@@ -135,7 +135,7 @@ impl Sink {
         loop {
             // In this order, the position is never ahead of the cluster, even if another sink writes.
             let stored = patience.wait(Stored::read(&connection.client)).await?;
-            let mut source = Source::read(&self.client, &self.range()).await?;
+            let mut source = SourceCluster::read(&self.client, &self.range()).await?;
             let Some(stored) = stored else {
                 let client = &mut connection.client;
                 let prefix = &self.config.prefix;
@@ -169,7 +169,7 @@ impl Sink {
         &self,
         stored: &Stored,
         tail: Tail,
-        source: &Source,
+        source: &SourceCluster,
     ) -> Result<Option<String>, Fault> {
         const ROLLED_BACK: &str = "if the cluster was put back to an older state";
         let position = stored.position;
@@ -193,7 +193,7 @@ impl Sink {
             return Ok(None);
         }
         // A new history may have begun since `source` was read.
-        if Source::read(&self.client, &range).await?.history != source.history {
+        if SourceCluster::read(&self.client, &range).await?.history != source.history {
             return Err(Fault::Overtaken);
         }
         Ok(Some(format!(
@@ -207,7 +207,7 @@ impl Sink {
         &mut self,
         connection: &Connection,
         stored: &Stored,
-        source: &Source,
+        source: &SourceCluster,
     ) -> Result<(), Fault> {
         let position = stored.position;
         let losses = self.patience().wait(database::count_losses(&connection.client)).await?;
@@ -231,7 +231,7 @@ impl Sink {
         &mut self,
         connection: &mut Connection,
         stored: &Stored,
-        source: &Source,
+        source: &SourceCluster,
     ) -> Result<(), Fault> {
         let after = stored.position;
         let patience = self.patience();
@@ -285,7 +285,7 @@ impl Sink {
         &mut self,
         connection: Connection,
         tail: Tail,
-        (position, source): (Position, &Source),
+        (position, source): (Position, &SourceCluster),
     ) -> Result<(), Fault> {
         let (sender, batches) = mpsc::channel(BATCHES_MAX);
         let client = self.client.clone();
@@ -309,7 +309,7 @@ impl Sink {
         &mut self,
         mut connection: Connection,
         mut batches: mpsc::Receiver<Result<Batch, Fault>>,
-        (mut position, source): (Position, &Source),
+        (mut position, source): (Position, &SourceCluster),
     ) -> Result<(), Fault> {
         let patience = self.patience();
         let mut received = Vec::new();
@@ -400,7 +400,7 @@ fn merge(received: impl Iterator<Item = Result<Batch, Fault>>) -> (Option<Batch>
 async fn check_history(
     client: &Router,
     range: &Range,
-    mut known: Source,
+    mut known: SourceCluster,
     metrics: &Metrics,
 ) -> Fault {
     loop {
@@ -413,7 +413,7 @@ async fn check_history(
             return Fault::Overtaken;
         }
         if epoch != known.epoch {
-            match Source::read(client, range).await {
+            match SourceCluster::read(client, range).await {
                 Ok(source) if source.history != known.history => return Fault::Overtaken,
                 Ok(source) => known = source,
                 Err(_) => {}

@@ -33,7 +33,7 @@ const EMPTY: Revision = Revision(1);
 
 /// What a cluster has at one moment.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Source {
+pub(crate) struct SourceCluster {
     pub(crate) cluster: ClusterId,
     pub(crate) epoch: Epoch,
     pub(crate) history: u64,
@@ -92,7 +92,7 @@ pub(crate) async fn newest(client: &Router) -> Result<(Epoch, Revision), Error> 
     Ok((applied.epoch, result.revision))
 }
 
-impl Source {
+impl SourceCluster {
     pub(crate) async fn read(client: &Router, range: &Range) -> Result<Self, Fault> {
         // If a new history begins after this read, `oldest` is too low, and the next read says so.
         let oldest = oldest(client, range).await?;
@@ -213,7 +213,7 @@ mod tests {
     #[test]
     fn a_position_continues_only_in_its_own_history() {
         let at = |history, revision| Position { history, revision: Revision(revision) };
-        let source = |oldest| Source {
+        let source = |oldest| SourceCluster {
             cluster: ClusterId(7),
             epoch: Epoch(3),
             history: 2,
@@ -226,7 +226,7 @@ mod tests {
         assert!(!source(10).continues(at(1, 15)));
         assert!(!source(10).continues(Position::START));
         assert!(source(1).continues(Position::START));
-        let adopted = Source { adoptions: 1, ..source(10) };
+        let adopted = SourceCluster { adoptions: 1, ..source(10) };
         assert!(!adopted.continues(at(2, 15)) && adopted.continues(at(1_000_002, 15)));
     }
 }

@@ -33,7 +33,7 @@ const SESSION: &str =
 
 /// A database. It holds no password, so it can be shown.
 #[derive(Clone, Debug)]
-pub struct Target {
+pub struct DatabaseTarget {
     config: Config,
     tls: TlsOptions,
     host: String,
@@ -57,7 +57,7 @@ struct TlsParameters {
     key: Option<String>,
 }
 
-impl FromStr for Target {
+impl FromStr for DatabaseTarget {
     type Err = Error;
 
     /// An error never quotes the URL, which may have a password.
@@ -66,7 +66,7 @@ impl FromStr for Target {
     }
 }
 
-impl Target {
+impl DatabaseTarget {
     fn parse(url: &str) -> Result<Self, String> {
         const FORM: &str = "write it as postgres://USER@HOST:PORT/DATABASE";
         if !url.starts_with("postgres://") && !url.starts_with("postgresql://") {
@@ -140,7 +140,7 @@ impl Target {
     }
 }
 
-impl fmt::Display for Target {
+impl fmt::Display for DatabaseTarget {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}/{}", self.host, self.port, self.database)
     }
@@ -224,7 +224,7 @@ mod tests {
             "host=localhost password=hunter2",
         ];
         for url in urls {
-            let why = url.parse::<Target>().unwrap_err().to_string();
+            let why = url.parse::<DatabaseTarget>().unwrap_err().to_string();
             assert!(!why.contains("hunter2"), "{why}");
         }
     }

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use quorate_disk::{DirError, Owner};
 use serde::{Deserialize, Serialize};
 
-use crate::segment::{MARK_BYTES, Mark, Place, records};
+use crate::segment::{MARK_BYTES, Mark, SegmentPosition, records};
 
 const OWNER: Owner = Owner { role: "spool", file: "spool", lock: "lock" };
 pub const DONE: &str = "done";
@@ -128,8 +128,8 @@ impl Segment {
     }
 
     /// The place after line `number`, or after the last readable line if that comes first.
-    pub fn seek(&self, number: u64) -> io::Result<Place> {
-        let first = Place::first(self.before);
+    pub fn seek(&self, number: u64) -> io::Result<SegmentPosition> {
+        let first = SegmentPosition::first(self.before);
         let bytes = self.read(first.offset, u64::MAX)?;
         let places = records(&bytes, first).map(|(place, _)| place);
         Ok(places.take_while(|place| place.mark.number <= number).last().unwrap_or(first))

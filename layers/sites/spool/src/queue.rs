@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use quorate_disk::RecordFile;
 
 use crate::files::{self, DAMAGED, DONE, Segment};
-use crate::segment::{LINE_BYTES_MAX, Mark, Place, RECORD_HEAD_BYTES, records};
+use crate::segment::{LINE_BYTES_MAX, Mark, RECORD_HEAD_BYTES, SegmentPosition, records};
 
 /// The size at which a new segment begins. A small spool has smaller ones, so that it has at least [`SEGMENTS_MIN`].
 const SEGMENT_BYTES_MAX: u64 = 1 << 20;
@@ -24,7 +24,7 @@ const BATCH_BYTES_MAX: u64 = 128 << 10;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Line {
     /// The place after it.
-    pub place: Place,
+    pub place: SegmentPosition,
     pub bytes: Vec<u8>,
 }
 
@@ -37,7 +37,7 @@ pub struct Queue {
     /// The newest durable line. It ends the newest segment.
     last: Mark,
     /// After the last line that no longer waits. Always in the oldest segment.
-    done: Place,
+    done: SegmentPosition,
     done_file: File,
     /// How many lines were dropped, refused or damaged since the start.
     left_out: u64,
@@ -76,7 +76,7 @@ impl Queue {
             dir: dir.to_owned(),
             bytes_max,
             last,
-            done: Place::first(segments[0].before),
+            done: SegmentPosition::first(segments[0].before),
             done_file: options.open(dir.join(DONE))?,
             segments,
             left_out: 0,
@@ -154,7 +154,7 @@ impl Queue {
     }
 
     /// The lines up to `place` no longer wait. They may have been dropped since they were read.
-    pub fn finish(&mut self, place: Place) -> io::Result<()> {
+    pub fn finish(&mut self, place: SegmentPosition) -> io::Result<()> {
         if place.mark.number <= self.done.mark.number {
             return Ok(());
         }
@@ -162,15 +162,15 @@ impl Queue {
     }
 
     /// The place after line `number`, which is from `done` to `last`. If that line is damaged, the next place that is known.
-    pub fn find(&self, number: u64) -> io::Result<Place> {
+    pub fn find(&self, number: u64) -> io::Result<SegmentPosition> {
         let index = self.segments.partition_point(|segment| segment.before.number <= number) - 1;
         let place = self.segments[index].seek(number)?;
         if place.mark.number == number {
             return Ok(place);
         }
         Ok(match self.segments.get(index + 1) {
-            Some(next) => Place::first(next.before),
-            None => Place { mark: self.last, offset: self.segments[index].bytes },
+            Some(next) => SegmentPosition::first(next.before),
+            None => SegmentPosition { mark: self.last, offset: self.segments[index].bytes },
         })
     }
 
@@ -179,7 +179,7 @@ impl Queue {
         if self.segments.len() == 1 {
             self.begin_segment()?;
         }
-        let next = Place::first(self.segments[1].before);
+        let next = SegmentPosition::first(self.segments[1].before);
         let (from, to) = (self.done.mark.number + 1, next.mark.number);
         (self.warn)(&format!("lines {from} to {to} are dropped: {why}"));
         self.left_out += next.mark.number - self.done.mark.number;
@@ -203,14 +203,14 @@ impl Queue {
         self.advance(self.done)
     }
 
-    fn advance(&mut self, place: Place) -> io::Result<()> {
+    fn advance(&mut self, place: SegmentPosition) -> io::Result<()> {
         assert!(place.mark.number <= self.last.number, "only durable lines are published");
         self.done = place;
         while let Some(next) = self.segments.get(1)
             && next.before.number <= place.mark.number
         {
             if next.before.number == place.mark.number {
-                self.done = Place::first(next.before);
+                self.done = SegmentPosition::first(next.before);
             }
             fs::remove_file(&self.segments[0].path)?;
             self.segments.pop_front();

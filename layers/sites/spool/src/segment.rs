@@ -71,12 +71,12 @@ impl Mark {
 
 /// A place in a segment: just after the line of `mark`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct SegmentPosition {
     pub mark: Mark,
     pub offset: u64,
 }
 
-impl Place {
+impl SegmentPosition {
     /// Before the first record of the segment that begins with `mark`.
     pub fn first(mark: Mark) -> Self {
         Self { mark, offset: MARK_BYTES as u64 }
@@ -85,7 +85,10 @@ impl Place {
 
 /// The lines in `bytes`, which begin at `from`, each with the place after it. Ends at the first record that is
 /// incomplete or damaged.
-pub fn records(mut bytes: &[u8], mut from: Place) -> impl Iterator<Item = (Place, &[u8])> {
+pub fn records(
+    mut bytes: &[u8],
+    mut from: SegmentPosition,
+) -> impl Iterator<Item = (SegmentPosition, &[u8])> {
     std::iter::from_fn(move || {
         let (sum, rest) = bytes.split_first_chunk()?;
         let (length, rest) = rest.split_first_chunk()?;
@@ -95,7 +98,8 @@ pub fn records(mut bytes: &[u8], mut from: Place) -> impl Iterator<Item = (Place
         if mark.sum != u32::from_le_bytes(*sum) || mark.time_us <= from.mark.time_us {
             return None;
         }
-        from = Place { mark, offset: from.offset + (RECORD_HEAD_BYTES + line.len()) as u64 };
+        from =
+            SegmentPosition { mark, offset: from.offset + (RECORD_HEAD_BYTES + line.len()) as u64 };
         bytes = rest;
         Some((from, line))
     })

@@ -31,12 +31,12 @@ pub(super) struct Unwatched;
 
 impl Probe for Unwatched {}
 
-pub(super) struct Source {
+pub(super) struct TestSource {
     driver: Driver,
     entries: Vec<Entry>,
 }
 
-impl Source {
+impl TestSource {
     /// A node at which this observer has checked in.
     pub(super) fn new(args: &mut Args<'_>, report: ObserverReport) -> ScriptResult<Self> {
         let ids = entry_ids(args)?;

@@ -13,7 +13,7 @@ use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::{ClusterId, DiskId, Epoch, Index, NodeId};
 use quorate_store::Store;
 
-use super::super::directory::Directory;
+use super::super::directory::DataDirectory;
 use super::{OpenFailed, Opened, open};
 use crate::checkpoint::Writer;
 use crate::log::disk::{DiskLog, DiskOptions, SEGMENT_BYTES_MIN};
@@ -59,7 +59,7 @@ fn save(dir: &Path, disk_id: DiskId, through: u64) {
 fn node() -> tempfile::TempDir {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path();
-    let mut directory = Directory::open(NODE, dir, DISK_ID).unwrap();
+    let mut directory = DataDirectory::open(NODE, dir, DISK_ID).unwrap();
     directory.identify(ClusterId(9), NodeId(3)).unwrap();
     let mut log = open_log(dir);
     let coordinator = NodeId(1);
@@ -94,7 +94,7 @@ fn tree(dir: &Path) -> BTreeMap<PathBuf, (Vec<u8>, std::time::SystemTime)> {
 
 /// Starts as a node would.
 fn try_start(dir: &Path) -> Result<Opened, OpenFailed> {
-    let directory = Directory::open(NODE, dir, DiskId(99)).unwrap();
+    let directory = DataDirectory::open(NODE, dir, DiskId(99)).unwrap();
     open(directory, SEGMENT_BYTES_MIN)
 }
 
@@ -158,7 +158,7 @@ fn a_log_that_is_gone_marks_the_node() {
 #[test]
 fn a_log_that_was_never_begun_is_no_loss() {
     let root = tempfile::tempdir().unwrap();
-    drop(Directory::open(NODE, root.path(), DISK_ID).unwrap());
+    drop(DataDirectory::open(NODE, root.path(), DISK_ID).unwrap());
     for _ in 0..2 {
         assert!(!start(root.path()).found.log.meta.lost_data, "nobody was promised anything");
     }

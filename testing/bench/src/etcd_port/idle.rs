@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 
 use super::cluster::{Cluster, ENDPOINTS, KEYS, Program, TIMEOUT};
 use super::table::Table;
-use super::watches::{Target, Watches};
+use super::watches::{WatchTarget, Watches};
 use crate::load::{Action, Load, Times};
 
 pub(super) const NAME: &str = "idle";
@@ -82,9 +82,9 @@ pub(super) async fn measure(program: &Program, plan: Plan, table: &mut Table) ->
 }
 
 /// Watches sort between the keys of the load, but match neither these nor each other.
-fn target(number: usize) -> Target {
+fn target(number: usize) -> WatchTarget {
     let key = format!("key-{:05}/{number}/", number % KEYS);
-    Target { key, is_prefix: number.is_multiple_of(PREFIX_EVERY) }
+    WatchTarget { key, is_prefix: number.is_multiple_of(PREFIX_EVERY) }
 }
 
 async fn put_rate(cluster: &mut Cluster, times: Times) -> Result<f64> {

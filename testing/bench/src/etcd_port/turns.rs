@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use super::cluster::{Cluster, ENDPOINTS, Program, TIMEOUT};
 use super::table::Table;
-use super::watches::{Target, Watches};
+use super::watches::{WatchTarget, Watches};
 use crate::data::Rng;
 use crate::load::{Action, Load, Times};
 
@@ -113,7 +113,7 @@ async fn latency(cluster: &mut Cluster, action: Action, times: Times) -> Result<
 /// One client puts to the watched key. It waits until every watcher has the event, so no program gains by falling
 /// behind and sending several events in one response. The processor time includes the puts.
 async fn events(cluster: &Cluster, plan: Plan) -> Result<Figures> {
-    let targets = vec![Target { key: WATCHED_KEY.to_owned(), is_prefix: false }; WATCHERS];
+    let targets = vec![WatchTarget { key: WATCHED_KEY.to_owned(), is_prefix: false }; WATCHERS];
     let mut watches = Watches::create(cluster, &targets, plan.streams).await?;
     ensure!(watches.created() == WATCHERS, "only {} watches were created", watches.created());
     let mut clients = Vec::new();

@@ -21,7 +21,7 @@ const CREATE_BATCH: usize = 100;
 
 /// What one watch is about.
 #[derive(Clone, Debug)]
-pub(super) struct Target {
+pub(super) struct WatchTarget {
     pub(super) key: String,
     pub(super) is_prefix: bool,
 }
@@ -46,7 +46,7 @@ impl Watches {
     /// Deals the watches out to the streams, and creates as many as [`CREATE_TIMEOUT`] allows.
     pub(super) async fn create(
         cluster: &Cluster,
-        targets: &[Target],
+        targets: &[WatchTarget],
         streams: usize,
     ) -> Result<Self> {
         let mut clients = Vec::new();
@@ -98,7 +98,7 @@ impl Watches {
     }
 }
 
-impl Target {
+impl WatchTarget {
     fn options(&self) -> Option<WatchOptions> {
         self.is_prefix.then(|| WatchOptions::new().with_prefix())
     }
@@ -107,7 +107,7 @@ impl Target {
 /// Creates watches on one stream, and then counts their events until it fails.
 async fn follow(
     mut client: Client,
-    targets: &[Target],
+    targets: &[WatchTarget],
     deadline: Instant,
     progress: &watch::Sender<Progress>,
 ) -> Result<()> {

@@ -37,7 +37,7 @@ pub(crate) struct ZooKeeper {
 }
 
 impl Store for ZooKeeper {
-    type Connection = Session;
+    type Connection = ZooKeeperSession;
 
     const NAME: &'static str = "zookeeper";
 
@@ -91,9 +91,9 @@ impl Store for ZooKeeper {
         &mut self.processes
     }
 
-    async fn connect(&self) -> Result<Session> {
+    async fn connect(&self) -> Result<ZooKeeperSession> {
         let pipe = open_session(self.ports[self.leader().await?]).await?;
-        Ok(Session { pipe, ports: self.ports.clone() })
+        Ok(ZooKeeperSession { pipe, ports: self.ports.clone() })
     }
 
     async fn leader(&self) -> Result<usize> {
@@ -162,12 +162,12 @@ async fn read_welcome(stream: &mut TcpStream) -> Result<()> {
 
 /// A session, and the ports of all servers for a reconnect.
 #[derive(Clone)]
-pub(crate) struct Session {
+pub(crate) struct ZooKeeperSession {
     pipe: Pipe<Jute>,
     ports: Vec<u16>,
 }
 
-impl Connection for Session {
+impl Connection for ZooKeeperSession {
     async fn create(&mut self, key: &str, value: Bytes) -> Result<()> {
         let mut body = request(CREATE, key);
         put_bytes(&mut body, &value);

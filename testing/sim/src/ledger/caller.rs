@@ -1,6 +1,6 @@
 //! A client, and what it asks for.
 
-use quorate_ledger::caller::{Call, Session, Strength, Task};
+use quorate_ledger::caller::{Call, LedgerSession, Strength, Task};
 use quorate_ledger::format::{Action, Receipt, Rights, Seat, SecretKey, WatchQuery};
 use quorate_protocol::command::{
     Compare, Get, Operation, Range, Relation, Target, Txn, WatchPosition,
@@ -24,7 +24,7 @@ pub(super) enum Role {
 #[derive(Debug)]
 pub(super) struct Caller {
     pub(super) role: Role,
-    pub(super) session: Session,
+    pub(super) session: LedgerSession,
     pub(super) side: u8,
     pub(super) pending: Option<Pending>,
     /// When its next wake-up is queued for.
@@ -54,7 +54,7 @@ impl Caller {
     pub(super) fn new(plan: &Plan, role: Role, key: Option<&SecretKey>) -> Self {
         Self {
             role,
-            session: Session::new(plan.file.clone(), key.cloned()),
+            session: LedgerSession::new(plan.file.clone(), key.cloned()),
             side: 0,
             pending: None,
             wake_at: None,

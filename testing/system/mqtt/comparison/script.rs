@@ -19,7 +19,7 @@ const QOS: [QoS; 3] = [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce];
 const PACKET_BYTES_MAX: u32 = 400;
 
 #[derive(Clone, Debug)]
-pub(super) enum Step {
+pub(super) enum ScriptStep {
     /// If the client has a connection, this takes it over.
     Connect {
         gateway: usize,
@@ -85,7 +85,7 @@ impl Script {
     }
 
     /// The next step, and which client takes it.
-    pub(super) fn next(&mut self) -> (usize, Step) {
+    pub(super) fn next(&mut self) -> (usize, ScriptStep) {
         let client = self.below(CLIENTS);
         let Some(online) = self.online[client].clone() else {
             // So that messages pile up for it.
@@ -101,11 +101,11 @@ impl Script {
             36..39 => self.unsubscribe(),
             39..42 => self.connect(client),
             42..45 => self.disconnect(&online),
-            45..47 => Step::HangUp,
+            45..47 => ScriptStep::HangUp,
             47..49 => self.violate(online.version),
             _ => self.withhold(),
         };
-        if matches!(step, Step::Disconnect(_) | Step::HangUp | Step::Violate(_)) {
+        if matches!(step, ScriptStep::Disconnect(_) | ScriptStep::HangUp | ScriptStep::Violate(_)) {
             self.online[client] = None;
         }
         (client, step)
@@ -128,7 +128,7 @@ impl Script {
         NonZeroU16::new(self.count).unwrap()
     }
 
-    fn connect(&mut self, client: usize) -> Step {
+    fn connect(&mut self, client: usize) -> ScriptStep {
         let version = self.pick(self.versions);
         let old = self.online[client].take();
         // Mosquitto drops the will if a takeover resumes the session.
@@ -144,7 +144,7 @@ impl Script {
         let has_will = connect.last_will.is_some();
         self.is_new[client] = true;
         self.online[client] = Some(Online { version, has_will, is_stored, aliases: Vec::new() });
-        Step::Connect { gateway: self.below(3), version, connect: Box::new(connect) }
+        ScriptStep::Connect { gateway: self.below(3), version, connect: Box::new(connect) }
     }
 
     fn will(&mut self) -> v5::LastWill {
@@ -176,11 +176,11 @@ impl Script {
         }
     }
 
-    fn publish(&mut self, client: usize) -> Step {
+    fn publish(&mut self, client: usize) -> ScriptStep {
         let qos = self.pick(&QOS);
         let messages =
             (0..self.pick(&[1, 1, 1, 2, 5])).map(|_| self.message(client, qos)).collect();
-        Step::Publish { messages, repeats: qos == QoS::ExactlyOnce && self.one_in(3) }
+        ScriptStep::Publish { messages, repeats: qos == QoS::ExactlyOnce && self.one_in(3) }
     }
 
     fn message(&mut self, client: usize, qos: QoS) -> Publish {
@@ -210,7 +210,7 @@ impl Script {
         }
     }
 
-    fn subscribe(&mut self, client: usize) -> Step {
+    fn subscribe(&mut self, client: usize) -> ScriptStep {
         let first = self.below(FILTERS.len());
         let filters = (first..first + self.pick(&[1, 1, 2])).map(|at| at % FILTERS.len());
         // Mosquitto keeps two options of a subscription that is replaced. So they never change, and are off if the
@@ -225,31 +225,35 @@ impl Script {
             };
             (FILTERS[at].into(), options)
         });
-        Step::Subscribe(v5::Subscribe {
+        ScriptStep::Subscribe(v5::Subscribe {
             topic_filters: topic_filters.collect(),
             id: NonZeroU32::new(self.pick(&[0, 0, 1, 2, 300, 268_435_455])),
             ..subscribe("", QoS::AtMostOnce)
         })
     }
 
-    fn unsubscribe(&mut self) -> Step {
+    fn unsubscribe(&mut self) -> ScriptStep {
         let topic_filters = (0..self.pick(&[1, 4])).map(|_| self.pick(&FILTERS).into()).collect();
         let packet_id = self.next_id();
-        Step::Unsubscribe(v5::Unsubscribe { packet_id, user_properties: Vec::new(), topic_filters })
+        ScriptStep::Unsubscribe(v5::Unsubscribe {
+            packet_id,
+            user_properties: Vec::new(),
+            topic_filters,
+        })
     }
 
-    fn disconnect(&mut self, online: &Online) -> Step {
+    fn disconnect(&mut self, online: &Online) -> ScriptStep {
         use DisconnectReasonCode::{DisconnectWithWillMessage, NormalDisconnection};
         let reason =
             self.pick(&[NormalDisconnection, NormalDisconnection, DisconnectWithWillMessage]);
         let expiry_s = self.pick(&[None, None, Some(0), Some(7_200)]).filter(|_| online.is_stored);
-        Step::Disconnect(v5::Disconnect {
+        ScriptStep::Disconnect(v5::Disconnect {
             session_expiry_interval_secs: expiry_s,
             ..v5::Disconnect::new(reason)
         })
     }
 
-    fn violate(&mut self, version: Version) -> Step {
+    fn violate(&mut self, version: Version) -> ScriptStep {
         // The first byte, what comes before the properties of version 5, and what comes after them.
         let both: [(u8, &[u8], &[u8]); 11] = [
             (0x30, b"\0\x03a/#", b"a wildcard in a topic"),
@@ -273,13 +277,13 @@ impl Script {
             Version::V5 if self.one_in(4) => (0x30, self.pick(&only_5).to_vec()),
             Version::V5 => (first, [before, &[0], after].concat()),
         };
-        Step::Violate([vec![first, body.len() as u8], body].concat())
+        ScriptStep::Violate([vec![first, body.len() as u8], body].concat())
     }
 
-    fn withhold(&mut self) -> Step {
+    fn withhold(&mut self) -> ScriptStep {
         let version = self.pick(self.versions);
         let receive_max = NonZeroU16::new(self.pick(&[0, 2, 3])).filter(|_| version == Version::V5);
-        Step::Withhold(Withhold {
+        ScriptStep::Withhold(Withhold {
             gateways: [self.below(3), self.below(3)],
             version,
             qos: self.pick(&QOS[1..]),

@@ -9,7 +9,7 @@ use rmqtt_codec::types::{Publish, QoS};
 use rmqtt_codec::v5::{self, Packet};
 
 use super::peer::{MARKER, Peer};
-use super::script::{CLIENTS, Step, Withhold};
+use super::script::{CLIENTS, ScriptStep, Withhold};
 use crate::stored::Stored;
 
 const WITHHOLDER: &str = "withholder";
@@ -42,13 +42,13 @@ impl<'a> Side<'a> {
     }
 
     /// Takes a step, and waits for all that follows from it. Returns a line for each packet that a client got.
-    pub(super) async fn take(&mut self, client: usize, step: &Step) -> Vec<String> {
+    pub(super) async fn take(&mut self, client: usize, step: &ScriptStep) -> Vec<String> {
         let mut lines = self.act(client, step.clone()).await;
         self.settle().await;
         for (at, peer) in self.peers.iter_mut().enumerate() {
             let Some(peer) = peer else { continue };
             let mut messages = std::mem::take(&mut peer.messages);
-            if matches!(step, Step::Subscribe(_)) {
+            if matches!(step, ScriptStep::Subscribe(_)) {
                 // Retained messages have no order.
                 messages.sort_by_key(describe);
             } else {
@@ -56,7 +56,7 @@ impl<'a> Side<'a> {
                 // Only messages of one QoS have an order. We keep that of QoS 1 and 2, too.
                 messages.sort_by_key(|message| message.qos != QoS::AtMostOnce);
             }
-            if at == client && matches!(step, Step::Connect { .. }) && self.has_qos_0[at] {
+            if at == client && matches!(step, ScriptStep::Connect { .. }) && self.has_qos_0[at] {
                 // Mosquitto has not kept the copies for subscriptions with QoS 0. Our one copy stands for those, too.
                 for message in &mut messages {
                     message.retain = false;
@@ -70,9 +70,9 @@ impl<'a> Side<'a> {
     }
 
     /// Returns what connections got that have ended.
-    async fn act(&mut self, client: usize, step: Step) -> Vec<String> {
+    async fn act(&mut self, client: usize, step: ScriptStep) -> Vec<String> {
         let id = format!("client-{client}");
-        if let Step::Connect { gateway, version, connect } = step {
+        if let ScriptStep::Connect { gateway, version, connect } = step {
             let old = self.peers[client].take();
             if old.is_some() && !connect.clean_start {
                 self.wait_for_progress(&id).await;
@@ -85,24 +85,25 @@ impl<'a> Side<'a> {
             };
         }
         let peer = self.peers[client].as_mut().unwrap();
-        let ends = matches!(step, Step::Disconnect(_) | Step::HangUp | Step::Violate(_));
+        let ends =
+            matches!(step, ScriptStep::Disconnect(_) | ScriptStep::HangUp | ScriptStep::Violate(_));
         match step {
-            Step::Connect { .. } => unreachable!("it has returned"),
-            Step::Disconnect(disconnect) => peer.send(Packet::Disconnect(disconnect)).await,
-            Step::HangUp => peer.hang_up(),
-            Step::Violate(bytes) => peer.client.send_bytes(&bytes).await.unwrap(),
-            Step::Publish { messages, repeats } => publish(peer, messages, repeats).await,
-            Step::Subscribe(subscribe) => {
+            ScriptStep::Connect { .. } => unreachable!("it has returned"),
+            ScriptStep::Disconnect(disconnect) => peer.send(Packet::Disconnect(disconnect)).await,
+            ScriptStep::HangUp => peer.hang_up(),
+            ScriptStep::Violate(bytes) => peer.client.send_bytes(&bytes).await.unwrap(),
+            ScriptStep::Publish { messages, repeats } => publish(peer, messages, repeats).await,
+            ScriptStep::Subscribe(subscribe) => {
                 let mut options = subscribe.topic_filters.iter().map(|(_, options)| options);
                 self.has_qos_0[client] |= options.any(|options| options.qos == QoS::AtMostOnce);
                 peer.send(Packet::Subscribe(subscribe)).await;
                 peer.note_answer().await;
             }
-            Step::Unsubscribe(unsubscribe) => {
+            ScriptStep::Unsubscribe(unsubscribe) => {
                 peer.send(Packet::Unsubscribe(unsubscribe)).await;
                 peer.note_answer().await;
             }
-            Step::Withhold(plan) => return self.withhold(plan).await,
+            ScriptStep::Withhold(plan) => return self.withhold(plan).await,
         }
         match self.peers[client].take_if(|_| ends) {
             Some(peer) => self.wait_for_end(peer, &id).await,

@@ -133,17 +133,17 @@ mod tests {
     }
 
     #[derive(Clone, Debug)]
-    enum Step {
+    enum ClockUpdate {
         Tick,
         Receive(VectorClock),
     }
 
-    fn step() -> impl Strategy<Value = Step> {
+    fn step() -> impl Strategy<Value = ClockUpdate> {
         let sender = prop::collection::vec(("[a-p]", 1u64..2000), 0..8).prop_map(|counts| {
             let counts = counts.into_iter().map(|(name, count)| (host(&name), count));
             VectorClock::from_counts(counts.collect()).unwrap()
         });
-        prop_oneof![Just(Step::Tick), sender.prop_map(Step::Receive)]
+        prop_oneof![Just(ClockUpdate::Tick), sender.prop_map(ClockUpdate::Receive)]
     }
 
     proptest! {
@@ -153,7 +153,7 @@ mod tests {
             let mut local = LocalClock::new(me.clone());
             let mut clock = VectorClock::new();
             for step in steps {
-                if let Step::Receive(sender) = step {
+                if let ClockUpdate::Receive(sender) = step {
                     local.merge(&sender);
                     clock.receive(&me, &sender);
                 } else {

@@ -206,20 +206,20 @@ fn a_flush_waits_for_another_thread_that_took_its_events() {
 }
 
 #[derive(Clone, Debug)]
-enum Step {
+enum RecorderStep {
     Local(usize, Level),
     Send(usize, usize),
     Receive(usize),
     Flush(usize),
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = RecorderStep> {
     let level = prop::sample::select(Level::ALL.to_vec());
     prop_oneof![
-        (0..3usize, level).prop_map(|(at, level)| Step::Local(at, level)),
-        (0..3usize, 0..3usize).prop_map(|(from, to)| Step::Send(from, to)),
-        (0..8usize).prop_map(Step::Receive),
-        (0..3usize).prop_map(Step::Flush),
+        (0..3usize, level).prop_map(|(at, level)| RecorderStep::Local(at, level)),
+        (0..3usize, 0..3usize).prop_map(|(from, to)| RecorderStep::Send(from, to)),
+        (0..8usize).prop_map(RecorderStep::Receive),
+        (0..3usize).prop_map(RecorderStep::Flush),
     ]
 }
 
@@ -242,18 +242,18 @@ proptest! {
         let mut pairs = Vec::new();
         for step in steps {
             match step {
-                Step::Local(at, level) => hosts[at].local_event(level, "step", |_| ()),
-                Step::Send(from, to) => {
+                RecorderStep::Local(at, level) => hosts[at].local_event(level, "step", |_| ()),
+                RecorderStep::Send(from, to) => {
                     let stamp = hosts[from].prepare_send(Level::Trace, "send", |_| ());
                     in_flight.push((stamp.unwrap(), to));
                 }
-                Step::Receive(index) if index < in_flight.len() => {
+                RecorderStep::Receive(index) if index < in_flight.len() => {
                     let (stamp, to) = in_flight.swap_remove(index);
                     hosts[to].unpack_receive(&stamp, Level::Trace, "receive", |_| ());
                     pairs.push((stamp, to));
                 }
-                Step::Receive(_) => {}
-                Step::Flush(at) => hosts[at].flush(),
+                RecorderStep::Receive(_) => {}
+                RecorderStep::Flush(at) => hosts[at].flush(),
             }
         }
         let names: Vec<_> = hosts.iter().map(|host| host.host().clone()).collect();

@@ -165,7 +165,7 @@ impl Scene {
 
 /// One step of a random scene of four processes.
 #[derive(Clone, Debug)]
-pub(crate) enum Step {
+pub(crate) enum SceneStep {
     Local(usize),
     Send(usize, usize),
     Receive(usize),
@@ -174,18 +174,18 @@ pub(crate) enum Step {
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 
-pub(crate) fn step() -> impl proptest::strategy::Strategy<Value = Step> {
+pub(crate) fn step() -> impl proptest::strategy::Strategy<Value = SceneStep> {
     use proptest::prelude::*;
     prop_oneof![
-        (0..4usize).prop_map(Step::Local),
-        (0..4usize, 0..4usize).prop_map(|(from, to)| Step::Send(from, to)),
-        (0..8usize).prop_map(Step::Receive),
-        (0..3000u64).prop_map(Step::Wait),
+        (0..4usize).prop_map(SceneStep::Local),
+        (0..4usize, 0..4usize).prop_map(|(from, to)| SceneStep::Send(from, to)),
+        (0..8usize).prop_map(SceneStep::Receive),
+        (0..3000u64).prop_map(SceneStep::Wait),
     ]
 }
 
 /// Runs the steps. Each process has its own machine, with its clock ahead by some nanoseconds.
-pub(crate) fn scene_of(ahead: [i64; 4], steps: Vec<Step>) -> Scene {
+pub(crate) fn scene_of(ahead: [i64; 4], steps: Vec<SceneStep>) -> Scene {
     let mut scene = Scene::new();
     for (name, ahead) in NAMES.into_iter().zip(ahead) {
         scene.add(name, "node", ahead);
@@ -194,16 +194,16 @@ pub(crate) fn scene_of(ahead: [i64; 4], steps: Vec<Step>) -> Scene {
     for step in steps {
         scene.after(1);
         match step {
-            Step::Local(at) => scene.step(NAMES[at], "elected", |_| ()),
-            Step::Send(from, to) => {
+            SceneStep::Local(at) => scene.step(NAMES[at], "elected", |_| ()),
+            SceneStep::Send(from, to) => {
                 in_flight.push((scene.send(NAMES[from], NAMES[to], "ask", "k"), to));
             }
-            Step::Receive(index) if index < in_flight.len() => {
+            SceneStep::Receive(index) if index < in_flight.len() => {
                 let (stamp, to) = in_flight.swap_remove(index);
                 scene.receive(NAMES[to], &stamp, "ask", "k");
             }
-            Step::Receive(_) => {}
-            Step::Wait(us) => {
+            SceneStep::Receive(_) => {}
+            SceneStep::Wait(us) => {
                 scene.after(us);
             }
         }

@@ -96,7 +96,7 @@ struct Message {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Step {
+enum ClusterStep {
     Beat(usize),
     Ask(usize),
     Retry(usize),
@@ -120,7 +120,7 @@ struct Cluster {
     prepared: usize,
     now: u64,
     seed: u64,
-    steps: BinaryHeap<Reverse<(u64, u64, Step)>>,
+    steps: BinaryHeap<Reverse<(u64, u64, ClusterStep)>>,
     pushed: u64,
 }
 
@@ -162,7 +162,7 @@ impl Cluster {
         self.seed % below
     }
 
-    fn after(&mut self, micros: u64, step: Step) {
+    fn after(&mut self, micros: u64, step: ClusterStep) {
         self.pushed += 1;
         self.steps.push(Reverse((self.now + micros, self.pushed, step)));
     }
@@ -184,10 +184,10 @@ impl Cluster {
         if self.is_node(host) {
             let call = Message { call: Call::Register, reply: false, request: None };
             self.send(host, SERVER, call);
-            self.after(20_000 + 7_000 * host as u64, Step::Beat(self.processes.len() - 1));
+            self.after(20_000 + 7_000 * host as u64, ClusterStep::Beat(self.processes.len() - 1));
         } else if host != SERVER {
             let wait = 30_000 + self.random(20_000);
-            self.after(wait, Step::Ask(host));
+            self.after(wait, ClusterStep::Ask(host));
         }
     }
 
@@ -231,7 +231,7 @@ impl Cluster {
         let level = if message.call == Call::Beat { 4 } else { 3 };
         let sent = self.note(from, message.call.kind(), level, text, message.request);
         let wait = 150 + self.random(250);
-        self.after(wait, Step::Deliver { sent, from, to, message });
+        self.after(wait, ClusterStep::Deliver { sent, from, to, message });
     }
 
     fn describe(&self, message: Message) -> String {
@@ -254,16 +254,16 @@ impl Cluster {
                 let lost = self.coordinator;
                 let process = self.current[lost].take().expect("it lives until now");
                 self.processes[process].killed = true;
-                self.after(520_000, Step::Suspect(lost));
-                self.after(1_400_000, Step::Restart(lost));
+                self.after(520_000, ClusterStep::Suspect(lost));
+                self.after(1_400_000, ClusterStep::Restart(lost));
             }
             self.step(step);
         }
     }
 
-    fn step(&mut self, step: Step) {
+    fn step(&mut self, step: ClusterStep) {
         match step {
-            Step::Beat(process) => {
+            ClusterStep::Beat(process) => {
                 let host = self.processes[process].host;
                 if self.current[host] != Some(process) {
                     return;
@@ -275,9 +275,9 @@ impl Cluster {
                         Message { call: Call::Beat, reply: false, request: None },
                     );
                 }
-                self.after(100_000, Step::Beat(process));
+                self.after(100_000, ClusterStep::Beat(process));
             }
-            Step::Ask(client) => {
+            ClusterStep::Ask(client) => {
                 let key = self.random(7);
                 let name = format!("c{:x}.{}", client * 0x1f3, self.requests.len() + 1);
                 let began = self.now;
@@ -292,7 +292,7 @@ impl Cluster {
                 });
                 self.ask(self.requests.len() - 1);
             }
-            Step::Retry(request) => {
+            ClusterStep::Retry(request) => {
                 if !self.requests[request].done {
                     let client = self.requests[request].client;
                     self.note(
@@ -305,9 +305,11 @@ impl Cluster {
                     self.ask(request);
                 }
             }
-            Step::Deliver { sent, from, to, message } => self.deliver(sent, from, to, message),
-            Step::Synced { host, from, message } => self.synced(host, from, message),
-            Step::Suspect(lost) => {
+            ClusterStep::Deliver { sent, from, to, message } => {
+                self.deliver(sent, from, to, message)
+            }
+            ClusterStep::Synced { host, from, message } => self.synced(host, from, message),
+            ClusterStep::Suspect(lost) => {
                 for host in (1..=self.nodes).filter(|&host| host != lost) {
                     let text = format!("node={} silent for 500ms", self.names[lost]);
                     self.note(host, "suspect", 1, text, None);
@@ -318,7 +320,7 @@ impl Cluster {
                     );
                 }
             }
-            Step::Restart(host) => self.start(host, 2),
+            ClusterStep::Restart(host) => self.start(host, 2),
         }
     }
 
@@ -329,7 +331,7 @@ impl Cluster {
             self.coordinator,
             Message { call: Call::Write, reply: false, request: Some(request) },
         );
-        self.after(300_000, Step::Retry(request));
+        self.after(300_000, ClusterStep::Retry(request));
     }
 
     fn deliver(&mut self, sent: usize, from: usize, to: usize, message: Message) {
@@ -354,7 +356,7 @@ impl Cluster {
             (Call::Append | Call::Prepare, false) => {
                 let wait = 300 + self.random(500);
                 self.span(to, "fsync", self.now, self.now + wait, message.request);
-                self.after(wait, Step::Synced { host: to, from, message });
+                self.after(wait, ClusterStep::Synced { host: to, from, message });
             }
             (Call::Append, true) => self.acknowledged(to, message),
             (Call::Write, true) => self.answered(to, message),
@@ -432,7 +434,7 @@ impl Cluster {
                 Some(number),
             );
             let wait = self.think_us / 2 + self.random(self.think_us + 1);
-            self.after(wait, Step::Ask(client));
+            self.after(wait, ClusterStep::Ask(client));
         }
     }
 

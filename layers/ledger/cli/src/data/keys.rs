@@ -16,7 +16,7 @@ use quorate_client::router::command::{
 };
 use serde::Serialize;
 
-use super::session::Session;
+use super::session::CommandSession;
 use crate::args::Conditions;
 
 /// A key that does not exist. `()` is `null`.
@@ -28,7 +28,7 @@ struct NoValueJson<'a> {
 }
 
 pub(super) async fn read(
-    session: &mut Session,
+    session: &mut CommandSession,
     key: &str,
     at: Option<u64>,
 ) -> Result<CommandOutput, Failure> {
@@ -56,7 +56,7 @@ struct ChangedJson<'a> {
 }
 
 pub(super) async fn write(
-    session: &mut Session,
+    session: &mut CommandSession,
     key: &str,
     value: &str,
     if_absent: bool,
@@ -76,7 +76,7 @@ pub(super) async fn write(
 }
 
 pub(super) async fn delete(
-    session: &mut Session,
+    session: &mut CommandSession,
     key: &str,
     conditions: &Conditions,
 ) -> Result<CommandOutput, Failure> {
@@ -102,7 +102,7 @@ struct DeletedPrefixJson<'a> {
 }
 
 pub(super) async fn delete_prefix(
-    session: &mut Session,
+    session: &mut CommandSession,
     prefix: &str,
 ) -> Result<CommandOutput, Failure> {
     let delete = Operation::Delete(Delete::of(Range::prefix(&prefix.into())));
@@ -147,7 +147,7 @@ fn unmet(key: &str, result: &TxnResult) -> CommandOutput {
 }
 
 pub(super) async fn txn(
-    session: &mut Session,
+    session: &mut CommandSession,
     statements: &Statements,
 ) -> Result<CommandOutput, Failure> {
     if statements.has_ttl() {
@@ -163,7 +163,7 @@ pub(super) async fn txn(
 }
 
 pub(super) async fn add(
-    session: &mut Session,
+    session: &mut CommandSession,
     key: &str,
     more: i64,
 ) -> Result<CommandOutput, Failure> {
@@ -176,7 +176,7 @@ pub(super) async fn add(
 
 /// Commits the statements, and retries if a number has changed meanwhile. Also returns the numbers that it read.
 async fn commit(
-    session: &mut Session,
+    session: &mut CommandSession,
     statements: &Statements,
 ) -> Result<(TxnResult, Numbers), Failure> {
     let deadline = Instant::now() + session.options.timeout;

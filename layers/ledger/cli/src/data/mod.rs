@@ -16,12 +16,12 @@ use quorate_cli_common::output::{CommandOutput, print_data, print_error};
 use crate::args::DataCommand;
 use crate::connect::FoundLedger;
 use crate::files::new_receipt;
-use session::Session;
+use session::CommandSession;
 
 pub(crate) async fn run(command: DataCommand) -> Result<Code, Failure> {
     let (request, receipt) = command.request();
     let _trace = logging::trace_only("client", &request.tracing);
-    let mut session = Session {
+    let mut session = CommandSession {
         ledger: FoundLedger::require(&request.ledger.which)?.connect()?,
         options: request.options(),
         format: request.format(),
@@ -41,7 +41,7 @@ pub(crate) async fn run(command: DataCommand) -> Result<Code, Failure> {
 
 /// Returns `None` if the command has printed its output already.
 async fn answer(
-    session: &mut Session,
+    session: &mut CommandSession,
     command: DataCommand,
 ) -> Result<Option<CommandOutput>, Failure> {
     match command {

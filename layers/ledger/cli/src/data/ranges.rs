@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use quorate_admin::backup::{AsOf, left_out};
-use quorate_admin::restore::Source;
+use quorate_admin::restore::RestoreSource;
 use quorate_cli_common::args::Format;
 use quorate_cli_common::data::backup_file::{BackupFile, open};
 use quorate_cli_common::data::lines::{change_lines, item_lines, last_write};
@@ -15,14 +15,14 @@ use quorate_client::router::command::{CommandError, Get, Operation, Range, Txn, 
 use quorate_ledger::Error;
 use quorate_ledger::client::Changes;
 
-use super::session::Session;
+use super::session::CommandSession;
 use crate::args::{Keys, List, Watch};
 use crate::connect::failure;
 
 /// The revision of the empty state. There are no changes before it.
 const EMPTY: Revision = Revision(1);
 
-pub(super) async fn list(session: &Session, args: &List) -> Result<(), Failure> {
+pub(super) async fn list(session: &CommandSession, args: &List) -> Result<(), Failure> {
     let get = Get {
         at: args.at.map(Revision),
         limit: args.limit,
@@ -45,11 +45,11 @@ fn range_of(keys: &Keys) -> Range {
 }
 
 /// Reads the first key of a range, and with it the newest revision.
-async fn first(session: &Session, range: Range) -> Result<TxnResult, Failure> {
+async fn first(session: &CommandSession, range: Range) -> Result<TxnResult, Failure> {
     session.query(Txn::of([Operation::Get(Get { limit: Some(1), ..Get::of(range) })])).await
 }
 
-pub(super) async fn history(session: &Session, keys: &Keys) -> Result<(), Failure> {
+pub(super) async fn history(session: &CommandSession, keys: &Keys) -> Result<(), Failure> {
     let now = first(session, range_of(keys)).await?;
     let mut changes = session.ledger.changes(range_of(keys), EMPTY);
     let mut last = Revision(0);
@@ -74,7 +74,7 @@ pub(super) async fn history(session: &Session, keys: &Keys) -> Result<(), Failur
     }
 }
 
-pub(super) async fn watch(session: &Session, args: &Watch) -> Result<(), Failure> {
+pub(super) async fn watch(session: &CommandSession, args: &Watch) -> Result<(), Failure> {
     let newest = first(session, range_of(&args.keys)).await?.revision;
     let after = args.after.map_or(newest, Revision).max(EMPTY);
     // The machines would wait for this revision, and skip all changes before it.
@@ -92,7 +92,11 @@ pub(super) async fn watch(session: &Session, args: &Watch) -> Result<(), Failure
 }
 
 /// Prints `left` changes, and then the rest of the last revision. Otherwise `--after` would skip that rest.
-async fn follow(session: &Session, mut changes: Changes, mut left: u64) -> Result<(), Failure> {
+async fn follow(
+    session: &CommandSession,
+    mut changes: Changes,
+    mut left: u64,
+) -> Result<(), Failure> {
     let mut last = Revision(0);
     loop {
         let happened = match left {
@@ -114,7 +118,7 @@ async fn follow(session: &Session, mut changes: Changes, mut left: u64) -> Resul
 }
 
 pub(super) async fn export(
-    session: &Session,
+    session: &CommandSession,
     path: &Path,
     force: bool,
     prefix: &str,
@@ -130,14 +134,14 @@ pub(super) async fn export(
 }
 
 pub(super) async fn import(
-    session: &Session,
+    session: &CommandSession,
     path: &Path,
     merge: bool,
     skip: u64,
 ) -> Result<(), Failure> {
     let (opened, name) = open(path)?;
     // Check the whole file before writing any of it.
-    let mut checked = Source::new(&opened, name)?;
+    let mut checked = RestoreSource::new(&opened, name)?;
     let mut all = 0;
     while let Some(put) = checked.next_key(name)? {
         if put.lease != Some(LeaseId::NONE) {
@@ -160,10 +164,10 @@ pub(super) async fn import(
         outcome.map(drop).map_err(|error| failure(error).hint(resume))
     };
     let written =
-        Source::new(&opened, name)?.write_batches(name, skip, all, &Terminal, write).await;
+        RestoreSource::new(&opened, name)?.write_batches(name, skip, all, &Terminal, write).await;
     progress("");
     written?;
-    let expiring = if let Source::Plain(_, expiring) = checked { expiring } else { 0 };
+    let expiring = if let RestoreSource::Plain(_, expiring) = checked { expiring } else { 0 };
     print_message(&format!("{all} keys are imported{}", left_out(expiring)));
     Ok(())
 }

@@ -9,7 +9,7 @@ use quorate_ledger::{Committed, Error, Ledger, Options, Receipt};
 use crate::connect::failure;
 use crate::files::NewFile;
 
-pub(super) struct Session {
+pub(super) struct CommandSession {
     pub(super) ledger: Ledger,
     pub(super) options: Options,
     pub(super) format: Format,
@@ -17,7 +17,7 @@ pub(super) struct Session {
     pub(super) receipt_file: Option<NewFile>,
 }
 
-impl Session {
+impl CommandSession {
     /// Reads without a receipt.
     pub(super) async fn query(&self, txn: Txn) -> Result<TxnResult, Failure> {
         self.ledger.query(txn, self.options).await.map_err(failure)

@@ -22,7 +22,7 @@ const PACKET_BYTES: usize = 400;
 const FILTER_BYTES: usize = 48;
 
 #[derive(Debug)]
-pub(super) enum Waiting {
+pub(super) enum QueuedPacket {
     /// With its packet id, unless it has QoS 0.
     Publish(Content, Option<NonZeroU16>),
     Release(NonZeroU16),
@@ -33,7 +33,7 @@ pub(super) enum Waiting {
 #[derive(Debug, Default)]
 pub(super) struct Inbound {
     /// A packet stays here until its transaction has ended. Each is with the bytes that it counts.
-    waiting: VecDeque<(Waiting, usize)>,
+    waiting: VecDeque<(QueuedPacket, usize)>,
     bytes: usize,
     aliases: BTreeMap<NonZeroU16, ByteString>,
     /// The messages of QoS 2 that are published and not released.
@@ -51,18 +51,20 @@ impl Inbound {
                 let id = publish.packet_id;
                 let content = self.content_of(*publish, link)?;
                 let bytes = content.bytes();
-                (Waiting::Publish(content, id), bytes)
+                (QueuedPacket::Publish(content, id), bytes)
             }
-            Packet::PublishRelease(release) => (Waiting::Release(release.packet_id), PACKET_BYTES),
+            Packet::PublishRelease(release) => {
+                (QueuedPacket::Release(release.packet_id), PACKET_BYTES)
+            }
             Packet::Subscribe(mut subscribe) => {
                 subscribe.user_properties = Vec::new();
                 let bytes = filter_bytes(subscribe.topic_filters.iter().map(|(filter, _)| filter))?;
-                (Waiting::Subscribe(subscribe), bytes)
+                (QueuedPacket::Subscribe(subscribe), bytes)
             }
             Packet::Unsubscribe(mut unsubscribe) => {
                 unsubscribe.user_properties = Vec::new();
                 let bytes = filter_bytes(unsubscribe.topic_filters.iter())?;
-                (Waiting::Unsubscribe(unsubscribe), bytes)
+                (QueuedPacket::Unsubscribe(unsubscribe), bytes)
             }
             _ => return Err(Reason::ProtocolError),
         };
@@ -120,11 +122,11 @@ impl Inbound {
         self.bytes >= BACKLOG_BYTES_MAX
     }
 
-    pub(super) fn front(&self) -> Option<&Waiting> {
+    pub(super) fn front(&self) -> Option<&QueuedPacket> {
         self.iter().next()
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Waiting> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &QueuedPacket> {
         self.waiting.iter().map(|(waiting, _)| waiting)
     }
 
@@ -139,7 +141,7 @@ impl Inbound {
 
     /// Drops all packets. Returns how many were messages.
     pub(super) fn clear(&mut self) -> usize {
-        let messages = self.iter().filter(|it| matches!(it, Waiting::Publish(..))).count();
+        let messages = self.iter().filter(|it| matches!(it, QueuedPacket::Publish(..))).count();
         self.pop(self.waiting.len());
         messages
     }

@@ -29,7 +29,7 @@ use rmqtt_codec::v5::{ConnectAckReason, Disconnect, DisconnectReasonCode as Reas
 
 use self::connect::Terms;
 pub use self::connect::{RECEIVE_MAX, refusal};
-use self::inbound::{Inbound, Waiting};
+use self::inbound::{Inbound, QueuedPacket};
 use self::link::Link;
 use self::outbound::Outbound;
 use self::publish::Batch;
@@ -303,18 +303,18 @@ impl Connection {
         let is_ahead = self.published_at[0] > shared.mirror.revision();
         match self.inbound.front() {
             None => return false,
-            Some(Waiting::Publish(..)) if is_ahead || shared.mirror.is_router_behind() => {
+            Some(QueuedPacket::Publish(..)) if is_ahead || shared.mirror.is_router_behind() => {
                 shared.awaiting_feed.insert(self.link.id);
                 return false;
             }
-            Some(Waiting::Publish(..) | Waiting::Release(_)) => self.publish(shared),
-            Some(Waiting::Subscribe(_))
+            Some(QueuedPacket::Publish(..) | QueuedPacket::Release(_)) => self.publish(shared),
+            Some(QueuedPacket::Subscribe(_))
                 if self.link.is_open() && self.link.rights(shared).is_none() =>
             {
                 return false;
             }
-            Some(Waiting::Subscribe(_)) => self.subscribe(shared),
-            Some(Waiting::Unsubscribe(_)) => self.unsubscribe(shared),
+            Some(QueuedPacket::Subscribe(_)) => self.subscribe(shared),
+            Some(QueuedPacket::Unsubscribe(_)) => self.unsubscribe(shared),
         }
         true
     }

@@ -21,7 +21,7 @@ use crate::codec;
 use crate::core::counts::Dropped;
 use crate::core::io::{Failure, Reply, Version};
 use crate::core::message::{Message, Properties};
-use crate::core::mirror::Session;
+use crate::core::mirror::MqttSession;
 use crate::core::records::{Progress, Sent};
 use crate::core::shared::Shared;
 use crate::core::subscriptions::{Subscription, Subscriptions, Terms};
@@ -74,7 +74,7 @@ struct Reader {
 
 /// Whether a source could go on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum SendOutcome {
     Done,
     /// It has a message, which must wait.
     Blocked,
@@ -102,7 +102,7 @@ impl Outbound {
     /// Goes on with a stored session, as the CONNECT of revision `generation` has found it. Returns the packets to send.
     pub(super) fn resume(
         &mut self,
-        session: &Session,
+        session: &MqttSession,
         generation: Revision,
         shared: &Shared,
     ) -> Vec<Packet> {
@@ -221,13 +221,13 @@ impl Outbound {
             let from_feed = self.step_feed(barrier, link, shared);
             let from_log = self.step_log(barrier, link, shared);
             let step = match (from_feed, from_log, barrier) {
-                (Step::Done, _, _) | (_, Step::Done, _) => Step::Done,
-                (Step::Empty, Step::Empty, Some(barrier)) => {
+                (SendOutcome::Done, _, _) | (_, SendOutcome::Done, _) => SendOutcome::Done,
+                (SendOutcome::Empty, SendOutcome::Empty, Some(barrier)) => {
                     self.step_retained(barrier, link, shared)
                 }
-                _ => Step::Blocked,
+                _ => SendOutcome::Blocked,
             };
-            if step != Step::Done {
+            if step != SendOutcome::Done {
                 return;
             }
         }
@@ -244,13 +244,13 @@ impl Outbound {
         barrier: Option<Revision>,
         link: &mut Link,
         shared: &mut Shared,
-    ) -> Step {
+    ) -> SendOutcome {
         let Some(message) = self.queue.front().filter(|it| is_before(it, barrier)).cloned() else {
-            return Step::Empty;
+            return SendOutcome::Empty;
         };
         if let Some(terms) = self.terms_from_feed(&message) {
             if terms.qos != QoS::AtMostOnce && !self.window.has_room() {
-                return Step::Blocked;
+                return SendOutcome::Blocked;
             }
             if let Some(publish) = packet_of(&message, terms, link, shared) {
                 self.send(publish, None, link, shared);
@@ -262,7 +262,7 @@ impl Outbound {
             self.queue_held.release();
             self.queue.shrink_to(64);
         }
-        Step::Done
+        SendOutcome::Done
     }
 
     fn step_log(
@@ -270,21 +270,23 @@ impl Outbound {
         barrier: Option<Revision>,
         link: &mut Link,
         shared: &mut Shared,
-    ) -> Step {
-        let Some(log) = self.log.as_mut().filter(|log| !log.is_drained) else { return Step::Empty };
+    ) -> SendOutcome {
+        let Some(log) = self.log.as_mut().filter(|log| !log.is_drained) else {
+            return SendOutcome::Empty;
+        };
         let resumed = self.window.first_resumed();
         let next = shared.mirror.log.next_for(&self.subscriptions, self.own, log.scanned);
         let Some(number) = next.into_iter().chain(resumed.map(|(number, _)| number)).min() else {
             log.is_drained = true;
-            return Step::Empty;
+            return SendOutcome::Empty;
         };
         log.scanned = number - 1;
         let message = shared.mirror.log.get(number).cloned();
         if message.as_ref().is_some_and(|message| !is_before(message, barrier)) {
-            return Step::Empty;
+            return SendOutcome::Empty;
         }
         if !self.window.has_room() || !self.window.is_id_free(number) {
-            return Step::Blocked;
+            return SendOutcome::Blocked;
         }
         log.scanned = number;
         let resumed = resumed.filter(|(first, _)| *first == number).map(|(_, sent)| sent);
@@ -315,10 +317,15 @@ impl Outbound {
             }
             (None, None) => self.store_soon(shared),
         }
-        Step::Done
+        SendOutcome::Done
     }
 
-    fn step_retained(&mut self, barrier: Revision, link: &mut Link, shared: &mut Shared) -> Step {
+    fn step_retained(
+        &mut self,
+        barrier: Revision,
+        link: &mut Link,
+        shared: &mut Shared,
+    ) -> SendOutcome {
         let mirror = &shared.mirror;
         let is_due = if self.is_stored() {
             mirror.is_routed_through(barrier)
@@ -327,32 +334,32 @@ impl Outbound {
         };
         if !is_due {
             shared.awaiting_feed.insert(link.id);
-            return Step::Blocked;
+            return SendOutcome::Blocked;
         }
         if self.retained.is_exhausted() {
             self.retained.finish();
             self.store_soon(shared);
-            return Step::Done;
+            return SendOutcome::Done;
         }
         let Some((message, subscription)) = self.retained.front() else {
             self.retained.read(link.id, shared);
-            return Step::Blocked;
+            return SendOutcome::Blocked;
         };
         // After a compaction it may be newer than the mirror, and so newer than the rights that we know.
         if message.place.revision > shared.mirror.revision() {
             shared.awaiting_feed.insert(link.id);
-            return Step::Blocked;
+            return SendOutcome::Blocked;
         }
         let qos = subscription.qos.min(message.content.meta.qos);
         if qos != QoS::AtMostOnce && !self.window.has_room() {
-            return Step::Blocked;
+            return SendOutcome::Blocked;
         }
         let terms = Terms { qos, retain: true, ids: subscription.id.into_iter().collect() };
         if let Some(publish) = packet_of(message, terms, link, shared) {
             self.send(publish, None, link, shared);
         }
         self.retained.pop();
-        Step::Done
+        SendOutcome::Done
     }
 
     fn send(

@@ -9,7 +9,7 @@ use rmqtt_codec::v5::{
     DisconnectReasonCode, Packet, PublishAck, PublishAck2, PublishAck2Reason, PublishAckReason,
 };
 
-use super::inbound::Waiting;
+use super::inbound::QueuedPacket;
 use super::{Connection, Pending};
 use crate::core::counts::Dropped;
 use crate::core::io::{Effect, Failure, Version};
@@ -40,12 +40,12 @@ impl Connection {
         for waiting in self.inbound.iter().take(if self.inbound.singly > 0 { 1 } else { BATCH_MAX })
         {
             match waiting {
-                Waiting::Publish(content, _)
+                QueuedPacket::Publish(content, _)
                     if content.meta.retain && !retained.insert(&content.topic) =>
                 {
                     break;
                 }
-                Waiting::Publish(content, id) => {
+                QueuedPacket::Publish(content, id) => {
                     let qos = content.meta.qos;
                     let is_new = match id.filter(|_| qos == QoS::ExactlyOnce) {
                         Some(id) => batch.received.get_or_insert_with(received).insert(id),
@@ -59,7 +59,7 @@ impl Connection {
                         answer(qos, PublishAck { packet_id, ..PublishAck::default() })
                     }));
                 }
-                &Waiting::Release(packet_id) => {
+                &QueuedPacket::Release(packet_id) => {
                     let reason_code =
                         match batch.received.get_or_insert_with(received).remove(&packet_id) {
                             true => PublishAck2Reason::Success,
@@ -71,7 +71,7 @@ impl Connection {
                         ..PublishAck2::default()
                     }));
                 }
-                Waiting::Subscribe(_) | Waiting::Unsubscribe(_) => break,
+                QueuedPacket::Subscribe(_) | QueuedPacket::Unsubscribe(_) => break,
             }
             batch.count += 1;
         }
@@ -135,7 +135,7 @@ impl Connection {
         }
         match self.inbound.front() {
             _ if batch.count > 1 => self.inbound.singly = batch.count,
-            Some(Waiting::Publish(content, id)) if batch.count == 1 => {
+            Some(QueuedPacket::Publish(content, id)) if batch.count == 1 => {
                 shared.counts.note_dropped(dropped, 1);
                 let reason_string = text.map(Into::into);
                 let refusal = |packet_id| PublishAck {

@@ -15,7 +15,7 @@ use rmqtt_codec::v5::{
     UnsubscribeAck, UnsubscribeAckReason,
 };
 
-use super::inbound::Waiting;
+use super::inbound::QueuedPacket;
 use super::{Connection, Pending};
 use crate::core::io::{Caller, Request};
 use crate::core::records::{self, Part};
@@ -49,7 +49,7 @@ pub(super) struct Unsubscribing {
 impl Connection {
     /// Begins with the SUBSCRIBE at the front.
     pub(super) fn subscribe(&mut self, shared: &mut Shared) {
-        let Some(Waiting::Subscribe(subscribe)) = self.inbound.front() else { return };
+        let Some(QueuedPacket::Subscribe(subscribe)) = self.inbound.front() else { return };
         let subscribe = subscribe.clone();
         let ack = SubscribeAck {
             packet_id: subscribe.packet_id,
@@ -182,7 +182,7 @@ impl Connection {
 
     /// Begins with the UNSUBSCRIBE at the front.
     pub(super) fn unsubscribe(&mut self, shared: &mut Shared) {
-        let Some(Waiting::Unsubscribe(unsubscribe)) = self.inbound.front() else { return };
+        let Some(QueuedPacket::Unsubscribe(unsubscribe)) = self.inbound.front() else { return };
         let mut removed = BTreeSet::new();
         let status = unsubscribe.topic_filters.iter().map(|filter| {
             match self.outbound.subscriptions.get(filter).is_some()

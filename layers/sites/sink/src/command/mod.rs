@@ -3,7 +3,7 @@
 mod args;
 
 use quorate_cli_common::args::Child;
-use quorate_cli_common::connect::Target;
+use quorate_cli_common::connect::ClusterTarget;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::logging;
 use quorate_http::{Gauges, serve_gauges};
@@ -23,7 +23,7 @@ pub fn run(SinkCommand::Postgres(args): &SinkCommand) -> Result<Code, Failure> {
     let mode =
         logging::service(&args.log, args.log_format, &args.connect.tracing, Child::default());
     let mut process = Process::start_client("sink", mode)?;
-    let cluster = Target::with_login(&args.connect)?;
+    let cluster = ClusterTarget::with_login(&args.connect)?;
     let (sink, signals) = process.enter(|| {
         let signals = Signals::listen(&[Signal::TERM, Signal::INT])?;
         Ok::<_, Failure>((Sink::new(cluster.client_of(&cluster.addresses)?, config), signals))

@@ -30,7 +30,7 @@ use self::publisher::{Publisher, Setback};
 use self::shared::{Shared, disk_failure};
 use crate::files::{self, OpenError};
 use crate::queue::Queue;
-use quorate_cli_common::connect::Target;
+use quorate_cli_common::connect::ClusterTarget;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::print_message;
 use quorate_cli_common::signals::Signals;
@@ -60,7 +60,7 @@ async fn run(args: Spool) -> Result<Code, Failure> {
             "KEY and --position-key must be two different keys, and not empty",
         ));
     }
-    let cluster = Target::with_login(&args.connect)?;
+    let cluster = ClusterTarget::with_login(&args.connect)?;
     let mut signals = Signals::listen(&[Signal::TERM, Signal::INT])?;
     let (identity, _lock) = files::claim(&args.dir, key).map_err(|error| match error {
         OpenError::Create(error) => disk_failure(&args.dir)(error),
@@ -111,7 +111,7 @@ struct Run {
 
 impl Run {
     /// Reads the input to its end. Returns only if `--wait` is over after that.
-    async fn read(&self, args: &Spool, cluster: &Target) -> Failure {
+    async fn read(&self, args: &Spool, cluster: &ClusterTarget) -> Failure {
         let (sender, ended) = oneshot::channel();
         let shared = self.shared.clone();
         let when_full = args.when_full;

@@ -85,7 +85,7 @@ pub(super) struct Publisher {
     shared: Arc<Shared>,
     identity: Identity,
     position_key: String,
-    cluster: connect::Target,
+    cluster: connect::ClusterTarget,
     client: Router,
     timeout: Duration,
     /// Holds while the position key is as we last saw it. `None`: the key must be read.
@@ -112,7 +112,7 @@ impl Publisher {
         shared: Arc<Shared>,
         identity: Identity,
         position_key: String,
-        cluster: connect::Target,
+        cluster: connect::ClusterTarget,
         timeout: Duration,
     ) -> Result<Self, Failure> {
         Ok(Self {
