@@ -117,7 +117,7 @@ pub struct Backup {
     client: Router,
     options: ReadOptions,
     listing: Listing,
-    stage: Stage,
+    stage: BackupStage,
     revision: Option<Revision>,
     /// The revision of each shard that has a part of the keys.
     revisions: BTreeMap<ShardId, Revision>,
@@ -145,7 +145,7 @@ pub type Ttls = BTreeMap<LeaseId, Millis>;
 
 /// What a backup is reading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum BackupStage {
     Keys,
     Users,
     End,
@@ -172,7 +172,7 @@ impl Backup {
             options,
             has_all_keys: range == Range::all(),
             listing: Listing::new(client, Get { at, ..Get::of(range) }, options),
-            stage: Stage::Keys,
+            stage: BackupStage::Keys,
             revision: at,
             revisions: BTreeMap::new(),
             age_ms: None,
@@ -194,13 +194,13 @@ impl Backup {
     #[boxed]
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, Error> {
         match self.stage {
-            Stage::Keys => self.next_keys().await?,
-            Stage::Users => self.next_users().await?,
-            Stage::End => {
-                self.stage = Stage::Done;
+            BackupStage::Keys => self.next_keys().await?,
+            BackupStage::Users => self.next_users().await?,
+            BackupStage::End => {
+                self.stage = BackupStage::Done;
                 self.writer.end();
             }
-            Stage::Done => return Ok(None),
+            BackupStage::Done => return Ok(None),
         }
         Ok(Some(self.writer.take_lines()))
     }
@@ -225,9 +225,9 @@ impl Backup {
                 self.options.at_least(at.unwrap_or_default()).max_age(None),
             );
             self.stage = match (self.is_plain, self.has_all_keys) {
-                (true, _) => Stage::Done,
-                (false, true) => Stage::Users,
-                (false, false) => Stage::End,
+                (true, _) => BackupStage::Done,
+                (false, true) => BackupStage::Users,
+                (false, false) => BackupStage::End,
             };
             return Ok(());
         };
@@ -297,7 +297,7 @@ impl Backup {
         match self.listing.next().await {
             Ok(Some(items)) => self.writer.users(&items),
             Ok(None) => {
-                self.stage = Stage::End;
+                self.stage = BackupStage::End;
                 self.has_users = true;
                 // Each shard has settings of its own. A backup has those of the first.
                 let first =
@@ -310,7 +310,7 @@ impl Backup {
             Err(Error::Refused(Refused::Denied(Denial::NoRight { .. })))
                 if self.listing.first().is_none() =>
             {
-                self.stage = Stage::End;
+                self.stage = BackupStage::End;
             }
             Err(error) => return Err(error),
         }

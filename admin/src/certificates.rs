@@ -40,7 +40,7 @@ fn new_key() -> Result<KeyPair, AdminError> {
 
 /// The holder of a new certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Holder {
+pub enum CertificateHolder {
     Machine,
     Observer,
     User,
@@ -78,14 +78,14 @@ pub fn issue(
     authority: &Path,
     name: &str,
     also: &[String],
-    holder: Holder,
+    holder: CertificateHolder,
     days: u32,
 ) -> Result<Issued, AdminError> {
     let serial = Serial::new(Timestamp(now_ms()), random()?);
     let owner = match holder {
-        Holder::Machine => Principal::Machine,
-        Holder::Observer => Principal::Observer,
-        Holder::User => {
+        CertificateHolder::Machine => Principal::Machine,
+        CertificateHolder::Observer => Principal::Observer,
+        CertificateHolder::User => {
             let user: Name = name.parse().map_err(AdminError::invalid)?;
             Principal::user(user, Proof::Certificate(serial))
         }
@@ -251,7 +251,13 @@ mod tests {
     fn a_renewed_certificate_keeps_its_owner_and_its_serial() {
         let dir = tempfile::tempdir().unwrap();
         let issued = |name: &str, client| {
-            issue(dir.path(), name, &[], if client { Holder::User } else { Holder::Machine }, 1)
+            issue(
+                dir.path(),
+                name,
+                &[],
+                if client { CertificateHolder::User } else { CertificateHolder::Machine },
+                1,
+            )
         };
         init(dir.path()).unwrap();
         assert!(issued("Ann.B", true).unwrap_err().to_string().contains("not a valid name"));
@@ -274,12 +280,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         init(dir.path()).unwrap();
         let also = ["*.db.example", "10.0.0.1", "::1"].map(String::from);
-        let issued = issue(dir.path(), "db", &also, Holder::Machine, 1).unwrap();
+        let issued = issue(dir.path(), "db", &also, CertificateHolder::Machine, 1).unwrap();
         renew(dir.path(), &issued.directory, 1).unwrap();
         assert_eq!(other_names(&issued.directory).unwrap(), also);
         for wrong in ["root.user.quorate.internal", "*.quorate.internal", "db:4747", ""] {
             assert!(
-                issue(dir.path(), "other", &[wrong.to_owned()], Holder::Observer, 1).is_err(),
+                issue(dir.path(), "other", &[wrong.to_owned()], CertificateHolder::Observer, 1)
+                    .is_err(),
                 "{wrong}"
             );
         }

@@ -34,14 +34,14 @@ pub enum Machine {
 }
 
 /// What the registry has of one machine.
-struct Parts {
+struct MachineParts {
     /// The address of its server, if that has a seat.
     server: Option<String>,
     /// Its node, and those that this one has replaced.
     nodes: Members,
 }
 
-impl Parts {
+impl MachineParts {
     fn of(machine: &Machine, status: &ServerStatus) -> Result<Self, AdminError> {
         let unknown = |name: &dyn std::fmt::Display| {
             AdminError::invalid(format!(
@@ -195,7 +195,7 @@ impl<'a> Registry<'a> {
     pub async fn remove(&self, machines: &[Machine]) -> Result<(), AdminError> {
         let status = self.status().await?;
         // All are looked up first, so that a typing error removes none.
-        let found = machines.iter().map(|machine| Parts::of(machine, &status));
+        let found = machines.iter().map(|machine| MachineParts::of(machine, &status));
         let found = found.collect::<Result<Vec<_>, _>>()?;
         let is_named = |seat: &SeatStatus| found.iter().any(|it| it.has_server(&seat.address));
         if status.servers.iter().all(is_named) {
@@ -208,9 +208,9 @@ impl<'a> Registry<'a> {
         Ok(())
     }
 
-    async fn remove_one(&self, parts: Parts) -> Result<(), AdminError> {
+    async fn remove_one(&self, parts: MachineParts) -> Result<(), AdminError> {
         let name = parts.name();
-        let Parts { server, nodes } = parts;
+        let MachineParts { server, nodes } = parts;
         let certificate = self.certificate(&nodes).await?;
         self.command(AdminCommand::RemoveMachine { server, nodes: nodes.clone() }).await?;
         let is_gone =
@@ -276,7 +276,7 @@ impl<'a> Registry<'a> {
                 self.status().await?.seat_beside(&address).unwrap_or(address)
             }
             Machine::Node(node) => {
-                Parts::of(&old, &self.status().await?)?.server.ok_or_else(|| {
+                MachineParts::of(&old, &self.status().await?)?.server.ok_or_else(|| {
                     AdminError::invalid(format!("{node} has no seat; use `quorate machine remove`"))
                 })?
             }
@@ -299,7 +299,7 @@ impl<'a> Registry<'a> {
     /// Moves the coordinator away from a machine, so that it can be stopped. Refuses if the others would not be enough.
     #[boxed(?Send)]
     pub async fn drain(&self, machine: &Machine) -> Result<(), AdminError> {
-        let parts = Parts::of(machine, &self.status().await?)?;
+        let parts = MachineParts::of(machine, &self.status().await?)?;
         let name = parts.name();
         let node = parts.nodes.iter().last();
         let health = Health::take(&self.client, self.timeout).await;

@@ -40,7 +40,7 @@ pub struct CursorReader {
     changes: Changes,
     /// Fetched, and not yet delivered. The last revision may be incomplete.
     fetched: VecDeque<KeyChange>,
-    progress: Progress,
+    progress: ReaderProgress,
     moved_at: Instant,
 }
 
@@ -58,7 +58,7 @@ pub enum Delivery {
 
 /// How far a reader has come.
 #[derive(Clone, Copy, Debug)]
-struct Progress {
+struct ReaderProgress {
     /// Where we last knew the cursor to be. A move with an unknown outcome may have taken it further.
     stored: Revision,
     /// The last delivery that the caller is done with.
@@ -108,7 +108,7 @@ impl CursorReader {
                 range,
                 lease,
                 fetched: VecDeque::new(),
-                progress: Progress::at(at),
+                progress: ReaderProgress::at(at),
                 moved_at: Instant::now(),
             })),
             Err(error) => {
@@ -295,7 +295,7 @@ async fn stand_by(requester: &Requester, name: &CursorName, range: &Range) -> Re
     }
 }
 
-impl Progress {
+impl ReaderProgress {
     fn at(revision: Revision) -> Self {
         Self { stored: revision, done: revision, delivered: revision, searched: revision }
     }
@@ -347,7 +347,7 @@ mod tests {
         ];
         for (revisions, expected) in table {
             let [stored, done, delivered, searched] = revisions.map(Revision);
-            let progress = Progress { stored, done, delivered, searched };
+            let progress = ReaderProgress { stored, done, delivered, searched };
             let target = progress.wants_move().then(|| progress.finished().0);
             assert_eq!(target, expected, "{progress:?}");
         }

@@ -14,7 +14,7 @@ use quorate_protocol::record::{Key, Value};
 use crate::error::Error;
 use crate::lease::Lease;
 use crate::requester::Requester;
-use crate::router::{LockQueue, Turn, held_condition, wait_for_key};
+use crate::router::{LockQueue, LockWaitOutcome, held_condition, wait_for_key};
 use crate::time::deadline_after;
 
 /// A lock that is held: see [`Client::lock`](crate::Client::lock). [`Lock::unlock`] releases it at once. If it is dropped
@@ -88,9 +88,9 @@ impl Election {
             let queue = LockQueue::new(&requester.router, name);
             let token = written.result.revision;
             match queue.wait_for_turn(&key, token, wait.map(deadline_after)).await? {
-                Turn::Ours => Ok(Some(token)),
-                Turn::TimedOut => Ok(None),
-                Turn::Lost => Err(lost_place()),
+                LockWaitOutcome::Ours => Ok(Some(token)),
+                LockWaitOutcome::TimedOut => Ok(None),
+                LockWaitOutcome::Lost => Err(lost_place()),
             }
         };
         let token = tokio::select! {

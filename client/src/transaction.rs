@@ -33,10 +33,10 @@ use crate::time::{deadline_after, time_left};
 
 /// One run of a transaction's code: see [`Client::transaction`](crate::Client::transaction).
 #[derive(Clone, Debug)]
-pub struct Transaction(Arc<Run>);
+pub struct Transaction(Arc<TransactionRun>);
 
 #[derive(Debug)]
-struct Run {
+struct TransactionRun {
     requester: Requester,
     /// Without shards: the revision of the first read. That read holds the lock, so that concurrent ones wait for it.
     revision: tokio::sync::Mutex<Option<Revision>>,
@@ -53,7 +53,7 @@ struct Recorded {
     modified: BTreeMap<Key, Revision>,
     /// The number of reads that each have a moment of their own.
     fresh_reads: usize,
-    /// A read was of `Run::revision` or `Run::cut`.
+    /// A read was of `TransactionRun::revision` or `TransactionRun::cut`.
     has_used_snapshot: bool,
     /// The history has dropped the revision of a read.
     is_outdated: bool,
@@ -65,7 +65,7 @@ struct Recorded {
 }
 
 /// The end of one run.
-enum Verdict {
+enum RunOutcome {
     Valid,
     /// Run again. With shards, it begins with one moment of these ranges.
     Conflict(Vec<Range>),
@@ -96,8 +96,8 @@ where
             Err(_) => transaction.check_reads().await,
         };
         ranges = match verdict {
-            Ok(Verdict::Valid) => return result.map(Ok),
-            Ok(Verdict::Conflict(ranges)) => ranges,
+            Ok(RunOutcome::Valid) => return result.map(Ok),
+            Ok(RunOutcome::Conflict(ranges)) => ranges,
             Err(error) => return Ok(Err(error)),
         };
         let wait = backoff(conflicts);
@@ -200,7 +200,7 @@ impl Transaction {
         let requester = requester.clone();
         let revision = None.into();
         let recorded = Mutex::default();
-        Ok(Self(Arc::new(Run { requester, revision, cut, recorded })))
+        Ok(Self(Arc::new(TransactionRun { requester, revision, cut, recorded })))
     }
 
     /// Reads a range, and records that.
@@ -227,7 +227,7 @@ impl Transaction {
     }
 
     async fn fetch_unsharded(&self, range: &Range) -> Result<Vec<Item>, Error> {
-        let Run { requester, revision, recorded, .. } = &*self.0;
+        let TransactionRun { requester, revision, recorded, .. } = &*self.0;
         let mut first_read = Some(revision.lock().await);
         let at = first_read.take_if(|known| known.is_some()).and_then(|known| *known);
         let get = Get { at, ..Get::of(range.clone()) };
@@ -249,7 +249,7 @@ impl Transaction {
     }
 
     async fn fetch_from_shards(&self, range: Range, deadline: Instant) -> Result<Vec<Item>, Error> {
-        let Run { requester: Requester { router, .. }, cut, recorded, .. } = &*self.0;
+        let TransactionRun { requester: Requester { router, .. }, cut, recorded, .. } = &*self.0;
         let options = ReadOptions::default().timeout(time_left(deadline));
         let get = Get::of(range.clone());
         let is_in_cut = cut.covers(&range);
@@ -277,7 +277,7 @@ impl Transaction {
 
     /// Checks that all that was read was there at one moment.
     #[boxed]
-    async fn check_reads(&self) -> Result<Verdict, Error> {
+    async fn check_reads(&self) -> Result<RunOutcome, Error> {
         let recorded = std::mem::take(&mut *self.0.recorded.lock());
         let moments = recorded.fresh_reads + usize::from(recorded.has_used_snapshot);
         let requester = &self.0.requester;
@@ -290,12 +290,12 @@ impl Transaction {
         };
         let ranges =
             seen.into_iter().map(|(range, _)| range).filter(|_| requester.router.is_sharded());
-        Ok(if is_valid { Verdict::Valid } else { Verdict::Conflict(ranges.collect()) })
+        Ok(if is_valid { RunOutcome::Valid } else { RunOutcome::Conflict(ranges.collect()) })
     }
 
     /// Applies the writes if nothing that was read has changed.
     #[boxed]
-    async fn commit(&self, more: &[Operation]) -> Result<Verdict, Error> {
+    async fn commit(&self, more: &[Operation]) -> Result<RunOutcome, Error> {
         let (txn, held, is_outdated) = {
             let recorded = &mut *self.0.recorded.lock();
             let writes = std::mem::take(&mut recorded.written).into_iter().map(write_operation);
@@ -312,10 +312,10 @@ impl Transaction {
             return self.check_reads().await;
         }
         if requester.router.txn_with(txn, requester.change_options()).await?.result.succeeded {
-            return Ok(Verdict::Valid);
+            return Ok(RunOutcome::Valid);
         }
         match held.is_empty() || self.holds(held).await? {
-            true => Ok(Verdict::Conflict(Vec::new())),
+            true => Ok(RunOutcome::Conflict(Vec::new())),
             false => Err(Error::LockLost),
         }
     }

@@ -26,7 +26,7 @@ pub(super) struct Opening {
 }
 
 /// What follows the barrier.
-pub(super) enum Next {
+pub(super) enum AfterBarrier {
     /// A member of a new cluster has not said yet which versions it knows.
     AwaitPromises,
     Order(Vec<Command>),
@@ -39,11 +39,11 @@ impl Opening {
         replica: &OwnReplica<'_>,
         (view, barrier): (&View, EntryId),
         may_wait: bool,
-    ) -> Next {
+    ) -> AfterBarrier {
         let mut commands = Vec::new();
         self.is_founder |= barrier.index == Index(1) || view.incarnation.0 > 0;
         if may_wait && !self.awaited(replica, view).is_empty() {
-            return Next::AwaitPromises;
+            return AfterBarrier::AwaitPromises;
         }
         if let Some(store) = replica.store.filter(|store| store.needs_jump()) {
             let jump = jump::by_clock(store.revision(), replica.time);
@@ -54,7 +54,7 @@ impl Opening {
         if self.wants_raise(replica) && view.members.iter().all(knows) {
             commands.push(Command::RaiseRules { to });
         }
-        Next::Order(commands)
+        AfterBarrier::Order(commands)
     }
 
     /// The members whose promise is needed to decide on the raise.

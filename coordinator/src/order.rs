@@ -21,7 +21,7 @@ use quorate_store::{Shares, Store};
 use super::StepContext;
 use super::effect::Effect;
 use super::event::{CallId, EntryApplied, OwnReplica};
-use super::queue::{Claim, Queue, QueuedChange, Work};
+use super::queue::{Claim, OrderedWork, Queue, QueuedChange};
 use super::recent::{BATCH_BYTES_MAX, Batch};
 
 /// The leases of one user may take the size limit of the state, divided by this number.
@@ -136,8 +136,8 @@ impl Orderer {
         {
             id.index = id.index.next();
             let waiting = match work {
-                Work::Change(waiting) => waiting,
-                Work::Expiry(revoke) => {
+                OrderedWork::Change(waiting) => waiting,
+                OrderedWork::Expiry(revoke) => {
                     let entry = Entry { time, ..Entry::of(id, revoke) };
                     self.add(&mut batch, &entry, Some((claim, None)));
                     continue;

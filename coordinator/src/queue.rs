@@ -47,7 +47,7 @@ pub(super) struct QueuedChange {
 
 /// What is ordered in a user's turn.
 #[derive(Clone, Debug)]
-pub(super) enum Work {
+pub(super) enum OrderedWork {
     Change(QueuedChange),
     /// The command that ends one of the user's leases.
     Expiry(Command),
@@ -80,8 +80,8 @@ struct Lane {
 }
 
 /// What a user's turn comes to.
-enum Turn {
-    Order(Work, u64),
+enum TurnOutcome {
+    Order(OrderedWork, u64),
     /// A change was refused or held back. There may be more.
     Again,
     Pass,
@@ -140,7 +140,7 @@ impl Queue {
         shares: &mut Shares,
         now: Moment,
         mut admit: impl FnMut(&QueuedChange) -> Option<u64>,
-    ) -> Option<(Work, Claim)> {
+    ) -> Option<(OrderedWork, Claim)> {
         let mut passed = 0;
         while passed < self.turns.len() {
             let user = self.turns.pop_front()?;
@@ -163,16 +163,16 @@ impl Queue {
                 estimate
             });
             match turn {
-                Turn::Pass => passed += 1,
-                Turn::Again => passed = 0,
-                Turn::Order(work, estimate) => {
+                TurnOutcome::Pass => passed += 1,
+                TurnOutcome::Again => passed = 0,
+                TurnOutcome::Order(work, estimate) => {
                     let (command, bytes) = match &work {
-                        Work::Change(waiting) => {
+                        OrderedWork::Change(waiting) => {
                             self.len -= 1;
                             self.bytes -= waiting.bytes;
                             (&waiting.change.command, waiting.bytes)
                         }
-                        Work::Expiry(revoke) => {
+                        OrderedWork::Expiry(revoke) => {
                             self.expiries -= 1;
                             (revoke, 0)
                         }
@@ -268,26 +268,26 @@ impl Lane {
         &mut self,
         may_be_costly: bool,
         admit: impl FnOnce(&QueuedChange) -> Option<u64>,
-    ) -> Turn {
+    ) -> TurnOutcome {
         if self.ordered_cost >= ORDERED_COST_MAX {
-            return Turn::Pass;
+            return TurnOutcome::Pass;
         }
         let [cheap, costly] = &mut self.expiries;
         let expiry = cheap.pop_front().or_else(|| costly.pop_front_if(|_| may_be_costly));
         if let Some((revoke, estimate)) = expiry {
-            return Turn::Order(Work::Expiry(revoke), estimate);
+            return TurnOutcome::Order(OrderedWork::Expiry(revoke), estimate);
         }
         if let Some((waiting, estimate)) = self.held_back.pop_front_if(|_| may_be_costly) {
-            return Turn::Order(Work::Change(waiting), estimate);
+            return TurnOutcome::Order(OrderedWork::Change(waiting), estimate);
         }
-        let Some(waiting) = self.waiting.pop_front() else { return Turn::Pass };
+        let Some(waiting) = self.waiting.pop_front() else { return TurnOutcome::Pass };
         match admit(&waiting) {
-            None => Turn::Again,
+            None => TurnOutcome::Again,
             Some(estimate) if estimate >= COSTLY && !may_be_costly => {
                 self.held_back.push_back((waiting, estimate));
-                Turn::Again
+                TurnOutcome::Again
             }
-            Some(estimate) => Turn::Order(Work::Change(waiting), estimate),
+            Some(estimate) => TurnOutcome::Order(OrderedWork::Change(waiting), estimate),
         }
     }
 }

@@ -168,7 +168,7 @@ impl Rounds {
 pub(super) struct OwnStateDamaged;
 
 /// What a round has shown.
-enum Verdict {
+enum RoundVerdict {
     Open,
     /// A majority holds what we hold.
     Confirmed,
@@ -192,27 +192,27 @@ impl Round {
     }
 
     /// If `is_late`, does not wait for the members that are still silent.
-    fn verdict(&self, members: &Members, is_late: bool) -> Verdict {
+    fn verdict(&self, members: &Members, is_late: bool) -> RoundVerdict {
         let quorum = members.write_quorum();
         let agree = |fingerprint: Fingerprint| {
             self.answers.values().filter(|holds| **holds == Holds::State(fingerprint)).count()
         };
         if 1 + agree(self.ours) >= quorum {
-            return Verdict::Confirmed;
+            return RoundVerdict::Confirmed;
         }
         let contradicts = |holds: &Holds| match holds {
             Holds::State(theirs) => *theirs != self.ours && agree(*theirs) >= quorum,
             Holds::Unknown | Holds::Nothing => false,
         };
         if self.answers.values().any(contradicts) {
-            return Verdict::Contradicted;
+            return RoundVerdict::Contradicted;
         }
         let answered = self.answers.values().filter(|holds| **holds != Holds::Unknown).count() + 1;
         let awaited = if is_late { quorum } else { members.len() };
         if answered >= awaited {
-            return Verdict::NoMajority;
+            return RoundVerdict::NoMajority;
         }
-        Verdict::Open
+        RoundVerdict::Open
     }
 
     /// Who has agreed with us so far, and who has not.
@@ -361,8 +361,8 @@ impl Core {
         running.retain_mut(|round| {
             let is_late = step.now >= round.begun + self.settings.suspect_after_ms;
             match round.verdict(&view.members, is_late) {
-                Verdict::Open => return true,
-                Verdict::Confirmed => {
+                RoundVerdict::Open => return true,
+                RoundVerdict::Confirmed => {
                     let from_members =
                         round.answers.keys().all(|node| view.members.contains(*node));
                     invariant!(from_members, "INV-4: only members confirm a round");
@@ -386,11 +386,11 @@ impl Core {
                         rounds.replace(step, *node, *holds, header);
                     }
                 }
-                Verdict::Contradicted => {
+                RoundVerdict::Contradicted => {
                     soundness = Err(OwnStateDamaged);
                     round.refuse(&Refused::Damaged, step.effects);
                 }
-                Verdict::NoMajority => {
+                RoundVerdict::NoMajority => {
                     let refused = Refused::NoMajority { holders: round.holders(*me) };
                     round.refuse(&refused, step.effects);
                 }

@@ -22,7 +22,7 @@ use super::recent::{Batch, Recent};
 pub const APPENDS_IN_FLIGHT_MAX: u32 = 32;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Mode {
+pub(super) enum StreamMode {
     /// The receiver may share our log up to `prev`; one append asks.
     Probing { prev: EntryId, asked: bool },
     /// It shares our log up to `sent`, once everything in flight has arrived. While it is fed by
@@ -35,7 +35,7 @@ pub(super) enum Mode {
 /// One receiver.
 #[derive(Clone, Debug)]
 pub(super) struct Stream {
-    pub(super) mode: Mode,
+    pub(super) mode: StreamMode,
     /// The last entry it durably acknowledged to this coordinator.
     pub(super) acked: EntryId,
     pub(super) in_flight: u32,
@@ -64,7 +64,7 @@ impl Stream {
     /// the receiver has.
     pub(super) fn new(prev: EntryId, opened_at: Sequence) -> Self {
         Self {
-            mode: Mode::Probing { prev, asked: false },
+            mode: StreamMode::Probing { prev, asked: false },
             acked: EntryId::ZERO,
             in_flight: 0,
             opened_at,
@@ -81,7 +81,7 @@ impl Stream {
 
     /// Allows the probe to be repeated, if no answer is awaited any more.
     pub(super) fn ask_again(&mut self) {
-        if let Mode::Probing { asked, .. } = &mut self.mode
+        if let StreamMode::Probing { asked, .. } = &mut self.mode
             && self.in_flight == 0
         {
             *asked = false;
@@ -90,14 +90,14 @@ impl Stream {
 
     /// The receiver lacks entries that our log no longer has. A copy order that was already given stays valid.
     fn copy(&mut self) {
-        if !matches!(self.mode, Mode::Copying { .. }) {
-            self.mode = Mode::Copying { ordered: None };
+        if !matches!(self.mode, StreamMode::Copying { .. }) {
+            self.mode = StreamMode::Copying { ordered: None };
         }
     }
 
     /// Whether the receiver has caught up, except for batches in flight.
     pub(super) fn flows(&self) -> bool {
-        matches!(self.mode, Mode::Flowing { feeding: None, .. })
+        matches!(self.mode, StreamMode::Flowing { feeding: None, .. })
     }
 
     /// Whether the receiver has owed the answer to a round for this long.
@@ -115,23 +115,23 @@ impl Stream {
         log: &EpochIndex,
     ) -> Option<(EntryId, Option<Batch>)> {
         match &mut self.mode {
-            Mode::Probing { asked: true, .. }
-            | Mode::Flowing { feeding: Some(_), .. }
-            | Mode::Copying { .. } => None,
-            Mode::Probing { prev, .. } if prev.index < log.base().index => {
+            StreamMode::Probing { asked: true, .. }
+            | StreamMode::Flowing { feeding: Some(_), .. }
+            | StreamMode::Copying { .. } => None,
+            StreamMode::Probing { prev, .. } if prev.index < log.base().index => {
                 self.copy();
                 None
             }
-            Mode::Probing { prev, asked } => {
+            StreamMode::Probing { prev, asked } => {
                 *asked = true;
                 Some((*prev, Some(Batch::empty(*prev))))
             }
-            Mode::Flowing { sent, .. }
+            StreamMode::Flowing { sent, .. }
                 if *sent == tail || self.in_flight >= APPENDS_IN_FLIGHT_MAX =>
             {
                 None
             }
-            Mode::Flowing { sent, feeding } => {
+            StreamMode::Flowing { sent, feeding } => {
                 let from = *sent;
                 if let Some(batch) = recent.after(from) {
                     *sent = batch.last;
@@ -202,25 +202,25 @@ impl Stream {
             // Its log is full. It is asked at a tick whether it has room again. It answers every
             // append, so it never looks stuck.
             self.full_at = Some(now);
-            self.mode = Mode::Probing { prev: last, asked: true };
+            self.mode = StreamMode::Probing { prev: last, asked: true };
         } else if sequence >= self.valid_from {
             self.full_at = None;
             self.in_flight = self.in_flight.saturating_sub(1);
             match &mut self.mode {
                 // A receiver that was to copy the state may have caught up without it.
-                Mode::Probing { .. } | Mode::Copying { .. } => {
-                    self.mode = Mode::Flowing { sent: last, feeding: None };
+                StreamMode::Probing { .. } | StreamMode::Copying { .. } => {
+                    self.mode = StreamMode::Flowing { sent: last, feeding: None };
                 }
-                Mode::Flowing { sent, feeding } if *feeding == Some(sequence) => {
+                StreamMode::Flowing { sent, feeding } if *feeding == Some(sequence) => {
                     // Our log returned nothing. Ask again at a tick, not at once.
                     let stalled = *sent == last;
                     *feeding = None;
                     *sent = last;
                     if stalled {
-                        self.mode = Mode::Probing { prev: last, asked: true };
+                        self.mode = StreamMode::Probing { prev: last, asked: true };
                     }
                 }
-                Mode::Flowing { .. } => {}
+                StreamMode::Flowing { .. } => {}
             }
         }
         self.waiting_since = (self.in_flight > 0).then_some(now);
@@ -254,8 +254,8 @@ impl Stream {
             return self.copy();
         }
         // If it has just refused the same probe, because it copies or is overloaded, ask again at a tick.
-        let asked = matches!(self.mode, Mode::Probing { prev: before, .. } if before == prev);
-        self.mode = Mode::Probing { prev, asked };
+        let asked = matches!(self.mode, StreamMode::Probing { prev: before, .. } if before == prev);
+        self.mode = StreamMode::Probing { prev, asked };
     }
 
     fn refused(&mut self, refused: ReplicaRefused, next: Sequence, tail: EntryId) {
@@ -270,7 +270,7 @@ impl Stream {
             self.copy();
         } else {
             // Not asked again before the next tick.
-            self.mode = Mode::Probing { prev: tail, asked: true };
+            self.mode = StreamMode::Probing { prev: tail, asked: true };
         }
     }
 
@@ -278,11 +278,11 @@ impl Stream {
     fn lost(&mut self, tail: EntryId) {
         // Ask again at the next tick. `waiting_since` stays, because nothing was acknowledged.
         let prev = match self.mode {
-            Mode::Copying { .. } => return,
-            Mode::Probing { prev, .. } => prev,
-            Mode::Flowing { .. } if self.acked > EntryId::ZERO => self.acked,
-            Mode::Flowing { .. } => tail,
+            StreamMode::Copying { .. } => return,
+            StreamMode::Probing { prev, .. } => prev,
+            StreamMode::Flowing { .. } if self.acked > EntryId::ZERO => self.acked,
+            StreamMode::Flowing { .. } => tail,
         };
-        self.mode = Mode::Probing { prev, asked: true };
+        self.mode = StreamMode::Probing { prev, asked: true };
     }
 }

@@ -16,7 +16,7 @@ use super::StepContext;
 use super::effect::Effect;
 use super::event::Sequence;
 use super::recent::{Batch, Recent};
-use super::stream::{Mode, Stream};
+use super::stream::{Stream, StreamMode};
 
 /// About how many bytes of the log one feed carries.
 pub const FEED_BYTES_MAX: usize = 2 << 20;
@@ -179,7 +179,7 @@ impl Streams {
             let Some(stream) = self.peers.get_mut(&node) else { continue };
             stream.ask_again();
             match &mut stream.mode {
-                Mode::Copying { ordered } => {
+                StreamMode::Copying { ordered } => {
                     if ordered.is_none_or(|at| step.now >= at + COPY_ORDER_INTERVAL) && node != me {
                         *ordered = Some(step.now);
                         step.effects.push(Effect::CopyFrom { to: node, order: copy_order(header) });
@@ -190,7 +190,7 @@ impl Streams {
                     }
                     continue;
                 }
-                Mode::Flowing { sent, feeding: None } => {
+                StreamMode::Flowing { sent, feeding: None } => {
                     let idle = stream.in_flight == 0;
                     let news = stream.committed_sent < header.committed;
                     let is_notice_due = news || step.now >= stream.sent_at + idle_after;
@@ -199,7 +199,7 @@ impl Streams {
                     }
                     continue;
                 }
-                Mode::Probing { .. } | Mode::Flowing { .. } => {}
+                StreamMode::Probing { .. } | StreamMode::Flowing { .. } => {}
             }
             self.pump(step, node, header);
         }
@@ -212,7 +212,7 @@ impl Streams {
             stream.delays_round(step.now, interval)
                 && step.now >= stream.sent_at + interval
                 && stream.acked > EntryId::ZERO
-                && !matches!(stream.mode, Mode::Copying { .. })
+                && !matches!(stream.mode, StreamMode::Copying { .. })
         };
         let due = self.peers.iter().filter(|(_, stream)| is_due(stream));
         for (node, held) in due.map(|(node, stream)| (*node, stream.acked)).collect::<Vec<_>>() {
@@ -247,8 +247,8 @@ impl Streams {
     pub(super) fn open_own(&mut self, last: EntryId) {
         let next = self.next_sequence;
         let stream = self.peers.entry(self.me).or_insert_with(|| Stream::new(last, next));
-        if matches!(stream.mode, Mode::Probing { .. }) {
-            stream.mode = Mode::Flowing { sent: last, feeding: None };
+        if matches!(stream.mode, StreamMode::Probing { .. }) {
+            stream.mode = StreamMode::Flowing { sent: last, feeding: None };
         }
     }
 

@@ -26,7 +26,7 @@ use quorate_store::Store;
 
 use super::effect::Effect;
 use super::leases::Leases;
-use super::opening::Next;
+use super::opening::AfterBarrier;
 use super::recent::Batch;
 use super::streams::copy_order;
 use super::{Core, StepContext};
@@ -338,7 +338,7 @@ impl Core {
         if has_applied_all(self, step) && self.streams.tail == self.barrier {
             let may_wait = step.now < self.progress_at + self.settings.suspect_after_ms;
             let next = self.opening.next(step.replica, (&self.view, self.barrier), may_wait);
-            let Next::Order(commands) = next else { return };
+            let AfterBarrier::Order(commands) = next else { return };
             if !commands.is_empty() {
                 let batch = self.orderer.of_own(self.barrier, step.replica.time, commands);
                 let header = self.header_for_others(step.replica);

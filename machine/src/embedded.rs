@@ -3,7 +3,7 @@
 use std::sync::mpsc;
 use std::thread::JoinHandle;
 
-use quorate_process::{Error, Fault, Mode};
+use quorate_process::{Error, Fault, ProcessMode};
 use tokio::sync::watch;
 
 const THREAD_NAME: &str = "machine";
@@ -21,12 +21,12 @@ pub struct RunningMachine {
 impl RunningMachine {
     pub(crate) fn start(
         address: String,
-        run: Box<dyn FnOnce(Mode) -> Result<(), Error> + Send>,
+        run: Box<dyn FnOnce(ProcessMode) -> Result<(), Error> + Send>,
     ) -> Result<Self, Error> {
         let (running, stop) = watch::channel(());
         let (ready, readiness) = mpsc::channel();
         let thread = std::thread::Builder::new().name(THREAD_NAME.to_owned());
-        let thread = thread.spawn(move || run(Mode::Embedded { ready, stop }));
+        let thread = thread.spawn(move || run(ProcessMode::Embedded { ready, stop }));
         let thread = thread.map_err(Error::cannot("start a thread"))?;
         match readiness.recv() {
             Ok(()) => Ok(Self { address, running, thread }),

@@ -27,7 +27,7 @@ pub use embedded::RunningMachine;
 pub use layer::{Assembly, Layer};
 pub use machine::{Machine, check_ports};
 pub use node::NodeOptions;
-pub use quorate_process::{Error, Fault, Mode, Options, TaskError};
+pub use quorate_process::{Error, Fault, Options, ProcessMode, TaskError};
 pub use standalone::{Node, Observer, Server};
 
 /// Compiles the example of the repository's README. The client's own crate is packaged without that file.

@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 
 use quorate_client::DEFAULT_PORT;
 use quorate_process::port::{Port, with_port};
-use quorate_process::{Error, Mode, Options, Process, Role, Stop};
+use quorate_process::{Error, Options, Process, ProcessMode, Role, Stop};
 use quorate_protocol::access::Principal;
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::view::node_beside;
 
 use crate::embedded::RunningMachine;
-use crate::node::{self, NodeOptions, Placement, advertised};
+use crate::node::{self, NodeOptions, NodePlacement, advertised};
 use crate::relay;
 use crate::server::{self, ServerThread};
 
@@ -68,7 +68,7 @@ impl Machine {
     }
 
     /// Runs the machine on this thread until it stops.
-    pub fn run(self, mode: Mode) -> Result<(), Error> {
+    pub fn run(self, mode: ProcessMode) -> Result<(), Error> {
         let Self { ref address, ref cluster, ref data, .. } = self;
         check_ports(cluster)?;
         let number = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
@@ -106,7 +106,7 @@ impl Machine {
             check_witness(&config, data)?;
             return server::run_alone(process, &config, port);
         }
-        let placement = Placement {
+        let placement = NodePlacement {
             is_observer: false,
             address: node_address,
             public_address: advertised(

@@ -51,7 +51,7 @@ pub(crate) fn advertised(address: Option<&str>, port: u16) -> Result<Option<Stri
 }
 
 /// The place of a node or an observer in its cluster.
-pub(crate) struct Placement {
+pub(crate) struct NodePlacement {
     pub(crate) is_observer: bool,
     pub(crate) address: String,
     pub(crate) public_address: Option<String>,
@@ -65,11 +65,11 @@ pub(crate) struct Placement {
 pub(crate) fn run(
     process: &mut Process,
     port: Port,
-    placement: Placement,
+    placement: NodePlacement,
     options: NodeOptions,
     adapt_stop: Box<dyn FnOnce(Stop) -> Stop>,
 ) -> Result<(), Error> {
-    let Placement { is_observer, address, public_address, servers, data, relay } = placement;
+    let NodePlacement { is_observer, address, public_address, servers, data, relay } = placement;
     let cluster = KnownCluster::with_credentials(Credentials::machine(process.tls()));
     let mut assembly = Assembly {
         process,

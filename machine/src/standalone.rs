@@ -3,11 +3,11 @@
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::path::PathBuf;
 
-use quorate_process::{Error, Mode, Options, Process, Role};
+use quorate_process::{Error, Options, Process, ProcessMode, Role};
 use quorate_protocol::access::Principal;
 use quorate_protocol::ids::ClusterId;
 
-use crate::node::{self, NodeOptions, Placement, advertised};
+use crate::node::{self, NodeOptions, NodePlacement, advertised};
 use crate::{relay, server};
 
 /// The configuration of a server without a node.
@@ -30,7 +30,7 @@ pub struct Server {
 
 impl Server {
     /// Runs the server on this thread until it stops.
-    pub fn run(self, mode: Mode) -> Result<(), Error> {
+    pub fn run(self, mode: ProcessMode) -> Result<(), Error> {
         let Self { listen, address, mut cluster, rebuild, data, alphanumeric, relay, options } =
             self;
         let known_as = address.clone().unwrap_or_else(|| listen.clone());
@@ -76,7 +76,7 @@ pub struct Node {
 
 impl Node {
     /// Runs the node on this thread until it stops.
-    pub fn run(self, mode: Mode) -> Result<(), Error> {
+    pub fn run(self, mode: ProcessMode) -> Result<(), Error> {
         let Self { listen, address, servers, data, relay, node, options } = self;
         let mut resolved = listen.to_socket_addrs().into_iter().flatten();
         if address.is_none() && resolved.any(|at| at.ip().is_unspecified()) {
@@ -92,7 +92,7 @@ impl Node {
         let address = address_of(port.bound)?;
         let relay =
             relay.then(|| relay::start(&process, &port, servers.clone(), Some(address.clone())));
-        let placement = Placement {
+        let placement = NodePlacement {
             is_observer: false,
             address,
             public_address: advertised(node.public_address.as_deref(), port.bound.port())?,
@@ -118,7 +118,7 @@ pub struct Observer {
 
 impl Observer {
     /// Runs the observer on this thread until it stops.
-    pub fn run(self, mode: Mode) -> Result<(), Error> {
+    pub fn run(self, mode: ProcessMode) -> Result<(), Error> {
         let Self { listen, address, machines, data, node, options } = self;
         let public = node.public_address.clone().or(address);
         let role =
@@ -126,7 +126,7 @@ impl Observer {
         let (mut process, port) = Process::start(&role, mode, options, |bound| {
             Ok(advertised(public.as_deref(), bound.port())?.unwrap_or_else(|| bound.to_string()))
         })?;
-        let placement = Placement {
+        let placement = NodePlacement {
             is_observer: true,
             address: port.bound.to_string(),
             public_address: advertised(public.as_deref(), port.bound.port())?,

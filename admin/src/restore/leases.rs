@@ -15,7 +15,7 @@ const CALLS_MAX: usize = 64;
 
 /// Where a lease lives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Placement {
+pub enum LeasePlacement {
     /// It moves to another shard with its keys.
     WithKeys,
     /// It stays in its shard, because etcd's clients renew it without naming a key.
@@ -27,7 +27,7 @@ pub enum Placement {
 pub async fn grant_leases(
     client: &Router,
     (puts, ttls): (&[Put], &Ttls),
-    placement: Placement,
+    placement: LeasePlacement,
     timeout: Duration,
 ) -> Result<(), Error> {
     let leased = puts
@@ -42,7 +42,7 @@ pub async fn grant_leases(
         .collect();
     let grants = needed.into_iter().map(async |((shard, lease), key)| {
         let shard = shard.map_or_else(|| Ok(client.clone()), |id| client.shard(id))?;
-        let key = (placement == Placement::WithKeys).then(|| key.clone());
+        let key = (placement == LeasePlacement::WithKeys).then(|| key.clone());
         let grant = Command::Grant { lease, ttl: ttls[&lease], key };
         match shard.command(grant, ChangeOptions::default().timeout(timeout)).await {
             Err(Error::Failed(CommandError::LeaseExists { .. })) => {

@@ -28,7 +28,7 @@ use crate::backup::{BackupSetup, Ttls, left_out};
 use crate::{AdminError, ErrorKind, Progress, shards};
 use setup::Setup;
 
-pub use leases::{Placement, grant_leases};
+pub use leases::{LeasePlacement, grant_leases};
 pub use source::RestoreSource;
 
 /// The size of a transaction of `restore`, in keys and approximate bytes.
@@ -208,7 +208,7 @@ impl Restore<'_> {
         if puts.is_empty() {
             return Ok(());
         }
-        grant_leases(self.client, (&puts, ttls), Placement::WithKeys, self.timeout)
+        grant_leases(self.client, (&puts, ttls), LeasePlacement::WithKeys, self.timeout)
             .await
             .map_err(failed)?;
         let is_missing = |put: &Put| Compare {

@@ -1,6 +1,6 @@
 //! Turns the arguments for logs and traces into the options of [`quorate_process`].
 
-use quorate_process::Mode;
+use quorate_process::ProcessMode;
 pub use quorate_process::logging::parse_filter;
 use quorate_process::logging::{self, Guard, Log, Trace};
 
@@ -12,13 +12,13 @@ pub fn trace_only(role: &str, asked: &Tracing) -> Guard {
 }
 
 /// The mode of a long-running command.
-pub fn service(filter: &str, format: Format, tracing: &Tracing, child: Child) -> Mode {
+pub fn service(filter: &str, format: Format, tracing: &Tracing, child: Child) -> ProcessMode {
     let format = match format {
         Format::Text => logging::Format::Text,
         Format::Json => logging::Format::Json,
     };
     let Child { parent_pipe, own_session, announce } = child;
-    Mode::Service {
+    ProcessMode::Service {
         log: Log { filter: filter.to_owned(), format, trace: trace(tracing) },
         child: quorate_process::Child { parent_pipe, own_session, announce },
     }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_admin::certificates::{AUTHORITY_KEY, Holder, Issued};
+use quorate_admin::certificates::{AUTHORITY_KEY, CertificateHolder, Issued};
 use quorate_admin::users::{change_access, revoke_at_servers};
 use quorate_admin::{Access, certificates};
 use quorate_cli_common::connect::ClusterTarget;
@@ -29,9 +29,9 @@ pub(crate) fn init(directory: &Path) -> Result<Code, Failure> {
 
 pub(crate) fn issue(args: &Issue) -> Result<Code, Failure> {
     let holder = match (args.client, args.observer) {
-        (true, _) => Holder::User,
-        (false, true) => Holder::Observer,
-        (false, false) => Holder::Machine,
+        (true, _) => CertificateHolder::User,
+        (false, true) => CertificateHolder::Observer,
+        (false, false) => CertificateHolder::Machine,
     };
     for name in &args.names {
         let Issued { directory, owner, serial } =

@@ -10,7 +10,7 @@ use quorate_client::{Client, DEFAULT_TIMEOUT, Error, Transaction, Value};
 use quorate_protocol::seeded::SeededRng;
 use tokio::task::JoinSet;
 
-use super::report::Tally;
+use super::report::Measurements;
 use super::{GRACE, PREFIX};
 use crate::args::{Bench, Workload};
 
@@ -110,20 +110,20 @@ impl Load {
 
 /// One run of all clients.
 #[derive(Debug)]
-pub(crate) struct Run {
+pub(crate) struct LoadRun {
     pub(crate) load: Arc<Load>,
     /// When the warm-up began.
     first: Instant,
     /// How many requests of an open loop the clients have started.
     taken: AtomicU64,
-    tally: Mutex<Tally>,
+    tally: Mutex<Measurements>,
 }
 
-impl Run {
+impl LoadRun {
     pub(crate) fn begin(load: Arc<Load>) -> Arc<Self> {
         let first = Instant::now();
         let begin = first + load.plan.warmup;
-        let tally = Mutex::new(Tally::new(begin, begin + load.plan.duration));
+        let tally = Mutex::new(Measurements::new(begin, begin + load.plan.duration));
         Arc::new(Self { load, first, taken: AtomicU64::new(0), tally })
     }
 
@@ -132,7 +132,7 @@ impl Run {
         (0..self.load.plan.clients).map(|number| Arc::clone(self).run_client(number)).collect()
     }
 
-    pub(crate) fn tally(&self) -> MutexGuard<'_, Tally> {
+    pub(crate) fn tally(&self) -> MutexGuard<'_, Measurements> {
         self.tally.lock().expect("no holder panics")
     }
 
@@ -235,11 +235,11 @@ mod tests {
     }
 
     /// A run in an open loop, without a warm-up.
-    fn paced(rate: &str, duration: &str) -> Arc<Run> {
+    fn paced(rate: &str, duration: &str) -> Arc<LoadRun> {
         let args = ["quorate", "bench", "--rate", rate, "--duration", duration, "--warmup", "0"];
         let Command::Bench(plan) = Cli::parse_from(args).command else { panic!("a bench") };
         let client = Router::open(["127.0.0.1:1"], Default::default()).unwrap();
-        Run::begin(Arc::new(Load::new(plan, client)))
+        LoadRun::begin(Arc::new(Load::new(plan, client)))
     }
 
     #[tokio::test]

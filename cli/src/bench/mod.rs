@@ -21,7 +21,7 @@ use rustix::process::Signal;
 use tokio::time::timeout;
 
 use crate::args::{Bench, Workload};
-use load::{Load, Run};
+use load::{Load, LoadRun};
 use quorate_cli_common::args::Format;
 use quorate_cli_common::connect::ClusterTarget;
 use quorate_cli_common::exit::{Code, Failure};
@@ -138,7 +138,7 @@ fn interrupted_early() -> Failure {
 /// requests in flight.
 async fn measure(load: Arc<Load>, signals: &mut Signals) -> Result<Report, Failure> {
     progress("measuring");
-    let run = Run::begin(load);
+    let run = LoadRun::begin(load);
     let mut clients = run.clients();
     let mut ended = pin!(async {
         while let Some(client) = clients.join_next().await {

@@ -37,7 +37,7 @@ pub(crate) struct KindTally {
 /// Latency includes every request that *started* in that time, even if it was answered later: otherwise the slowest
 /// would be missing. Throughput includes every request that was *answered* in that time.
 #[derive(Clone, Debug)]
-pub(crate) struct Tally {
+pub(crate) struct Measurements {
     begin: Instant,
     pub(crate) end: Instant,
     pub(crate) reads: KindTally,
@@ -47,7 +47,7 @@ pub(crate) struct Tally {
     pub(crate) last_error: Option<String>,
 }
 
-impl Tally {
+impl Measurements {
     pub(crate) fn new(begin: Instant, end: Instant) -> Self {
         let latency = Histogram::new_with_bounds(NS_MIN, NS_MAX, DIGITS);
         let latency = latency.expect("the bounds are in order");
@@ -107,7 +107,7 @@ impl Tally {
 #[derive(Debug)]
 pub(crate) struct Report {
     pub(crate) plan: Bench,
-    pub(crate) tally: Tally,
+    pub(crate) tally: Measurements,
     pub(crate) interrupted: bool,
 }
 
@@ -172,7 +172,7 @@ impl Report {
 
     /// How many requests of an open loop were due but never sent, because all clients were busy.
     fn never_sent(&self) -> u64 {
-        let Tally { unanswered, .. } = self.tally;
+        let Measurements { unanswered, .. } = self.tally;
         let due = f64::from(self.plan.rate.unwrap_or(0)) * self.tally.time().as_secs_f64();
         (due as u64).saturating_sub(self.tally.answered() + self.tally.failed() + unanswered)
     }
@@ -307,7 +307,7 @@ mod tests {
         let args = Cli::parse_from([&["quorate", "bench", "--duration", "1s"], args].concat());
         let Command::Bench(plan) = args.command else { panic!("a bench") };
         let begin = Instant::now();
-        let mut tally = Tally::new(begin, begin + plan.duration);
+        let mut tally = Measurements::new(begin, begin + plan.duration);
         let error = Error::Unavailable { why: "away".to_owned() };
         for n in 0..=100 {
             tally.unanswered += 1;
@@ -338,7 +338,7 @@ mod tests {
     fn late_answers_and_failures_count() {
         let zero = Instant::now();
         let at = |ms| zero + Duration::from_millis(ms);
-        let mut tally = Tally::new(at(100), at(200));
+        let mut tally = Measurements::new(at(100), at(200));
         let mut count = |start, ended, error: Option<&Error>| {
             tally.unanswered += 1;
             tally.count(false, at(start), at(ended), error);
@@ -348,7 +348,7 @@ mod tests {
         // Started in time, answered long after the end.
         count(199, 499, None);
         count(150, 150, Some(&Error::Unavailable { why: "away".to_owned() }));
-        let Tally { writes, last_error, .. } = tally;
+        let Measurements { writes, last_error, .. } = tally;
         assert_eq!((writes.latency.len(), writes.answered_in_time, writes.failed), (1, 1, 1));
         assert!(writes.latency.max().abs_diff(300_000_000) <= 300_000, "{}", writes.latency.max());
         assert_eq!(last_error.as_deref(), Some("unavailable: away"));

@@ -15,7 +15,7 @@ use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::logging;
 use quorate_cli_common::output::{print_data, print_message};
 use quorate_client::DEFAULT_PORT;
-use quorate_machine::{Layer, Machine, Mode, Node, NodeOptions, Observer, Options, Server};
+use quorate_machine::{Layer, Machine, Node, NodeOptions, Observer, Options, ProcessMode, Server};
 use quorate_process::port::is_loopback;
 use quorate_protocol::settings::Settings;
 use quorate_transport::Tls;
@@ -138,7 +138,7 @@ fn options(secure: &TlsArgs, process: &ProcessArgs) -> Options {
     Options { tls: secure.tls.clone(), insecure: process.insecure, ..Options::default() }
 }
 
-fn mode(args: &ProcessArgs) -> Mode {
+fn mode(args: &ProcessArgs) -> ProcessMode {
     logging::service(&args.log, args.log_format, &args.tracing, args.child)
 }
 

@@ -6,7 +6,7 @@ use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::print_message;
 use quorate_client::Revision;
 use quorate_client::router::command::Range;
-use quorate_client::router::{Part, ReadOptions, Router};
+use quorate_client::router::{ReadOptions, Router, ShardListing};
 use quorate_client::shards::core::one_revision;
 use quorate_protocol::time::Timestamp;
 
@@ -27,7 +27,7 @@ pub(super) async fn revision(
             let ms = ms.ok_or_else(|| {
                 Failure::usage("that time is in the future or before 1970; name a recent one")
             })?;
-            let parts = Part::all(client, range.clone(), options).await?;
+            let parts = ShardListing::all(client, range.clone(), options).await?;
             let [owner] = &parts[..] else { return Err(one_revision(range).into()) };
             let revision = owner.revision_at(Timestamp(ms), options).await?;
             if revision <= Revision(1) {

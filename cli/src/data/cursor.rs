@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use serde::Serialize;
 
 use super::lock::{RunningCommand, STOP_TIMEOUT};
-use super::watch::{Run, print, watched_range};
+use super::watch::{ExecRun, print, watched_range};
 use crate::args::{self, CursorCommand};
 use quorate_cli_common::args::{Format, RequestArgs};
 use quorate_cli_common::data::time;
@@ -166,8 +166,8 @@ impl Watcher<'_> {
         command: &'a str,
         (revision, index): (Revision, usize),
         changes: &[KeyChange],
-    ) -> Result<Run<'a>, Failure> {
-        let mut run = Run::new(command, revision, index)?;
+    ) -> Result<ExecRun<'a>, Failure> {
+        let mut run = ExecRun::new(command, revision, index)?;
         for change in changes {
             run.add(change.clone(), self.args.common.request)?;
         }
@@ -177,7 +177,7 @@ impl Watcher<'_> {
     /// Returns the signal that came while the command ran, if it succeeded nevertheless.
     async fn run_until_success(
         &mut self,
-        mut run: Run<'_>,
+        mut run: ExecRun<'_>,
         reader: &mut CursorReader,
     ) -> Result<Option<Signal>, Stop> {
         // The command must have ended before the lease expires, when another reader gets the cursor.

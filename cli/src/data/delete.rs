@@ -9,7 +9,7 @@ use quorate_cli_common::output::{
 use quorate_client::router::command::{
     Compare, Delete, Get, Item, Operation, OperationResult, Range, Relation, Target, USER_KEYS_MAX,
 };
-use quorate_client::router::{Committed, Listing, Part, ReadOptions, Router};
+use quorate_client::router::{Committed, Listing, ReadOptions, Router, ShardListing};
 use quorate_client::{Error, Key, Revision};
 use serde::Serialize;
 
@@ -172,7 +172,7 @@ async fn ask_first(
     request: RequestArgs,
 ) -> Result<Vec<Compare>, Failure> {
     let options = ReadOptions::default().timeout(request.timeout);
-    let parts = Part::all(client, prefix_range(prefix), options).await;
+    let parts = ShardListing::all(client, prefix_range(prefix), options).await;
     let mut listing = list_keys(client, prefix, request);
     let mut count = 0;
     loop {
@@ -196,7 +196,7 @@ async fn ask_first(
     if count > SHOWN_MAX {
         print_message(&format!("  and {} more", count - SHOWN_MAX));
     }
-    let has_no_new_key = |Part { range, revision, .. }| Compare {
+    let has_no_new_key = |ShardListing { range, revision, .. }| Compare {
         range,
         relation: Relation::Less,
         target: Target::Created(Revision::next(revision)),

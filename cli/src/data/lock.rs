@@ -8,7 +8,7 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use quorate_client::router::command::Get;
-use quorate_client::router::{Broken, Listing, LockQueue, ReadOptions, Router, is_in_queue};
+use quorate_client::router::{BreakOutcome, Listing, LockQueue, ReadOptions, Router, is_in_queue};
 use quorate_client::{Client, Election, Lock, Loss};
 use rustix::process::{
     Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, set_child_subreaper,
@@ -103,7 +103,7 @@ async fn take_away(
             breaking.await
         }
     };
-    let Some(Broken { holder, is_forced }) = broken? else {
+    let Some(BreakOutcome { holder, is_forced }) = broken? else {
         return Ok(CommandOutput::unmet(format!("nobody has {what}"), NotHeldJson { by: () }));
     };
     let by = escaped(holder.value.as_bytes());

@@ -51,7 +51,7 @@ pub(crate) struct Input {
     value: Vec<u8>,
     if_value: Option<Vec<u8>>,
     txn: Statements,
-    etcd: Option<from_etcd::Origin>,
+    etcd: Option<from_etcd::EtcdOrigin>,
     /// A person has typed the command at a terminal, and can answer a question.
     pub(crate) may_ask: bool,
 }
@@ -82,7 +82,7 @@ impl Input {
                 return Err(Failure::usage("standard input has the commands here; name a file"));
             }
             Data::Restore(args) | Data::Import(args) => {
-                input.etcd = from_etcd::Origin::take(&args.etcd, stdin_is_free)?;
+                input.etcd = from_etcd::EtcdOrigin::take(&args.etcd, stdin_is_free)?;
             }
             _ => {}
         }

@@ -13,7 +13,7 @@ use quorate_client::router::command::{
     COMMAND_BYTES_MAX, CommandError, Compare, Delete, Item, KeyChange, OPERATIONS_MAX, Operation,
     Put, Range, Relation, Target, Txn,
 };
-use quorate_client::router::{Changes, Leases, Part, ReadOptions, Router};
+use quorate_client::router::{Changes, Leases, ReadOptions, Router, ShardListing};
 use quorate_client::shards::core::one_revision;
 use quorate_client::{Error, Key, LeaseId, Revision};
 use quorate_protocol::time::Timestamp;
@@ -55,7 +55,7 @@ pub(super) async fn undo(
     let name = args.key.clone().or(args.prefix.clone()).unwrap_or_default();
     let options = ReadOptions::default().timeout(request.timeout);
     let to = at::revision(client, args.to, &range, options).await?;
-    let parts = Part::all(client, range.clone(), options).await?;
+    let parts = ShardListing::all(client, range.clone(), options).await?;
     let [part] = &parts[..] else { return Err(one_revision(&range).into()) };
     let to = match to {
         Some(to) if to > part.revision => {
@@ -136,7 +136,7 @@ impl LastChange {
 }
 
 /// The revision before the newest one that has something to undo.
-async fn before_last_change(part: &Part, name: &str) -> Result<Revision, Failure> {
+async fn before_last_change(part: &ShardListing, name: &str) -> Result<Revision, Failure> {
     let from = |after| Changes::new(&part.client, part.range.clone(), after).with_previous();
     // Revision 1 is the empty state, so there are no changes before it.
     let mut changes = from(Revision(1));
@@ -168,7 +168,7 @@ async fn before_last_change(part: &Part, name: &str) -> Result<Revision, Failure
     Ok(Revision(revision.0 - 1))
 }
 
-async fn differences_since(part: &Part, to: Revision) -> Result<Differences, Error> {
+async fn differences_since(part: &ShardListing, to: Revision) -> Result<Differences, Error> {
     let mut changes = Changes::new(&part.client, part.range.clone(), to).with_previous();
     let mut differences = Differences::new();
     while let Some(batch) = changes.next_until(part.revision).await? {
@@ -215,7 +215,7 @@ fn is_one_key(range: &Range) -> bool {
 
 /// The transaction that undoes the differences, if the range is unchanged and `compares` hold.
 fn transaction(
-    part: &Part,
+    part: &ShardListing,
     differences: &Differences,
     mut compares: Vec<Compare>,
     to: Revision,

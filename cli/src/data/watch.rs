@@ -7,7 +7,7 @@ use std::process::Command;
 use futures::FutureExt;
 use quorate_cli_common::data::lines::{change_kind, change_lines, last_write};
 use quorate_client::router::command::{Get, Item, KeyChange, Range, Txn};
-use quorate_client::router::{Changes, Listing, Part, Router, command};
+use quorate_client::router::{Changes, Listing, Router, ShardListing, command};
 use quorate_client::shards::core::one_revision;
 use quorate_client::{Error, Revision};
 use tempfile::NamedTempFile;
@@ -36,7 +36,8 @@ pub(crate) async fn history(client: &Router, args: args::History) -> Result<(), 
         );
         return Ok(());
     }
-    let parts = Part::all(client, prefix_range(&prefix.unwrap_or_default()), options).await?;
+    let parts =
+        ShardListing::all(client, prefix_range(&prefix.unwrap_or_default()), options).await?;
     for part in &parts {
         if parts.len() > 1 {
             print_message(&format!("{}, with the revisions of its shard:", part.range));
@@ -47,8 +48,11 @@ pub(crate) async fn history(client: &Router, args: args::History) -> Result<(), 
 }
 
 /// Prints the changes of a range up to now. Returns the oldest revision that is kept, if older ones were dropped.
-async fn range_history(part: &Part, request: RequestArgs) -> Result<Option<Revision>, Failure> {
-    let Part { range, client, revision: newest } = part;
+async fn range_history(
+    part: &ShardListing,
+    request: RequestArgs,
+) -> Result<Option<Revision>, Failure> {
+    let ShardListing { range, client, revision: newest } = part;
     // Revision 1 is the empty state, so there are no changes before it.
     let mut changes = Changes::new(client, range.clone(), Revision(1));
     let mut dropped = None;
@@ -112,7 +116,7 @@ pub(crate) async fn watch(client: &Router, args: args::Watch) -> Result<(), Fail
     let mut left = limit.unwrap_or(u64::MAX);
     let mut last = Revision(0);
     // The changes of the revision `last`, until we know that we have all of them: they may come in several answers.
-    let mut pending: Option<Run<'_>> = None;
+    let mut pending: Option<ExecRun<'_>> = None;
     let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
         let next = async {
@@ -156,7 +160,7 @@ pub(crate) async fn watch(client: &Router, args: args::Watch) -> Result<(), Fail
             }
             let run = match &mut pending {
                 Some(run) => run,
-                None => pending.insert(Run::new(command, change.revision, index)?),
+                None => pending.insert(ExecRun::new(command, change.revision, index)?),
             };
             run.add(change, request)?;
         }
@@ -172,7 +176,7 @@ async fn present_state(
 ) -> Result<Option<Failure>, Failure> {
     let newest = listing.first().expect("a page was read").result.revision;
     let cut = listing.cut().cloned().unwrap_or_default();
-    let mut run = exec.map(|command| Run::new(command, newest, 0)).transpose()?;
+    let mut run = exec.map(|command| ExecRun::new(command, newest, 0)).transpose()?;
     let mut page = Some(first_page);
     while let Some(items) = page {
         for item in items {
@@ -197,7 +201,7 @@ pub(super) fn print(changes: &[KeyChange], request: RequestArgs) -> Result<(), F
 }
 
 /// One run of the command of `--exec`, for one revision. With `--events`, for one event or change.
-pub(super) struct Run<'a> {
+pub(super) struct ExecRun<'a> {
     command: &'a str,
     revision: Revision,
     /// How many runs of this revision come before it.
@@ -209,7 +213,7 @@ pub(super) struct Run<'a> {
 
 const SPOOL: &str = "write the changes to a temporary file";
 
-impl<'a> Run<'a> {
+impl<'a> ExecRun<'a> {
     pub(super) fn new(command: &'a str, revision: Revision, index: usize) -> Result<Self, Failure> {
         let file = NamedTempFile::new().map_err(Failure::cannot(SPOOL))?;
         Ok(Self { command, revision, index, changes: BufWriter::new(file), last: None })

@@ -23,7 +23,7 @@ use quorate_trace_viewer::{Limits, Trace, print, view};
 use rustix::process::Signal;
 
 use self::events::Events;
-use self::steps::Account;
+use self::steps::Narration;
 use quorate_cli_common::args::Tracing;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::local::process::wait_gone;
@@ -213,7 +213,7 @@ fn say(line: &str) -> Result<(), Failure> {
 }
 
 /// Waits until the trace shows the current step, and prints it.
-async fn tell(trace: &Path, step: impl Fn(&Events) -> Account) -> Result<(), Failure> {
+async fn tell(trace: &Path, step: impl Fn(&Events) -> Narration) -> Result<(), Failure> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::events::{Event, Events};
 
 /// The lines that tell a step, or what the trace does not show yet.
-pub(super) type Account = Result<Vec<String>, &'static str>;
+pub(super) type Narration = Result<Vec<String>, &'static str>;
 
 /// Nodes register, and the registry appoints one of them.
-pub(super) fn appointment(events: &Events) -> Account {
+pub(super) fn appointment(events: &Events) -> Narration {
     let nodes = registered(events);
     let all = events.current();
     let (before, serving, _) = split(all, "a coordinator that serves", |it| it.kind == "serving")?;
@@ -29,7 +29,7 @@ pub(super) fn appointment(events: &Events) -> Account {
 }
 
 /// A write is sent to all nodes, synced, and acknowledged.
-pub(super) fn write(events: &Events) -> Account {
+pub(super) fn write(events: &Events) -> Narration {
     let (_, order, rest) = split(events.current(), "the write", |it| it.kind == "order")?;
     let coordinator = order.node.as_str();
     let covers = |it: &Event, field| index(it.field(field)) >= index(order.field("version"));
@@ -66,7 +66,7 @@ pub(super) fn write(events: &Events) -> Account {
 }
 
 /// The coordinator compares fingerprints before it answers a read.
-pub(super) fn read(events: &Events) -> Account {
+pub(super) fn read(events: &Events) -> Narration {
     let is_answer = |it: &Event| it.is_call("store.read", "reply") && it.field("found") == "true";
     let (before, reply, _) = split(events.current(), "the answer to the read", is_answer)?;
     let coordinator = &reply.node;
@@ -88,7 +88,7 @@ pub(super) fn read(events: &Events) -> Account {
 }
 
 /// The node `liar` has another fingerprint than the rest, and gets a copy of their state.
-pub(super) fn repair(events: &Events, liar: &str) -> Account {
+pub(super) fn repair(events: &Events, liar: &str) -> Narration {
     let all = events.current();
     let is_verdict =
         |it: &Event| it.kind.starts_with("its_state_differs") && it.field("node") == liar;
@@ -124,7 +124,7 @@ pub(super) fn repair(events: &Events, liar: &str) -> Account {
 }
 
 /// The coordinator `killed` falls silent, the nodes vote, and the registry appoints the winner.
-pub(super) fn election(events: &Events, killed: &str) -> Account {
+pub(super) fn election(events: &Events, killed: &str) -> Narration {
     let all = events.current();
     let (before, serving, _) =
         split(all, "a new coordinator", |it| it.kind == "serving" && it.node != killed)?;
@@ -157,7 +157,7 @@ pub(super) fn election(events: &Events, killed: &str) -> Account {
 }
 
 /// The node `killed` is reported, and the registry agrees to a view without it.
-pub(super) fn removal(events: &Events, killed: &str) -> Account {
+pub(super) fn removal(events: &Events, killed: &str) -> Narration {
     let all = events.current();
     let is_without = |it: &Event| it.kind == "view_active" && !members(it).contains(&killed);
     let (before, view, rest) = split(all, "a view without the node", is_without)?;

@@ -21,7 +21,7 @@ use quorate_transport::sync::Mutex;
 use quorate_transport::{CallError, ConnectError, Credentials, Link, Message, Service};
 use tokio::time::Instant;
 
-use super::core::{Address, Failure, Found};
+use super::core::{Address, Failure, FindAnswer};
 use super::own_node::OwnNode;
 use super::routes::{Destination, Routes};
 
@@ -171,7 +171,7 @@ impl Links {
         address: &str,
         is_node: bool,
         deadline: Instant,
-    ) -> Result<Found, Failure> {
+    ) -> Result<FindAnswer, Failure> {
         let process = self.get(address);
         let own = self.own_node().filter(|own| own.address() == address);
         let found = match process.discovery.as_ref().filter(|_| own.is_none()) {
@@ -180,7 +180,7 @@ impl Links {
                 // Any other node has proved to be of our cluster before it gets the question.
                 let cluster = own.map_or_else(|| self.cluster(), OwnNode::cluster);
                 let info = KvClient::from(self.status(address)).coordinator(until(deadline)).await;
-                info.map(|info| Found { cluster, is_node: true, info }).map_err(unwrap_error)
+                info.map(|info| FindAnswer { cluster, is_node: true, info }).map_err(unwrap_error)
             }
         };
         found.map_err(|error| match failure_of(&error) {
@@ -297,7 +297,7 @@ impl Process {
 }
 
 impl Discovery {
-    async fn find(&self, is_node: bool, deadline: Instant) -> Result<Found, CallError> {
+    async fn find(&self, is_node: bool, deadline: Instant) -> Result<FindAnswer, CallError> {
         if !is_node {
             let server = RegistryClient::from(self.server.clone());
             match server.coordinator(until(deadline)).await.map_err(unwrap_error) {
@@ -305,13 +305,17 @@ impl Discovery {
                 info => {
                     let info = info?;
                     let cluster = peer_cluster(&self.server, &self.server_cluster);
-                    return Ok(Found { cluster, is_node: false, info });
+                    return Ok(FindAnswer { cluster, is_node: false, info });
                 }
             }
         }
         let node = KvClient::from(self.node.clone());
         let info = node.coordinator(until(deadline)).await.map_err(unwrap_error::<CallError>)?;
-        Ok(Found { cluster: peer_cluster(&self.node, &self.node_cluster), is_node: true, info })
+        Ok(FindAnswer {
+            cluster: peer_cluster(&self.node, &self.node_cluster),
+            is_node: true,
+            info,
+        })
     }
 }
 

@@ -30,11 +30,11 @@ pub(super) struct Clusters {
     own: Connection,
     /// The shard at those addresses, once it is known to be one.
     local: OnceLock<ShardId>,
-    known: Mutex<Known>,
+    known: Mutex<KnownMap>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct KnownMap {
     map: Arc<ShardMap>,
     /// When the map was last asked for, and at which shard.
     asked: Option<(Instant, ShardId)>,
@@ -65,7 +65,7 @@ impl Clusters {
     }
 
     pub(super) fn merge(&self, status: &ShardStatus) {
-        let Known { map, asked, others } = &mut *self.known.lock();
+        let KnownMap { map, asked, others } = &mut *self.known.lock();
         asked.get_or_insert((Instant::now(), status.id));
         if status.map.version != map.version {
             Arc::make_mut(map).merge(&status.map);
@@ -75,7 +75,7 @@ impl Clusters {
 
     /// The next shard to ask for the map, if that is due.
     pub(super) fn due_for_refresh(&self) -> Option<ShardId> {
-        let Known { map, asked, .. } = &mut *self.known.lock();
+        let KnownMap { map, asked, .. } = &mut *self.known.lock();
         let (at, last) = asked.as_mut().filter(|(at, _)| at.elapsed() > MAP_AGE_MAX)?;
         *last = *map.shards.keys().find(|shard| *shard > last).unwrap_or(&ShardId::FIRST);
         *at = Instant::now();
@@ -86,7 +86,7 @@ impl Clusters {
         if self.local() == Some(shard) {
             return Ok(self.own.clone());
         }
-        let Known { map, others, .. } = &mut *self.known.lock();
+        let KnownMap { map, others, .. } = &mut *self.known.lock();
         if let Some((_, connection)) = others.get(&shard) {
             return Ok(connection.clone());
         }

@@ -207,7 +207,7 @@ impl Listing {
 
 /// The keys of a range that one shard has.
 #[derive(Clone, Debug)]
-pub struct Part {
+pub struct ShardListing {
     pub range: Range,
     /// A router for that shard only.
     pub client: Router,
@@ -215,7 +215,7 @@ pub struct Part {
     pub revision: Revision,
 }
 
-impl Part {
+impl ShardListing {
     /// A range at one moment, cut where its owner changes. A cluster that is not sharded has one part. This needs the
     /// permission to read the range.
     #[boxed]

@@ -47,7 +47,7 @@ pub struct LockQueue<'a> {
 
 /// How the wait for a lock ended: see [`LockQueue::wait_for_turn`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Turn {
+pub enum LockWaitOutcome {
     /// Our key is the first in the queue.
     Ours,
     /// Others are still before it.
@@ -58,7 +58,7 @@ pub enum Turn {
 
 /// The result of [`LockQueue::break_lock`].
 #[derive(Clone, Debug)]
-pub struct Broken {
+pub struct BreakOutcome {
     /// The key of the holder.
     pub holder: Item,
     /// Whether the lock was taken from it, because it neither let go nor expired in time. It may still be at work.
@@ -83,7 +83,7 @@ impl<'a> LockQueue<'a> {
         key: &Key,
         token: Revision,
         until: Option<Instant>,
-    ) -> Result<Turn, Error> {
+    ) -> Result<LockWaitOutcome, Error> {
         let shared = self.router.lock_mirror(&self.name);
         let mut needed = token;
         loop {
@@ -95,8 +95,8 @@ impl<'a> LockQueue<'a> {
             let as_of = mirror.as_of();
             drop(mirror);
             let before = match place {
-                QueuePosition::Missing => return Ok(Turn::Lost),
-                QueuePosition::First => return Ok(Turn::Ours),
+                QueuePosition::Missing => return Ok(LockWaitOutcome::Lost),
+                QueuePosition::First => return Ok(LockWaitOutcome::Ours),
                 QueuePosition::Behind(before) => before,
             };
             needed = tokio::select! {
@@ -104,7 +104,7 @@ impl<'a> LockQueue<'a> {
                 changed = wait_for_change(self.router, key, as_of) => changed?,
                 never = self.check_route(&shared, key) => match never {},
                 () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => {
-                    return Ok(Turn::TimedOut);
+                    return Ok(LockWaitOutcome::TimedOut);
                 }
             };
         }
@@ -133,7 +133,7 @@ impl<'a> LockQueue<'a> {
     ///
     /// The holder is asked to let go. If it is cut off or dead, its lease ends. So there are never two holders, unless the
     /// lock has to be taken by force: after `wait`, or by default after the time of the lease.
-    pub async fn break_lock(&self, wait: Option<Duration>) -> Result<Option<Broken>, Error> {
+    pub async fn break_lock(&self, wait: Option<Duration>) -> Result<Option<BreakOutcome>, Error> {
         let Some(holder) = self.read().await?.0.into_iter().next() else { return Ok(None) };
         let touch = Put::touch(holder.key.clone());
         let compares = vec![held_condition(holder.key.clone(), holder.created)];
@@ -147,7 +147,7 @@ impl<'a> LockQueue<'a> {
             Ok(gone) => gone.map(|()| false)?,
             Err(_) => self.take_by_force(&holder).await.map(|()| true)?,
         };
-        Ok(Some(Broken { holder, is_forced }))
+        Ok(Some(BreakOutcome { holder, is_forced }))
     }
 
     async fn take_by_force(&self, holder: &Item) -> Result<(), Error> {

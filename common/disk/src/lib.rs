@@ -44,7 +44,7 @@ impl DirError {
 
 /// A kind of process, and the files that show that a data directory belongs to it.
 #[derive(Clone, Copy, Debug)]
-pub struct Owner {
+pub struct DirectoryOwner {
     /// `node` or `server`, for messages.
     pub role: &'static str,
     /// Its main file. Written with [`replace`], before any other file but the lock.
@@ -54,8 +54,8 @@ pub struct Owner {
 }
 
 /// Locks a data directory, and creates it if necessary. Closing the file releases the lock.
-pub fn claim(dir: &Path, owner: Owner) -> Result<File, DirError> {
-    let Owner { role, file, lock: lock_file } = owner;
+pub fn claim(dir: &Path, owner: DirectoryOwner) -> Result<File, DirError> {
+    let DirectoryOwner { role, file, lock: lock_file } = owner;
     make(dir).map_err(DirError::at(dir))?;
     if !dir.join(file).exists() {
         let next = format!("{file}.next");
@@ -149,7 +149,7 @@ mod tests {
 
     use super::*;
 
-    const OWNER: Owner = Owner { role: "server", file: "state", lock: "lock" };
+    const OWNER: DirectoryOwner = DirectoryOwner { role: "server", file: "state", lock: "lock" };
 
     #[test]
     fn a_directory_has_one_process_at_a_time() {

@@ -38,9 +38,9 @@ pub(crate) struct Request {
 #[derive(Debug)]
 pub(crate) struct Execution {
     pub(crate) request: Request,
-    level: Level,
+    level: NestingLevel,
     /// The transactions that this one is nested in.
-    outer: Vec<Level>,
+    outer: Vec<NestingLevel>,
     /// Whether the conditions of each nested transaction hold, in the order in which they run.
     nested: vec::IntoIter<bool>,
     deleting: Option<Deleting>,
@@ -65,7 +65,7 @@ enum Ending {
 
 /// One transaction, without those nested in it.
 #[derive(Debug, Default)]
-struct Level {
+struct NestingLevel {
     succeeded: bool,
     operations: vec::IntoIter<Operation>,
     results: Vec<OperationResult>,
@@ -93,7 +93,7 @@ impl Execution {
             });
         execution.nested = path.nested.into_iter();
         match checked {
-            Ok(succeeded) => execution.level = Level::of(txn, succeeded),
+            Ok(succeeded) => execution.level = NestingLevel::of(txn, succeeded),
             Err(failure) => execution.undoing = Some(Answer::Failed(failure)),
         }
         execution
@@ -101,7 +101,7 @@ impl Execution {
 
     pub(crate) fn of_revoke(store: &Store, request: Request, lease: LeaseId) -> Self {
         Self {
-            level: Level { succeeded: true, ..Level::default() },
+            level: NestingLevel { succeeded: true, ..NestingLevel::default() },
             deleting: Some(Deleting { lease, ..Deleting::default() }),
             ending: Ending::Revoke(lease),
             ..Self::new(store, request)
@@ -115,7 +115,7 @@ impl Execution {
     fn new(store: &Store, request: Request) -> Self {
         Self {
             request,
-            level: Level::default(),
+            level: NestingLevel::default(),
             outer: Vec::new(),
             nested: Vec::new().into_iter(),
             deleting: None,
@@ -217,7 +217,7 @@ impl Execution {
             }
             Operation::Txn(txn) => {
                 let succeeded = self.nested.next().unwrap_or_default();
-                let outer = mem::replace(&mut self.level, Level::of(*txn, succeeded));
+                let outer = mem::replace(&mut self.level, NestingLevel::of(*txn, succeeded));
                 self.outer.push(outer);
                 Ok(None)
             }
@@ -280,12 +280,12 @@ impl Execution {
     }
 
     fn answer(&mut self, store: &Store) -> Answer {
-        let Level { succeeded, results, .. } = mem::take(&mut self.level);
+        let NestingLevel { succeeded, results, .. } = mem::take(&mut self.level);
         Answer::Txn(TxnResult { revision: store.revision, succeeded, results })
     }
 }
 
-impl Level {
+impl NestingLevel {
     fn of(txn: Txn, succeeded: bool) -> Self {
         let operations = if succeeded { txn.then } else { txn.otherwise };
         let results = Vec::with_capacity(operations.len());

@@ -134,7 +134,7 @@ impl Session {
 
 /// The answers that are kept for one user, by their entries.
 #[derive(Debug, Default)]
-struct Account {
+struct UserAnswers {
     answers: BTreeMap<Index, TokenId>,
     bytes: usize,
 }
@@ -142,7 +142,7 @@ struct Account {
 /// The accounts of all users who have answers, and the sum of their bytes.
 #[derive(Debug, Default)]
 struct Accounts {
-    users: BTreeMap<Option<Name>, Account>,
+    users: BTreeMap<Option<Name>, UserAnswers>,
     bytes: usize,
 }
 

@@ -97,7 +97,7 @@ impl Part {
 
 /// How far a snapshot has been read.
 #[derive(Debug)]
-enum Stage {
+enum SnapshotStage {
     Head,
     Shard,
     /// After this answer of the first session that is left.
@@ -111,7 +111,7 @@ enum Stage {
 /// A snapshot that is open.
 #[derive(Debug)]
 pub(crate) struct Snapshot {
-    stage: Stage,
+    stage: SnapshotStage,
     head: Head,
     /// The first change after the snapshot.
     end: ChangeSeq,
@@ -126,8 +126,8 @@ impl Snapshot {
     /// Keeps `before`, the record of a key that is changing, unless it was read already or is too new.
     pub(crate) fn pin(&mut self, key: &Key, before: &Arc<Record>) {
         let was_read = match &self.stage {
-            Stage::Records(Some(last)) => key <= last,
-            Stage::End => true,
+            SnapshotStage::Records(Some(last)) => key <= last,
+            SnapshotStage::End => true,
             _ => false,
         };
         if !was_read && before.seq < self.end {
@@ -139,12 +139,12 @@ impl Snapshot {
         &mut self,
         mut after: Option<RequestNumber>,
         bytes_max: usize,
-    ) -> (Part, Stage) {
+    ) -> (Part, SnapshotStage) {
         let mut part = Vec::new();
         let mut bytes = 0;
         while let Some(first) = self.sessions.first_entry() {
             if bytes >= bytes_max.max(1) {
-                return (Part::Sessions(part), Stage::Sessions(after));
+                return (Part::Sessions(part), SnapshotStage::Sessions(after));
             }
             let (piece, piece_bytes, last) = first.get().piece(after, bytes_max);
             part.push((*first.key(), piece));
@@ -154,17 +154,18 @@ impl Snapshot {
                 first.remove();
             }
         }
-        (Part::Sessions(part), Stage::Leases)
+        (Part::Sessions(part), SnapshotStage::Leases)
     }
 
     /// The first change that this snapshot has yet to read.
     pub(crate) fn needs_changes_from(&self) -> Option<ChangeSeq> {
         match self.stage {
-            Stage::Head | Stage::Shard | Stage::Sessions(_) | Stage::Leases => {
-                Some(self.head.first_change)
-            }
-            Stage::Changes(next) => Some(next),
-            Stage::Records(_) | Stage::End => None,
+            SnapshotStage::Head
+            | SnapshotStage::Shard
+            | SnapshotStage::Sessions(_)
+            | SnapshotStage::Leases => Some(self.head.first_change),
+            SnapshotStage::Changes(next) => Some(next),
+            SnapshotStage::Records(_) | SnapshotStage::End => None,
         }
     }
 }
@@ -201,7 +202,7 @@ impl Store {
             )
         };
         let snapshot = Snapshot {
-            stage: Stage::Head,
+            stage: SnapshotStage::Head,
             head,
             end: self.changes.next_seq(),
             sessions: self.sessions.clients().clone(),
@@ -229,25 +230,31 @@ impl Store {
         self.snapshots.remove(&id);
     }
 
-    fn next_part(&self, snapshot: &mut Snapshot, bytes_max: usize) -> Option<(Part, Stage)> {
+    fn next_part(
+        &self,
+        snapshot: &mut Snapshot,
+        bytes_max: usize,
+    ) -> Option<(Part, SnapshotStage)> {
         Some(match &snapshot.stage {
-            Stage::Head => (Part::Head(Box::new(snapshot.head.clone())), Stage::Shard),
-            Stage::Shard => match snapshot.shard.pop() {
-                Some(piece) => (Part::Shard(piece), Stage::Shard),
+            SnapshotStage::Head => {
+                (Part::Head(Box::new(snapshot.head.clone())), SnapshotStage::Shard)
+            }
+            SnapshotStage::Shard => match snapshot.shard.pop() {
+                Some(piece) => (Part::Shard(piece), SnapshotStage::Shard),
                 None => snapshot.next_sessions(None, bytes_max),
             },
-            &Stage::Sessions(after) => snapshot.next_sessions(after, bytes_max),
-            Stage::Leases => {
+            &SnapshotStage::Sessions(after) => snapshot.next_sessions(after, bytes_max),
+            SnapshotStage::Leases => {
                 let start = snapshot.leases.len().saturating_sub(PART_ELEMENTS_MAX);
                 let part = snapshot.leases.split_off(start);
                 let next = if part.is_empty() {
-                    Stage::Changes(snapshot.head.first_change)
+                    SnapshotStage::Changes(snapshot.head.first_change)
                 } else {
-                    Stage::Leases
+                    SnapshotStage::Leases
                 };
                 (Part::Leases(part), next)
             }
-            Stage::Changes(next) => {
+            SnapshotStage::Changes(next) => {
                 let first = snapshot.head.first_change;
                 let left = (next.0..snapshot.end.0).map_while(|at| self.changes.get(ChangeSeq(at)));
                 let left = left.map(|change| {
@@ -265,20 +272,20 @@ impl Store {
                     })
                     .collect();
                 let next = match part.len() as u64 {
-                    0 => Stage::Records(None),
-                    count => Stage::Changes(ChangeSeq(next.0 + count)),
+                    0 => SnapshotStage::Records(None),
+                    count => SnapshotStage::Changes(ChangeSeq(next.0 + count)),
                 };
                 (Part::Changes(part), next)
             }
-            Stage::Records(after) => {
+            SnapshotStage::Records(after) => {
                 let (part, last) = self.records_after(snapshot, after.as_ref(), bytes_max);
-                let Some(last) = last else { return Some((Part::End, Stage::End)) };
+                let Some(last) = last else { return Some((Part::End, SnapshotStage::End)) };
                 while let Some(pin) = snapshot.pins.first_entry().filter(|it| *it.key() <= last) {
                     pin.remove();
                 }
-                (Part::Records(part), Stage::Records(Some(last)))
+                (Part::Records(part), SnapshotStage::Records(Some(last)))
             }
-            Stage::End => return None,
+            SnapshotStage::End => return None,
         })
     }
 

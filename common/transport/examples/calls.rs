@@ -17,7 +17,7 @@ use quorate_protocol::entry::Token;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClientId, Index, RequestNumber};
 use quorate_protocol::rpc::kv::{Change, ChangeReply, KvRequest, KvResponse};
-use quorate_traces::{Identity, Options, Recorder};
+use quorate_traces::{Options, ProcessIdentity, Recorder};
 use quorate_transport::{KnownCluster, Link, Listener, Service, serve_channel, trace_context};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::SubscriberExt;
@@ -32,7 +32,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     if let Some(dir) = args.get(1) {
         let dir = Path::new(dir);
         let options = Options::default();
-        trace_context::record(Recorder::start(dir, "calls", Identity::default(), options)?);
+        trace_context::record(Recorder::start(dir, "calls", ProcessIdentity::default(), options)?);
     }
     // As in a node: `info` and above.
     let logs = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);

@@ -16,14 +16,14 @@ use crate::Message;
 use crate::cluster::KnownCluster;
 use crate::connection::ServerConnection;
 use crate::connection_limit::{
-    CLIENT_CONNECTIONS_MAX, ConnectionLimit, PEER_CONNECTIONS_MAX, Slot, Via,
+    CLIENT_CONNECTIONS_MAX, ConnectionLimit, ConnectionSlot, PEER_CONNECTIONS_MAX, ViaRelay,
 };
 use crate::hello::{self, Hello, HelloError, HelloPolicy, Route, Status};
 use crate::password::{PasswordKey, WRONG_PASSWORD_DELAY};
 use crate::port::{AcceptError, Port, REVOKED, in_time, secure};
 use crate::rate_limit::RateLimit;
 use crate::relay::{self, Target};
-use crate::relayed::{Handshakes, Origin};
+use crate::relayed::{ConnectionOrigin, Handshakes};
 use crate::relaying::Relay;
 use crate::service::Service;
 use crate::socket::{move_here, tcp_of};
@@ -55,9 +55,9 @@ struct Acceptor {
 
 /// The reason why a dialer with an accepted hello has come.
 #[derive(Debug)]
-enum Purpose {
+enum DialPurpose {
     /// To make calls, with this identity.
-    Calls(Slot, Principal),
+    Calls(ConnectionSlot, Principal),
     /// To be relayed to this target.
     Relay(Target),
     /// To relay the client with this address to us. The number is our [share](Via::share) of the relay.
@@ -70,7 +70,7 @@ enum Outcome {
     Accepted(Box<Accepted>),
     PassedToRelay,
     /// The handshake of a relayed client follows on this connection.
-    Relayed(TcpStream, Origin),
+    Relayed(TcpStream, ConnectionOrigin),
 }
 
 impl Listener {
@@ -135,7 +135,7 @@ impl Listener {
     /// Why one connection failed. Call again: the listener goes on, after a pause if the system needs it.
     pub async fn accept(&mut self) -> Result<Accepted, AcceptError> {
         let handshake = |stream, origin| Arc::clone(&self.acceptor).handshake(stream, origin);
-        let direct = |stream, address| handshake(stream, Origin { address, relay: None });
+        let direct = |stream, address| handshake(stream, ConnectionOrigin { address, relay: None });
         loop {
             let outcome = tokio::select! {
                 outcome = self.port.accept(direct) => outcome,
@@ -160,7 +160,7 @@ impl Acceptor {
     async fn handshake(
         self: Arc<Self>,
         stream: TcpStream,
-        origin: Origin,
+        origin: ConnectionOrigin,
     ) -> Result<Outcome, AcceptError> {
         let cluster = &self.policy.cluster;
         let tls = cluster.credentials().tls.as_deref();
@@ -168,15 +168,17 @@ impl Acceptor {
         let answering = self.answer_hello(&mut stream, origin, peer);
         let (hello, purpose) = in_time(origin, answering).await??;
         let (slot, peer) = match purpose {
-            Purpose::Calls(slot, peer) => (slot, peer),
-            Purpose::Relay(target) => {
+            DialPurpose::Calls(slot, peer) => (slot, peer),
+            DialPurpose::Relay(target) => {
                 let relay = self.relay.get().expect("the service needs a relay");
                 relay.take(stream, origin.address, target);
                 return Ok(Outcome::PassedToRelay);
             }
-            Purpose::Relayed((address, share)) => {
-                let origin =
-                    Origin { address, relay: Some(Via { address: origin.address, share }) };
+            DialPurpose::Relayed((address, share)) => {
+                let origin = ConnectionOrigin {
+                    address,
+                    relay: Some(ViaRelay { address: origin.address, share }),
+                };
                 return Ok(Outcome::Relayed(into_tcp(stream), origin));
             }
         };
@@ -195,9 +197,9 @@ impl Acceptor {
     async fn answer_hello(
         &self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-        dialer: Origin,
+        dialer: ConnectionOrigin,
         peer: Option<Principal>,
-    ) -> Result<(Hello, Purpose), AcceptError> {
+    ) -> Result<(Hello, DialPurpose), AcceptError> {
         let (theirs, _) = hello::read_hello(stream).await.map_err(|none| match none {
             HelloError::Tls => AcceptError::audit(dialer, "TLS is off here; start with --tls DIR"),
             HelloError::Garbage(_) => AcceptError::new(dialer, "what it sent is not Quorate's"),
@@ -207,8 +209,8 @@ impl Acceptor {
         // Read a request even if it is refused: closing with unread input could destroy the refusal.
         let request = match theirs.service {
             _ if !supports(theirs.version) => None,
-            Service::Relay => Some(Purpose::Relay(relay::read(stream).await?)),
-            Service::Relayed => Some(Purpose::Relayed(relay::read(stream).await?)),
+            Service::Relay => Some(DialPurpose::Relay(relay::read(stream).await?)),
+            Service::Relayed => Some(DialPurpose::Relayed(relay::read(stream).await?)),
             _ => None,
         };
         let is_server = theirs.service == Service::Seat
@@ -221,7 +223,7 @@ impl Acceptor {
                 return Ok(request);
             }
             let slot = self.take_slot(theirs.service, &peer, dialer).ok_or(Status::Busy)?;
-            Ok(Some(Purpose::Calls(slot, peer)))
+            Ok(Some(DialPurpose::Calls(slot, peer)))
         });
         let status = judged.as_ref().err().copied().unwrap_or(Status::Welcome);
         let judged = judged.map_err(|status| {
@@ -257,7 +259,7 @@ impl Acceptor {
     fn admit(
         &self,
         theirs: &Hello,
-        dialer: Origin,
+        dialer: ConnectionOrigin,
         peer: Option<Principal>,
     ) -> Result<Principal, Status> {
         let route = match dialer.relay {
@@ -283,8 +285,8 @@ impl Acceptor {
     async fn log_in(
         &self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-        dialer: Origin,
-    ) -> Result<Purpose, AcceptError> {
+        dialer: ConnectionOrigin,
+    ) -> Result<DialPurpose, AcceptError> {
         let name = hello::read_name(stream).await?;
         let cluster = self.policy.cluster.id();
         let (sender, found) = oneshot::channel();
@@ -307,7 +309,7 @@ impl Acceptor {
         let (status, outcome) = match who
             .map(|who| (self.take_slot(Service::Kv, &who, dialer), who))
         {
-            Some((Some(slot), who)) => (Status::Welcome, Ok(Purpose::Calls(slot, who))),
+            Some((Some(slot), who)) => (Status::Welcome, Ok(DialPurpose::Calls(slot, who))),
             Some((None, _)) => (Status::Busy, Err(AcceptError::new(dialer, BUSY))),
             None => {
                 let name = name.as_ref().map_or("with an invalid name", Name::as_str);
@@ -321,7 +323,12 @@ impl Acceptor {
         outcome
     }
 
-    fn take_slot(&self, service: Service, who: &Principal, dialer: Origin) -> Option<Slot> {
+    fn take_slot(
+        &self,
+        service: Service,
+        who: &Principal,
+        dialer: ConnectionOrigin,
+    ) -> Option<ConnectionSlot> {
         let is_peer = service.is_for_peers() || service == Service::Seat;
         let limit = if is_peer { &self.peers } else { &self.clients };
         limit.take_via(service, who, dialer.relay)
@@ -329,7 +336,7 @@ impl Acceptor {
 }
 
 /// The error for a dialer that is refused with this status.
-fn refusal(dialer: Origin, status: Status, theirs: &Hello) -> AcceptError {
+fn refusal(dialer: ConnectionOrigin, status: Status, theirs: &Hello) -> AcceptError {
     let audit = |why| AcceptError::audit(dialer, why);
     let why = match status {
         Status::NotMachine => return audit("it has no machine certificate"),
@@ -357,9 +364,9 @@ fn refusal(dialer: Origin, status: Status, theirs: &Hello) -> AcceptError {
 #[derive(Debug)]
 pub struct Accepted {
     hello: Hello,
-    origin: Origin,
+    origin: ConnectionOrigin,
     stream: Socket,
-    slot: Slot,
+    slot: ConnectionSlot,
     peer: Principal,
     rate_limit: Option<RateLimit>,
 }
@@ -415,8 +422,10 @@ mod tests {
     use super::*;
     use quorate_protocol::since::{PROTOCOL_VERSION, PROTOCOL_VERSION_BEFORE};
 
-    const DIALER: Origin =
-        Origin { address: SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1)), relay: None };
+    const DIALER: ConnectionOrigin = ConnectionOrigin {
+        address: SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1)),
+        relay: None,
+    };
 
     fn local() -> Acceptor {
         let cluster = KnownCluster::new(ClusterId(1));
@@ -429,7 +438,7 @@ mod tests {
         }
     }
 
-    type Outcome = Result<(Hello, Purpose), AcceptError>;
+    type Outcome = Result<(Hello, DialPurpose), AcceptError>;
 
     /// Sends `bytes` as a dialer. Returns the outcome, and the answer's version, status and cluster.
     async fn dial(local: &Acceptor, bytes: &[u8]) -> (Outcome, Option<(u16, u8, u128)>) {
@@ -523,7 +532,7 @@ mod tests {
         let local = local();
         let client = from(Service::Kv, 1).encode(Status::Welcome);
         let slot = async || match dial(&local, &client).await.0 {
-            Ok((_, Purpose::Calls(slot, _))) => slot,
+            Ok((_, DialPurpose::Calls(slot, _))) => slot,
             other => panic!("{other:?}"),
         };
         let idle = slot().await;

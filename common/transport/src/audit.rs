@@ -16,14 +16,14 @@ const INTERVAL: Duration = Duration::from_millis(100);
 /// Longer lines are cut.
 const LINE_CHARS_MAX: usize = 400;
 
-struct Allowance {
+struct LogAllowance {
     /// When all of it is there again.
     full_at: Option<Instant>,
     left_out: u64,
 }
 
 /// For strangers, and for users.
-static ALLOWANCES: [Mutex<Allowance>; 2] = [const { Mutex::new(Allowance::FULL) }; 2];
+static ALLOWANCES: [Mutex<LogAllowance>; 2] = [const { Mutex::new(LogAllowance::FULL) }; 2];
 
 /// Logs that `who` was refused something.
 pub fn refusal(who: &Principal, what: impl Display) {
@@ -37,7 +37,7 @@ pub fn refusal(who: &Principal, what: impl Display) {
     }
 }
 
-impl Allowance {
+impl LogAllowance {
     const FULL: Self = Self { full_at: None, left_out: 0 };
 
     /// If a line may be written: how many were left out before it.
@@ -58,7 +58,7 @@ mod tests {
 
     #[test]
     fn lines_beyond_the_allowance_are_counted() {
-        let mut allowance = Allowance::FULL;
+        let mut allowance = LogAllowance::FULL;
         let now = Instant::now();
         let written = (0..BURST + 70).filter_map(|_| allowance.take(now)).count();
         assert_eq!(written, BURST as usize);

@@ -16,7 +16,7 @@ use tokio::time::{Sleep, sleep};
 use tokio_util::io::poll_read_buf;
 
 #[cfg(feature = "server")]
-use crate::connection_limit::Slot;
+use crate::connection_limit::ConnectionSlot;
 use crate::frame::{self, FrameError};
 use crate::hello::Hello;
 #[cfg(feature = "server")]
@@ -75,7 +75,7 @@ pub struct Connection<In, Out, S = Socket> {
     frame_timeout: Option<Pin<Box<Sleep>>>,
     /// Its slot in the acceptor's connection limit.
     #[cfg(feature = "server")]
-    pub(crate) slot: Option<Slot>,
+    pub(crate) slot: Option<ConnectionSlot>,
     /// The rate limit for requests, if the peer is a client.
     #[cfg(feature = "server")]
     pub(crate) rate_limit: Option<RateLimit>,

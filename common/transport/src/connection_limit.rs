@@ -50,14 +50,14 @@ pub const QUEUED_ANSWER_BYTES_MAX: usize = 64 << 20;
 
 /// The relay of a connection.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Via {
+pub(crate) struct ViaRelay {
     pub(crate) address: SocketAddr,
     /// How many connections the relay can spare for this process. The relay cannot choose whom to close, so we keep
     /// below that: half is for established connections, a quarter for handshakes, and the rest for the relay's dials.
     pub(crate) share: usize,
 }
 
-impl Via {
+impl ViaRelay {
     fn connections_max(self) -> usize {
         self.share / 2
     }
@@ -78,7 +78,7 @@ pub(crate) struct ConnectionLimit {
 
 /// For whom a connection counts.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Owner {
+enum ConnectionOwner {
     Stranger,
     /// A client without a user, on a port without TLS.
     Unknown,
@@ -88,7 +88,7 @@ enum Owner {
     Limited(Name),
 }
 
-impl Owner {
+impl ConnectionOwner {
     fn of(who: &Principal) -> Self {
         match who {
             Principal::Stranger => Self::Stranger,
@@ -103,7 +103,7 @@ impl Owner {
 
 /// What the connections of one owner use.
 #[derive(Debug)]
-struct Account {
+struct OwnerUsage {
     connections: usize,
     held_bytes: usize,
     /// Whether any of them may be waiting for this account. Saves a search on every answer.
@@ -116,7 +116,7 @@ struct Connections {
     next: u64,
     open: BTreeMap<u64, Usage>,
     /// Has the owner of each open connection, and no other.
-    accounts: BTreeMap<Owner, Account>,
+    accounts: BTreeMap<ConnectionOwner, OwnerUsage>,
     /// Bytes held for each service.
     held_bytes: BTreeMap<Service, usize>,
     /// Whether any connection may be waiting for its service.
@@ -126,7 +126,7 @@ struct Connections {
 #[derive(Debug)]
 struct Usage {
     service: Service,
-    owner: Owner,
+    owner: ConnectionOwner,
     /// The machine that relays it.
     relay: Option<IpAddr>,
     /// Unanswered calls.
@@ -136,12 +136,12 @@ struct Usage {
     idle_since: Instant,
     /// Woken on eviction, and when there may be room for what it waits for.
     waker: Option<Waker>,
-    waits_for: Option<Room>,
+    waits_for: Option<LimitScope>,
 }
 
 /// Where a connection lacks room.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Room {
+enum LimitScope {
     /// Its own answers wake it.
     Connection,
     Account,
@@ -154,7 +154,11 @@ impl ConnectionLimit {
     }
 
     /// A slot for a connection to `service`; `None` if all are in use and none can be evicted.
-    pub(crate) fn take(self: &Arc<Self>, service: Service, who: &Principal) -> Option<Slot> {
+    pub(crate) fn take(
+        self: &Arc<Self>,
+        service: Service,
+        who: &Principal,
+    ) -> Option<ConnectionSlot> {
         self.take_via(service, who, None)
     }
 
@@ -163,10 +167,10 @@ impl ConnectionLimit {
         self: &Arc<Self>,
         service: Service,
         who: &Principal,
-        relay: Option<Via>,
-    ) -> Option<Slot> {
+        relay: Option<ViaRelay>,
+    ) -> Option<ConnectionSlot> {
         let mut connections = self.connections();
-        let owner = Owner::of(who);
+        let owner = ConnectionOwner::of(who);
         if let Some(relay) = relay {
             let is_of_relay = |usage: &Usage| usage.relay == Some(relay.address.ip());
             // A share shrinks when the cluster grows, so more than one may have to go.
@@ -194,7 +198,7 @@ impl ConnectionLimit {
             waits_for: None,
         };
         connections.insert(id, usage);
-        Some(Slot { limit: Arc::clone(self), id })
+        Some(ConnectionSlot { limit: Arc::clone(self), id })
     }
 
     fn connections(&self) -> MutexGuard<'_, Connections> {
@@ -205,19 +209,23 @@ impl ConnectionLimit {
 
 impl Connections {
     /// The connection that has to go for a new one of this owner. Only those that pass the filter count.
-    fn to_evict_for(&self, owner: &Owner, filter: impl Fn(&Usage) -> bool) -> Option<u64> {
+    fn to_evict_for(
+        &self,
+        owner: &ConnectionOwner,
+        filter: impl Fn(&Usage) -> bool,
+    ) -> Option<u64> {
         let open = self.open.iter().filter(|(_, usage)| filter(usage));
-        let mut counts = BTreeMap::<&Owner, usize>::new();
+        let mut counts = BTreeMap::<&ConnectionOwner, usize>::new();
         for (_, usage) in open.clone() {
             *counts.entry(&usage.owner).or_default() += 1;
         }
-        let count = |owner: &Owner| counts.get(owner).copied().unwrap_or_default();
+        let count = |owner: &ConnectionOwner| counts.get(owner).copied().unwrap_or_default();
         let own = count(owner);
         let may_go = |usage: &Usage| {
             let theirs = count(&usage.owner);
             let is_idle = usage.calls == 0;
             let has_too_many = if is_idle { theirs >= own } else { theirs > own + 1 };
-            usage.owner == Owner::Stranger || has_too_many
+            usage.owner == ConnectionOwner::Stranger || has_too_many
         };
         let rank =
             |usage: &Usage| (count(&usage.owner), usage.calls == 0, Reverse(usage.idle_since));
@@ -226,7 +234,7 @@ impl Connections {
     }
 
     fn insert(&mut self, id: u64, usage: Usage) {
-        let account = self.accounts.entry(usage.owner.clone()).or_insert_with(|| Account {
+        let account = self.accounts.entry(usage.owner.clone()).or_insert_with(|| OwnerUsage {
             connections: 0,
             held_bytes: 0,
             waits: false,
@@ -250,19 +258,20 @@ impl Connections {
     }
 
     /// Where a connection lacks room for this many more bytes, if anywhere.
-    fn lacks(&self, usage: &Usage, more: usize) -> Option<Room> {
+    fn lacks(&self, usage: &Usage, more: usize) -> Option<LimitScope> {
         let own = match &usage.owner {
-            Owner::Stranger => {
-                return (usage.held_bytes + more > STRANGER_BYTES_MAX).then_some(Room::Connection);
+            ConnectionOwner::Stranger => {
+                return (usage.held_bytes + more > STRANGER_BYTES_MAX)
+                    .then_some(LimitScope::Connection);
             }
-            Owner::Limited(_) => self.accounts[&usage.owner].held_bytes + more,
+            ConnectionOwner::Limited(_) => self.accounts[&usage.owner].held_bytes + more,
             _ => usage.held_bytes + more,
         };
-        if matches!(usage.owner, Owner::Limited(_)) && own > USER_BYTES_MAX {
-            return Some(Room::Account);
+        if matches!(usage.owner, ConnectionOwner::Limited(_)) && own > USER_BYTES_MAX {
+            return Some(LimitScope::Account);
         }
         let of_service = self.held_bytes.get(&usage.service).copied().unwrap_or_default();
-        (own > SHARE_BYTES && of_service + more > SERVICE_BYTES_MAX).then_some(Room::Service)
+        (own > SHARE_BYTES && of_service + more > SERVICE_BYTES_MAX).then_some(LimitScope::Service)
     }
 
     /// Changes what a connection holds, and wakes those for which there may be room now.
@@ -286,8 +295,10 @@ impl Connections {
         }
         for usage in self.open.values_mut() {
             match usage.waits_for {
-                Some(Room::Service) if in_service => usage.wake(),
-                Some(Room::Account | Room::Service) if in_account && usage.owner == owner => {
+                Some(LimitScope::Service) if in_service => usage.wake(),
+                Some(LimitScope::Account | LimitScope::Service)
+                    if in_account && usage.owner == owner =>
+                {
                     usage.wake();
                 }
                 _ => {}
@@ -298,12 +309,12 @@ impl Connections {
 
 /// The slot of one connection. Dropping it frees it.
 #[derive(Debug)]
-pub(crate) struct Slot {
+pub(crate) struct ConnectionSlot {
     limit: Arc<ConnectionLimit>,
     id: u64,
 }
 
-impl Slot {
+impl ConnectionSlot {
     /// Whether the connection was evicted. If not, the task is woken when it is.
     pub(crate) fn is_evicted(&self, cx: &Context<'_>) -> bool {
         let mut connections = self.limit.connections();
@@ -315,7 +326,7 @@ impl Slot {
     /// For a gateway's connection, which holds no bytes here: it is in use, and counts for this user from now on.
     pub(crate) fn used_by(&self, who: &Principal) {
         let mut connections = self.limit.connections();
-        let owner = Owner::of(who);
+        let owner = ConnectionOwner::of(who);
         let Some(usage) = connections.open.get_mut(&self.id) else { return };
         usage.idle_since = Instant::now();
         if usage.owner != owner
@@ -329,7 +340,7 @@ impl Slot {
     pub(crate) fn shared_answers(&self) -> Option<Arc<Budget>> {
         let connections = self.limit.connections();
         let owner = &connections.open.get(&self.id)?.owner;
-        let is_shared = matches!(owner, Owner::Limited(_) | Owner::Stranger);
+        let is_shared = matches!(owner, ConnectionOwner::Limited(_) | ConnectionOwner::Stranger);
         is_shared.then(|| Arc::clone(&connections.accounts[owner].answers))
     }
 
@@ -341,7 +352,7 @@ impl Slot {
         let Some(usage) = connections.open.get_mut(&self.id) else { return true };
         usage.waits_for = Some(room);
         usage.wake_by(cx);
-        connections.waits |= room == Room::Service;
+        connections.waits |= room == LimitScope::Service;
         connections.accounts.entry(usage.owner.clone()).and_modify(|account| account.waits = true);
         false
     }
@@ -391,7 +402,7 @@ impl Usage {
     }
 }
 
-impl Drop for Slot {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         self.limit.connections().remove(self.id);
     }

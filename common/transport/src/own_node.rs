@@ -24,7 +24,7 @@ use crate::budget::Budget;
 use crate::connection_limit::QUEUED_ANSWER_BYTES_MAX;
 use crate::dial::ConnectError;
 use crate::link::CallError;
-use crate::progress::Progress;
+use crate::progress::ThreadProgress;
 use crate::serve::{QueuedReply, ReplyQueue, Responder};
 use crate::sync::essential;
 
@@ -43,7 +43,7 @@ struct Shared {
     standing: watch::Sender<Standing>,
     revision: AtomicU64,
     status_hooks: RwLock<Vec<StatusHook>>,
-    progress: Progress,
+    progress: ThreadProgress,
 }
 
 type Inbox = Box<dyn Fn(FromGateway) + Send + Sync>;
@@ -78,7 +78,7 @@ pub struct Standing {
 impl OwnNode {
     /// A node that does not run yet.
     #[must_use]
-    pub fn new(address: String, progress: Progress) -> Self {
+    pub fn new(address: String, progress: ThreadProgress) -> Self {
         Self(Arc::new(Shared {
             address,
             inbox: RwLock::default(),
@@ -97,7 +97,7 @@ impl OwnNode {
 
     /// The heartbeats of all threads of its machine.
     #[must_use]
-    pub fn progress(&self) -> &Progress {
+    pub fn progress(&self) -> &ThreadProgress {
         &self.0.progress
     }
 

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::audit;
 use crate::connection::prepare;
-use crate::connection_limit::{ConnectionLimit, Slot};
+use crate::connection_limit::{ConnectionLimit, ConnectionSlot};
 use crate::hello::HELLO_TIMEOUT_MS;
 use crate::service::Service;
 use crate::tls::{self, Audience, Socket, Tls};
@@ -177,7 +177,7 @@ pub struct Visitor {
     pub principal: Principal,
     /// Where it connects from.
     pub address: SocketAddr,
-    slot: Slot,
+    slot: ConnectionSlot,
 }
 
 impl Visitor {

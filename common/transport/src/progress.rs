@@ -16,18 +16,18 @@ const HEARTBEATS_PER_TIMEOUT: u32 = 6;
 
 /// The time of each thread's last heartbeat. Clones share their state.
 #[derive(Clone, Debug)]
-pub struct Progress {
+pub struct ThreadProgress {
     stall_timeout: Duration,
     heartbeats: Arc<Mutex<BTreeMap<&'static str, Instant>>>,
 }
 
-impl Default for Progress {
+impl Default for ThreadProgress {
     fn default() -> Self {
         Self::new(STALL_TIMEOUT_DEFAULT)
     }
 }
 
-impl Progress {
+impl ThreadProgress {
     #[must_use]
     pub fn new(stall_timeout: Duration) -> Self {
         Self { stall_timeout, heartbeats: Arc::default() }
@@ -68,10 +68,10 @@ impl Progress {
     }
 }
 
-/// A thread's entry in a [`Progress`].
+/// A thread's entry in a [`ThreadProgress`].
 #[derive(Debug)]
 pub struct WatchedThread {
-    progress: Progress,
+    progress: ThreadProgress,
     name: &'static str,
 }
 

@@ -8,19 +8,19 @@ use std::net::{IpAddr, SocketAddr};
 
 use tokio::task::{AbortHandle, JoinSet};
 
-use crate::connection_limit::Via;
+use crate::connection_limit::ViaRelay;
 use crate::port::AcceptError;
 use crate::relaying::RELAYED_HANDSHAKES_MAX;
 
 /// Where a connection comes from.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Origin {
+pub(crate) struct ConnectionOrigin {
     pub(crate) address: SocketAddr,
     /// The machine that relays the connection, and has reported `address`.
-    pub(crate) relay: Option<Via>,
+    pub(crate) relay: Option<ViaRelay>,
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for ConnectionOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.relay {
             None => write!(f, "{}", self.address),
@@ -33,7 +33,7 @@ impl fmt::Display for Origin {
 pub(crate) struct Handshakes<T> {
     tasks: JoinSet<T>,
     /// Oldest first; some may have finished.
-    handles: Vec<(Origin, AbortHandle)>,
+    handles: Vec<(ConnectionOrigin, AbortHandle)>,
 }
 
 impl<T: Send + 'static> Handshakes<T> {
@@ -43,13 +43,14 @@ impl<T: Send + 'static> Handshakes<T> {
 
     pub(crate) fn start(
         &mut self,
-        origin: Origin,
+        origin: ConnectionOrigin,
         handshake: impl Future<Output = T> + Send + 'static,
     ) {
         self.handles.retain(|(_, task)| !task.is_finished());
         if let Some(relay) = origin.relay {
-            let is_of_relay =
-                |it: &Origin| it.relay.is_some_and(|it| it.address.ip() == relay.address.ip());
+            let is_of_relay = |it: &ConnectionOrigin| {
+                it.relay.is_some_and(|it| it.address.ip() == relay.address.ip())
+            };
             self.make_room(relay.handshakes_max(), is_of_relay);
         }
         self.make_room(RELAYED_HANDSHAKES_MAX, |_| true);
@@ -67,7 +68,7 @@ impl<T: Send + 'static> Handshakes<T> {
     }
 
     /// If `max` handshakes pass the filter, aborts one of them: the oldest of the client address that has the most.
-    fn make_room(&mut self, max: usize, filter: impl Fn(&Origin) -> bool) {
+    fn make_room(&mut self, max: usize, filter: impl Fn(&ConnectionOrigin) -> bool) {
         let mut counts = BTreeMap::<IpAddr, usize>::new();
         for (origin, _) in self.handles.iter().filter(|(origin, _)| filter(origin)) {
             *counts.entry(origin.address.ip()).or_default() += 1;
@@ -76,8 +77,9 @@ impl<T: Send + 'static> Handshakes<T> {
             return;
         }
         let most = counts.values().max();
-        let has_most =
-            |(origin, _): &(Origin, _)| filter(origin) && counts.get(&origin.address.ip()) == most;
+        let has_most = |(origin, _): &(ConnectionOrigin, _)| {
+            filter(origin) && counts.get(&origin.address.ip()) == most
+        };
         if let Some(oldest) = self.handles.iter().position(has_most) {
             let (origin, task) = self.handles.remove(oldest);
             task.abort();

@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 use crate::Message;
 use crate::budget::{Budget, Held};
 use crate::connection::ServerConnection;
-use crate::connection_limit::{QUEUED_ANSWER_BYTES_MAX, Slot};
+use crate::connection_limit::{ConnectionSlot, QUEUED_ANSWER_BYTES_MAX};
 use crate::frame::{FrameError, IN_FLIGHT_MAX};
 use crate::wire::{Call, DEADLINE_MS_MAX, Reply};
 
@@ -162,7 +162,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let (sender, answered) = mpsc::unbounded_channel();
-    let shared = connection.slot.as_ref().and_then(Slot::shared_answers);
+    let shared = connection.slot.as_ref().and_then(ConnectionSlot::shared_answers);
     let budget = shared.unwrap_or_else(|| Arc::new(Budget::new(QUEUED_ANSWER_BYTES_MAX)));
     let answers = Arc::new(ReplyQueue { sender, budget });
     let mut served = ServedConnection {
@@ -275,7 +275,7 @@ where
         connection.start_send(Reply::Failed { id, detail })
     }
 
-    fn slot(&self) -> Option<&Slot> {
+    fn slot(&self) -> Option<&ConnectionSlot> {
         self.connection.slot.as_ref()
     }
 
@@ -287,7 +287,7 @@ where
 
     /// Reads all requests that have arrived. Ready at the end of the input.
     fn read_requests(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {
-        // `Slot::may_hold` takes a lock, so skip it while `accept` reports that there is room.
+        // `ConnectionSlot::may_hold` takes a lock, so skip it while `accept` reports that there is room.
         let mut may_hold = false;
         loop {
             if !may_hold {
@@ -308,7 +308,7 @@ where
         }
     }
 
-    /// Passes a request on. True if there is room for another: see [`Slot::begin_call`].
+    /// Passes a request on. True if there is room for another: see [`ConnectionSlot::begin_call`].
     fn accept(&mut self, id: u64, deadline_ms: u32, request: Req) -> bool {
         let timeout = Duration::from_millis(deadline_ms.min(DEADLINE_MS_MAX).into());
         if let Some(rate_limit) = &mut self.connection.rate_limit {

@@ -240,7 +240,7 @@ mod tests {
     use std::path::Path;
 
     use futures::{SinkExt, StreamExt};
-    use quorate_traces::{Identity, Options};
+    use quorate_traces::{Options, ProcessIdentity};
     use tokio::io::{DuplexStream, duplex};
 
     use super::*;
@@ -260,7 +260,7 @@ mod tests {
     type Acceptor = ServerConnection<KvRequest, KvResponse, DuplexStream>;
 
     fn recorder(dir: &Path, name: &str) -> Recorder {
-        Recorder::start(dir, name, Identity::default(), Options::default()).unwrap()
+        Recorder::start(dir, name, ProcessIdentity::default(), Options::default()).unwrap()
     }
 
     /// The events in a log, without times and clocks.

@@ -40,13 +40,13 @@ struct Admitted {
     checked_ms: u64,
 }
 
-type Known = HashMap<Credentials, Admitted>;
+type AdmittedLogins = HashMap<Credentials, Admitted>;
 
 #[derive(Debug)]
 pub(crate) struct Auth {
     /// The gateway itself, with the rights of a machine. For logins, and for what needs none.
     pub(crate) gateway: Arc<Caller>,
-    known: Mutex<Known>,
+    known: Mutex<AdmittedLogins>,
 }
 
 impl Auth {
@@ -146,7 +146,7 @@ impl Auth {
         logins.user_of_token(token, self.login_options()).await.map_err(errors::of)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Known> {
+    fn lock(&self) -> MutexGuard<'_, AdmittedLogins> {
         self.known.lock()
     }
 }

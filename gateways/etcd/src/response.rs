@@ -36,12 +36,12 @@ pub(crate) enum Encoding {
 }
 
 /// A response that holds a part of a budget.
-struct Counted {
+struct BudgetedResponse {
     response: Bytes,
     _held: Held,
 }
 
-impl AsRef<[u8]> for Counted {
+impl AsRef<[u8]> for BudgetedResponse {
     fn as_ref(&self) -> &[u8] {
         &self.response
     }
@@ -49,7 +49,7 @@ impl AsRef<[u8]> for Counted {
 
 /// Makes a response hold a part of a budget until it has left this process.
 pub(crate) fn holding(response: Bytes, held: Held) -> Bytes {
-    Bytes::from_owner(Counted { response, _held: held })
+    Bytes::from_owner(BudgetedResponse { response, _held: held })
 }
 
 /// Makes a response count for its user until it has left this process. A short one is never refused.

@@ -294,7 +294,7 @@ impl Caller {
 
     /// Counts these bytes against the user until they are sent.
     pub(crate) fn counted(&self, bytes: Bytes) -> Bytes {
-        Bytes::from_owner(Counted { _held: self.budget.hold(bytes.len()), bytes })
+        Bytes::from_owner(BudgetedBytes { _held: self.budget.hold(bytes.len()), bytes })
     }
 
     /// Lets the user's other requests run while this one waits. Returns the router to wait with.
@@ -333,12 +333,12 @@ fn over_budget() -> Problem {
     Problem::new(Code::TooManyRequests, why)
 }
 
-struct Counted {
+struct BudgetedBytes {
     bytes: Bytes,
     _held: Held,
 }
 
-impl AsRef<[u8]> for Counted {
+impl AsRef<[u8]> for BudgetedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }

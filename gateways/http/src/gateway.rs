@@ -8,7 +8,7 @@ use quorate_client::router::Router;
 use quorate_protocol::access::Name;
 use quorate_transport::KnownCluster;
 use quorate_transport::budget::{Budget, PerKey};
-use quorate_transport::progress::Progress;
+use quorate_transport::progress::ThreadProgress;
 use quorate_transport::sync::Mutex;
 use tokio::sync::Semaphore;
 
@@ -33,7 +33,7 @@ pub struct Config {
     pub cluster: KnownCluster,
     /// The metrics and the sections that layers add.
     pub extensions: Vec<Arc<dyn Extension>>,
-    pub progress: Progress,
+    pub progress: ThreadProgress,
     /// The web pages that may call the API, as [`parse_origin`](crate::parse_origin) returns them.
     pub origins: Vec<String>,
     /// The host names of this port, as [`parse_host`](crate::parse_host) returns them.

@@ -24,7 +24,7 @@ pub mod signals;
 mod notify;
 
 pub use error::Error;
-pub use options::{Child, Mode, Options};
+pub use options::{Child, Options, ProcessMode};
 pub use process::{Process, Role, open_files_max, raise_open_files};
 pub use stop::Stop;
 pub use supervisor::{Fault, Supervisor, TaskError};

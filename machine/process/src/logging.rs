@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_traces::chrome::{SpanLayer, SpanOptions};
 use quorate_traces::record::OnError;
-use quorate_traces::{ChromeTrace, EventLayer, Identity, Options, Recorder};
+use quorate_traces::{ChromeTrace, EventLayer, Options, ProcessIdentity, Recorder};
 use quorate_transport::trace_context;
 use tracing::Dispatch;
 use tracing_subscriber::filter::{FilterExt, filter_fn};
@@ -71,7 +71,8 @@ impl Drop for Guard {
 pub(crate) fn start(role: &str, address: Option<String>, log: &Log) -> Result<Guard, Error> {
     let filter = parse_filter(&log.filter)?;
     let name = address.as_ref().map_or(role.to_owned(), |address| format!("{role}@{address}"));
-    let (layers, guard) = start_trace(&log.trace, &name, Identity { address, ..identity_of(role) });
+    let (layers, guard) =
+        start_trace(&log.trace, &name, ProcessIdentity { address, ..identity_of(role) });
     subscriber(layers, filter, log.format).init();
     Ok(guard)
 }
@@ -111,14 +112,14 @@ pub fn trace_only(role: &str, asked: &Trace) -> Guard {
     guard
 }
 
-fn identity_of(role: &str) -> Identity {
-    Identity { role: role.to_owned(), ..Identity::default() }
+fn identity_of(role: &str) -> ProcessIdentity {
+    ProcessIdentity { role: role.to_owned(), ..ProcessIdentity::default() }
 }
 
 /// The layers that write the trace.
 type Layers = Box<dyn Layer<Registry> + Send + Sync>;
 
-fn start_trace(asked: &Trace, name: &str, identity: Identity) -> (Option<Layers>, Guard) {
+fn start_trace(asked: &Trace, name: &str, identity: ProcessIdentity) -> (Option<Layers>, Guard) {
     let Some(dir) = &asked.dir else { return Default::default() };
     if cfg!(not(feature = "trace")) {
         print_message("warning: this quorate was built without traces; there will be none");
@@ -137,7 +138,7 @@ fn start_trace(asked: &Trace, name: &str, identity: Identity) -> (Option<Layers>
 fn open_trace(
     dir: &Path,
     name: &str,
-    identity: Identity,
+    identity: ProcessIdentity,
 ) -> Result<(Layers, Guard), quorate_traces::TraceError> {
     let is_reported = AtomicBool::new(false);
     // Spans and events are on the same disk: report an error of both only once.

@@ -27,7 +27,7 @@ impl Default for Options {
 
 /// Whether a role owns its operating system process.
 #[derive(Debug)]
-pub enum Mode {
+pub enum ProcessMode {
     /// The role installs the logger and the signal handlers, and reports to systemd.
     Service { log: Log, child: Child },
     /// Another program owns the process. The role only emits `tracing` events.

@@ -14,14 +14,14 @@ use std::sync::Arc;
 
 use quorate_protocol::access::Principal;
 use quorate_transport::Tls;
-use quorate_transport::progress::Progress;
+use quorate_transport::progress::ThreadProgress;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::error::Error;
 use crate::logging;
 use crate::notify::{notify, print_message};
-use crate::options::{Mode, Options};
+use crate::options::{Options, ProcessMode};
 use crate::port::Port;
 use crate::security::{Exposure, load_tls};
 use crate::stop::{self, Stop};
@@ -40,7 +40,7 @@ pub struct Role<'a> {
 
 /// A started process. Dropping it ends the supervised threads, and completes the trace.
 pub struct Process {
-    mode: Mode,
+    mode: ProcessMode,
     options: Options,
     tls: Option<Arc<Tls>>,
     supervisor: Supervisor,
@@ -54,7 +54,7 @@ impl Process {
     /// given the bound one.
     pub fn start(
         role: &Role<'_>,
-        mode: Mode,
+        mode: ProcessMode,
         options: Options,
         address: impl FnOnce(SocketAddr) -> Result<String, Error>,
     ) -> Result<(Self, Port), Error> {
@@ -71,14 +71,14 @@ impl Process {
     }
 
     /// Starts a role that is only a client of a cluster: steps 1 and 4.
-    pub fn start_client(name: &str, mode: Mode) -> Result<Self, Error> {
+    pub fn start_client(name: &str, mode: ProcessMode) -> Result<Self, Error> {
         let mut process = Self::new(mode, Options::default())?;
         process.start_logging(name, None)?;
         Ok(process)
     }
 
-    fn new(mode: Mode, options: Options) -> Result<Self, Error> {
-        if let Mode::Service { child, .. } = &mode {
+    fn new(mode: ProcessMode, options: Options) -> Result<Self, Error> {
+        if let ProcessMode::Service { child, .. } = &mode {
             raise_open_files();
             if child.own_session {
                 let session = rustix::process::setsid().map_err(io::Error::from);
@@ -92,7 +92,7 @@ impl Process {
     }
 
     fn start_logging(&mut self, role: &str, address: Option<String>) -> Result<(), Error> {
-        if let Mode::Service { log, .. } = &self.mode {
+        if let ProcessMode::Service { log, .. } = &self.mode {
             self.trace = logging::start(role, address, log)?;
         }
         Ok(())
@@ -104,7 +104,7 @@ impl Process {
     }
 
     #[must_use]
-    pub fn progress(&self) -> Progress {
+    pub fn progress(&self) -> ThreadProgress {
         self.supervisor.progress()
     }
 
@@ -113,7 +113,7 @@ impl Process {
     pub fn open_gateway_port(&self, address: &str, flag: &str) -> Result<Option<Port>, Error> {
         Exposure::check(&self.options, address)?.warn(address);
         match (Port::open(address, flag), &self.mode) {
-            (Err(error), Mode::Service { child, .. }) if child.announce => {
+            (Err(error), ProcessMode::Service { child, .. }) if child.announce => {
                 print_message(&error.to_string());
                 Ok(None)
             }
@@ -139,14 +139,14 @@ impl Process {
     #[must_use]
     pub fn messenger(&self) -> fn(&str) {
         match self.mode {
-            Mode::Service { .. } => print_message,
-            Mode::Embedded { .. } => |text| tracing::info!("{text}"),
+            ProcessMode::Service { .. } => print_message,
+            ProcessMode::Embedded { .. } => |text| tracing::info!("{text}"),
         }
     }
 
     /// Sets the text that `systemctl status` shows.
     pub fn set_status(&self, text: &str) {
-        if matches!(self.mode, Mode::Service { .. }) {
+        if matches!(self.mode, ProcessMode::Service { .. }) {
             notify(&format!("STATUS={text}"));
         }
     }
@@ -183,8 +183,8 @@ impl Process {
 
     fn stop(&self) -> Result<Stop, Error> {
         match &self.mode {
-            Mode::Service { child, .. } => stop::on_signal(*child),
-            Mode::Embedded { stop, .. } => {
+            ProcessMode::Service { child, .. } => stop::on_signal(*child),
+            ProcessMode::Embedded { stop, .. } => {
                 let mut stop = stop.clone();
                 Ok(Box::pin(async move { while stop.changed().await.is_ok() {} }))
             }
@@ -193,14 +193,14 @@ impl Process {
 
     fn report_ready(&self, bound: SocketAddr) -> Result<(), Error> {
         match &self.mode {
-            Mode::Service { child, .. } => {
+            ProcessMode::Service { child, .. } => {
                 notify("READY=1");
                 if child.announce {
                     print_address(bound)?;
                 }
             }
             // Without a receiver, the program has requested a stop too.
-            Mode::Embedded { ready, .. } => drop(ready.send(())),
+            ProcessMode::Embedded { ready, .. } => drop(ready.send(())),
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use quorate_transport::progress::Progress;
+use quorate_transport::progress::ThreadProgress;
 use quorate_transport::sync::FatalPanics;
 use tokio::sync::{mpsc, watch};
 
@@ -36,7 +36,7 @@ pub struct Supervisor {
     sender: mpsc::UnboundedSender<Fault>,
     faults: mpsc::UnboundedReceiver<Fault>,
     panics: FatalPanics,
-    progress: Progress,
+    progress: ThreadProgress,
     /// The threads wait for this channel to close.
     running: watch::Sender<()>,
 }
@@ -48,12 +48,12 @@ impl Supervisor {
             sender,
             faults,
             panics: FatalPanics::from_now_on(),
-            progress: Progress::new(stall_timeout),
+            progress: ThreadProgress::new(stall_timeout),
             running: watch::Sender::new(()),
         }
     }
 
-    pub(crate) fn progress(&self) -> Progress {
+    pub(crate) fn progress(&self) -> ThreadProgress {
         self.progress.clone()
     }
 

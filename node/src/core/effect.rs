@@ -35,7 +35,7 @@ pub enum Effect {
     /// Answer a pull with what the log holds.
     ReadLog(CallId, Pull),
     /// Answer a read round: the state has applied its entry, or there is no state.
-    AnswerRound(Round),
+    AnswerRound(RoundRequest),
     /// Copy a state. The address is empty if the order did not name one. Answered by `Copied`.
     Copy(CopyOrder),
     /// Abort the running copy, unless all of it has arrived. Answered by `Copied`; may be repeated until then.
@@ -56,7 +56,7 @@ pub enum Effect {
 
 /// A read round, to be answered with the fingerprint of our state.
 #[derive(Clone, Copy, Debug)]
-pub struct Round {
+pub struct RoundRequest {
     pub call: CallId,
     /// The promise that it is answered under.
     pub promise: Promise,

@@ -20,7 +20,7 @@ use quorate_protocol::ids::{Epoch, Incarnation};
 use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::replica::{Prepare, Prepared, Pull, Pulled, ReplicaResponse};
 
-use super::effect::{Effect, Round};
+use super::effect::{Effect, RoundRequest};
 use super::event::{CallId, Ticket};
 use crate::log::epoch_index::EpochIndex;
 use crate::log::{LogOp, LogState};
@@ -74,7 +74,7 @@ pub struct Replica {
     /// Replies that wait for a step, in order.
     replies: VecDeque<(Ticket, CallId, ReplicaResponse)>,
     /// Read rounds that wait until the state has applied far enough.
-    rounds: VecDeque<Round>,
+    rounds: VecDeque<RoundRequest>,
 }
 
 impl Replica {

@@ -18,7 +18,7 @@ use quorate_store::{ApplyResult, Store};
 
 use super::apply_loop::{ApplyLoop, Entries, Stopped};
 use super::message::CoordinatorEvent;
-use super::{Driver, Output, Probe, ReadPurpose, Work};
+use super::{Driver, Output, Probe, QueuedEvent, ReadPurpose};
 use crate::core::event::Event;
 
 /// How much of the log is read at once to be applied.
@@ -137,9 +137,9 @@ impl Driver {
                 // The long entry is measured by itself.
                 probe.before_batch(applied);
             }
-            self.work.push_back(Work::Node(Event::Applied(applied)));
+            self.work.push_back(QueuedEvent::Node(Event::Applied(applied)));
             let event = CoordinatorEvent::Applied { through: applied, replies };
-            self.work.push_back(Work::Coordinator(event));
+            self.work.push_back(QueuedEvent::Coordinator(event));
             self.state_changed();
         }
     }

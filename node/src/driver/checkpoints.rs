@@ -8,9 +8,9 @@ use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_store::SnapshotId;
 
-use super::{CheckpointReply, CheckpointStep, Driver, LogJob, Output, Work};
+use super::{CheckpointReply, CheckpointStep, Driver, LogJob, Output, QueuedEvent};
 use crate::core::event::Event;
-use crate::log::Keep;
+use crate::log::Retention;
 
 /// The shortest log that a checkpoint is made for.
 const LOG_BYTES_MIN: u64 = 64 << 20;
@@ -38,7 +38,8 @@ impl Driver {
         self.checkpoints.checked_at = self.now;
         self.save_if_due();
         let settings = self.node.settings();
-        let keep = Keep { tail_bytes: settings.log_tail_bytes, bytes_max: settings.log_bytes_max };
+        let keep =
+            Retention { tail_bytes: settings.log_tail_bytes, bytes_max: settings.log_bytes_max };
         if self.log_bytes <= keep.tail_bytes {
             return;
         }
@@ -88,7 +89,7 @@ impl Driver {
                 if let Some((snapshot, _)) = self.checkpoints.saving.take() {
                     self.close(snapshot);
                     tracing::info!(%at, "a checkpoint is on disk");
-                    self.work.push_back(Work::Node(Event::Checkpointed(at)));
+                    self.work.push_back(QueuedEvent::Node(Event::Checkpointed(at)));
                 }
             }
             CheckpointReply::Failed(why) if self.copies.is_copying() => {

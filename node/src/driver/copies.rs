@@ -15,7 +15,7 @@ use quorate_protocol::time::{Millis, Moment};
 use quorate_store::{Part, SnapshotId, Store};
 
 use super::message::CoordinatorEvent;
-use super::{CallId, CallPurpose, CheckpointStep, Driver, Output, Response, Work};
+use super::{CallId, CallPurpose, CheckpointStep, Driver, Output, QueuedEvent, Response};
 use crate::core::event::{CopyDone, Event};
 
 /// How many nodes may copy from here at once.
@@ -198,7 +198,7 @@ impl Driver {
         session.last = Some((page, made.clone()));
         if !session.node.is_observer() {
             let event = CoordinatorEvent::CopiesFromUs { node: session.node };
-            self.work.push_back(Work::Coordinator(event));
+            self.work.push_back(QueuedEvent::Coordinator(event));
         }
         Ok(made)
     }
@@ -313,8 +313,8 @@ impl Driver {
 
     fn copy_ended(&mut self, outcome: Option<CopyDone>) {
         let done = outcome.is_some();
-        self.work.push_back(Work::Node(Event::Copied(outcome)));
-        self.work.push_back(Work::Coordinator(CoordinatorEvent::Copied { done }));
+        self.work.push_back(QueuedEvent::Node(Event::Copied(outcome)));
+        self.work.push_back(QueuedEvent::Coordinator(CoordinatorEvent::Copied { done }));
         self.state_changed();
     }
 }

@@ -14,9 +14,10 @@ use quorate_protocol::rpc::source::SourceResponse;
 
 use super::message::CoordinatorEvent;
 use super::{
-    CallId, CallPurpose, CheckpointStep, Driver, LogJob, Output, Probe, ReadPurpose, Response, Work,
+    CallId, CallPurpose, CheckpointStep, Driver, LogJob, Output, Probe, QueuedEvent, ReadPurpose,
+    Response,
 };
-use crate::core::effect::{Effect, Round};
+use crate::core::effect::{Effect, RoundRequest};
 use crate::core::event::Event;
 use crate::log::LogOp;
 
@@ -85,11 +86,12 @@ impl Driver {
             Effect::Copy(order) => self.copy_from(order),
             Effect::AbortCopy => self.abort_copy("another coordinator has taken over"),
             Effect::Appointed(appointment) => {
-                self.work.push_back(Work::Coordinator(CoordinatorEvent::Appointed(appointment)));
+                self.work
+                    .push_back(QueuedEvent::Coordinator(CoordinatorEvent::Appointed(appointment)));
             }
             Effect::Leaving { node, leaving } => {
                 let event = CoordinatorEvent::Leaving { node, leaving };
-                self.work.push_back(Work::Coordinator(event));
+                self.work.push_back(QueuedEvent::Coordinator(event));
             }
             Effect::AskServer(request) => self.out.push(Output::AskServer(request)),
             Effect::ReportNode(to, report) => {
@@ -101,8 +103,8 @@ impl Driver {
     }
 
     /// Answers a read round with the fingerprint of our state as of its entry.
-    fn answer_round(&mut self, round: Round) {
-        let Round { call, promise, number, at, last, room } = round;
+    fn answer_round(&mut self, round: RoundRequest) {
+        let RoundRequest { call, promise, number, at, last, room } = round;
         let fingerprint = self.store.as_ref().map(|store| store.fingerprint_at(at.index));
         let holds = match fingerprint {
             // The copy will be there soon.
@@ -135,7 +137,7 @@ impl Driver {
             }
             (ReadPurpose::Feed { to: from, sequence, epoch, .. }, None) => {
                 let event = CoordinatorEvent::Appended { from, sequence, epoch, answer: None };
-                self.work.push_back(Work::Coordinator(event));
+                self.work.push_back(QueuedEvent::Coordinator(event));
             }
             (ReadPurpose::Follow { call, after, answer }, batch) => {
                 self.read_for_observer(call, after, *answer, batch);
@@ -185,7 +187,7 @@ impl Driver {
                 self.call(to, ReplicaRequest::CopyFrom { order }, CallPurpose::Nothing);
             }
             CoordinatorEffect::Activated(view) => {
-                self.work.push_back(Work::Node(Event::Activated(view)));
+                self.work.push_back(QueuedEvent::Node(Event::Activated(view)));
             }
             CoordinatorEffect::AskServer(request) => self.out.push(Output::AskServer(request)),
             CoordinatorEffect::Reply { call, reply } => {
@@ -198,7 +200,9 @@ impl Driver {
                 };
                 self.answer(call, response);
             }
-            CoordinatorEffect::DiscardState => self.work.push_back(Work::Node(Event::Damaged)),
+            CoordinatorEffect::DiscardState => {
+                self.work.push_back(QueuedEvent::Node(Event::Damaged))
+            }
             CoordinatorEffect::Serving { .. } | CoordinatorEffect::SteppedDown { .. } => {}
         }
     }

@@ -16,7 +16,7 @@ use quorate_protocol::view::Directory;
 use quorate_store::{Part, Store};
 
 use crate::core::event::{CallId, Event, Ticket};
-use crate::log::{Keep, LogOp};
+use crate::log::{LogOp, Retention};
 
 /// A call to a node.
 #[derive(Clone, Debug)]
@@ -118,7 +118,7 @@ pub enum LogJob {
     /// Read about `bytes_max` of what follows this entry. Answered by `LogRead`.
     Read { after: Index, bytes_max: usize, then: ReadPurpose },
     /// Shorten the log, up to this entry at most. Answered by `LogChanged`.
-    Shorten { through: Index, keep: Keep },
+    Shorten { through: Index, keep: Retention },
 }
 
 /// The result of a step of a checkpoint.

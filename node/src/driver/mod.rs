@@ -100,7 +100,7 @@ pub trait Probe {
 }
 
 /// An event that waits for one of the cores.
-enum Work {
+enum QueuedEvent {
     Node(Event),
     Coordinator(CoordinatorEvent),
 }
@@ -129,7 +129,7 @@ pub struct Driver {
     /// `None` while it is missing, damaged or being copied.
     store: Option<Store>,
     state_bytes_max: u64,
-    work: VecDeque<Work>,
+    work: VecDeque<QueuedEvent>,
     /// The calls that this node made to itself.
     own_calls: BTreeMap<CallId, CallPurpose>,
     next_own_call: u64,
@@ -193,19 +193,20 @@ impl Driver {
                 let me = registered.node;
                 let settings = registered.settings.clone();
                 self.coordinator = Some(Coordinator::new(me, settings));
-                self.work.push_back(Work::Node(Event::Registered(registered)));
+                self.work.push_back(QueuedEvent::Node(Event::Registered(registered)));
             }
             Input::Request { call, request, deadline } => self.request(call, request, deadline),
             Input::Answered { then, answer } => self.answered(then, answer),
             Input::ServerAnswered(request, answer) => self.server_answered(request, answer),
             Input::LogChanged { persisted, dropped, bytes } => {
                 self.log_bytes = bytes;
-                self.work.extend(persisted.map(|ticket| Work::Node(Event::Persisted(ticket))));
-                self.work.extend(dropped.map(|base| Work::Node(Event::LogDropped(base))));
+                self.work
+                    .extend(persisted.map(|ticket| QueuedEvent::Node(Event::Persisted(ticket))));
+                self.work.extend(dropped.map(|base| QueuedEvent::Node(Event::LogDropped(base))));
             }
             Input::LogRead { then, batch } => self.log_read(then, batch),
             Input::CheckpointReply(number, outcome) => self.checkpoint_answered(number, outcome),
-            Input::Heard(event) => self.work.push_back(Work::Node(event)),
+            Input::Heard(event) => self.work.push_back(QueuedEvent::Node(event)),
             Input::ApplyMore => self.applying.is_paused = false,
             Input::Tick => self.tick(),
         }
@@ -222,7 +223,7 @@ impl Driver {
     pub fn settle(&mut self, probe: &mut impl Probe) -> Vec<Output> {
         // Before and after, so that neither the reads of rounds nor other reads can starve the other kind.
         self.begin_turn();
-        self.work.push_back(Work::Coordinator(CoordinatorEvent::Drained));
+        self.work.push_back(QueuedEvent::Coordinator(CoordinatorEvent::Drained));
         self.run_cores(probe);
         self.begin_turn();
         std::mem::take(&mut self.out)
@@ -247,8 +248,8 @@ impl Driver {
                 return self.work.clear();
             }
             match self.work.pop_front() {
-                Some(Work::Node(event)) => self.step_node(event, probe),
-                Some(Work::Coordinator(event)) => self.step_coordinator(event, probe),
+                Some(QueuedEvent::Node(event)) => self.step_node(event, probe),
+                Some(QueuedEvent::Coordinator(event)) => self.step_coordinator(event, probe),
                 None if self.may_apply() => self.apply(probe),
                 None => return,
             }
@@ -283,14 +284,15 @@ impl Driver {
             CallPurpose::Confirmed(ask) => return self.confirmed(ask, answer),
             CallPurpose::Copy(number) => return self.copy_answered(number, answer),
         };
-        self.work.push_back(Work::Coordinator(event));
+        self.work.push_back(QueuedEvent::Coordinator(event));
     }
 
     /// The server answered, or did not. Its answer may contain the settings, which both cores need.
     fn server_answered(&mut self, request: RegistryRequest, answer: Option<Box<RegistryResponse>>) {
         match answer.as_deref() {
             Some(RegistryResponse::CheckIn(Ok(announcement))) => {
-                self.work.push_back(Work::Node(Event::Announce(Box::new(announcement.clone()))));
+                self.work
+                    .push_back(QueuedEvent::Node(Event::Announce(Box::new(announcement.clone()))));
             }
             Some(RegistryResponse::CheckIn(Err(why @ RegistryError::UnknownNode { .. }))) => {
                 return self.out.push(Output::Fail(why.to_string()));
@@ -303,14 +305,15 @@ impl Driver {
             _ => None,
         };
         if let Some(settings) = settings {
-            self.work.push_back(Work::Node(Event::Settings(Box::new(settings.clone()))));
+            self.work.push_back(QueuedEvent::Node(Event::Settings(Box::new(settings.clone()))));
         }
-        self.work.push_back(Work::Coordinator(CoordinatorEvent::ServerAnswered(request, answer)));
+        self.work
+            .push_back(QueuedEvent::Coordinator(CoordinatorEvent::ServerAnswered(request, answer)));
     }
 
     fn tick(&mut self) {
-        self.work.push_back(Work::Node(Event::Tick));
-        self.work.push_back(Work::Coordinator(CoordinatorEvent::Tick));
+        self.work.push_back(QueuedEvent::Node(Event::Tick));
+        self.work.push_back(QueuedEvent::Coordinator(CoordinatorEvent::Tick));
         self.out.extend(self.node.check_in(self.now).map(Output::AskServer));
         self.reader().tick();
         self.answer_observers();
@@ -331,8 +334,8 @@ impl Driver {
         let hands_over = coordinator
             .filter(|coordinator| coordinator.is_serving() || coordinator.is_taking_over())
             .map(|coordinator| coordinator.view().epoch);
-        self.work.push_back(Work::Node(Event::Stop));
-        self.work.push_back(Work::Coordinator(CoordinatorEvent::Stop));
+        self.work.push_back(QueuedEvent::Node(Event::Stop));
+        self.work.push_back(QueuedEvent::Coordinator(CoordinatorEvent::Stop));
         self.run_cores(probe);
         self.stopping = Some((now, hands_over));
     }

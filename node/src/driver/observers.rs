@@ -33,13 +33,13 @@ const TEXT_CHARS_MAX: usize = 400;
 /// The observers that have checked in here.
 #[derive(Debug, Default)]
 pub(super) struct Observers {
-    known: BTreeMap<NodeId, Known>,
+    known: BTreeMap<NodeId, KnownObserver>,
     /// The calls for a confirmation that the coordinator's core has.
     pub(super) confirming: BTreeSet<CallId>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct KnownObserver {
     report: ObserverReport,
     heard_at: Moment,
     /// Its call that waits for entries, and when it came.
@@ -50,8 +50,10 @@ struct Known {
 
 impl Observers {
     pub(super) fn reports(&self, now: Moment) -> Vec<ObserverReport> {
-        let aged =
-            |it: &Known| ObserverReport { heard_ago: now.since(it.heard_at), ..it.report.clone() };
+        let aged = |it: &KnownObserver| ObserverReport {
+            heard_ago: now.since(it.heard_at),
+            ..it.report.clone()
+        };
         self.known.values().map(aged).collect()
     }
 

@@ -7,7 +7,7 @@ use quorate_protocol::rpc::kv::{KvResponse, Level, Read, Refused};
 use quorate_protocol::rpc::replica::{ReplicaRequest, ReplicaResponse};
 use quorate_protocol::time::{Millis, Moment};
 
-use super::{CallId, CallPurpose, Driver, Output, Response, Work};
+use super::{CallId, CallPurpose, Driver, Output, QueuedEvent, Response};
 use crate::core::event::Event;
 use crate::reader::{Answers, BEHIND_AFTER_SUSPECTS, Reader};
 
@@ -83,7 +83,7 @@ impl Driver {
         };
         if let Ok(confirmed) = &answer {
             // Without a round, no append may have said so yet.
-            self.work.push_back(Work::Node(Event::Committed(confirmed.applied)));
+            self.work.push_back(QueuedEvent::Node(Event::Committed(confirmed.applied)));
         }
         self.reader().confirmed(ask, answer);
         self.ask_coordinator();

@@ -18,7 +18,7 @@ use quorate_protocol::time::Moment;
 use quorate_store::{Action, Lease, Store};
 
 use super::message::CoordinatorEvent;
-use super::{CallId, Driver, OWN_CALLS, Output, Request, Response, Work};
+use super::{CallId, Driver, OWN_CALLS, Output, QueuedEvent, Request, Response};
 use crate::core::event::Event;
 use crate::reader::status_of;
 
@@ -55,13 +55,15 @@ impl Driver {
             ReplicaRequest::CopyFrom { order } => Event::CopyFrom(call, order),
             ReplicaRequest::ReportNode { report } => {
                 self.answer(call, Response::Replica(ReplicaResponse::ReportNode(())));
-                return self.work.push_back(Work::Coordinator(CoordinatorEvent::Reported(report)));
+                return self
+                    .work
+                    .push_back(QueuedEvent::Coordinator(CoordinatorEvent::Reported(report)));
             }
             ReplicaRequest::Confirm { follower } => {
                 return self.query(call, Query::Confirm(follower), deadline);
             }
         };
-        self.work.push_back(Work::Node(event));
+        self.work.push_back(QueuedEvent::Node(event));
     }
 
     fn take_appoint(&mut self, call: CallId, request: AppointeeRequest) {
@@ -78,7 +80,7 @@ impl Driver {
                 Event::Announce(Box::new(announcement))
             }
         };
-        self.work.push_back(Work::Node(event));
+        self.work.push_back(QueuedEvent::Node(event));
     }
 
     fn take_kv(&mut self, call: CallId, author: Author, request: KvRequest, deadline: Moment) {
@@ -92,7 +94,7 @@ impl Driver {
                 None => {
                     let event = CoordinatorEvent::Change { call, author, change, deadline };
                     if let Some(event) = self.write_gate.pass(event) {
-                        self.work.push_back(Work::Coordinator(event));
+                        self.work.push_back(QueuedEvent::Coordinator(event));
                     }
                     return;
                 }
@@ -187,7 +189,7 @@ impl Driver {
     /// Asks our own coordinator for something that a majority must confirm.
     pub(super) fn query(&mut self, call: CallId, query: Query, deadline: Moment) {
         let event = CoordinatorEvent::Query { call, query, deadline };
-        self.work.push_back(Work::Coordinator(event));
+        self.work.push_back(QueuedEvent::Coordinator(event));
     }
 
     fn committed(&self, who: &Principal) -> Result<Index, Refused> {

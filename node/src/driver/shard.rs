@@ -9,7 +9,7 @@ use quorate_protocol::rpc::steward::{StewardQuery, StewardReply};
 use quorate_protocol::time::{Millis, Moment};
 use quorate_store::Store;
 
-use super::{CallId, Driver, Response, Work};
+use super::{CallId, Driver, QueuedEvent, Response};
 
 /// How long the steward's call waits for news. It notices old parts only when it is answered.
 const STEWARD_WAIT: Millis = Millis(250);
@@ -97,7 +97,7 @@ impl Driver {
     pub(super) fn end_pause(&mut self) {
         if let Some((began, _)) = self.shard.pause.take_if(|(_, until)| self.now >= *until) {
             self.shard.next_pause_at = self.now + self.now.since(began).times(RUN_FACTOR);
-            self.work.extend(self.write_gate.open().into_iter().map(Work::Coordinator));
+            self.work.extend(self.write_gate.open().into_iter().map(QueuedEvent::Coordinator));
         }
     }
 }

@@ -14,7 +14,7 @@ use super::files::{Files, LogFile};
 use super::offset_index::{Extent, OffsetIndex};
 use super::recover::{self, OpenReport, RecoveredLog, Segment};
 use super::segment::{self, FileName, SegmentHeader};
-use super::{Keep, LogOp, Meta, ReadError, frame, group, state};
+use super::{LogOp, Meta, ReadError, Retention, frame, group, state};
 
 /// How many dropped segments are kept to be overwritten; others are removed. Reuse saves writing the blocks of a new
 /// file twice, and a busy log drops many segments at once after a checkpoint.
@@ -230,7 +230,7 @@ impl<F: Files> DiskLog<F> {
     ///
     /// # Panics
     /// If `through` is beyond durable applied.
-    pub fn shorten(&mut self, through: Index, keep: Keep) -> io::Result<()> {
+    pub fn shorten(&mut self, through: Index, keep: Retention) -> io::Result<()> {
         self.check_usable()?;
         let applied = self.meta().durable_applied.index;
         assert!(through <= applied, "only what is durably applied is dropped");

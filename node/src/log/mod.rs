@@ -162,7 +162,7 @@ pub enum ReadError {
 
 /// How much of a log is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Keep {
+pub struct Retention {
     /// The tail for peers that lag.
     pub tail_bytes: u64,
     /// The limit of the log. Beyond it no tail is kept.

@@ -28,7 +28,7 @@ const ACCESS_HASTE: u64 = 10;
 pub(super) struct Checkpoints {
     /// Rises when a checkpoint begins or is given up. Replies for older numbers are ignored.
     number: u64,
-    writing: Option<Writing>,
+    writing: Option<CheckpointWrite>,
     /// The last entry in the checkpoint on disk.
     saved: EntryId,
     saved_revision: Revision,
@@ -41,7 +41,7 @@ pub(super) struct Checkpoints {
 }
 
 #[derive(Debug)]
-enum Writing {
+enum CheckpointWrite {
     Own(SnapshotId, EntryId, Revision),
     Copy(IncomingCopy),
 }
@@ -54,11 +54,11 @@ struct IncomingCopy {
     must_keep: bool,
     /// The number of the next page.
     page: u64,
-    progress: Progress,
+    progress: CopyProgress,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Progress {
+enum CopyProgress {
     Paging,
     HasLastPage,
     /// It may be on disk already, so it cannot be given up.
@@ -83,7 +83,7 @@ impl Checkpoints {
     }
 
     pub(super) fn is_copying(&self) -> bool {
-        matches!(self.writing, Some(Writing::Copy(_)))
+        matches!(self.writing, Some(CheckpointWrite::Copy(_)))
     }
 
     pub(super) fn holds_up_following(&self) -> bool {
@@ -128,7 +128,7 @@ impl Driver {
         let is_due = *is_wanted || self.is_stopping || is_first || self.now >= *ended_at + interval;
         if is_due && let Some(snapshot) = self.store.snapshot() {
             self.checkpoints.writing =
-                Some(Writing::Own(snapshot, self.store.applied(), self.store.revision()));
+                Some(CheckpointWrite::Own(snapshot, self.store.applied(), self.store.revision()));
             self.step(CheckpointStep::Begin);
         }
     }
@@ -139,7 +139,7 @@ impl Driver {
         }
         match (reply, self.checkpoints.writing.take()) {
             (_, None) => {}
-            (CheckpointReply::More, Some(own @ Writing::Own(snapshot, at, _))) => {
+            (CheckpointReply::More, Some(own @ CheckpointWrite::Own(snapshot, at, _))) => {
                 self.checkpoints.writing = Some(own);
                 match self.store.part(snapshot, self.part_bytes) {
                     _ if self.store.is_damaged() => self.step(CheckpointStep::GiveUp),
@@ -148,11 +148,11 @@ impl Driver {
                     None => self.step(CheckpointStep::End(at)),
                 }
             }
-            (CheckpointReply::More, Some(Writing::Copy(copy))) => self.continue_copy(copy),
+            (CheckpointReply::More, Some(CheckpointWrite::Copy(copy))) => self.continue_copy(copy),
             (CheckpointReply::Done { at, copied }, Some(writing)) => {
                 self.ended(&writing, None);
                 self.checkpoints.saved = at;
-                if let Writing::Own(.., revision) = writing {
+                if let CheckpointWrite::Own(.., revision) = writing {
                     self.checkpoints.saved_revision = revision;
                 }
                 if let Some(store) = copied {
@@ -165,7 +165,7 @@ impl Driver {
                 if self.checkpoints.failure.is_none() {
                     tracing::error!(why);
                 }
-                if self.checkpoints.is_wanted || matches!(writing, Writing::Copy(_)) {
+                if self.checkpoints.is_wanted || matches!(writing, CheckpointWrite::Copy(_)) {
                     self.fail(Problem::Lasting(why.clone()));
                 }
                 self.ended(&writing, Some(why));
@@ -173,8 +173,8 @@ impl Driver {
         }
     }
 
-    fn ended(&mut self, writing: &Writing, failure: Option<String>) {
-        if let Writing::Own(snapshot, ..) = writing {
+    fn ended(&mut self, writing: &CheckpointWrite, failure: Option<String>) {
+        if let CheckpointWrite::Own(snapshot, ..) = writing {
             self.store.close_snapshot(*snapshot);
         }
         let checkpoints = &mut self.checkpoints;
@@ -201,9 +201,13 @@ impl Driver {
             (Ok(SourceResponse::Open(Ok((session, theirs)))), _) => {
                 self.begin_copy(session, &theirs);
             }
-            (Ok(SourceResponse::Page(Ok(Page { parts, is_last }))), Some(Writing::Copy(copy))) => {
+            (
+                Ok(SourceResponse::Page(Ok(Page { parts, is_last }))),
+                Some(CheckpointWrite::Copy(copy)),
+            ) => {
                 copy.page += 1;
-                copy.progress = if is_last { Progress::HasLastPage } else { Progress::Paging };
+                copy.progress =
+                    if is_last { CopyProgress::HasLastPage } else { CopyProgress::Paging };
                 self.following.heard_at = Some(self.now);
                 self.step(CheckpointStep::Copied(parts));
             }
@@ -234,14 +238,14 @@ impl Driver {
             self.close_session();
             return self.fail(problem);
         }
-        if let Some(Writing::Own(snapshot, ..)) = self.checkpoints.writing.take() {
+        if let Some(CheckpointWrite::Own(snapshot, ..)) = self.checkpoints.writing.take() {
             self.store.close_snapshot(snapshot);
         }
         tracing::info!(snapshot = %theirs.applied, "copying a state");
         let snapshot = theirs.applied;
-        let progress = Progress::Paging;
+        let progress = CopyProgress::Paging;
         let copy = IncomingCopy { session, snapshot, must_keep, page: 0, progress };
-        self.checkpoints.writing = Some(Writing::Copy(copy));
+        self.checkpoints.writing = Some(CheckpointWrite::Copy(copy));
         self.step(CheckpointStep::Begin);
     }
 
@@ -254,21 +258,21 @@ impl Driver {
     fn continue_copy(&mut self, mut copy: IncomingCopy) {
         if std::mem::take(&mut copy.must_keep) {
             self.step(CheckpointStep::Keep);
-        } else if copy.progress == Progress::HasLastPage {
-            copy.progress = Progress::Ending;
+        } else if copy.progress == CopyProgress::HasLastPage {
+            copy.progress = CopyProgress::Ending;
             self.step(CheckpointStep::End(copy.snapshot));
             self.close_session();
         } else {
             let IncomingCopy { session, page, .. } = copy;
             self.fetch(SourceRequest::Page { observer: self.me, session, page }, Purpose::Copy);
         }
-        self.checkpoints.writing = Some(Writing::Copy(copy));
+        self.checkpoints.writing = Some(CheckpointWrite::Copy(copy));
     }
 
     pub(super) fn give_up_copy(&mut self) {
-        let is_open = |writing: &mut Writing| match writing {
-            Writing::Copy(copy) => copy.progress != Progress::Ending,
-            Writing::Own(..) => false,
+        let is_open = |writing: &mut CheckpointWrite| match writing {
+            CheckpointWrite::Copy(copy) => copy.progress != CopyProgress::Ending,
+            CheckpointWrite::Own(..) => false,
         };
         if self.checkpoints.writing.take_if(is_open).is_some() {
             self.close_session();

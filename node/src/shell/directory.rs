@@ -12,7 +12,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use quorate_disk::{DirError, Owner};
+use quorate_disk::{DirError, DirectoryOwner};
 use quorate_protocol::access::{Serial, encode};
 use quorate_protocol::exact;
 use quorate_protocol::ids::{ClusterId, DiskId, NodeId};
@@ -36,9 +36,10 @@ pub enum DirectoryError {
     Unreadable { file: PathBuf, why: String },
 }
 
-pub(super) const NODE: Owner = Owner { role: "node", file: "node", lock: "lock" };
+pub(super) const NODE: DirectoryOwner = DirectoryOwner { role: "node", file: "node", lock: "lock" };
 
-pub(super) const OBSERVER: Owner = Owner { role: "observer", file: "observer", lock: "lock" };
+pub(super) const OBSERVER: DirectoryOwner =
+    DirectoryOwner { role: "observer", file: "observer", lock: "lock" };
 
 const NEWS: &str = "cluster";
 
@@ -48,7 +49,7 @@ const REVOKED: &str = "revoked";
 #[derive(Debug)]
 pub(crate) struct DataDirectory {
     dir: PathBuf,
-    owner: Owner,
+    owner: DirectoryOwner,
     _lock: File,
     pub(crate) disk_id: DiskId,
     pub(crate) identity: Option<(ClusterId, NodeId)>,
@@ -59,7 +60,11 @@ pub(crate) struct DataDirectory {
 
 impl DataDirectory {
     /// Opens the directory of a node or an observer, or creates one for the disk `new_disk` if there is none.
-    pub(super) fn open(owner: Owner, dir: &Path, new_disk: DiskId) -> Result<Self, DirectoryError> {
+    pub(super) fn open(
+        owner: DirectoryOwner,
+        dir: &Path,
+        new_disk: DiskId,
+    ) -> Result<Self, DirectoryError> {
         let lock = quorate_disk::claim(dir, owner)?;
         let file = dir.join(owner.file);
         let text = match fs::read_to_string(&file) {

@@ -17,7 +17,7 @@ use quorate_protocol::ids::{DiskId, NodeId};
 use quorate_protocol::rpc::heartbeat::{Beat, HeartbeatRequest, HeartbeatResponse};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::view::Directory;
-use quorate_transport::progress::Progress;
+use quorate_transport::progress::ThreadProgress;
 use quorate_transport::sync::essential;
 use quorate_transport::sync::{Mutex, MutexGuard};
 use quorate_transport::{
@@ -163,7 +163,7 @@ impl HeartbeatThread {
     pub(crate) fn start(
         inbox: Inbox,
         cluster: KnownCluster,
-        progress: Progress,
+        progress: ThreadProgress,
     ) -> io::Result<Self> {
         let local = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let runtime = local.handle().clone();

@@ -4,7 +4,7 @@ use std::sync::mpsc::{Receiver, RecvError, RecvTimeoutError, Sender, TryRecvErro
 use std::time::Duration;
 use std::{io, thread};
 
-use quorate_transport::progress::{Progress, WatchedThread};
+use quorate_transport::progress::{ThreadProgress, WatchedThread};
 
 use super::inbox::Inbox;
 
@@ -20,7 +20,7 @@ impl<Job: Send + 'static> JobThread<Job> {
     pub(crate) fn start<D: Send + 'static>(
         name: &'static str,
         inbox: Inbox<D>,
-        progress: &Progress,
+        progress: &ThreadProgress,
         work: impl FnOnce(&Jobs<Job>, &Inbox<D>) + Send + 'static,
     ) -> io::Result<Self> {
         let (jobs, receiver) = channel();
@@ -80,7 +80,7 @@ mod tests {
     #[test]
     fn a_thread_that_panics_ends_the_node() {
         let (inbox, mut inputs) = <Inbox>::new();
-        let thread = JobThread::start("log", inbox, &Progress::default(), |jobs, _| {
+        let thread = JobThread::start("log", inbox, &ThreadProgress::default(), |jobs, _| {
             panic!("{:?}", jobs.recv())
         })
         .unwrap();
@@ -96,7 +96,7 @@ mod tests {
         let work = |jobs: &Jobs<u8>, _: &Inbox| {
             assert_eq!([jobs.recv(), jobs.recv()], [Ok(1), Err(RecvError)]);
         };
-        let thread = JobThread::start("log", inbox, &Progress::default(), work).unwrap();
+        let thread = JobThread::start("log", inbox, &ThreadProgress::default(), work).unwrap();
         thread.take(1);
         thread.close();
         assert!(inputs.blocking_recv().is_none());

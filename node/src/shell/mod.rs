@@ -46,7 +46,7 @@ use std::pin::{Pin, pin};
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
-use quorate_disk::Owner;
+use quorate_disk::DirectoryOwner;
 use quorate_protocol::access::Author;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{DiskId, NodeId, ProcessId};
@@ -183,7 +183,7 @@ impl Process for Node {
     type Input = driver::Input;
     type PendingCall = PendingCall;
 
-    const OWNER: Owner = NODE;
+    const OWNER: DirectoryOwner = NODE;
     const SERVICES: &[Service] = Service::OF_NODE;
     const AFTER_DAMAGE: &str = "damaged; the files are opened anew, without what is lost";
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::future::join_all;
-use quorate_disk::Owner;
+use quorate_disk::DirectoryOwner;
 use quorate_protocol::access::{Author, Principal};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::NodeId;
@@ -120,7 +120,7 @@ impl Process for Observer {
     type Input = observer::Input;
     type PendingCall = ClientCall;
 
-    const OWNER: Owner = OBSERVER;
+    const OWNER: DirectoryOwner = OBSERVER;
     const SERVICES: &[Service] = Service::OF_OBSERVER;
     const AFTER_DAMAGE: &str = "damaged; it begins again at its checkpoint";
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::pin::{Pin, pin};
 use std::time::Instant;
 
-use quorate_disk::Owner;
+use quorate_disk::DirectoryOwner;
 use quorate_protocol::access::Principal;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClusterId, DiskId, NodeId};
@@ -35,7 +35,7 @@ pub(super) trait Process: Sized {
     type PendingCall;
 
     /// The kind of its data directory.
-    const OWNER: Owner;
+    const OWNER: DirectoryOwner;
     /// The services that its listener accepts.
     const SERVICES: &[Service];
     /// The log message when it starts again because its data is damaged.

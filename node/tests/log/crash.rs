@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use quorate_faulty_disk::{TornDisk, TornFiles};
 use quorate_node::log::disk::DiskLog;
-use quorate_node::log::{Keep, LogOp};
+use quorate_node::log::{LogOp, Retention};
 use quorate_protocol::ids::Index;
 use quorate_protocol::seeded::SeededRng;
 
@@ -303,7 +303,7 @@ fn the_tail_for_peers_is_kept() {
             subject.write(&ops);
         }
         let applied = subject.acknowledged.meta.durable_applied.index;
-        subject.log().shorten(applied, Keep { tail_bytes, ..NO_TAIL }).unwrap();
+        subject.log().shorten(applied, Retention { tail_bytes, ..NO_TAIL }).unwrap();
         let base = subject.log().epochs().base().index;
         let entries = subject.acknowledged.entries.iter();
         let behind = entries.clone().filter(|(entry_id, _)| entry_id.index > base);

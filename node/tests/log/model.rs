@@ -6,7 +6,7 @@ use quorate_faulty_disk::{TornDisk, TornFiles};
 use quorate_node::log::disk::{DiskLog, DiskOptions};
 use quorate_node::log::files::Files;
 use quorate_node::log::recover::OpenReport;
-use quorate_node::log::{Keep, LogOp, Meta, ReadError};
+use quorate_node::log::{LogOp, Meta, ReadError, Retention};
 use quorate_protocol::command::{Command, Txn};
 use quorate_protocol::entry::{Entry, Token, decode_batch};
 use quorate_protocol::entry_id::{EntryId, Promise};
@@ -19,7 +19,7 @@ pub(crate) const OPTIONS: DiskOptions =
     DiskOptions { segment_bytes: 8192, ..DiskOptions::new(DISK_ID) };
 
 /// Drops everything that may be dropped.
-pub(crate) const NO_TAIL: Keep = Keep { tail_bytes: 0, bytes_max: u64::MAX };
+pub(crate) const NO_TAIL: Retention = Retention { tail_bytes: 0, bytes_max: u64::MAX };
 
 pub(crate) fn open(disk: &TornDisk) -> (DiskLog<TornFiles>, OpenReport) {
     DiskLog::open(disk.files(), OPTIONS).unwrap()

@@ -6,7 +6,7 @@ use std::path::Path;
 use bytes::BytesMut;
 use quorate_node::log::disk::{DiskLog, DiskOptions};
 use quorate_node::log::files::RealFiles;
-use quorate_node::log::{Keep, LogOp};
+use quorate_node::log::{LogOp, Retention};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::settings::LOG_BYTES_MAX_MIN;
 
@@ -87,7 +87,7 @@ fn much_is_dropped_in_parts_unless_the_log_is_full() {
         }
         assert_eq!(log.bytes(), 8 * SEGMENT);
         for segments in steps {
-            log.shorten(last.index, Keep { tail_bytes: 1, bytes_max }).unwrap();
+            log.shorten(last.index, Retention { tail_bytes: 1, bytes_max }).unwrap();
             assert_eq!(log.bytes(), segments * SEGMENT);
         }
     }
@@ -105,7 +105,7 @@ fn a_log_has_room_at_the_smallest_bound_whatever_is_written() {
             // A small group, then the largest there is: each has a segment of its own.
             let entry_bytes = if nth % 2 == 0 { 5_000 } else { 15 << 20 };
             last = write_two(&mut log, last, entry_bytes);
-            let keep = Keep { tail_bytes, bytes_max: LOG_BYTES_MAX_MIN };
+            let keep = Retention { tail_bytes, bytes_max: LOG_BYTES_MAX_MIN };
             log.shorten(last.index, keep).unwrap();
             assert!(log.bytes() <= keep.bytes_max, "{} bytes, after write {nth}", log.bytes());
             assert_eq!(log.epochs().last(), last);

@@ -1,6 +1,6 @@
 //! The thread that writes the state, so a slow disk never delays replies that do not depend on it.
 
-use quorate_transport::progress::Progress;
+use quorate_transport::progress::ThreadProgress;
 use std::thread::JoinHandle;
 
 use tokio::sync::{mpsc, watch};
@@ -10,13 +10,13 @@ use crate::core::event::Ticket;
 use crate::seat::record::Record;
 
 /// The next record to write. A newer one replaces it, because each record is complete.
-type Next = Option<(Ticket, Box<Record>)>;
+type NextRecord = Option<(Ticket, Box<Record>)>;
 
 /// Writes states one at a time.
 #[derive(Debug)]
 pub(crate) struct Disk {
     /// `None` only while this is dropped.
-    thread: Option<(watch::Sender<Next>, JoinHandle<()>)>,
+    thread: Option<(watch::Sender<NextRecord>, JoinHandle<()>)>,
 }
 
 impl Disk {
@@ -25,9 +25,9 @@ impl Disk {
     pub(crate) fn start(
         save: impl Fn(&Record) -> Result<(), StateFileError> + Send + 'static,
         done: mpsc::UnboundedSender<Result<Ticket, StateFileError>>,
-        progress: Progress,
+        progress: ThreadProgress,
     ) -> std::io::Result<Self> {
-        let (next, mut queued) = watch::channel(Next::None);
+        let (next, mut queued) = watch::channel(NextRecord::None);
         let writing = async move {
             while queued.changed().await.is_ok() {
                 let Some((ticket, state)) = queued.borrow_and_update().clone() else { continue };

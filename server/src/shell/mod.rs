@@ -35,7 +35,7 @@ use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Moment;
 use quorate_protocol::view::Directory;
-use quorate_transport::progress::Progress;
+use quorate_transport::progress::ThreadProgress;
 use quorate_transport::relaying::Relay;
 use quorate_transport::{
     Accepted, Credentials, KnownCluster, Listener, Message, Responder, Service, Tls, audit, boxed,
@@ -76,7 +76,7 @@ pub struct Config {
     /// Its certificates. Without them nothing is encrypted.
     pub tls: Option<Arc<Tls>>,
     /// The disk thread records its heartbeats here.
-    pub progress: Progress,
+    pub progress: ThreadProgress,
     /// Limit keys and values of a new cluster to letters and digits. Ignored if there is a cluster.
     pub alphanumeric: bool,
     /// The address for others.
@@ -118,7 +118,7 @@ pub struct Server {
     start: Start,
     known: KnownCluster,
     zone: Option<String>,
-    progress: Progress,
+    progress: ThreadProgress,
     relay: Option<Relay>,
 }
 
@@ -195,7 +195,7 @@ async fn run(
     start: Start,
     known: KnownCluster,
     zone: Option<String>,
-    progress: Progress,
+    progress: ThreadProgress,
     save: impl Fn(&Record) -> Result<(), StateFileError> + Send + 'static,
     mut listener: Listener,
     stop: impl Future<Output = ()>,

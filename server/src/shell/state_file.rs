@@ -15,13 +15,14 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use quorate_disk::{DirError, Owner};
+use quorate_disk::{DirError, DirectoryOwner};
 use quorate_protocol::exact;
 use quorate_protocol::since::{PROTOCOL_VERSION, PROTOCOL_VERSION_OF_FILES, with_protocol_version};
 
 use crate::seat::record::Record;
 
-const OWNER: Owner = Owner { role: "server", file: "server.state", lock: "server.lock" };
+const OWNER: DirectoryOwner =
+    DirectoryOwner { role: "server", file: "server.state", lock: "server.lock" };
 
 const MAGIC: &[u8; 8] = b"QUORREG\n";
 const HEADER_BYTES: usize = 20;

@@ -20,7 +20,7 @@ async fn open(dir: &std::path::Path) -> (Server, TcpListener, String) {
         address: address.clone(),
         servers: Vec::new(),
         tls: None,
-        progress: Progress::default(),
+        progress: ThreadProgress::default(),
         node_cluster: None,
         has_node: false,
         zone: None,

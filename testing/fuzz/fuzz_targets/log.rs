@@ -12,7 +12,7 @@ use quorate_fuzz::directory;
 use quorate_node::log::disk::{DiskLog, DiskOptions};
 use quorate_node::log::epoch_index::EpochIndex;
 use quorate_node::log::error::OpenError;
-use quorate_node::log::{Keep, LogOp, Meta, ReadError};
+use quorate_node::log::{LogOp, Meta, ReadError, Retention};
 use quorate_protocol::entry::{Entry, decode_batch};
 use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::{DiskId, Epoch, NodeId};
@@ -108,7 +108,7 @@ fuzz_target!(|data: &[u8]| {
     assert_eq!(torn_bytes, 0, "the first open has removed torn bytes");
 
     write(&mut log);
-    let keep = Keep { tail_bytes: 0, bytes_max: u64::MAX };
+    let keep = Retention { tail_bytes: 0, bytes_max: u64::MAX };
     if log.shorten(log.meta().durable_applied.index, keep).is_err() {
         return;
     }

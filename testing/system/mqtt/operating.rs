@@ -8,7 +8,7 @@ use quorate_client::router::{Listing, ReadOptions};
 use quorate_harness::mqtt_client::{Client, clean, persistent};
 use quorate_harness::{Fleet, assert_frozen_metrics, free_address, stdout, wait_until};
 use quorate_mqtt::core::Version;
-use quorate_mqtt::core::records::{Meaning, all_keys};
+use quorate_mqtt::core::records::{ParsedKey, all_keys};
 use rmqtt_codec::types::QoS;
 use rmqtt_codec::v5::{DisconnectReasonCode, Packet, PublishAckReason};
 use rustix::process::{Pid, Signal, kill_process};
@@ -142,7 +142,7 @@ async fn a_gateway_that_stops_sends_its_devices_away_and_ends_its_lease() {
         .all()
         .await
         .unwrap();
-    let router = items.iter().find(|it| Meaning::of(&it.key) == Some(Meaning::Router));
+    let router = items.iter().find(|it| ParsedKey::of(&it.key) == Some(ParsedKey::Router));
     assert!(router.is_none_or(|router| router.created > before), "{router:?}");
 
     let mut lamp = Client::connect(&brokers.addresses[1], Version::V5, persistent("lamp")).await;

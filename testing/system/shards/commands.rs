@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader};
 
 use quorate_client::Revision;
 use quorate_client::router::command::{Operation, Put, Range, Txn};
-use quorate_client::router::{Part, ReadOptions};
+use quorate_client::router::{ReadOptions, ShardListing};
 use quorate_harness::{stderr, wait_until};
 use serde_json::Value as Json;
 
@@ -200,8 +200,11 @@ fn a_backup_of_shards_restores_into_any_number_of_them() {
         }
         new.run_ok(&["restore", &file]);
         assert_eq!(ok(&new, "list"), ok(&cluster, "list"));
-        let parts =
-            new.block_on(Part::all(new.client(1).router(), Range::all(), ReadOptions::default()));
+        let parts = new.block_on(ShardListing::all(
+            new.client(1).router(),
+            Range::all(),
+            ReadOptions::default(),
+        ));
         assert!(parts.unwrap().iter().all(|part| part.revision.0 > 1_000_000_000));
         let last = new.fleet(shards);
         assert_eq!(last.run_ok(&["settings", "get", "value_bytes_max"]), "2KiB\n");

@@ -9,7 +9,7 @@
 use std::error::Error;
 use std::time::Instant;
 
-use quorate_traces::{Identity, Level, Options, Recorder};
+use quorate_traces::{Level, Options, ProcessIdentity, Recorder};
 
 const ROUNDS: u32 = 200_000;
 
@@ -45,8 +45,9 @@ fn time(mut each: impl FnMut(u32)) -> f64 {
 
 fn measure(hosts: usize) -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
-    let start =
-        |name: &str| Recorder::start(dir.path(), name, Identity::default(), Options::default());
+    let start = |name: &str| {
+        Recorder::start(dir.path(), name, ProcessIdentity::default(), Options::default())
+    };
     let node = start("node-1")?;
     for number in 1..hosts {
         let other = start(&format!("client-5f0cd1e2-{number}"))?;

@@ -54,7 +54,7 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 use tracing_subscriber::registry::LookupSpan;
 
-use crate::record::{Bounds, OnError, Parts, Recorder, TraceError};
+use crate::record::{Bounds, OnError, Recorder, RotatedFiles, TraceError};
 
 /// The extension of span files.
 pub const SPANS_EXTENSION: &str = "trace.json";
@@ -122,7 +122,7 @@ impl ChromeTrace {
         S: Subscriber + for<'span> LookupSpan<'span> + Send + Sync,
     {
         let dir = recorder.file().parent().map(Path::to_owned).unwrap_or_default();
-        let parts = Parts::new(&dir, recorder.host(), SPANS_EXTENSION, options.bounds);
+        let parts = RotatedFiles::new(&dir, recorder.host(), SPANS_EXTENSION, options.bounds);
         let path = parts.path();
         let file = File::options().append(true).create_new(true).mode(0o600).open(&path);
         let file = file.map_err(|why| TraceError::Unwritable { path: path.clone(), why })?;
@@ -222,7 +222,7 @@ impl Shared {
 struct Supervisor {
     guard: FlushGuard,
     shared: Arc<Shared>,
-    parts: Parts,
+    parts: RotatedFiles,
     header: SpanHeader,
     options: SpanOptions,
 }

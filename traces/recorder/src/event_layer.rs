@@ -113,13 +113,14 @@ mod tests {
     use tracing_subscriber::prelude::*;
 
     use super::*;
-    use crate::record::{Identity, Options};
+    use crate::record::{Options, ProcessIdentity};
 
     #[test]
     fn tracing_events_are_recorded_down_to_the_level() {
         let dir = tempfile::tempdir().unwrap();
         let options = Options { level: Level::Info, ..Options::default() };
-        let recorder = Recorder::start(dir.path(), "a", Identity::default(), options).unwrap();
+        let recorder =
+            Recorder::start(dir.path(), "a", ProcessIdentity::default(), options).unwrap();
         let subscriber = tracing_subscriber::registry().with(EventLayer::new(recorder.clone()));
         tracing::subscriber::with_default(subscriber, || {
             tracing::warn!(node = %"n 2", why = "it\nhangs", count = 3, "a node is silent; see there");

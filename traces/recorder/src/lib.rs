@@ -37,5 +37,5 @@ pub use clock::{BadHost, Host, VectorClock};
 #[cfg(feature = "subscriber")]
 pub use event_layer::EventLayer;
 pub use level::Level;
-pub use record::{Bounds, Fields, Identity, Options, Recorder, TraceError};
+pub use record::{Bounds, Fields, Options, ProcessIdentity, Recorder, TraceError};
 pub use stamp::{NoSendEvent, Stamp};

@@ -15,7 +15,9 @@ use std::time::{Duration, Instant};
 use futures::{StreamExt as _, stream};
 use quorate_admin::Operator;
 use quorate_admin::json::BytesField;
-use quorate_admin::restore::{BATCH_BYTES, BATCH_KEYS, Placement, SETTINGS_DELAY, grant_leases};
+use quorate_admin::restore::{
+    BATCH_BYTES, BATCH_KEYS, LeasePlacement, SETTINGS_DELAY, grant_leases,
+};
 use quorate_client::router::Router;
 use quorate_client::router::command::Range;
 use quorate_client::{Key, LeaseId, Revision};
@@ -46,13 +48,13 @@ const NAMED_MAX: usize = 100;
 const KEY_CHARS_MAX: usize = 120;
 
 /// The etcd to copy.
-pub(crate) struct Origin {
+pub(crate) struct EtcdOrigin {
     endpoint: Endpoint,
     /// A name and its password.
     login: Option<(String, String)>,
 }
 
-impl Origin {
+impl EtcdOrigin {
     /// Checks the options and reads the certificates. May ask for the password.
     pub(crate) fn take(
         args: &args::FromEtcd,
@@ -147,7 +149,7 @@ impl RefusedKeys {
 pub(crate) async fn import(
     client: &Router,
     args: &args::Restore,
-    origin: &Origin,
+    origin: &EtcdOrigin,
 ) -> Result<(), Failure> {
     destination(client, args)?.check_empty(&Range::all()).await?;
     let settings = Operator::new(client).settings(args.common.request.timeout).await?;
@@ -175,7 +177,7 @@ pub(crate) async fn import(
 }
 
 async fn read(
-    origin: &Origin,
+    origin: &EtcdOrigin,
     args: &args::Restore,
     patterns: &Patterns,
 ) -> Result<Snapshot, Failure> {
@@ -252,7 +254,7 @@ async fn write(
         let resume = format!("{done} of {all} keys are imported; run it again with --merge");
         let batch = first_batch(&spool.keys[done..]);
         let puts: Vec<_> = batch.iter().map(|key| spool.put(*key)).collect::<Result<_, _>>()?;
-        let granted = grant_leases(client, (&puts, &ttls), Placement::InShard, timeout);
+        let granted = grant_leases(client, (&puts, &ttls), LeasePlacement::InShard, timeout);
         granted.await.map_err(|error| Failure::from(error).hint(&resume))?;
         destination(client, args)?.write_batch((puts, Vec::new()), limits_hold, &resume).await?;
         done += batch.len();

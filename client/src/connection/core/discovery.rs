@@ -15,7 +15,7 @@ use quorate_protocol::ids::{ClusterId, Epoch, NodeId};
 use quorate_protocol::rpc::registry::CoordinatorInfo;
 use quorate_protocol::time::{Millis, Moment};
 
-use super::message::{Address, Effect, Failure, Found};
+use super::message::{Address, Effect, Failure, FindAnswer};
 use crate::error::ConnectError;
 
 /// The shortest time between two rounds.
@@ -61,7 +61,7 @@ pub(super) struct Discovery {
     answered_at: Option<Moment>,
     /// The failures of the last round, if no process answered in it.
     silence: Option<BTreeMap<Address, Failure>>,
-    round: Option<Round>,
+    round: Option<DiscoveryRound>,
     rounds_begun: u64,
     is_wanted: bool,
     /// The next round asks all known nodes.
@@ -74,10 +74,10 @@ pub(super) struct Discovery {
 }
 
 #[derive(Debug)]
-struct Round {
+struct DiscoveryRound {
     began: Moment,
     unanswered: BTreeSet<Address>,
-    answers: BTreeMap<Address, Found>,
+    answers: BTreeMap<Address, FindAnswer>,
     failures: BTreeMap<Address, Failure>,
     fastest: Option<Millis>,
 }
@@ -234,7 +234,7 @@ impl Discovery {
         self.asks_everyone = false;
         self.skips_target = false;
         self.rounds_begun += 1;
-        self.round = Some(Round {
+        self.round = Some(DiscoveryRound {
             began: now,
             unanswered: asked,
             answers: BTreeMap::new(),
@@ -243,7 +243,12 @@ impl Discovery {
         });
     }
 
-    pub(super) fn record(&mut self, now: Moment, address: Address, found: Result<Found, Failure>) {
+    pub(super) fn record(
+        &mut self,
+        now: Moment,
+        address: Address,
+        found: Result<FindAnswer, Failure>,
+    ) {
         let round = self.round.as_mut().expect("each answer is of the current round");
         assert!(round.unanswered.remove(&address), "each process answers once");
         match found {
@@ -273,7 +278,7 @@ impl Discovery {
     }
 
     pub(super) fn end_round(&mut self, now: Moment, effects: &mut Vec<Effect>) {
-        let Round { began, mut answers, mut failures, fastest, .. } =
+        let DiscoveryRound { began, mut answers, mut failures, fastest, .. } =
             self.round.take().expect("a round is complete");
         self.may_begin_at = now + ROUND_INTERVAL;
         if self.may_miss_a_machine(&answers, &failures) {
@@ -295,7 +300,8 @@ impl Discovery {
             effects.extend(self.cluster.map(Effect::Identify));
         }
         if let Some(ours) = self.cluster {
-            let is_foreign = |found: &Found| ![ours, ClusterId::default()].contains(&found.cluster);
+            let is_foreign =
+                |found: &FindAnswer| ![ours, ClusterId::default()].contains(&found.cluster);
             for (address, found) in answers.extract_if(.., |_, found| is_foreign(found)) {
                 let why = format!("{address} belongs to cluster {}, not to {ours}", found.cluster);
                 failures.insert(address, Failure::Rejected(why));
@@ -311,7 +317,7 @@ impl Discovery {
     /// Whether only cut-off observers have answered, perhaps just because they are nearer than the cluster's machines.
     fn may_miss_a_machine(
         &self,
-        answers: &BTreeMap<Address, Found>,
+        answers: &BTreeMap<Address, FindAnswer>,
         failures: &BTreeMap<Address, Failure>,
     ) -> bool {
         let is_slow = |it: &Failure| matches!(it, Failure::Silent(_) | Failure::TimedOut(_));
@@ -324,9 +330,10 @@ impl Discovery {
 
     /// The given addresses may be of several shards, or of an observer that still has the cluster from before a restore.
     /// Machines count more than observers, and among equals the first address decides.
-    fn choose_cluster(&self, answers: &BTreeMap<Address, Found>) -> Option<ClusterId> {
+    fn choose_cluster(&self, answers: &BTreeMap<Address, FindAnswer>) -> Option<ClusterId> {
         let in_order = self.own_node.iter().chain(&self.given).filter_map(|it| answers.get(it));
-        let rank = |found: &&Found| (is_observer(found), is_observer(found) && found.info.electing);
+        let rank =
+            |found: &&FindAnswer| (is_observer(found), is_observer(found) && found.info.electing);
         let with_cluster = in_order.filter(|found| found.cluster != ClusterId::default());
         with_cluster.min_by_key(rank).map(|found| found.cluster)
     }
@@ -369,7 +376,7 @@ impl Discovery {
     }
 }
 
-fn is_observer(found: &Found) -> bool {
+fn is_observer(found: &FindAnswer) -> bool {
     found.info.nodes.iter().any(|(node, _)| node.is_observer())
 }
 

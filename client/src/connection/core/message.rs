@@ -96,7 +96,7 @@ pub enum Event {
     /// After an [`Effect::Check`]: no connection to this node can be made.
     Unreachable(Address),
     /// The outcome of an [`Effect::Find`].
-    Found(Address, Result<Found, Failure>),
+    Found(Address, Result<FindAnswer, Failure>),
     /// The time of [`Core::next_timer`](super::Core::next_timer) has come.
     Timer,
 }
@@ -129,7 +129,7 @@ pub enum Effect {
 
 /// A process's answer to [`Effect::Find`].
 #[derive(Clone, Debug)]
-pub struct Found {
+pub struct FindAnswer {
     /// The cluster in the hello of the connection that carried the answer. Zero if the process had none.
     pub cluster: ClusterId,
     pub is_node: bool,

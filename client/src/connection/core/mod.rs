@@ -38,7 +38,8 @@ use self::tokens::Tokens;
 pub use backoff::Backoff;
 pub use discovery::explain_silence;
 pub use message::{
-    Address, CallId, Delivery, Effect, Event, Failure, Found, Outcome, Request, RequestId, Route,
+    Address, CallId, Delivery, Effect, Event, Failure, FindAnswer, Outcome, Request, RequestId,
+    Route,
 };
 
 /// The interval between two checks of the calls in flight. A call that is older than this counts as slow.

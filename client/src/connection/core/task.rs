@@ -24,7 +24,7 @@ use crate::error::{ConnectError, Error, MISMATCH};
 use crate::results::QueryResult;
 
 /// `None` while the request continues.
-type End = Option<Result<Outcome, Error>>;
+type TaskResult = Option<Result<Outcome, Error>>;
 
 #[derive(Debug)]
 pub(super) enum Task {
@@ -42,7 +42,7 @@ impl Task {
                 command,
                 user,
                 delivery,
-                stage: Stage::Pausing,
+                stage: ChangeStage::Pausing,
                 backoff: Backoff::default(),
             }),
             Request::Token => Self::Token(TokenTask::default()),
@@ -61,7 +61,7 @@ impl Task {
         }
     }
 
-    pub(super) fn handle(&mut self, input: Input, cx: &mut Context<'_>) -> End {
+    pub(super) fn handle(&mut self, input: Input, cx: &mut Context<'_>) -> TaskResult {
         match self {
             Self::Change(task) => task.handle(input, cx),
             Self::Token(task) => Some(task.handle(input, cx)?.map(Outcome::Token)),
@@ -128,13 +128,13 @@ pub(super) struct ChangeTask {
     command: Command,
     user: Option<Principal>,
     delivery: Delivery,
-    stage: Stage,
+    stage: ChangeStage,
     /// The waits for a lock.
     backoff: Backoff,
 }
 
 #[derive(Debug)]
-enum Stage {
+enum ChangeStage {
     /// The change has not begun, or waits for a lock. No token of it can still be applied.
     Pausing,
     Issuing(TokenTask),
@@ -142,18 +142,18 @@ enum Stage {
 }
 
 impl ChangeTask {
-    fn handle(&mut self, input: Input, cx: &mut Context<'_>) -> End {
+    fn handle(&mut self, input: Input, cx: &mut Context<'_>) -> TaskResult {
         match &mut self.stage {
-            Stage::Pausing => match input {
+            ChangeStage::Pausing => match input {
                 Input::Wake => self.begin(cx),
                 Input::Cancel => Some(Err(still_locked())),
                 _ => None,
             },
-            Stage::Issuing(task) => match task.handle(input, cx)? {
+            ChangeStage::Issuing(task) => match task.handle(input, cx)? {
                 Ok(token) => self.send(token, cx),
                 Err(error) => Some(Err(error)),
             },
-            Stage::Sending(token, exchange) => {
+            ChangeStage::Sending(token, exchange) => {
                 let token = *token;
                 let reply = exchange.handle(input, cx)?;
                 let was_sent_before = matches!(self.delivery, Delivery::Again(_));
@@ -163,18 +163,18 @@ impl ChangeTask {
         }
     }
 
-    fn begin(&mut self, cx: &mut Context<'_>) -> End {
+    fn begin(&mut self, cx: &mut Context<'_>) -> TaskResult {
         if let Delivery::First(token) | Delivery::Again(token) = self.delivery {
             return self.send(token, cx);
         }
-        self.stage = Stage::Issuing(TokenTask::default());
+        self.stage = ChangeStage::Issuing(TokenTask::default());
         self.handle(Input::Wake, cx)
     }
 
-    fn send(&mut self, token: Token, cx: &mut Context<'_>) -> End {
+    fn send(&mut self, token: Token, cx: &mut Context<'_>) -> TaskResult {
         let change = Change { token, command: self.command.clone() };
         let request = KvRequest::Change { change, user: self.user.clone() };
-        self.stage = Stage::Sending(token, ToCoordinator::new(request));
+        self.stage = ChangeStage::Sending(token, ToCoordinator::new(request));
         self.handle(Input::Wake, cx)
     }
 
@@ -185,7 +185,7 @@ impl ChangeTask {
         reply: Reply,
         is_uncertain: bool,
         cx: &mut Context<'_>,
-    ) -> End {
+    ) -> TaskResult {
         cx.reset();
         let is_own_token = self.delivery == Delivery::NewToken;
         let unknown = |why: String| Err(Error::Unknown { token: token.into(), why });
@@ -198,7 +198,7 @@ impl ChangeTask {
                         if is_own_token && !matches!(self.command, Command::Shard(_)) =>
                     {
                         cx.shared.tokens.close(token);
-                        self.stage = Stage::Pausing;
+                        self.stage = ChangeStage::Pausing;
                         return wait_for_lock(&mut self.backoff, cx);
                     }
                     Answer::Failed(failure) => Err(Error::Failed(failure)),
@@ -248,7 +248,7 @@ fn fits(command: &Command, answer: &Answer) -> bool {
 }
 
 /// A transaction across shards has locked a key. The request begins again after a wait, if there is time.
-fn wait_for_lock(backoff: &mut Backoff, cx: &mut Context<'_>) -> End {
+fn wait_for_lock(backoff: &mut Backoff, cx: &mut Context<'_>) -> TaskResult {
     let end = backoff.next(cx.now, &mut cx.shared.rng);
     if end >= cx.waiting.deadline {
         return Some(Err(still_locked()));
@@ -272,7 +272,7 @@ pub(super) struct ReadTask {
 }
 
 impl ReadTask {
-    fn handle(&mut self, input: Input, cx: &mut Context<'_>) -> End {
+    fn handle(&mut self, input: Input, cx: &mut Context<'_>) -> TaskResult {
         let exchange = match (&mut self.exchange, &input) {
             (Some(exchange), _) => exchange,
             (none, Input::Wake) => none.insert(Exchange::new(self.request.clone(), &self.route)),

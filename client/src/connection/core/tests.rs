@@ -35,7 +35,7 @@ impl Shell {
     fn connected() -> (Self, Delivery) {
         let mut shell = Self::new(&["a:1"]);
         shell.begin(Request::Token);
-        shell.found("a:1", Ok(Found { is_node: false, ..machine(1, &["a:2", "b:2"]) }));
+        shell.found("a:1", Ok(FindAnswer { is_node: false, ..machine(1, &["a:2", "b:2"]) }));
         shell.answer(KvResponse::Committed(Ok(Index(5))));
         let Some(Ok(Outcome::Token(token))) = shell.outcome() else { panic!("no token") };
         let delivery = Delivery::First(*token);
@@ -54,7 +54,7 @@ impl Shell {
         self.step(Event::Begin { id, request, deadline });
     }
 
-    fn found(&mut self, address: &str, found: Result<Found, Failure>) {
+    fn found(&mut self, address: &str, found: Result<FindAnswer, Failure>) {
         self.step(Event::Found(address.into(), found));
     }
 
@@ -114,20 +114,20 @@ impl Shell {
 }
 
 /// The answer of a node. The first address is the coordinator's.
-fn machine(cluster: u128, addresses: &[&str]) -> Found {
+fn machine(cluster: u128, addresses: &[&str]) -> FindAnswer {
     let nodes = (1..).map(NodeId).zip(addresses.iter().map(ToString::to_string));
     let nodes: Vec<_> = nodes.collect();
     let coordinator = nodes.first().cloned();
     let info = CoordinatorInfo { coordinator, epoch: Epoch(1), electing: false, nodes };
-    Found { cluster: ClusterId(cluster), is_node: true, info }
+    FindAnswer { cluster: ClusterId(cluster), is_node: true, info }
 }
 
-fn observer(cluster: u128) -> Found {
+fn observer(cluster: u128) -> FindAnswer {
     let me = (OBSERVER, "0.0.0.0:2".to_owned());
     let coordinator = Some(me.clone());
     let nodes = vec![me];
     let info = CoordinatorInfo { coordinator, epoch: Epoch(9), electing: false, nodes };
-    Found { cluster: ClusterId(cluster), is_node: true, info }
+    FindAnswer { cluster: ClusterId(cluster), is_node: true, info }
 }
 
 fn write(delivery: Delivery) -> Request {
@@ -181,7 +181,7 @@ fn a_call_leaves_a_node_to_which_discovery_cannot_connect() {
     let mut shell = Shell::new(&["a:1"]);
     let route = Route::AnyNode { timeout: TIMEOUT, max_age: None };
     shell.begin(Request::Call { request: KvRequest::Coordinator {}, route });
-    shell.found("a:1", Ok(Found { is_node: false, ..machine(1, &["a:2", "b:2", "c:2"]) }));
+    shell.found("a:1", Ok(FindAnswer { is_node: false, ..machine(1, &["a:2", "b:2", "c:2"]) }));
     shell.now = shell.now + Millis(1_000);
     shell.step(Event::Stalled(shell.call().unwrap().0));
     let second = shell.call().unwrap().1.to_owned();
@@ -220,7 +220,7 @@ fn discovery_needs_a_round_that_began_after_it() {
     shell.begin(discover());
     shell.run_timer();
     shell.begin(discover());
-    let server = Found { is_node: false, ..machine(1, &["a:2"]) };
+    let server = FindAnswer { is_node: false, ..machine(1, &["a:2"]) };
     let is_only_end_of = |shell: &Shell, request| match shell.effects[..] {
         [Effect::Finish(id, Ok(Outcome::Discovered(Ok(()))))] => id == RequestId(request),
         _ => false,

@@ -171,7 +171,7 @@ struct Pool {
 }
 
 /// A connection's share of the limits.
-struct Slot {
+struct RelaySlot {
     pool: Arc<Pool>,
     _of_all: OwnedSemaphorePermit,
 }
@@ -208,7 +208,7 @@ impl Shared {
         &self,
         target: &Target,
         client: SocketAddr,
-    ) -> Result<(TcpStream, Slot), Refusal> {
+    ) -> Result<(TcpStream, RelaySlot), Refusal> {
         let home = home_of(&self.ports).ok_or(Refusal::UnknownTarget)?;
         // Also for a known target, which may have moved.
         self.targets.refresh(home, target.cluster);
@@ -241,7 +241,7 @@ impl Shared {
         address: &str,
         cluster: ClusterId,
         client: SocketAddr,
-    ) -> Result<(TcpStream, Slot), Refusal> {
+    ) -> Result<(TcpStream, RelaySlot), Refusal> {
         let slot = self.take_slot(address).ok_or(Refusal::Busy)?;
         let share = self.connections_max / self.targets.count().max(1);
         let share = share.clamp(SHARE_MIN, TARGET_CONNECTIONS_MAX);
@@ -267,13 +267,13 @@ impl Shared {
         Err(Refusal::Unreachable(why))
     }
 
-    fn take_slot(&self, address: &str) -> Option<Slot> {
+    fn take_slot(&self, address: &str) -> Option<RelaySlot> {
         let of_all = Arc::clone(&self.connections).try_acquire_owned().ok()?;
         let pool = self.pools.get(address.to_owned(), || Pool {
             dials: Semaphore::new(TARGET_DIALS_MAX),
             dials_of: PerKey::default(),
         });
         let has_room = Arc::strong_count(&pool) <= TARGET_CONNECTIONS_MAX;
-        has_room.then_some(Slot { pool, _of_all: of_all })
+        has_room.then_some(RelaySlot { pool, _of_all: of_all })
     }
 }

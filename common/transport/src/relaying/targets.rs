@@ -92,11 +92,11 @@ struct Ranked<R, T> {
 struct Lookup {
     cluster: ClusterId,
     address: String,
-    question: Question,
+    question: TargetQuery,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Question {
+enum TargetQuery {
     /// To a server: the servers and the nodes.
     Registry,
     /// To a node: the nodes.
@@ -183,8 +183,8 @@ impl Targets {
         let mut state = self.state.lock();
         let mut wanted = state.lookups_in(home, &self.servers, self.node.as_slice());
         // The map also decides the shares of the home cluster's processes.
-        let of_nodes = wanted.iter().filter(|it| it.question == Question::Nodes);
-        let maps = of_nodes.map(|it| Lookup { question: Question::Shards, ..it.clone() });
+        let of_nodes = wanted.iter().filter(|it| it.question == TargetQuery::Nodes);
+        let maps = of_nodes.map(|it| Lookup { question: TargetQuery::Shards, ..it.clone() });
         wanted.extend(maps.collect::<Vec<_>>());
         if let Some(site) = state.sites.value.get(&cluster).filter(|_| cluster != home) {
             wanted.extend(state.lookups_at_site(cluster, site));
@@ -208,14 +208,14 @@ impl Targets {
     /// Asks one question and keeps the answer. `None` if there was none.
     async fn ask(&self, lookup: &Lookup) -> Option<()> {
         let request = match lookup.question {
-            Question::Registry => {
+            TargetQuery::Registry => {
                 let answer = self.call(lookup, Service::Registry, RegistryRequest::Status {});
                 let RegistryResponse::Status(status) = answer.await? else { return None };
                 self.state.lock().clusters.entry(lookup.cluster).or_default().learn(&status);
                 return Some(());
             }
-            Question::Nodes => KvRequest::Coordinator {},
-            Question::Shards => KvRequest::Shard { user: None },
+            TargetQuery::Nodes => KvRequest::Coordinator {},
+            TargetQuery::Shards => KvRequest::Shard { user: None },
         };
         match self.call(lookup, Service::Kv, request).await? {
             KvResponse::Coordinator(info) if !info.nodes.is_empty() => {
@@ -261,9 +261,9 @@ impl State {
         let more_servers = known.into_iter().flat_map(|it| &it.registry.value.servers);
         // The newest nodes are the most likely to exist still.
         let more_nodes = known.into_iter().flat_map(|it| it.nodes.value.values().rev());
-        let servers = servers.iter().chain(more_servers).map(|at| (at, Question::Registry));
+        let servers = servers.iter().chain(more_servers).map(|at| (at, TargetQuery::Registry));
         let nodes = nodes.iter().chain(more_nodes.take(NODES_ASKED_MAX));
-        let all = servers.chain(nodes.map(|at| (at, Question::Nodes)));
+        let all = servers.chain(nodes.map(|at| (at, TargetQuery::Nodes)));
         all.map(|(at, question)| Lookup { cluster, address: at.clone(), question }).collect()
     }
 

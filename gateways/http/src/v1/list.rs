@@ -12,7 +12,7 @@ use utoipa::{IntoParams, ToSchema};
 use super::json::{Item, RawValue, respond};
 use super::keys::{ReadParameters, read_key};
 use super::parameters::{Consistency, read_options};
-use super::position::{Position, Scope};
+use super::position::{Scope, StreamPosition};
 use crate::caller::Caller;
 use crate::input::{Flag, Limit, Query, RevisionParameter, is_set};
 use crate::problem::{Code, Problem};
@@ -89,14 +89,14 @@ pub(super) async fn list(
     let options = read_options(level);
     let keys_only = is_set(keys_only);
     let mut position = match page {
-        Some(page) => Position::decode(&page, scope)?,
+        Some(page) => StreamPosition::decode(&page, scope)?,
         None => {
             // The moment is that of the whole prefix, so that a watch can continue from it.
             let get = Get { limit: Some(0), at: at.map(|it| it.0), ..Get::of(whole.clone()) };
             let mut listing = Listing::new(client, get, options);
             listing.next().await?;
             let newest = listing.first().expect("a page was read").result.revision;
-            Position::new(scope, listing.cut(), at.map_or(newest, |it| it.0))
+            StreamPosition::new(scope, listing.cut(), at.map_or(newest, |it| it.0))
         }
     };
     let first = position.next_key.take().into_iter().chain(from.map(Key::from)).max();

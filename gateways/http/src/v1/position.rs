@@ -57,7 +57,7 @@ impl Scope {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Position {
+pub(super) struct StreamPosition {
     scope: Scope,
     /// Covers the range. All changes up to here were sent.
     cut: Cut,
@@ -93,7 +93,7 @@ struct Body {
     next_key: Option<Key>,
 }
 
-impl Position {
+impl StreamPosition {
     /// `cut` is `None` if the cluster is not sharded.
     pub(super) fn new(scope: Scope, cut: Option<&Cut>, revision: Revision) -> Self {
         let whole = || Cut(vec![(scope.range.clone(), ShardId::FIRST, revision)]);
@@ -257,10 +257,10 @@ mod tests {
         let cut = Cut(vec![first, (Range::Span("m".into(), None), ShardId(2), Revision(4))]);
         let all =
             [("a", 5), ("x", 5), ("b", 5), ("y", 5), ("z", 9), ("a", 6), ("c", 6)].map(delete);
-        let mut position = Position::new(scope(1, ""), Some(&cut), Revision(0));
+        let mut position = StreamPosition::new(scope(1, ""), Some(&cut), Revision(0));
         for (at, change) in all.iter().enumerate() {
             assert!(position.take(change).is_some());
-            let mut resumed = Position::decode(&position.encode(), scope(1, "")).unwrap();
+            let mut resumed = StreamPosition::decode(&position.encode(), scope(1, "")).unwrap();
             let cut = resumed.cut.clone();
             let is_after_cut = |it: &&KeyChange| {
                 cut.0.iter().any(|(part, _, after)| part.contains(&it.key) && it.revision > *after)
@@ -273,8 +273,8 @@ mod tests {
 
     #[test]
     fn a_position_is_refused_elsewhere() {
-        let text = Position::new(scope(1, "a/"), None, Revision(7)).encode();
-        let code = |text: &str, scope| Position::decode(text, scope).unwrap_err().code();
+        let text = StreamPosition::new(scope(1, "a/"), None, Revision(7)).encode();
+        let code = |text: &str, scope| StreamPosition::decode(text, scope).unwrap_err().code();
         assert_eq!(code(&text, scope(2, "a/")), Code::Compacted);
         assert_eq!(code(&text, scope(1, "b/")), Code::Invalid);
         assert_eq!(code(&text[..text.len() - 1], scope(1, "a/")), Code::Invalid);

@@ -1,4 +1,4 @@
-//! Changes as server-sent events. Each event's id is the [`Position`] behind it.
+//! Changes as server-sent events. Each event's id is the [`StreamPosition`] behind it.
 
 use std::convert::Infallible;
 use std::fmt::Write as _;
@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use utoipa::IntoParams;
 
 use super::json::{self, Change};
-use super::position::{Position, Scope};
+use super::position::{Scope, StreamPosition};
 use crate::caller::Caller;
 use crate::input::{Flag, Query, is_set, number};
 use crate::problem::{Code, Problem};
@@ -110,7 +110,7 @@ fn last_event(problem: &Problem) -> String {
 struct Watching {
     caller: Caller,
     changes: Changes,
-    position: Position,
+    position: StreamPosition,
 }
 
 impl Watching {
@@ -133,7 +133,7 @@ impl Watching {
             }
             Some(text) => match number(text) {
                 Some(revision) => start(&client, scope, Some(Revision(revision))).await?,
-                None => Position::decode(text, scope)?,
+                None => StreamPosition::decode(text, scope)?,
             },
         };
         let mut events = format!("{RETRY}event: ready\nid: {}\ndata: {{}}\n\n", position.encode());
@@ -203,12 +203,12 @@ async fn start(
     client: &Router,
     scope: Scope,
     after: Option<Revision>,
-) -> Result<Position, Problem> {
+) -> Result<StreamPosition, Problem> {
     let get = Get { limit: Some(0), ..Get::of(scope.range.clone()) };
     let mut listing = Listing::new(client, get, ReadOptions::default());
     listing.next().await?;
     let newest = listing.first().expect("a page was read").result.revision;
-    let now = Position::new(scope.clone(), listing.cut(), newest);
+    let now = StreamPosition::new(scope.clone(), listing.cut(), newest);
     let Some(after) = after else { return Ok(now) };
     let [(range, shard, newest)] = &now.cut().0[..] else {
         return Err(one_revision(&scope.range).into());
@@ -220,5 +220,5 @@ async fn start(
     }
     // Revision 1 is the empty state.
     let cut = Cut(vec![(range.clone(), *shard, after.max(Revision(1)))]);
-    Ok(Position::new(scope, Some(&cut), after))
+    Ok(StreamPosition::new(scope, Some(&cut), after))
 }

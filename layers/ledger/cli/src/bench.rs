@@ -23,7 +23,7 @@ use crate::connect::{FoundLedger, failure};
 const FILL_BYTES: u32 = 64 << 10;
 
 /// The latency counts for requests that start during the measurement, and the throughput for those that end in it.
-struct Tally {
+struct LedgerMeasurements {
     latency_us: Histogram<u64>,
     answered_in_time: u64,
     failed: u64,
@@ -69,13 +69,17 @@ pub(crate) async fn bench(plan: &Bench) -> Result<Code, Failure> {
     Ok(if all_failed { Code::Unavailable } else { Code::Done })
 }
 
-async fn measure(ledger: &Ledger, plan: &Bench) -> Tally {
+async fn measure(ledger: &Ledger, plan: &Bench) -> LedgerMeasurements {
     let begin = Instant::now() + plan.warmup;
     let measured = begin..begin + plan.duration;
     let count = if plan.workload == Workload::Read { 1 } else { plan.batch };
     let latency_us = Histogram::new(3).expect("three digits are within its limit");
-    let tally =
-        RefCell::new(Tally { latency_us, answered_in_time: 0, failed: 0, last_error: None });
+    let tally = RefCell::new(LedgerMeasurements {
+        latency_us,
+        answered_in_time: 0,
+        failed: 0,
+        last_error: None,
+    });
     let next_key = Cell::new(0);
     let client = |_| async {
         while Instant::now() < measured.end {
@@ -118,8 +122,8 @@ fn key(number: u32) -> Key {
     format!("bench/{number:08}").into()
 }
 
-fn report(plan: &Bench, tally: Tally) -> CommandOutput {
-    let Tally { latency_us, answered_in_time, failed, last_error } = tally;
+fn report(plan: &Bench, tally: LedgerMeasurements) -> CommandOutput {
+    let LedgerMeasurements { latency_us, answered_in_time, failed, last_error } = tally;
     let kind = if plan.workload == Workload::Read { "reads" } else { "writes" };
     let per_second = (answered_in_time as f64 / plan.duration.as_secs_f64()).round() as u64;
     let [p50, p99, max] = [0.5, 0.99, 1.0].map(|quantile| latency_us.value_at_quantile(quantile));

@@ -10,7 +10,7 @@ use quorate_cli_common::logging;
 use quorate_cli_common::output::print_message;
 use quorate_cli_common::process::block_on;
 use quorate_cli_common::signals::{self, Signals};
-use quorate_ledger::client::Sighting;
+use quorate_ledger::client::SurveyedMachine;
 use quorate_ledger::format::Status;
 use quorate_ledger::{Ledger, LedgerFile};
 use quorate_local::cluster::{ASK_TIMEOUT, Cluster};
@@ -126,7 +126,8 @@ async fn start(cluster: &mut Cluster, args: &LedgerUp) -> Result<(), Failure> {
     let ledger = Ledger::new(file, Some(read_identity(&identity)?));
     let honest = cluster.runtime.nodes.len().saturating_sub(cluster.runtime.lies.len());
     let deadline = Instant::now() + SERVE_TIMEOUT;
-    let is_ready = |(_, status): &(&Sighting, &Status)| usize::from(status.hears) + 1 >= honest;
+    let is_ready =
+        |(_, status): &(&SurveyedMachine, &Status)| usize::from(status.hears) + 1 >= honest;
     while ledger.survey(ASK_TIMEOUT).await.statuses().filter(is_ready).count() < honest {
         if Instant::now() >= deadline {
             return Err(Failure::unavailable(format!(

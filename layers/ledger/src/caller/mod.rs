@@ -26,7 +26,7 @@ use crate::format::{
     Action, Ask, Body, Executed, Failure, Found, Height, Outcome, PublicKey, Query,
     REQUEST_BYTES_MAX, Receipt, Refusal, Reply, Request, Seat, WatchQuery, encode,
 };
-use tally::Tally;
+use tally::ReplyTally;
 
 /// How long the first round waits for enough replies. Later ones wait up to four times as long.
 const PATIENCE: Millis = Millis(500);
@@ -56,7 +56,7 @@ pub enum Task {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Done {
+pub enum CallResult {
     Ordered(Receipt),
     /// With the machines that agreed.
     Found(Found, Vec<Seat>),
@@ -90,14 +90,14 @@ pub enum CallError {
 
 /// One question for all machines of the session's file.
 #[derive(Clone, Debug)]
-pub struct Round {
+pub struct CallRound {
     /// Pass it back with each reply.
     pub question: u32,
     pub ask: Ask,
 }
 
 #[derive(Debug)]
-enum Stage {
+enum CallStage {
     /// Asks without ordering.
     Query,
     /// Finds out what a request must name.
@@ -108,11 +108,11 @@ enum Stage {
 #[derive(Debug)]
 pub struct Call {
     task: Task,
-    stage: Stage,
+    stage: CallStage,
     /// Rises with the stage and the file. Replies to an earlier question count for nothing.
     question: u32,
     file: u32,
-    tally: Tally,
+    tally: ReplyTally,
     nonce: u128,
     rounds: u32,
     /// No weak answer is older than this.
@@ -127,16 +127,16 @@ impl Call {
     #[must_use]
     pub fn new(session: &LedgerSession, task: Task, nonce: u128, at_least: Revision) -> Self {
         let stage = match &task {
-            Task::Submit(..) => Stage::Terms,
-            Task::Resend(request, _) => Stage::Submit(request.clone()),
-            Task::Read(..) | Task::Watch(_) | Task::Writers => Stage::Query,
+            Task::Submit(..) => CallStage::Terms,
+            Task::Resend(request, _) => CallStage::Submit(request.clone()),
+            Task::Read(..) | Task::Watch(_) | Task::Writers => CallStage::Query,
         };
         Self {
             stage,
             task,
             question: 0,
             file: session.file().number(),
-            tally: Tally::default(),
+            tally: ReplyTally::default(),
             nonce,
             rounds: 0,
             floor: at_least.max(session.revision()),
@@ -155,25 +155,29 @@ impl Call {
     #[must_use]
     pub fn request(&self) -> Option<&Request> {
         match &self.stage {
-            Stage::Submit(request) => Some(request),
-            Stage::Query | Stage::Terms => None,
+            CallStage::Submit(request) => Some(request),
+            CallStage::Query | CallStage::Terms => None,
         }
     }
 
-    pub fn next_round(&mut self, session: &LedgerSession, now: Moment) -> Result<Round, CallError> {
+    pub fn next_round(
+        &mut self,
+        session: &LedgerSession,
+        now: Moment,
+    ) -> Result<CallRound, CallError> {
         if self.file != session.file().number() {
             self.file = session.file().number();
             self.restart();
         }
         let is_strong_read = matches!(self.task, Task::Read(_, Strength::Strong));
         if is_strong_read
-            && matches!(self.stage, Stage::Query)
+            && matches!(self.stage, CallStage::Query)
             && self.rounds > 0
             && !self.cannot_order
         {
-            self.enter(Stage::Terms);
+            self.enter(CallStage::Terms);
         }
-        if let (Stage::Terms, Some((anchor, since))) = (&self.stage, session.terms(now)) {
+        if let (CallStage::Terms, Some((anchor, since))) = (&self.stage, session.terms(now)) {
             let key = session.identity().expect("terms are those of a key");
             self.nonce = self.nonce.wrapping_add(1);
             let nonce = self.nonce;
@@ -182,20 +186,20 @@ impl Call {
                 return Err(CallError::TooLarge);
             }
             let body = Body { writer: key.public(), since, anchor, nonce, actions };
-            self.enter(Stage::Submit(Request::sign(body, session.file().id(), key)));
+            self.enter(CallStage::Submit(Request::sign(body, session.file().id(), key)));
         }
         let file = self.file;
         let mut patience = PATIENCE.times(1 << self.rounds.min(2));
         let ask = match &self.stage {
-            Stage::Submit(request) => {
+            CallStage::Submit(request) => {
                 patience = patience.times(2);
                 Ask::Submit { file, request: request.clone() }
             }
-            Stage::Terms => {
+            CallStage::Terms => {
                 let key = session.identity().ok_or(CallError::NoIdentity)?.public();
                 Ask::Query { file, query: Query::Terms(key) }
             }
-            Stage::Query => Ask::Query { file, query: self.query(session) },
+            CallStage::Query => Ask::Query { file, query: self.query(session) },
         };
         if let Ask::Query { query: Query::Changes(watch, None), .. } = &ask {
             patience = Millis(patience.0 + watch.wait.0);
@@ -203,7 +207,7 @@ impl Call {
         self.rounds += 1;
         self.tally.begin_round();
         self.wake_at = now + patience;
-        Ok(Round { question: self.question, ask })
+        Ok(CallRound { question: self.question, ask })
     }
 
     fn actions(&self) -> Bytes {
@@ -226,14 +230,14 @@ impl Call {
         }
     }
 
-    fn enter(&mut self, stage: Stage) {
+    fn enter(&mut self, stage: CallStage) {
         self.stage = stage;
         self.restart();
     }
 
     fn restart(&mut self) {
         self.question += 1;
-        self.tally = Tally::default();
+        self.tally = ReplyTally::default();
         self.rounds = 0;
         self.wake_at = Moment(0);
     }
@@ -242,7 +246,7 @@ impl Call {
     fn quorum(&self, session: &LedgerSession) -> usize {
         let strength = match (&self.stage, &self.task) {
             // With fewer, a machine that lags and a liar could give an anchor that has expired.
-            (Stage::Terms, _) => return session.file().strong_quorum(),
+            (CallStage::Terms, _) => return session.file().strong_quorum(),
             (_, Task::Writers) => Strength::Strong,
             (_, Task::Submit(_, strength) | Task::Resend(_, strength)) => *strength,
             (_, Task::Read(_, strength)) => *strength,
@@ -261,7 +265,7 @@ impl Call {
         now: Moment,
         (question, from): (u32, Seat),
         reply: Result<Reply, String>,
-    ) -> Option<Result<Done, CallError>> {
+    ) -> Option<Result<CallResult, CallError>> {
         if self.file != session.file().number() {
             self.wake_at = now;
         }
@@ -289,7 +293,7 @@ impl Call {
     /// Begins the next round sooner if this one is unlikely to do.
     fn hurry(&mut self, session: &LedgerSession, now: Moment) {
         let pause = Millis((1u64 << self.rounds.min(9)).saturating_sub(2)).min(PAUSE_MAX);
-        let is_query = !matches!(self.stage, Stage::Submit(_));
+        let is_query = !matches!(self.stage, CallStage::Submit(_));
         let wait = if self.file != session.file().number() {
             Millis(0)
         } else if self.tally.ended() == session.file().machines() {
@@ -307,8 +311,8 @@ impl Call {
         session: &mut LedgerSession,
         from: Seat,
         executed: Executed,
-    ) -> Option<Result<Done, CallError>> {
-        let Stage::Submit(request) = &self.stage else { return None };
+    ) -> Option<Result<CallResult, CallError>> {
+        let CallStage::Submit(request) = &self.stage else { return None };
         let quorum = self.quorum(session);
         let signatures = self.tally.count_executed(session, request, from, &executed);
         if signatures.len() < quorum {
@@ -322,7 +326,7 @@ impl Call {
         let outcomes = receipt.decode_outcomes();
         if outcomes.first() == Some(&Outcome::Failed(Failure::Busy)) && !self.is_resend() {
             // Then all others have failed so, too.
-            self.enter(Stage::Terms);
+            self.enter(CallStage::Terms);
             return None;
         }
         for outcome in outcomes {
@@ -330,7 +334,7 @@ impl Call {
                 session.see(result.revision);
             }
         }
-        Some(Ok(Done::Ordered(receipt)))
+        Some(Ok(CallResult::Ordered(receipt)))
     }
 
     /// A refusal is final, so one honest machine is enough.
@@ -339,7 +343,7 @@ impl Call {
         session: &mut LedgerSession,
         from: Seat,
         why: Refusal,
-    ) -> Option<Result<Done, CallError>> {
+    ) -> Option<Result<CallResult, CallError>> {
         if self.tally.count(from, &(0u8, why)).len() < session.file().weak_quorum() {
             return None;
         }
@@ -347,7 +351,7 @@ impl Call {
         Some(Err(match why {
             Refusal::Outdated if self.is_resend() => CallError::Outdated,
             Refusal::Outdated => {
-                self.enter(Stage::Terms);
+                self.enter(CallStage::Terms);
                 return None;
             }
             Refusal::OverQuota | Refusal::Expired | Refusal::Forgotten(_) if self.is_read() => {
@@ -371,7 +375,7 @@ impl Call {
 
     fn read_unordered(&mut self) {
         self.cannot_order = true;
-        self.enter(Stage::Query);
+        self.enter(CallStage::Query);
     }
 
     fn count_found(
@@ -380,9 +384,9 @@ impl Call {
         now: Moment,
         from: Seat,
         found: Found,
-    ) -> Option<Result<Done, CallError>> {
+    ) -> Option<Result<CallResult, CallError>> {
         let agreed = match &found {
-            _ if matches!(self.stage, Stage::Submit(_)) => return None,
+            _ if matches!(self.stage, CallStage::Submit(_)) => return None,
             Found::Read(revision, _) if *revision < self.floor => return None,
             _ => self.tally.count(from, &(2u8, &found)),
         };
@@ -408,7 +412,7 @@ impl Call {
                     session.see(revision);
                     session.suspect(self.tally.read_otherwise(revision, &agreed));
                 }
-                Some(Ok(Done::Found(found, agreed)))
+                Some(Ok(CallResult::Found(found, agreed)))
             }
         }
     }
@@ -419,7 +423,7 @@ impl Call {
         let file = session.file();
         let quorum = self.quorum(session);
         let answering = self.tally.answering();
-        let is_ordered = matches!(self.stage, Stage::Submit(_));
+        let is_ordered = matches!(self.stage, CallStage::Submit(_));
         let mut why = match answering {
             _ if is_ordered => format!(
                 "{answering} of {} machines have answered, and this needs {quorum} that agree; a block needs {}",

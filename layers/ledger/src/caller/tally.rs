@@ -9,7 +9,7 @@ use super::session::LedgerSession;
 use crate::format::{Executed, Hash, Request, Seat, Signature, encode, leaf};
 
 #[derive(Debug, Default)]
-pub(super) struct Tally {
+pub(super) struct ReplyTally {
     /// Who has given each answer, by its hash. A machine adds at most one in each round.
     answers: BTreeMap<Hash, BTreeSet<Seat>>,
     /// The answer to an ordered request that each machine has signed.
@@ -24,7 +24,7 @@ pub(super) struct Tally {
     this_round: BTreeMap<Seat, bool>,
 }
 
-impl Tally {
+impl ReplyTally {
     pub(super) fn begin_round(&mut self) {
         self.this_round.clear();
     }

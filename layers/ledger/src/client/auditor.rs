@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 
-use super::{Ledger, Sighting, Survey};
+use super::{Ledger, LedgerSurvey, SurveyedMachine};
 use crate::audit::{Audit, Claim};
 use crate::caller::CallError;
 use crate::format::{
@@ -120,9 +120,9 @@ impl Ledger {
 
     /// Whether the last block of some machine, and another at its height, were both decided. Then that machine is not
     /// a liar that was outvoted, but may be the only one with the first side of a fork.
-    async fn has_two_sides(&self, survey: &Survey, timeout: Duration) -> bool {
+    async fn has_two_sides(&self, survey: &LedgerSurvey, timeout: Duration) -> bool {
         let files: Vec<_> = (1..=survey.file.number()).map(|it| survey.file.as_of(it)).collect();
-        let decided_at = async |source: &Sighting, height| {
+        let decided_at = async |source: &SurveyedMachine, height| {
             let reply = self.shared.links.call(&source.member, Ask::Blocks(height), timeout).await;
             let Ok(Reply::Blocks(blocks)) = reply else { return None };
             let first = blocks.into_iter().next().filter(|it| it.block.height == height)?;
@@ -142,7 +142,7 @@ impl Ledger {
     /// Gives the audit all blocks that any machine has. Returns what was wrong with them.
     async fn fetch(
         &self,
-        survey: &Survey,
+        survey: &LedgerSurvey,
         audit: &mut Audit,
         timeout: Duration,
         mut progress: impl FnMut(Height),
@@ -182,7 +182,7 @@ impl Ledger {
 }
 
 /// What the claims and the evidence show. `seen` is the newest block that an earlier audit or a receipt has.
-fn judge(survey: &Survey, audit: &Audit, claims: &[Claim], seen: Height) -> Vec<Finding> {
+fn judge(survey: &LedgerSurvey, audit: &Audit, claims: &[Claim], seen: Height) -> Vec<Finding> {
     let file = &survey.file;
     // A machine that was replaced for it is no longer a reason for alarm.
     let evidence = survey.evidence.values().filter(|it| file.seat_of(&it.key).is_some());

@@ -25,9 +25,9 @@ use tokio::time::{Instant, sleep_until};
 pub use auditor::{AuditReport, Finding};
 pub use error::Error;
 pub use reads::{Changes, Listing};
-pub use survey::{Sighting, Survey};
+pub use survey::{LedgerSurvey, SurveyedMachine};
 
-use crate::caller::{Call, CallError, Done, LedgerSession, Strength, Task};
+use crate::caller::{Call, CallError, CallResult, LedgerSession, Strength, Task};
 use crate::format::{
     Action, Failure, Found, LedgerFile, Outcome, PublicKey, Receipt, Request, Seat, SecretKey,
     Writer,
@@ -166,9 +166,9 @@ impl Ledger {
             return Err(Error::Invalid("a read cannot change keys".to_owned()));
         }
         match self.run(Task::Read(txn, options.strength), options.timeout).await? {
-            Done::Found(Found::Read(_, result), _) => result.map_err(Error::Unreadable),
-            Done::Found(..) => Err(Error::mismatch()),
-            Done::Ordered(receipt) => match Committed::try_from(receipt) {
+            CallResult::Found(Found::Read(_, result), _) => result.map_err(Error::Unreadable),
+            CallResult::Found(..) => Err(Error::mismatch()),
+            CallResult::Ordered(receipt) => match Committed::try_from(receipt) {
                 Ok(committed) => Ok(committed.result),
                 Err(Error::Failed { failure: Failure::Store(error), .. }) => {
                     Err(Error::Unreadable(error))
@@ -193,16 +193,16 @@ impl Ledger {
     /// The keys that may sign requests, the administrator's included.
     pub async fn writers(&self, timeout: Duration) -> Result<Vec<(PublicKey, Writer)>, Error> {
         match self.run(Task::Writers, timeout).await? {
-            Done::Found(Found::Writers(writers), _) => Ok(writers),
+            CallResult::Found(Found::Writers(writers), _) => Ok(writers),
             _ => Err(Error::mismatch()),
         }
     }
 
     async fn order(&self, task: Task, timeout: Duration) -> Result<Receipt, Error> {
         match self.run(task, timeout).await? {
-            Done::Ordered(receipt) => Ok(receipt),
+            CallResult::Ordered(receipt) => Ok(receipt),
             // A call accepts such an answer only while it has no request in flight.
-            Done::Found(..) => Err(Error::mismatch()),
+            CallResult::Found(..) => Err(Error::mismatch()),
         }
     }
 
@@ -214,7 +214,7 @@ impl Ledger {
         Moment(self.shared.started.elapsed().as_micros() as u64)
     }
 
-    async fn run(&self, task: Task, timeout: Duration) -> Result<Done, Error> {
+    async fn run(&self, task: Task, timeout: Duration) -> Result<CallResult, Error> {
         let mut nonce = [0; 16];
         getrandom::fill(&mut nonce).expect("the system gives out randomness");
         let mut call = Call::new(&self.session(), task, u128::from_le_bytes(nonce), Revision(0));
@@ -222,7 +222,7 @@ impl Ledger {
         ended.map_err(|error| Error::of_call(error, call.request()))
     }
 
-    async fn drive(&self, call: &mut Call, deadline: Instant) -> Result<Done, CallError> {
+    async fn drive(&self, call: &mut Call, deadline: Instant) -> Result<CallResult, CallError> {
         let wake_at = |call: &Call| self.shared.started + Duration::from_micros(call.wake_at().0);
         let mut replies = FuturesUnordered::new();
         loop {

@@ -9,7 +9,7 @@ use quorate_protocol::ids::Revision;
 use quorate_protocol::time::Millis;
 
 use super::{Error, Ledger, Options};
-use crate::caller::{CallError, Done, Task};
+use crate::caller::{CallError, CallResult, Task};
 use crate::format::{Found, WatchQuery};
 
 /// The approximate size of one page of a list.
@@ -120,11 +120,11 @@ impl Changes {
     async fn poll(&mut self, wait: Millis, timeout: Duration) -> Result<Vec<KeyChange>, Error> {
         let task = Task::Watch(WatchQuery { wait, ..self.query.clone() });
         match self.ledger.run(task, timeout).await? {
-            Done::Found(Found::Changes(changes, up_to), _) => {
+            CallResult::Found(Found::Changes(changes, up_to), _) => {
                 self.query.after = up_to;
                 Ok(changes)
             }
-            Done::Found(Found::Compacted(oldest), _) => {
+            CallResult::Found(Found::Compacted(oldest), _) => {
                 Err(Error::Unreadable(CommandError::Compacted { oldest }))
             }
             _ => Err(Error::mismatch()),

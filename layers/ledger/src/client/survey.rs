@@ -17,16 +17,16 @@ use crate::format::{
 const PROBED_KEYS: u32 = 8;
 
 #[derive(Clone, Debug)]
-pub struct Survey {
+pub struct LedgerSurvey {
     pub file: LedgerFile,
-    pub machines: Vec<Sighting>,
+    pub machines: Vec<SurveyedMachine>,
     /// Checked, and at most one for each key. It may be against a machine that was replaced.
     pub evidence: BTreeMap<PublicKey, Evidence>,
 }
 
 /// One machine.
 #[derive(Clone, Debug)]
-pub struct Sighting {
+pub struct SurveyedMachine {
     pub seat: Seat,
     pub member: Member,
     /// Or why there is none.
@@ -35,8 +35,8 @@ pub struct Sighting {
     pub differs: Option<&'static str>,
 }
 
-impl Survey {
-    pub fn statuses(&self) -> impl Iterator<Item = (&Sighting, &Status)> {
+impl LedgerSurvey {
+    pub fn statuses(&self) -> impl Iterator<Item = (&SurveyedMachine, &Status)> {
         self.machines.iter().filter_map(|it| Some((it, it.status.as_ref().ok()?)))
     }
 
@@ -55,7 +55,7 @@ impl Survey {
 
     /// The tree heads with true signatures.
     pub fn claims(&self) -> impl Iterator<Item = Claim> {
-        let claim = |(it, status): (&Sighting, &Status)| {
+        let claim = |(it, status): (&SurveyedMachine, &Status)| {
             Claim::new(self.file.id(), it.member.key, status.head, status.signature)
         };
         self.statuses().filter_map(claim)
@@ -81,7 +81,7 @@ impl Survey {
 
 impl Ledger {
     /// Asks all machines, and waits for each at most so long, a few times.
-    pub async fn survey(&self, timeout: Duration) -> Survey {
+    pub async fn survey(&self, timeout: Duration) -> LedgerSurvey {
         let mut survey = self.statuses(timeout).await;
         while survey.file != self.file() {
             survey = self.statuses(timeout).await;
@@ -91,7 +91,7 @@ impl Ledger {
         survey
     }
 
-    async fn statuses(&self, timeout: Duration) -> Survey {
+    async fn statuses(&self, timeout: Duration) -> LedgerSurvey {
         let file = self.file();
         let ask = async |(seat, member): (Seat, &Member)| {
             let status = match self.shared.links.call(member, Ask::Status, timeout).await {
@@ -99,11 +99,11 @@ impl Ledger {
                 Ok(_) => Err("it answers, but not with its status".to_owned()),
                 Err(why) => Err(why),
             };
-            Sighting { seat, member: member.clone(), status, differs: None }
+            SurveyedMachine { seat, member: member.clone(), status, differs: None }
         };
         let machines = join_all(file.members().map(ask)).await;
         let mut evidence = BTreeMap::new();
-        for Sighting { seat, status, .. } in &machines {
+        for SurveyedMachine { seat, status, .. } in &machines {
             let Ok(status) = status else { continue };
             let holds =
                 |it: &&Evidence| file.seat_ever_of(&it.key).is_some() && it.holds(file.id());
@@ -114,17 +114,17 @@ impl Ledger {
                 session.hear_of_file(*seat, status.file.clone());
             }
         }
-        Survey { file, machines, evidence }
+        LedgerSurvey { file, machines, evidence }
     }
 
     /// Asks all machines for the same keys at the same revision.
-    async fn probe(&self, survey: &mut Survey, timeout: Duration) {
+    async fn probe(&self, survey: &mut LedgerSurvey, timeout: Duration) {
         let Some((_, at)) = survey.vouched() else { return };
         let get =
             Get { limit: Some(PROBED_KEYS), bytes_max: Some(64 << 10), ..Get::of(Range::all()) };
         let query = Query::WeakRead(Txn::of([Operation::Get(get)]), Some(at));
         let ask = Ask::Query { file: survey.file.number(), query };
-        let probe = async |machine: &Sighting| {
+        let probe = async |machine: &SurveyedMachine| {
             machine.status.as_ref().ok()?;
             match self.shared.links.call(&machine.member, ask.clone(), timeout).await {
                 Ok(Reply::Found { found, .. }) => Some(found),

@@ -14,9 +14,9 @@ pub(super) struct Types;
 
 /// The proposers of a height, in their order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Seats(pub(super) Vec<Seat>);
+pub(super) struct ProposerOrder(pub(super) Vec<Seat>);
 
-impl Seats {
+impl ProposerOrder {
     pub(super) fn proposer(&self, round: u32) -> &Seat {
         &self.0[round as usize % self.0.len()]
     }
@@ -46,14 +46,14 @@ impl library::Context for Types {
     type ProposalPart = Self;
     type Proposal = BareProposal;
     type Validator = Seat;
-    type ValidatorSet = Seats;
+    type ValidatorSet = ProposerOrder;
     type Timeouts = library::LinearTimeouts;
     type Value = Hash;
     type Vote = BareVote;
     type Extension = ();
     type SigningScheme = Self;
 
-    fn select_proposer<'a>(&self, seats: &'a Seats, _: Height, round: Round) -> &'a Seat {
+    fn select_proposer<'a>(&self, seats: &'a ProposerOrder, _: Height, round: Round) -> &'a Seat {
         seats.proposer(round.as_u32().unwrap_or(0))
     }
 
@@ -130,7 +130,7 @@ impl library::Validator<Types> for Seat {
     }
 }
 
-impl library::ValidatorSet<Types> for Seats {
+impl library::ValidatorSet<Types> for ProposerOrder {
     fn count(&self) -> usize {
         self.0.len()
     }

@@ -19,7 +19,7 @@ use quorate_protocol::ids::Revision;
 use quorate_protocol::time::{Millis, Moment};
 
 use super::{CallId, Config, Effect, Event, Input, Machine, ROUND_TIMEOUT, Recovered};
-use crate::caller::{Call, Done, LedgerSession, Strength, Task};
+use crate::caller::{Call, CallResult, LedgerSession, Strength, Task};
 use crate::format::{
     Action, Ask, Decided, Found, Gossip, Height, LedgerFile, Member, Outcome, PublicKey, Reply,
     Request, Rights, Seat, SecretKey, VoteKind,
@@ -421,14 +421,14 @@ fn name(gossip: &Gossip) -> (&'static str, Option<String>) {
     }
 }
 
-fn describe(done: &Done) -> String {
+fn describe(done: &CallResult) -> String {
     let result = |result: &TxnResult| {
         let value =
             result.item().map(|item| format!("{} ", item.value.escaped())).unwrap_or_default();
         format!("{value}at revision {}", result.revision)
     };
     match done {
-        Done::Ordered(receipt) => {
+        CallResult::Ordered(receipt) => {
             let outcome = match &receipt.decode_outcomes()[0] {
                 Outcome::Txn(txn) => result(txn),
                 Outcome::Done => "done".to_owned(),
@@ -438,9 +438,9 @@ fn describe(done: &Done) -> String {
             let file = receipt.file.number();
             format!("{outcome}; in block {}, signed by {signers} of file {file}", receipt.height)
         }
-        Done::Found(Found::Read(_, Ok(txn)), agreed) => {
+        CallResult::Found(Found::Read(_, Ok(txn)), agreed) => {
             format!("{}; not ordered, from {}", result(txn), seats(agreed.clone()))
         }
-        Done::Found(found, _) => format!("{found:?}"),
+        CallResult::Found(found, _) => format!("{found:?}"),
     }
 }

@@ -12,7 +12,7 @@ use malachite_types::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::library::{BareProposal, BareVote, Seats, Types};
+use super::library::{BareProposal, BareVote, ProposerOrder, Types};
 use crate::format::{
     Block, Certificate, Decided, Gossip, Hash, Height, LedgerFile, Polka, Proposal, Seat,
     SecretKey, Signature, Vote, VoteKind,
@@ -71,7 +71,7 @@ impl Voting {
     /// Starts round 0 of the state's next block. `None` if the key has no seat.
     pub(super) fn begin(state: &State, key: &SecretKey) -> Option<Self> {
         let seat = state.file().seat_of(&key.public())?;
-        let seats = Seats(state.proposers());
+        let seats = ProposerOrder(state.proposers());
         let mut voting = Self {
             driver: Driver::new(Types, state.next_height(), seats, seat, Default::default()),
             file: state.file().clone(),

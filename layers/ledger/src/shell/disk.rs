@@ -16,7 +16,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 
-use quorate_disk::{DirError, Owner, RecordFile};
+use quorate_disk::{DirError, DirectoryOwner, RecordFile};
 use quorate_protocol::exact;
 use tracing::{info, warn};
 
@@ -28,7 +28,7 @@ use crate::format::{
 };
 use crate::state::{Limits, State};
 
-const OWNER: Owner = Owner { role: "ledger machine", file: KEY, lock: "lock" };
+const OWNER: DirectoryOwner = DirectoryOwner { role: "ledger machine", file: KEY, lock: "lock" };
 const KEY: &str = "key";
 const BLOCKS: &str = "blocks";
 const VOTES: &str = "votes";

@@ -73,7 +73,7 @@ pub(super) struct Runner {
 
 /// Why the loop has ended.
 #[derive(PartialEq, Eq)]
-enum End {
+enum LoopExit {
     Stopped,
     /// A block cannot be read.
     Damaged,
@@ -90,12 +90,12 @@ impl Runner {
             let mut machine = Machine::new(self.now(), self.config.clone(), recovered);
             info!(height = %machine.state().tip().height, "has replayed its blocks");
             let end = self.serve(&mut machine)?;
-            if end == End::Stopped {
+            if end == LoopExit::Stopped {
                 self.disk.finish_checkpoint();
                 return Ok(());
             }
             let height = machine.state().tip().height;
-            if end == End::Diverged && diverged_at.replace(height) == Some(height) {
+            if end == LoopExit::Diverged && diverged_at.replace(height) == Some(height) {
                 return Err(io::Error::other(format!(
                     "even after a replay, its answers up to block {height} are not those that the other machines \
                      vouch for; run the same release as they do, and `quorate ledger audit`"
@@ -119,14 +119,14 @@ impl Runner {
         update(&mut self.shared.report.lock());
     }
 
-    fn serve(&mut self, machine: &mut Machine) -> io::Result<End> {
+    fn serve(&mut self, machine: &mut Machine) -> io::Result<LoopExit> {
         let shared = Arc::clone(&self.shared);
         let mut status_at = Instant::now();
         let mut file_number = 0;
         self.publish_keys(machine);
         loop {
             let wake_at = self.started + Duration::from_micros(machine.wake_at().0);
-            let Some(queues) = shared.inbox.wait(wake_at) else { return Ok(End::Stopped) };
+            let Some(queues) = shared.inbox.wait(wake_at) else { return Ok(LoopExit::Stopped) };
             let mut damage = Ok(None);
             for queue in queues {
                 shared.inbox.serve(queue, |arrival| {
@@ -178,7 +178,7 @@ impl Runner {
         }
     }
 
-    fn take(&mut self, machine: &mut Machine, arrival: Arrival) -> io::Result<Option<End>> {
+    fn take(&mut self, machine: &mut Machine, arrival: Arrival) -> io::Result<Option<LoopExit>> {
         let is_last = matches!(arrival, Arrival::LastCall(..));
         let event = match arrival {
             Arrival::Message(from, message, responder) => {
@@ -199,7 +199,7 @@ impl Runner {
                 match ask {
                     Ask::Blocks(height) => match self.disk.load(height)? {
                         Some(blocks) => Event::Loaded { call, blocks },
-                        None => return Ok(Some(End::Damaged)),
+                        None => return Ok(Some(LoopExit::Damaged)),
                     },
                     ask => Event::Ask { call, ask },
                 }
@@ -213,7 +213,7 @@ impl Runner {
         &mut self,
         machine: &Machine,
         mut effects: Vec<Effect>,
-    ) -> io::Result<Option<End>> {
+    ) -> io::Result<Option<LoopExit>> {
         if let Some(liar) = &mut self.liar {
             effects = liar.twist(machine.state(), effects);
         }
@@ -236,7 +236,7 @@ impl Runner {
                         "a machine has lied: it {evidence}"
                     );
                 }
-                Effect::Diverged => end = Some(End::Diverged),
+                Effect::Diverged => end = Some(LoopExit::Diverged),
                 Effect::Log(..) | Effect::Sync => {}
             }
         }

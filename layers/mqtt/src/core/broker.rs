@@ -17,7 +17,7 @@ use super::io::{
     Caller, Clock, ConnectionId, Effect, Failure, Hello, Input, LogLimits, Reply, Request,
 };
 use super::mirror::{Mirror, Update};
-use super::records::{self, Part, SessionId};
+use super::records::{self, SessionId, SessionPart};
 use super::router::Router;
 use super::shared::Shared;
 
@@ -38,7 +38,7 @@ pub struct Broker {
     router: Router,
     connections: BTreeMap<ConnectionId, Entry>,
     /// The connection of each session here, and the one that waits to replace it.
-    owners: BTreeMap<SessionId, Owner>,
+    owners: BTreeMap<SessionId, SessionOwner>,
     timers: BTreeSet<(Moment, ConnectionId)>,
     /// The connections that may have something to do in this step.
     woken: BTreeSet<ConnectionId>,
@@ -54,7 +54,7 @@ struct Entry {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Owner {
+struct SessionOwner {
     current: ConnectionId,
     next: Option<ConnectionId>,
 }
@@ -205,7 +205,7 @@ impl Broker {
         let owner = self
             .owners
             .entry(connection.session().clone())
-            .or_insert(Owner { current: id, next: None });
+            .or_insert(SessionOwner { current: id, next: None });
         self.connections.insert(id, Entry { connection, timer: None });
         if owner.current == id {
             return self.with(id, |it, _| it.begin());
@@ -265,7 +265,7 @@ impl Broker {
         {
             return;
         }
-        let key = session.key(&Part::Online);
+        let key = session.key(&SessionPart::Online);
         let compares = vec![records::unchanged(key.clone(), online.revision)];
         let txn = Txn { compares, ..Txn::of([records::delete(Range::Key(key))]) };
         self.shared.change(Caller::Orphan(session.clone()), txn);

@@ -185,13 +185,13 @@ impl Message {
 
     /// The payload. It keeps the message alive, and so counts until it is written.
     pub(crate) fn shared_payload(self: &Arc<Self>) -> Bytes {
-        struct Owner(Arc<Message>);
-        impl AsRef<[u8]> for Owner {
+        struct PayloadOwner(Arc<Message>);
+        impl AsRef<[u8]> for PayloadOwner {
             fn as_ref(&self) -> &[u8] {
                 &self.0.content.payload
             }
         }
-        Bytes::from_owner(Owner(self.clone()))
+        Bytes::from_owner(PayloadOwner(self.clone()))
     }
 }
 

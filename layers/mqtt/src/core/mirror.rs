@@ -19,7 +19,9 @@ use serde::de::DeserializeOwned;
 use super::filter_index::FilterIndex;
 use super::log::Log;
 use super::message::{Content, Message, Meta, Place};
-use super::records::{self, End, Head, Meaning, Online, Part, Progress, SessionId, SessionRecord};
+use super::records::{
+    self, End, Head, Online, ParsedKey, Progress, SessionId, SessionPart, SessionRecord,
+};
 use super::subscriptions::{Subscription, Subscriptions};
 use super::topic;
 
@@ -324,14 +326,14 @@ impl Mirror {
 
     /// A record that cannot be decoded counts as missing.
     fn set(&mut self, key: &Key, item: Option<&Item>) -> Option<Update> {
-        match Meaning::of(key)? {
-            Meaning::Head => self.set_head(item.and_then(stored)),
-            Meaning::Prefix => {
+        match ParsedKey::of(key)? {
+            ParsedKey::Head => self.set_head(item.and_then(stored)),
+            ParsedKey::Prefix => {
                 self.is_outdated |=
                     item.and_then(stored::<String>).is_some_and(|it| it.record != self.prefix);
             }
-            Meaning::Router => self.router = item.map(|item| item.lease),
-            Meaning::Logged(number) => {
+            ParsedKey::Router => self.router = item.map(|item| item.lease),
+            ParsedKey::Logged(number) => {
                 match item.and_then(|item| records::decode_logged(&item.value)) {
                     Some((place, time, content)) => {
                         let message = Message::new(place, time, content, &self.memory);
@@ -341,7 +343,7 @@ impl Mirror {
                     None => self.log.remove(number),
                 }
             }
-            Meaning::Session(id, part) => return Some(self.set_session(id, &part, item)),
+            ParsedKey::Session(id, part) => return Some(self.set_session(id, &part, item)),
         }
         None
     }
@@ -355,14 +357,19 @@ impl Mirror {
         }
     }
 
-    fn set_session(&mut self, id: SessionId, part: &Part<'_>, item: Option<&Item>) -> Update {
+    fn set_session(
+        &mut self,
+        id: SessionId,
+        part: &SessionPart<'_>,
+        item: Option<&Item>,
+    ) -> Update {
         let session = self.sessions.entry(id.clone()).or_default();
         let update = match *part {
-            Part::Online => {
+            SessionPart::Online => {
                 session.online = item.and_then(stored);
                 Update::Session
             }
-            Part::Record => {
+            SessionPart::Record => {
                 session.stored = item.and_then(stored);
                 if let Some(stored) = session.stored.as_mut().filter(|it| it.record.end == End::Now)
                 {
@@ -370,11 +377,11 @@ impl Mirror {
                 }
                 Update::Session
             }
-            Part::Progress => {
+            SessionPart::Progress => {
                 session.progress = item.and_then(stored).map(|stored| stored.record);
                 Update::Progress
             }
-            Part::Subscription(filter) => {
+            SessionPart::Subscription(filter) => {
                 if let Some(Stored { record, revision, .. }) = item.and_then(stored) {
                     let filter = Arc::from(filter);
                     self.subscribers.insert(&filter, id.clone());

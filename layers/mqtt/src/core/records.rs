@@ -59,18 +59,18 @@ impl SessionId {
     }
 
     #[must_use]
-    pub fn key(&self, part: &Part<'_>) -> Key {
+    pub fn key(&self, part: &SessionPart<'_>) -> Key {
         match part {
-            Part::Online => self.key_with(b"a", ""),
-            Part::Record => self.key_with(b"b", ""),
-            Part::Progress => self.key_with(b"c", ""),
-            Part::Subscription(filter) => self.key_with(b"d", filter),
+            SessionPart::Online => self.key_with(b"a", ""),
+            SessionPart::Record => self.key_with(b"b", ""),
+            SessionPart::Progress => self.key_with(b"c", ""),
+            SessionPart::Subscription(filter) => self.key_with(b"d", filter),
         }
     }
 
     /// The keys of this part and all later ones.
     #[must_use]
-    pub fn keys_from(&self, part: &Part<'_>) -> Range {
+    pub fn keys_from(&self, part: &SessionPart<'_>) -> Range {
         Range::Span(self.key(part), Some(self.key_with(b"e", "")))
     }
 
@@ -87,7 +87,7 @@ impl fmt::Debug for SessionId {
 
 /// The keys of a session, in their order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Part<'a> {
+pub enum SessionPart<'a> {
     Online,
     Record,
     Progress,
@@ -96,15 +96,15 @@ pub enum Part<'a> {
 
 /// What one of our keys stands for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Meaning<'a> {
+pub enum ParsedKey<'a> {
     Head,
     Logged(u64),
     Prefix,
     Router,
-    Session(SessionId, Part<'a>),
+    Session(SessionId, SessionPart<'a>),
 }
 
-impl<'a> Meaning<'a> {
+impl<'a> ParsedKey<'a> {
     /// `None` if the key is not ours.
     #[must_use]
     pub fn of(key: &'a Key) -> Option<Self> {
@@ -120,10 +120,10 @@ impl<'a> Meaning<'a> {
         };
         let (session, part) = path.rsplit_once('\0')?;
         let part = match part.split_at_checked(1)? {
-            ("a", "") => Part::Online,
-            ("b", "") => Part::Record,
-            ("c", "") => Part::Progress,
-            ("d", filter) => Part::Subscription(filter),
+            ("a", "") => SessionPart::Online,
+            ("b", "") => SessionPart::Record,
+            ("c", "") => SessionPart::Progress,
+            ("d", filter) => SessionPart::Subscription(filter),
             _ => return None,
         };
         Some(Self::Session(SessionId(session.into()), part))

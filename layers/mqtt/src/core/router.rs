@@ -14,7 +14,7 @@ use super::counts::Dropped;
 use super::io::{Caller, Failure, LogLimits, Reply, Request};
 use super::message::Place;
 use super::mirror::{Mirror, Update};
-use super::records::{self, End, Head, Part, SessionId, SessionRecord};
+use super::records::{self, End, Head, SessionId, SessionPart, SessionRecord};
 use super::shared::Shared;
 use super::sweeper::{self, Sweeper};
 
@@ -221,12 +221,12 @@ impl Router {
             will.content.publish(shared.mirror.prefix(), now, &mut then);
         }
         if record.expires_at().is_some_and(|at| at <= now) {
-            then.push(records::delete(id.keys_from(&Part::Record)));
+            then.push(records::delete(id.keys_from(&SessionPart::Record)));
         } else {
             let end = if record.end == End::NotYet { End::Now } else { record.end };
-            then.push(records::put(id.key(&Part::Record), &SessionRecord { end, ..record }));
+            then.push(records::put(id.key(&SessionPart::Record), &SessionRecord { end, ..record }));
         }
-        let compares = vec![records::unchanged(id.key(&Part::Record), revision)];
+        let compares = vec![records::unchanged(id.key(&SessionPart::Record), revision)];
         let caller = Caller::Offline { session: id, revision, has_will: will.is_some() };
         let who = will.map_or(Principal::Machine, |will| will.who);
         self.offline_calls += 1;

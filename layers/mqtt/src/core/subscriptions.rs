@@ -40,7 +40,7 @@ impl Subscription {
 
 /// How a session gets a message. It gets one copy, however many of its subscriptions match.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Terms {
+pub(crate) struct DeliveryTerms {
     pub(crate) qos: QoS,
     pub(crate) retain: bool,
     pub(crate) ids: Vec<NonZeroU32>,
@@ -124,17 +124,20 @@ impl Subscriptions {
     }
 
     /// `None` if the message is not for this session. `own` is the session's hash as a publisher.
-    pub(crate) fn terms(&self, message: &Message, own: u64) -> Option<Terms> {
+    pub(crate) fn terms(&self, message: &Message, own: u64) -> Option<DeliveryTerms> {
         let name = &*message.content.topic;
         let meta = &message.content.meta;
-        let mut found: Option<Terms> = None;
+        let mut found: Option<DeliveryTerms> = None;
         for subscription in matching(&self.all, name) {
             let is_own = subscription.no_local && meta.publisher == own;
             if is_own || message.place.revision <= subscription.since() {
                 continue;
             }
-            let terms =
-                found.get_or_insert(Terms { qos: QoS::AtMostOnce, retain: false, ids: Vec::new() });
+            let terms = found.get_or_insert(DeliveryTerms {
+                qos: QoS::AtMostOnce,
+                retain: false,
+                ids: Vec::new(),
+            });
             terms.qos = terms.qos.max(subscription.qos.min(meta.qos));
             terms.retain |= subscription.retain_as_published && meta.retain;
             terms.ids.extend(subscription.id);

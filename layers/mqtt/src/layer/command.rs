@@ -22,7 +22,7 @@ use quorate_transport::password::{self, PasswordKey};
 use serde::Serialize;
 
 use super::args::{DeviceCommand, NewDevice};
-use crate::core::records::{self, Part, SessionId};
+use crate::core::records::{self, SessionId, SessionPart};
 use crate::devices::{Device, Devices};
 use quorate_cli_common::args::{Format, OperatorArgs};
 use quorate_cli_common::connect::{ClusterTarget, STATUS_TIMEOUT};
@@ -224,13 +224,13 @@ impl Admin {
 
     async fn forget(&self, client_id: &str, user: Option<&Name>) -> Result<(), Failure> {
         let id = SessionId::new(user, client_id);
-        let keys = id.keys_from(&Part::Online);
+        let keys = id.keys_from(&SessionPart::Online);
         if !self.has_any(keys.clone()).await? {
             let whose = user.map_or("without a user".to_owned(), |user| format!("of {user}"));
             let failure = Failure::new(Code::Missing, format!("no session {client_id} {whose}"));
             return Err(failure.hint("see `quorate device list`, and name its user with --of USER"));
         }
-        let compares = vec![records::unchanged(id.key(&Part::Online), Revision(0))];
+        let compares = vec![records::unchanged(id.key(&SessionPart::Online), Revision(0))];
         if self.delete_if(Txn { compares, ..Txn::default() }, keys).await? {
             return Ok(());
         }

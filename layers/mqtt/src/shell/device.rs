@@ -126,7 +126,7 @@ async fn read_connect(
             match websocket::upgrade(&wire.input, is_loopback) {
                 Ok(Some(upgrade)) => break upgrade,
                 Ok(None) => read_more(wire, websocket::REQUEST_BYTES_MAX).await?,
-                Err(websocket::Ended) => {
+                Err(websocket::WebSocketClosed) => {
                     wire.queue([websocket::NOT_HTTP.into()]);
                     return None;
                 }
@@ -176,7 +176,7 @@ struct Device {
 
 /// How much input a connection may have.
 #[derive(Clone, Copy, Debug)]
-struct Allowance {
+struct InputAllowance {
     bytes: usize,
     /// It would be more if its user had room.
     is_short: bool,
@@ -234,7 +234,7 @@ impl Device {
     }
 
     /// Gives the broker the whole packets of the input, for as long as it takes them.
-    fn hand_over(&mut self, hub: &mut Hub, wire: &mut Wire) -> Allowance {
+    fn hand_over(&mut self, hub: &mut Hub, wire: &mut Wire) -> InputAllowance {
         let clock = self.gateway.clock();
         let backlog_of = |hub: &Hub| hub.broker.as_ref().and_then(|broker| broker.backlog(self.id));
         let mut next_bytes = 0;
@@ -246,7 +246,7 @@ impl Device {
                 Ok(Some(length)) if length <= wire.input.len() => {
                     if waiting > OWN_BYTES && !self.held.grow_to(waiting + wire.input.len()) {
                         outbox.is_paused = true;
-                        return Allowance { bytes: 0, is_short: true };
+                        return InputAllowance { bytes: 0, is_short: true };
                     }
                     outbox
                         .codec
@@ -284,21 +284,21 @@ impl Device {
         backlog: Option<usize>,
         next_bytes: usize,
         input_bytes: usize,
-    ) -> Allowance {
+    ) -> InputAllowance {
         let Some(waiting) = backlog.filter(|_| !self.is_closed) else {
             // Enough to notice that a device has hung up.
-            return Allowance { bytes: if self.is_closed { 0 } else { 1 }, is_short: false };
+            return InputAllowance { bytes: if self.is_closed { 0 } else { 1 }, is_short: false };
         };
         let needed = waiting + next_bytes.max(input_bytes);
         if needed <= OWN_BYTES {
             self.held.release();
-            return Allowance { bytes: OWN_BYTES, is_short: false };
+            return InputAllowance { bytes: OWN_BYTES, is_short: false };
         }
         self.held.shrink_to(needed + READ_AHEAD_BYTES);
         if self.held.grow_to(needed + READ_AHEAD_BYTES) {
-            return Allowance { bytes: next_bytes + READ_AHEAD_BYTES, is_short: false };
+            return InputAllowance { bytes: next_bytes + READ_AHEAD_BYTES, is_short: false };
         }
-        Allowance { bytes: self.held.amount().saturating_sub(waiting), is_short: true }
+        InputAllowance { bytes: self.held.amount().saturating_sub(waiting), is_short: true }
     }
 
     fn close(&mut self, hub: &mut Hub, reason: Option<DisconnectReasonCode>) {

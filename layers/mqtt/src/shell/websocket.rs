@@ -39,13 +39,15 @@ pub(super) struct Upgrade {
 
 /// A request or a frame is invalid, or the client has closed.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Ended;
+pub(super) struct WebSocketClosed;
 
 /// `None` if the request is not complete.
-pub(super) fn upgrade(bytes: &[u8], is_loopback: bool) -> Result<Option<Upgrade>, Ended> {
+pub(super) fn upgrade(bytes: &[u8], is_loopback: bool) -> Result<Option<Upgrade>, WebSocketClosed> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut request = httparse::Request::new(&mut headers);
-    let httparse::Status::Complete(request_bytes) = request.parse(bytes).map_err(|_| Ended)? else {
+    let httparse::Status::Complete(request_bytes) =
+        request.parse(bytes).map_err(|_| WebSocketClosed)?
+    else {
         return Ok(None);
     };
     let header = |name: &str| {
@@ -53,7 +55,7 @@ pub(super) fn upgrade(bytes: &[u8], is_loopback: bool) -> Result<Option<Upgrade>
         found.map(|header| std::str::from_utf8(header.value).unwrap_or("?"))
     };
     let is_upgrade = header("upgrade").is_some_and(|it| it.eq_ignore_ascii_case("websocket"));
-    let key = header("sec-websocket-key").filter(|_| is_upgrade).ok_or(Ended)?;
+    let key = header("sec-websocket-key").filter(|_| is_upgrade).ok_or(WebSocketClosed)?;
     let digest = ring::digest::digest(
         &ring::digest::SHA1_FOR_LEGACY_USE_ONLY,
         [key, KEY_SUFFIX].concat().as_bytes(),
@@ -107,7 +109,7 @@ pub(super) struct Frames {
 
 impl Frames {
     /// Appends the contents of the frames in `raw` to `packets`.
-    pub(super) fn unwrap_into(&mut self, packets: &mut BytesMut) -> Result<(), Ended> {
+    pub(super) fn unwrap_into(&mut self, packets: &mut BytesMut) -> Result<(), WebSocketClosed> {
         loop {
             let count = self.raw.len().min(usize::try_from(self.left).unwrap_or(usize::MAX));
             packets.extend(
@@ -126,13 +128,13 @@ impl Frames {
     }
 
     /// Takes the header of a frame, or a whole control frame. `None` if that has not arrived.
-    fn begin_frame(&mut self) -> Result<Option<()>, Ended> {
+    fn begin_frame(&mut self) -> Result<Option<()>, WebSocketClosed> {
         let mut rest = &self.raw[..];
         let (Ok(first), Ok(second)) = (rest.try_get_u8(), rest.try_get_u8()) else {
             return Ok(None);
         };
         if second & MASKED == 0 {
-            return Err(Ended);
+            return Err(WebSocketClosed);
         }
         let length = match second & !MASKED {
             126 => rest.try_get_u16().map(u64::from),
@@ -154,7 +156,7 @@ impl Frames {
                 }
                 rest = behind;
             }
-            _ => return Err(Ended),
+            _ => return Err(WebSocketClosed),
         }
         self.raw.advance(self.raw.len() - rest.len());
         Ok(Some(()))

@@ -14,7 +14,7 @@ use serde_json::Value as Json;
 
 use super::args::Measure;
 use super::measure::{self, Size};
-use super::shards::{Report, Shards, Survey};
+use super::shards::{Report, ShardReports, Shards};
 use super::{moves, ranges};
 use quorate_cli_common::args::Format;
 use quorate_cli_common::exit::Failure;
@@ -111,7 +111,7 @@ fn show(steps: &[PlannedMove]) -> String {
     table(&lines)
 }
 
-async fn weigh(shards: &Shards, survey: &Survey, by: Measure) -> BTreeMap<ShardId, u64> {
+async fn weigh(shards: &Shards, survey: &ShardReports, by: Measure) -> BTreeMap<ShardId, u64> {
     if by == Measure::Size {
         // Each shard has the users too, and they do not move.
         let bytes = |it: &Report| if it.node.keys == 0 { 0 } else { it.node.memory.keys };
@@ -125,7 +125,11 @@ async fn weigh(shards: &Shards, survey: &Survey, by: Measure) -> BTreeMap<ShardI
     if is_idle { BTreeMap::new() } else { loads }
 }
 
-async fn plan(shards: &Shards, survey: &Survey, by: Measure) -> Result<Vec<PlannedMove>, Failure> {
+async fn plan(
+    shards: &Shards,
+    survey: &ShardReports,
+    by: Measure,
+) -> Result<Vec<PlannedMove>, Failure> {
     let weights = weigh(shards, survey, by).await;
     let owned = survey.reports.iter().map(|(id, it)| (*id, it.status.owned.clone().into()));
     let mut unplanned: BTreeMap<ShardId, VecDeque<Range>> = owned.collect();

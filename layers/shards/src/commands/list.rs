@@ -12,7 +12,7 @@ use serde_json::Value as Json;
 
 use super::measure::{self, Load};
 use super::ranges;
-use super::shards::{Report, Shard, Shards, Survey};
+use super::shards::{Report, Shard, ShardReports, Shards};
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::{CommandOutput, size, table};
 
@@ -82,7 +82,12 @@ struct RowJson<'a> {
 }
 
 impl<'a> Row<'a> {
-    fn new(shards: &Shards, survey: &'a Survey, shard: &'a Shard, load: Option<Load>) -> Self {
+    fn new(
+        shards: &Shards,
+        survey: &'a ShardReports,
+        shard: &'a Shard,
+        load: Option<Load>,
+    ) -> Self {
         let id = shard.id;
         let report = survey.reports.get(&id);
         let mut notes: Vec<_> = survey.silent.get(&id).iter().map(ToString::to_string).collect();

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use serde::Serialize;
 use serde_json::Value as Json;
 
-use super::shards::{POLL_INTERVAL, Report, Shard, Shards, Survey};
+use super::shards::{POLL_INTERVAL, Report, Shard, ShardReports, Shards};
 use super::{measure, ranges};
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{CommandOutput, print_message, progress, progress_bar, size};
@@ -199,7 +199,7 @@ impl<'a> Move<'a> {
 }
 
 /// Fails unless a shard that serves has each key of the range.
-fn check_owners(survey: &mut Survey, range: &Range) -> Result<(), Failure> {
+fn check_owners(survey: &mut ShardReports, range: &Range) -> Result<(), Failure> {
     let missing = ranges::without(range, survey.accounted());
     if missing.is_empty() {
         return Ok(());

@@ -8,7 +8,7 @@ use quorate_client::router::command::{CommandError, ShardCommand, ShardError};
 use serde::Serialize;
 
 use super::moves;
-use super::shards::{POLL_INTERVAL, Shard, Shards, Survey};
+use super::shards::{POLL_INTERVAL, Shard, ShardReports, Shards};
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{CommandOutput, print_message};
 
@@ -77,7 +77,7 @@ pub(super) async fn remove(
 /// The shard that gets the keys. Fails unless all of them fit.
 fn choose_heir(
     shards: &Shards,
-    survey: &mut Survey,
+    survey: &mut ShardReports,
     leaving: ShardId,
     into: Option<ShardId>,
 ) -> Result<ShardId, Failure> {

@@ -13,7 +13,7 @@ use quorate_protocol::shard::Site;
 use serde::Serialize;
 use serde_json::Value as Json;
 
-use super::shards::{POLL_INTERVAL, Report, Shards, Survey};
+use super::shards::{POLL_INTERVAL, Report, ShardReports, Shards};
 use super::{ranges, remove};
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::{CommandOutput, Terminal, confirm, print_message};
@@ -145,7 +145,7 @@ async fn wait_quiet(
     shards: &Shards,
     id: ShardId,
     gone: Option<ShardId>,
-) -> Result<Survey, Failure> {
+) -> Result<ShardReports, Failure> {
     let deadline = Instant::now() + shards.timeout;
     loop {
         let mut survey = shards.survey().await;

@@ -49,7 +49,7 @@ pub(super) struct Report {
 }
 
 /// The report of each shard, or why there is none.
-pub(super) struct Survey {
+pub(super) struct ShardReports {
     pub(super) reports: BTreeMap<ShardId, Report>,
     pub(super) silent: BTreeMap<ShardId, Failure>,
 }
@@ -121,17 +121,17 @@ impl Shards {
     }
 
     /// Asks each shard once.
-    pub(super) async fn glance(&self) -> Survey {
+    pub(super) async fn glance(&self) -> ShardReports {
         self.collect(join_all(self.iter().map(Shard::look)).await)
     }
 
     /// Asks each shard until it answers, or the time is up.
-    pub(super) async fn survey(&self) -> Survey {
+    pub(super) async fn survey(&self) -> ShardReports {
         self.collect(join_all(self.iter().map(Shard::report)).await)
     }
 
-    fn collect(&self, answers: Vec<Result<Report, Failure>>) -> Survey {
-        let mut survey = Survey { reports: BTreeMap::new(), silent: BTreeMap::new() };
+    fn collect(&self, answers: Vec<Result<Report, Failure>>) -> ShardReports {
+        let mut survey = ShardReports { reports: BTreeMap::new(), silent: BTreeMap::new() };
         for (id, answer) in self.all.keys().zip(answers) {
             match answer {
                 Ok(report) => drop(survey.reports.insert(*id, report)),
@@ -293,7 +293,7 @@ impl Report {
     }
 }
 
-impl Survey {
+impl ShardReports {
     /// Fails unless this shard has answered.
     pub(super) fn expect(&mut self, id: ShardId) -> Result<(), Failure> {
         self.silent.remove(&id).map_or(Ok(()), Err)

@@ -10,7 +10,7 @@ use quorate_protocol::time::Timestamp;
 use tokio_postgres::{Client, GenericClient, Transaction};
 
 use crate::error::Fault;
-use crate::position::{Position, Tail};
+use crate::position::{SinkPosition, Tail};
 use crate::row::{self, ROWS_MAX, Row, UNNEST};
 
 /// The version of `schema.sql`.
@@ -25,7 +25,7 @@ pub(crate) struct Stored {
     pub(crate) cluster: ClusterId,
     pub(crate) prefix: Key,
     pub(crate) cursor: CursorName,
-    pub(crate) position: Position,
+    pub(crate) position: SinkPosition,
 }
 
 impl Stored {
@@ -49,7 +49,7 @@ impl Stored {
             cluster: row.try_get::<_, &str>(0)?.parse().unwrap_or_default(),
             prefix: row.try_get::<_, &[u8]>(1)?.into(),
             cursor: row.try_get::<_, &str>(2)?.parse().map_err(Fault::Misfit)?,
-            position: Position::from_sql(row.try_get(3)?, row.try_get(4)?),
+            position: SinkPosition::from_sql(row.try_get(3)?, row.try_get(4)?),
         }))
     }
 
@@ -100,7 +100,7 @@ pub(crate) async fn count_losses(client: &Client) -> Result<u64, Fault> {
 }
 
 /// The end of what the database has at a position.
-pub(crate) async fn tail(client: &Client, position: Position) -> Result<Tail, Fault> {
+pub(crate) async fn tail(client: &Client, position: SinkPosition) -> Result<Tail, Fault> {
     // One statement, because another sink may turn rows into a gap meanwhile.
     let sql = "SELECT (SELECT coalesce(max(revision), 0) FROM gaps WHERE history = $1), last.*
         FROM sink LEFT JOIN (
@@ -150,16 +150,16 @@ pub(crate) async fn prune(client: &mut Client, keep: Duration) -> Result<u64, Fa
 /// Its statements are planned anew each time. A plan from the day when the tables were empty would scan them.
 pub(crate) struct Advance<'a> {
     pub(crate) transaction: Transaction<'a>,
-    from: Position,
-    to: Position,
+    from: SinkPosition,
+    to: SinkPosition,
 }
 
 impl<'a> Advance<'a> {
     /// Fails with [`Fault::Raced`] unless the position is `from`. Another sink waits here until this transaction has ended.
     pub(crate) async fn begin(
         client: &'a mut Client,
-        from: Position,
-        to: Position,
+        from: SinkPosition,
+        to: SinkPosition,
     ) -> Result<Self, Fault> {
         assert!(from < to, "the position only rises");
         let transaction = client.transaction().await?;
@@ -216,10 +216,14 @@ impl<'a> Advance<'a> {
     }
 
     /// Records that `changes` may lack rows between two positions. The reason follows from them.
-    pub(crate) async fn add_gap(&self, after: Position, last: Position) -> Result<(), Fault> {
+    pub(crate) async fn add_gap(
+        &self,
+        after: SinkPosition,
+        last: SinkPosition,
+    ) -> Result<(), Fault> {
         assert!(self.from <= after && last <= self.to, "a gap lies within the advance");
         let reason = match after {
-            Position::START => "start",
+            SinkPosition::START => "start",
             _ if after.history != last.history => "new history",
             _ => "lost",
         };

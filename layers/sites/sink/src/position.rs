@@ -8,13 +8,13 @@ pub(crate) const HISTORIES_PER_ADOPTION: u64 = 1_000_000;
 
 /// A database has all changes up to here, apart from its gaps. Positions are ordered as their changes are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Position {
+pub(crate) struct SinkPosition {
     /// Rises when the cluster may have lost changes: at `abandon-data`, `rebuild` and `--adopt-cluster`.
     pub(crate) history: u64,
     pub(crate) revision: Revision,
 }
 
-impl Position {
+impl SinkPosition {
     /// The position of a new database.
     pub(crate) const START: Self = Self { history: 0, revision: Revision(0) };
 

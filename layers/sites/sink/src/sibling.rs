@@ -13,7 +13,7 @@ use tokio_postgres::Client;
 use crate::database::{Advance, Stored};
 use crate::error::{Error, Fault};
 use crate::patience::Patience;
-use crate::position::Position;
+use crate::position::SinkPosition;
 use crate::source::SourceCluster;
 use crate::target::{Connection, DatabaseTarget};
 
@@ -33,9 +33,9 @@ pub(crate) struct Sibling<'a> {
     connection: Connection,
     patience: Patience,
     cluster: ClusterId,
-    position: Position,
+    position: SinkPosition,
     /// Its gaps after our position.
-    gaps: Vec<(Position, Position)>,
+    gaps: Vec<(SinkPosition, SinkPosition)>,
 }
 
 /// The sibling to copy from; `None` if none is ahead of us.
@@ -89,7 +89,7 @@ impl<'a> Sibling<'a> {
             return Ok(None);
         }
         if stored.position <= ours.position {
-            let has_begun = stored.position != Position::START;
+            let has_begun = stored.position != SinkPosition::START;
             let may_follow = has_begun && source.has_history_of(stored.position);
             if may_follow && client.query_one(IS_ACTIVE, &[]).await?.try_get(0)? {
                 return Err(Fault::DatabaseAway("its sink has not come that far yet".to_owned()));
@@ -101,10 +101,10 @@ impl<'a> Sibling<'a> {
         let (history, revision) = ours.position.to_sql();
         let mut gaps = Vec::new();
         for row in client.query(sql, &[&history, &revision]).await? {
-            let after = Position::from_sql(row.try_get(0)?, row.try_get(1)?);
+            let after = SinkPosition::from_sql(row.try_get(0)?, row.try_get(1)?);
             gaps.push((
                 after.max(ours.position),
-                Position::from_sql(row.try_get(2)?, row.try_get(3)?),
+                SinkPosition::from_sql(row.try_get(2)?, row.try_get(3)?),
             ));
         }
         let Stored { cluster, position, .. } = stored;
@@ -121,7 +121,11 @@ impl<'a> Sibling<'a> {
     }
 
     /// Moves our database from `after` to the sibling's position. Returns how many changes were copied.
-    pub(crate) async fn copy_to(&self, ours: &mut Client, after: Position) -> Result<u64, Fault> {
+    pub(crate) async fn copy_to(
+        &self,
+        ours: &mut Client,
+        after: SinkPosition,
+    ) -> Result<u64, Fault> {
         let advance = self.patience.wait(Advance::begin(ours, after, self.position)).await?;
         let (history, revision) = after.to_sql();
         let newer = format!("(history, revision) > ({history}, {revision}) ORDER BY 2, 3, 4");
@@ -163,7 +167,7 @@ impl<'a> Sibling<'a> {
 fn counts_alike(theirs: &Stored, ours: &Stored, source: &SourceCluster) -> Result<bool, Fault> {
     let adoptions = theirs.position.adoptions();
     if theirs.cluster == source.cluster {
-        Ok(adoptions == source.adoptions || ours.position == Position::START)
+        Ok(adoptions == source.adoptions || ours.position == SinkPosition::START)
     } else if theirs.cluster == ours.cluster {
         Ok(adoptions == ours.position.adoptions())
     } else {

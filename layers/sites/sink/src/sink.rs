@@ -17,7 +17,7 @@ use crate::database::{self, Advance, Stored};
 use crate::error::{Error, Fault};
 use crate::metrics::Metrics;
 use crate::patience::Patience;
-use crate::position::{Position, Tail};
+use crate::position::{SinkPosition, Tail};
 use crate::report::Report;
 use crate::row::Row;
 use crate::sibling;
@@ -263,7 +263,7 @@ impl Sink {
             patience.wait(advance.put_current(&rows)).await?;
         }
         patience.wait(advance.commit()).await?;
-        if after == Position::START {
+        if after == SinkPosition::START {
             info!(
                 revision = revision.0,
                 "the history begins here; the cluster has no earlier changes"
@@ -285,7 +285,7 @@ impl Sink {
         &mut self,
         connection: Connection,
         tail: Tail,
-        (position, source): (Position, &SourceCluster),
+        (position, source): (SinkPosition, &SourceCluster),
     ) -> Result<(), Fault> {
         let (sender, batches) = mpsc::channel(BATCHES_MAX);
         let client = self.client.clone();
@@ -309,7 +309,7 @@ impl Sink {
         &mut self,
         mut connection: Connection,
         mut batches: mpsc::Receiver<Result<Batch, Fault>>,
-        (mut position, source): (Position, &SourceCluster),
+        (mut position, source): (SinkPosition, &SourceCluster),
     ) -> Result<(), Fault> {
         let patience = self.patience();
         let mut received = Vec::new();

@@ -6,7 +6,7 @@ use quorate_admin::Operator;
 use quorate_client::router::command::{
     CommandError, Get, KeyChange, Operation, Range, Txn, WatchPosition, WatchScope,
 };
-use quorate_client::router::{Level, Part, QueryResult, ReadOptions, Router, poll};
+use quorate_client::router::{Level, QueryResult, ReadOptions, Router, ShardListing, poll};
 use quorate_client::{Error, Key, Revision};
 use quorate_protocol::ids::{ClusterId, Epoch};
 use quorate_protocol::rpc::kv::Watch;
@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::error::{Error as SinkError, Fault};
-use crate::position::{HISTORIES_PER_ADOPTION, Position, Tail};
+use crate::position::{HISTORIES_PER_ADOPTION, SinkPosition, Tail};
 
 /// How long a node may take to answer a poll. Without changes in the prefix, the position moves about this often.
 const POLL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -58,7 +58,7 @@ pub(crate) fn read_options() -> ReadOptions {
 
 /// A client for the shard that has a prefix. A database follows one order of revisions, so there must be only one.
 pub(crate) async fn owner(cluster: &Router, prefix: &Key) -> Result<Router, Fault> {
-    match &Part::all(cluster, Range::prefix(prefix), read_options()).await?[..] {
+    match &ShardListing::all(cluster, Range::prefix(prefix), read_options()).await?[..] {
         [only] => Ok(only.client.clone()),
         _ => Err(Fault::Fatal(SinkError::Config(format!(
             "the keys of --prefix '{prefix}' are in several shards, and a sink follows one; see `quorate \
@@ -109,19 +109,19 @@ impl SourceCluster {
         Ok(Self { cluster, epoch, history, adoptions: 0, oldest, newest })
     }
 
-    pub(crate) fn position(&self, revision: Revision) -> Position {
-        Position { history: self.adoptions * HISTORIES_PER_ADOPTION + self.history, revision }
+    pub(crate) fn position(&self, revision: Revision) -> SinkPosition {
+        SinkPosition { history: self.adoptions * HISTORIES_PER_ADOPTION + self.history, revision }
     }
 
     /// Whether it has all changes after a position.
-    pub(crate) fn continues(&self, position: Position) -> bool {
+    pub(crate) fn continues(&self, position: SinkPosition) -> bool {
         match position {
-            Position::START => self.oldest <= EMPTY,
+            SinkPosition::START => self.oldest <= EMPTY,
             _ => self.has_history_of(position) && position.revision >= self.oldest,
         }
     }
 
-    pub(crate) fn has_history_of(&self, position: Position) -> bool {
+    pub(crate) fn has_history_of(&self, position: SinkPosition) -> bool {
         self.position(position.revision) == position
     }
 
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn a_position_continues_only_in_its_own_history() {
-        let at = |history, revision| Position { history, revision: Revision(revision) };
+        let at = |history, revision| SinkPosition { history, revision: Revision(revision) };
         let source = |oldest| SourceCluster {
             cluster: ClusterId(7),
             epoch: Epoch(3),
@@ -224,8 +224,8 @@ mod tests {
         assert!(source(10).continues(at(2, 10)));
         assert!(!source(10).continues(at(2, 9)));
         assert!(!source(10).continues(at(1, 15)));
-        assert!(!source(10).continues(Position::START));
-        assert!(source(1).continues(Position::START));
+        assert!(!source(10).continues(SinkPosition::START));
+        assert!(source(1).continues(SinkPosition::START));
         let adopted = SourceCluster { adoptions: 1, ..source(10) };
         assert!(!adopted.continues(at(2, 15)) && adopted.continues(at(1_000_002, 15)));
     }

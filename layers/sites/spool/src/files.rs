@@ -13,12 +13,12 @@ use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use quorate_disk::{DirError, Owner};
+use quorate_disk::{DirError, DirectoryOwner};
 use serde::{Deserialize, Serialize};
 
 use crate::segment::{MARK_BYTES, Mark, SegmentPosition, records};
 
-const OWNER: Owner = Owner { role: "spool", file: "spool", lock: "lock" };
+const OWNER: DirectoryOwner = DirectoryOwner { role: "spool", file: "spool", lock: "lock" };
 pub const DONE: &str = "done";
 pub const REFUSED: &str = "refused";
 pub const DAMAGED: &str = "damaged";

@@ -11,7 +11,7 @@ use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::replica::{Append, Appended, ReplicaResponse};
 
 use super::{ROUNDS_WAITING_MAX, Replica};
-use crate::core::effect::{Effect, Round};
+use crate::core::effect::{Effect, RoundRequest};
 use crate::core::event::CallId;
 use crate::log::LogOp;
 
@@ -53,7 +53,7 @@ impl Replica {
             Some(number) => {
                 let promise = append.promise;
                 let at = append.committed;
-                self.queue_round(Round { call, promise, number, at, last, room }, effects);
+                self.queue_round(RoundRequest { call, promise, number, at, last, room }, effects);
             }
             None => {
                 let held = Appended::Held { last, round: None, room };
@@ -88,7 +88,7 @@ impl Replica {
 
     /// Queues a round if the log holds the entry that it asks about. Otherwise answers with a gap, which confirms
     /// nothing.
-    fn queue_round(&mut self, round: Round, effects: &mut Vec<Effect>) {
+    fn queue_round(&mut self, round: RoundRequest, effects: &mut Vec<Effect>) {
         if !self.holds(round.at) || self.rounds.len() >= ROUNDS_WAITING_MAX {
             let gap = Appended::Gap { hint: self.log.epochs.hint(round.at) };
             let reply = ReplicaResponse::Append(gap);

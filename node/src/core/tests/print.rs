@@ -6,7 +6,7 @@ use quorate_protocol::rpc::registry::RegistryRequest;
 use quorate_protocol::rpc::replica::{Appended, Pulled, ReplicaResponse};
 
 use crate::core::Core;
-use crate::core::effect::{Effect, Round};
+use crate::core::effect::{Effect, RoundRequest};
 use crate::log::LogOp;
 
 pub(super) fn effect(effect: &Effect) -> String {
@@ -24,7 +24,7 @@ pub(super) fn effect(effect: &Effect) -> String {
         Effect::ReplyToServer(call, Ok(())) => format!("c{}: accepted", call.0),
         Effect::ReplyToServer(call, Err(why)) => format!("c{}: refused: {why}", call.0),
         Effect::ReadLog(call, pull) => format!("c{}: log after {}", call.0, pull.after),
-        Effect::AnswerRound(Round { call, number, at, last, room, .. }) => {
+        Effect::AnswerRound(RoundRequest { call, number, at, last, room, .. }) => {
             let full = if *room { "" } else { " full" };
             format!("c{}: held {last} round {number} as of {at}{full}", call.0)
         }

@@ -18,7 +18,7 @@ use super::{OpenFailed, Opened, open};
 use crate::checkpoint::Writer;
 use crate::log::disk::{DiskLog, DiskOptions, SEGMENT_BYTES_MIN};
 use crate::log::files::RealFiles;
-use crate::log::{Keep, LogOp};
+use crate::log::{LogOp, Retention};
 use crate::shell::directory::NODE;
 
 const DISK_ID: DiskId = DiskId(7);
@@ -121,7 +121,7 @@ fn without_a_checkpoint_the_log_or_a_peer_has_everything() {
     assert_eq!((found.applied.index.0, state.keys()), (0, 0));
 
     let root = node();
-    let keep = Keep { tail_bytes: 0, bytes_max: u64::MAX };
+    let keep = Retention { tail_bytes: 0, bytes_max: u64::MAX };
     open_log(root.path()).shorten(Index(APPLIED), keep).unwrap();
     fs::remove_file(root.path().join("checkpoint")).unwrap();
     assert!(start(root.path()).found.needs_copy);

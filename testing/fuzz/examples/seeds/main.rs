@@ -12,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use quorate_faulty_disk::TornDisk;
 use quorate_fuzz::{directory, snapshot};
 use quorate_node::log::disk::{DiskLog, DiskOptions};
-use quorate_node::log::{Keep, LogOp};
+use quorate_node::log::{LogOp, Retention};
 use quorate_node::shell::identity::print;
 use quorate_protocol::access::{AccessChange, Author, Grant, Name, Principal, Proof, Serial, Via};
 use quorate_protocol::command::{
@@ -222,7 +222,7 @@ fn logs(seeds: &Seeds) {
     write(&mut log, &[append(entry_id(3), &[large(4)])]);
     write(&mut log, &[append(entry_id(4), &[large(5)])]);
     write(&mut log, &[LogOp::DurableApplied(entry_id(5)), LogOp::Incarnation(Incarnation(1))]);
-    let keep = Keep { tail_bytes: 0, bytes_max: u64::MAX };
+    let keep = Retention { tail_bytes: 0, bytes_max: u64::MAX };
     log.shorten(Index(4), keep).expect("a valid log");
     write(&mut log, &[append(entry_id(5), &[Entry::barrier(EntryId::new(3, 6))])]);
     write(&mut log, &[LogOp::Rebase(EntryId::new(3, 9))]);

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_ledger::caller::{Done, Strength, Task};
+use quorate_ledger::caller::{CallResult, Strength, Task};
 use quorate_ledger::core::{Effect, Input};
 use quorate_ledger::format::{
     Action, Decided, Failure, Found, Gossip, Hash, Height, LedgerFile, Message, Outcome, PublicKey,
@@ -221,15 +221,15 @@ impl Checks {
         call: u128,
         task: &Task,
         floors: (Revision, Revision),
-        done: &Done,
+        done: &CallResult,
     ) -> Revision {
         let (revision, is_true) = match (task, done) {
             _ if !self.is_on => return Revision(0),
-            (_, Done::Ordered(receipt)) => self.ordered(call, receipt),
-            (Task::Read(txn, _), Done::Found(Found::Read(revision, Ok(result)), _)) => {
+            (_, CallResult::Ordered(receipt)) => self.ordered(call, receipt),
+            (Task::Read(txn, _), CallResult::Found(Found::Read(revision, Ok(result)), _)) => {
                 (Some(*revision), self.model.read(txn, *revision) == Some(Seen::of(result)))
             }
-            (Task::Watch(watch), Done::Found(Found::Changes(changes, up_to), _)) => {
+            (Task::Watch(watch), CallResult::Found(Found::Changes(changes, up_to), _)) => {
                 let got = changes
                     .iter()
                     .map(|it| (it.revision, it.key.clone(), it.item.clone().map(|it| it.value)));
@@ -239,7 +239,7 @@ impl Checks {
                         == Some(got.collect()),
                 )
             }
-            (Task::Watch(watch), Done::Found(Found::Compacted(oldest), _)) => {
+            (Task::Watch(watch), CallResult::Found(Found::Compacted(oldest), _)) => {
                 (None, *oldest > watch.after.revision)
             }
             _ => (None, false),

@@ -1,6 +1,6 @@
 //! The events of a run, and the shells around machines and clients.
 
-use quorate_ledger::caller::{Call, CallError, Done, Task};
+use quorate_ledger::caller::{Call, CallError, CallResult, Task};
 use quorate_ledger::core::{CallId, Effect, Event, Machine};
 use quorate_ledger::format::{Ask, Found, Gossip, Message, PublicKey, Reply, Seat, VoteKind};
 use quorate_protocol::ids::Revision;
@@ -346,7 +346,7 @@ impl World {
         self.wake_caller(at, wake_at);
     }
 
-    fn finish(&mut self, at: usize, ended: Result<Done, CallError>) {
+    fn finish(&mut self, at: usize, ended: Result<CallResult, CallError>) {
         let caller = &mut self.callers[at];
         let Pending { id, task, floors, .. } = caller.pending.take().expect("it has a call");
         self.trace.log(|| {
@@ -369,7 +369,7 @@ impl World {
             Ok(done) => {
                 caller.seen = caller.seen.max(self.checks.answer(id, &task, floors, &done));
                 match done {
-                    Done::Ordered(receipt) => {
+                    CallResult::Ordered(receipt) => {
                         self.figures.acknowledged += 1;
                         self.figures.count(if matches!(task, Task::Read(..)) {
                             "read ordered"
@@ -379,9 +379,11 @@ impl World {
                         caller.last_receipt = Some(receipt);
                         caller.has_allowed = true;
                     }
-                    Done::Found(Found::Changes(_, up_to), _) => caller.watched = up_to,
-                    Done::Found(Found::Compacted(oldest), _) => caller.watched.revision = oldest,
-                    Done::Found(..) => self.figures.reads += 1,
+                    CallResult::Found(Found::Changes(_, up_to), _) => caller.watched = up_to,
+                    CallResult::Found(Found::Compacted(oldest), _) => {
+                        caller.watched.revision = oldest
+                    }
+                    CallResult::Found(..) => self.figures.reads += 1,
                 }
             }
             Err(CallError::Unknown(_) | CallError::Forgotten(_)) => {

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use futures::channel::oneshot;
 use quorate_client::Error;
 use quorate_client::connection::core::{
-    CallId, Config, Core, Effect, Event, Failure, Found, Outcome, Request, RequestId,
+    CallId, Config, Core, Effect, Event, Failure, FindAnswer, Outcome, Request, RequestId,
 };
 use quorate_client::router::{Agreement, Level, Refused};
 use quorate_protocol::access::Principal;
@@ -159,7 +159,7 @@ impl Connection {
         }
     }
 
-    fn find(&self) -> Result<Found, Failure> {
+    fn find(&self) -> Result<FindAnswer, Failure> {
         if !self.world.serves(self.shard) {
             return Err(is_down());
         }
@@ -170,7 +170,7 @@ impl Connection {
             electing: false,
             nodes: vec![node],
         };
-        Ok(Found { cluster: ClusterId(self.shard.0.into()), is_node: true, info })
+        Ok(FindAnswer { cluster: ClusterId(self.shard.0.into()), is_node: true, info })
     }
 
     /// Most calls without a quick answer lose their connection. The others stall. Either way the request travels on.

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use quorate_client::connection::core::{
-    self as connection, Address, CallId, Config, Core, Effect, Failure, Found, RequestId,
+    self as connection, Address, CallId, Config, Core, Effect, Failure, FindAnswer, RequestId,
 };
 use quorate_node::core::event::Event;
 use quorate_node::driver::{self, Input};
@@ -285,12 +285,12 @@ impl World {
         self.client_step(client, event);
     }
 
-    fn found(&self, from: Endpoint, response: Response) -> Result<Found, Failure> {
+    fn found(&self, from: Endpoint, response: Response) -> Result<FindAnswer, Failure> {
         if let Response::Registry(response) = response {
             let RegistryResponse::Coordinator(info) = *response else {
                 return Err(Failure::NotSent("no server leads".to_owned()));
             };
-            return Ok(Found { cluster: CLUSTER, is_node: false, info });
+            return Ok(FindAnswer { cluster: CLUSTER, is_node: false, info });
         }
         let KvResponse::Coordinator(info) = kv_response(response) else {
             unreachable!("a node always says who coordinates")
@@ -299,7 +299,7 @@ impl World {
             Endpoint::Host(host) if self.hosts[&host].node().is_none() => ClusterId::default(),
             _ => CLUSTER,
         };
-        Ok(Found { cluster, is_node: true, info })
+        Ok(FindAnswer { cluster, is_node: true, info })
     }
 
     /// Sometimes tells a node that a change is committed.

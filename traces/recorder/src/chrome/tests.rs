@@ -4,10 +4,10 @@ use tracing_subscriber::Registry;
 use tracing_subscriber::prelude::*;
 
 use super::*;
-use crate::record::{Identity, Options};
+use crate::record::{Options, ProcessIdentity};
 
 fn recorder(dir: &Path) -> Recorder {
-    Recorder::start(dir, "n", Identity::default(), Options::default()).unwrap()
+    Recorder::start(dir, "n", ProcessIdentity::default(), Options::default()).unwrap()
 }
 
 fn entries(file: &Path) -> Vec<serde_json::Value> {

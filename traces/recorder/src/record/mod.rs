@@ -32,7 +32,7 @@ pub use fields::{EVENT_BYTES_MAX, Fields};
 pub use rotation::{Bounds, TraceError};
 pub use time::Time;
 
-pub(crate) use rotation::Parts;
+pub(crate) use rotation::RotatedFiles;
 #[cfg(test)]
 pub(crate) use rotation::file_name;
 
@@ -56,7 +56,7 @@ pub type OnError = Arc<dyn Fn(&str) + Send + Sync>;
 
 /// Describes a process. Every file of its log begins with it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Identity {
+pub struct ProcessIdentity {
     /// What it does: `node`, `server`, `client`.
     pub role: String,
     /// Where others reach it.
@@ -108,11 +108,11 @@ struct State {
     clock: LocalClock,
     /// Events not yet written.
     buffer: Vec<u8>,
-    identity: Identity,
+    identity: ProcessIdentity,
 }
 
 struct Files {
-    parts: Parts,
+    parts: RotatedFiles,
     file: File,
     bytes: u64,
     /// An empty buffer, swapped with the full one so that neither is allocated again.
@@ -133,7 +133,7 @@ impl Recorder {
     pub fn start(
         dir: &Path,
         name: &str,
-        identity: Identity,
+        identity: ProcessIdentity,
         options: Options,
     ) -> Result<Self, TraceError> {
         Self::start_at(dir, name, identity, options, Time::start())
@@ -143,12 +143,12 @@ impl Recorder {
     pub fn start_at(
         dir: &Path,
         name: &str,
-        identity: Identity,
+        identity: ProcessIdentity,
         options: Options,
         time: Time,
     ) -> Result<Self, TraceError> {
         let (host, file) = rotation::claim(dir, name, LOG_EXTENSION)?;
-        let parts = Parts::new(dir, &host, LOG_EXTENSION, options.bounds);
+        let parts = RotatedFiles::new(dir, &host, LOG_EXTENSION, options.bounds);
         let recorder = Self(Arc::new(Shared {
             host: host.clone(),
             level: options.level,

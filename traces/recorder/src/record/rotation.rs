@@ -88,7 +88,7 @@ pub(crate) fn file_name(host: &str, part: u32, extension: &str) -> String {
 }
 
 /// The log files or the span files of a process.
-pub(crate) struct Parts {
+pub(crate) struct RotatedFiles {
     dir: PathBuf,
     host: Host,
     extension: &'static str,
@@ -97,7 +97,7 @@ pub(crate) struct Parts {
     part: u32,
 }
 
-impl Parts {
+impl RotatedFiles {
     /// The first file must exist already.
     pub(crate) fn new(dir: &Path, host: &Host, extension: &'static str, bounds: Bounds) -> Self {
         Self { dir: dir.to_owned(), host: host.clone(), extension, bounds, part: 1 }
@@ -155,7 +155,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (host, _) = claim(dir.path(), "n", "govec").unwrap();
         let bounds = Bounds { part_bytes: 1, parts: 2 };
-        let mut parts = Parts::new(dir.path(), &host, "govec", bounds);
+        let mut parts = RotatedFiles::new(dir.path(), &host, "govec", bounds);
         for _ in 0..3 {
             parts.rotate().unwrap();
         }

@@ -6,7 +6,7 @@ use super::*;
 use crate::clock::VectorClock;
 
 fn start(dir: &Path, name: &str, options: Options) -> Recorder {
-    let identity = Identity { role: "node".to_owned(), ..Identity::default() };
+    let identity = ProcessIdentity { role: "node".to_owned(), ..ProcessIdentity::default() };
     Recorder::start(dir, name, identity, options).unwrap()
 }
 
@@ -61,7 +61,7 @@ fn a_request_and_its_answer_are_four_events() {
 fn every_event_has_its_time() {
     let dir = tempfile::tempdir().unwrap();
     let now = Arc::new(std::sync::atomic::AtomicU64::new(7));
-    let identity = Identity::default();
+    let identity = ProcessIdentity::default();
     let options = Options::default();
     let time = Time::simulated(&now);
     let recorder = Recorder::start_at(dir.path(), "n", identity, options, time).unwrap();
@@ -149,7 +149,7 @@ fn a_directory_that_cannot_be_created_is_named() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("file"), "").unwrap();
     let below = dir.path().join("file/traces");
-    let started = Recorder::start(&below, "n", Identity::default(), Options::default());
+    let started = Recorder::start(&below, "n", ProcessIdentity::default(), Options::default());
     let text = started.err().unwrap().to_string();
     assert!(text.contains("file/traces") && text.contains("may write to"), "{text}");
 }

@@ -207,7 +207,7 @@ fn spans_that_were_recorded_are_merged() {
     let recorder = quorate_traces::Recorder::start(
         dir.path(),
         "n",
-        quorate_traces::Identity::default(),
+        quorate_traces::ProcessIdentity::default(),
         quorate_traces::Options::default(),
     );
     let recorder = recorder.unwrap();

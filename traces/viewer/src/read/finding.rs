@@ -60,12 +60,12 @@ impl fmt::Display for Finding {
 
 /// How many events or lines have a problem, and the number of the first.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Tally {
+pub(crate) struct FindingCount {
     pub(crate) total: usize,
     pub(crate) first: u64,
 }
 
-impl Tally {
+impl FindingCount {
     pub(crate) fn add(&mut self, number: u64) {
         if self.total == 0 {
             self.first = number;

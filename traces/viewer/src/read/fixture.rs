@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_traces::level::Level;
-use quorate_traces::record::{Bounds, Fields, Identity, Options, Recorder, Time};
+use quorate_traces::record::{Bounds, Fields, Options, ProcessIdentity, Recorder, Time};
 use quorate_traces::stamp::Stamp;
 
 /// The time at which every scene begins.
@@ -33,7 +33,7 @@ impl Scene {
     /// [`Scene::end`] to give it its own machine.
     pub(crate) fn add(&mut self, name: &'static str, role: &str, ahead: i64) -> &mut Self {
         let time = Arc::new(AtomicU64::new(self.now_ns.saturating_add_signed(ahead)));
-        let identity = Identity {
+        let identity = ProcessIdentity {
             role: role.to_owned(),
             address: (role != "client").then(|| format!("{name}:4747")),
             cluster: Some("c0ffee".to_owned()),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::finding::{Finding, FindingKind, Tally, plural, plural_are};
+use super::finding::{Finding, FindingCount, FindingKind, plural, plural_are};
 use super::interner::Symbol;
 use super::load::{LogData, Segment};
 use super::{Alignment, Limits, Process, TRACE_NS_MAX, Trace};
@@ -100,7 +100,7 @@ impl Trace {
         let process = u32::try_from(self.processes.len()).expect("logs are limited");
         let start = self.events.len();
         let mut copies = 0;
-        let mut misplaced = Tally::default();
+        let mut misplaced = FindingCount::default();
         let mut missing = 0u64;
         let mut first_gap = None;
         for mut event in segments.into_iter().flat_map(|segment| segment.events) {
@@ -162,7 +162,7 @@ impl Trace {
         let mut times: Vec<u64> = self.events[start..].iter().map(|event| event.unix_ns).collect();
         let middle = times.len() / 2;
         let median = *times.select_nth_unstable(middle).1;
-        let mut wrong = Tally::default();
+        let mut wrong = FindingCount::default();
         let mut last = None;
         for event in &mut self.events[start..] {
             if event.unix_ns.abs_diff(median) > TRACE_NS_MAX {
@@ -264,7 +264,7 @@ impl Trace {
         }
         let mut missing: BTreeMap<Symbol, usize> = BTreeMap::new();
         let mut lost_tails: BTreeMap<usize, (usize, u64)> = BTreeMap::new();
-        let mut impossible: BTreeMap<usize, Tally> = BTreeMap::new();
+        let mut impossible: BTreeMap<usize, FindingCount> = BTreeMap::new();
         for index in 0..self.events.len() {
             let event = &self.events[index];
             let Some(host) = event.from_host else { continue };

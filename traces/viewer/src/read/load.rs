@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
-use super::finding::{Finding, FindingKind, Tally, plural, plural_are};
+use super::finding::{Finding, FindingCount, FindingKind, plural, plural_are};
 use super::interner::{Interner, Symbol};
 use super::line::{self, FieldIter, Header};
 use super::{Event, Limits, NO_EVENT};
@@ -189,7 +189,7 @@ struct LogReader<'a> {
     clocks: Vec<Vec<(Symbol, u64)>>,
     /// The number of the current line.
     line: u64,
-    bad_lines: Tally,
+    bad_lines: FindingCount,
     /// How many events have only their first line.
     clock_only: usize,
     torn: bool,
@@ -203,7 +203,7 @@ impl<'a> LogReader<'a> {
             segments: Vec::new(),
             clocks: Vec::new(),
             line: 0,
-            bad_lines: Tally::default(),
+            bad_lines: FindingCount::default(),
             clock_only: 0,
             torn: false,
         }

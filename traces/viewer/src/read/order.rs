@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
-use super::finding::{Finding, FindingKind, Tally, duration, plural};
+use super::finding::{Finding, FindingCount, FindingKind, duration, plural};
 use super::interner::Symbol;
 use super::{NO_EVENT, Trace};
 use quorate_traces::clock::CLOCK_HOSTS_MAX;
@@ -80,7 +80,7 @@ struct Sorter<'a> {
     /// The moves to report, by process.
     moved: BTreeMap<u32, Moved>,
     /// The receipts of each process that were detached from their sends to break a cycle.
-    detached: BTreeMap<u32, Tally>,
+    detached: BTreeMap<u32, FindingCount>,
 }
 
 impl<'a> Sorter<'a> {
@@ -184,8 +184,8 @@ fn verify(trace: &mut Trace) {
     }
     // For each send: how many receipts are left, and its clock.
     let mut in_flight: BTreeMap<u32, (u32, BTreeMap<Symbol, u64>)> = BTreeMap::new();
-    let mut backwards: BTreeMap<u32, Tally> = BTreeMap::new();
-    let mut incomplete: BTreeMap<u32, Tally> = BTreeMap::new();
+    let mut backwards: BTreeMap<u32, FindingCount> = BTreeMap::new();
+    let mut incomplete: BTreeMap<u32, FindingCount> = BTreeMap::new();
     for &index in &trace.order {
         let event = &trace.events[index as usize];
         let clock = &mut clocks[event.process as usize];

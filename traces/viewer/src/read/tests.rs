@@ -177,10 +177,10 @@ fn causes_are_inferred_through_a_missing_process() {
 
 #[test]
 fn rotated_logs_keep_the_identity_of_their_process() {
-    use quorate_traces::{Bounds, Identity, Options, Recorder};
+    use quorate_traces::{Bounds, Options, ProcessIdentity, Recorder};
     let dir = tempfile::tempdir().unwrap();
     let bounds = Bounds { part_bytes: 2000, parts: 3 };
-    let identity = Identity { role: "node".to_owned(), ..Identity::default() };
+    let identity = ProcessIdentity { role: "node".to_owned(), ..ProcessIdentity::default() };
     let options = Options { bounds, ..Options::default() };
     let recorder = Recorder::start(dir.path(), "n", identity, options).unwrap();
     recorder.record_identity(Some("n7"), "c1");

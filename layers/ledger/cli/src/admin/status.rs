@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_ledger::client::{Sighting, Survey};
+use quorate_ledger::client::{LedgerSurvey, SurveyedMachine};
 use quorate_ledger::format::{Evidence, Height, Status};
 use quorate_ledger::{Ledger, PublicKey};
 use serde::Serialize;
@@ -79,7 +79,11 @@ async fn show(ledger: &Ledger, timeout: Duration, format: Format) -> Result<(), 
 }
 
 /// One word for programs, and the rest for people.
-fn state(survey: &Survey, machine: &Sighting, height: Height) -> (&'static str, String) {
+fn state(
+    survey: &LedgerSurvey,
+    machine: &SurveyedMachine,
+    height: Height,
+) -> (&'static str, String) {
     match (survey.evidence.get(&machine.member.key), machine.differs, &machine.status) {
         (Some(evidence), ..) => ("lied", format!("there is proof that it has {evidence}")),
         (_, Some(how), _) => ("differs", how.to_owned()),
@@ -105,7 +109,7 @@ fn state(survey: &Survey, machine: &Sighting, height: Height) -> (&'static str, 
     }
 }
 
-fn to_text(survey: &Survey, states: &[(&str, String)], given: u32) -> String {
+fn to_text(survey: &LedgerSurvey, states: &[(&str, String)], given: u32) -> String {
     let file = &survey.file;
     let name = file.name();
     let fingerprint = file.fingerprint();
@@ -129,7 +133,7 @@ fn to_text(survey: &Survey, states: &[(&str, String)], given: u32) -> String {
         text += &format!("your file is number {given}; run `quorate ledger update`\n");
     }
     let mut rows = vec![["MACHINE", "ADDRESS", "KEY", "BLOCK", "STATE"].map(str::to_owned)];
-    for (Sighting { seat, member, status, .. }, (word, detail)) in
+    for (SurveyedMachine { seat, member, status, .. }, (word, detail)) in
         survey.machines.iter().zip(states)
     {
         let block = status.as_ref().map_or("-".to_owned(), |it| it.height.to_string());
@@ -173,12 +177,12 @@ struct StatusJson<'a> {
 }
 
 fn status_json<'a>(
-    survey: &'a Survey,
+    survey: &'a LedgerSurvey,
     states: &'a [(&str, String)],
     serves: bool,
 ) -> StatusJson<'a> {
     let machines = survey.machines.iter().zip(states).map(|(sighting, (state, detail))| {
-        let Sighting { seat, member, status, .. } = sighting;
+        let SurveyedMachine { seat, member, status, .. } = sighting;
         let status = status.as_ref().ok();
         MachineJson {
             machine: seat.to_string(),

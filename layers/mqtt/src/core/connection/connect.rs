@@ -15,7 +15,7 @@ use super::{Connection, Pending, Phase};
 use crate::core::counts::Dropped;
 use crate::core::io::{Caller, Effect, Failure, PACKET_BYTES_MAX, Request};
 use crate::core::message::{Content, Meta, Properties};
-use crate::core::records::{self, End, Online, Part, Progress, SessionRecord, Will};
+use crate::core::records::{self, End, Online, Progress, SessionPart, SessionRecord, Will};
 use crate::core::shared::Shared;
 use crate::core::topic;
 
@@ -27,7 +27,7 @@ pub const RECEIVE_MAX: NonZeroU16 = NonZeroU16::new(512).expect("it is not zero"
 
 /// What the CONNECT has asked for.
 #[derive(Debug)]
-pub(super) struct Terms {
+pub(super) struct ConnectTerms {
     address: SocketAddr,
     has_assigned_id: bool,
     is_clean: bool,
@@ -42,7 +42,7 @@ pub(super) struct Terms {
     pub(super) share: Option<Held>,
 }
 
-impl Terms {
+impl ConnectTerms {
     /// # Errors
     /// If the CONNECT cannot be accepted.
     pub(super) fn of(connect: Connect, address: SocketAddr, link: &Link) -> Result<Self, Reason> {
@@ -131,7 +131,8 @@ impl Connection {
 
         let online =
             Online { node: shared.node, connection: self.link.id.0, address: self.terms.address };
-        let mut then = vec![records::put_leased(id.key(&Part::Online), &online, shared.lease)];
+        let mut then =
+            vec![records::put_leased(id.key(&SessionPart::Online), &online, shared.lease)];
         let is_delayed = old.is_some_and(|old| old.record.will_at().is_none_or(|at| at > now));
         let seen = old.map_or(Revision(0), |old| old.revision);
         let is_cancelled = is_resumed && is_delayed;
@@ -142,10 +143,10 @@ impl Connection {
             will.content.publish(mirror.prefix(), now, &mut then);
         }
         let first_stale = match self.terms.record(is_stored, End::NotYet) {
-            None => Part::Record,
+            None => SessionPart::Record,
             Some(record) => {
-                then.push(records::put(id.key(&Part::Record), &record));
-                if is_stored { Part::Subscription("") } else { Part::Progress }
+                then.push(records::put(id.key(&SessionPart::Record), &record));
+                if is_stored { SessionPart::Subscription("") } else { SessionPart::Progress }
             }
         };
         if old.is_some() && !is_resumed {
@@ -153,11 +154,11 @@ impl Connection {
         }
         if is_stored && !is_resumed {
             let progress = Progress { position: mirror.log.last(), ..Progress::default() };
-            then.push(records::put(id.key(&Part::Progress), &progress));
+            then.push(records::put(id.key(&SessionPart::Progress), &progress));
         }
 
         let txn = Txn {
-            compares: vec![records::unchanged(id.key(&Part::Record), seen)],
+            compares: vec![records::unchanged(id.key(&SessionPart::Record), seen)],
             ..Txn::of(then)
         };
         let request = Request::Change {
@@ -255,14 +256,14 @@ impl Connection {
     /// Notes that the connection has ended. The router does the rest. It needs no rights: the login may have ended.
     pub(super) fn end(&mut self, shared: &mut Shared) {
         let id = self.link.session.clone();
-        let mut then = vec![records::delete(Range::Key(id.key(&Part::Online)))];
+        let mut then = vec![records::delete(Range::Key(id.key(&SessionPart::Online)))];
         let is_kept = self.outbound.is_stored() && self.terms.expiry_s > 0;
         match self.terms.record(is_kept, End::Now) {
-            Some(record) => then.push(records::put(id.key(&Part::Record), &record)),
+            Some(record) => then.push(records::put(id.key(&SessionPart::Record), &record)),
             None if self.outbound.is_stored() => {
-                then.push(records::delete(id.keys_from(&Part::Record)));
+                then.push(records::delete(id.keys_from(&SessionPart::Record)));
             }
-            None => then.push(records::delete(Range::Key(id.key(&Part::Record)))),
+            None => then.push(records::delete(Range::Key(id.key(&SessionPart::Record)))),
         }
         if is_kept && !self.is_in_doubt {
             then.push(self.put_progress(self.inbound.received.iter().copied().collect(), shared));

@@ -27,7 +27,7 @@ use quorate_protocol::ids::Revision;
 use quorate_protocol::time::{Millis, Moment};
 use rmqtt_codec::v5::{ConnectAckReason, Disconnect, DisconnectReasonCode as Reason, Packet};
 
-use self::connect::Terms;
+use self::connect::ConnectTerms;
 pub use self::connect::{RECEIVE_MAX, refusal};
 use self::inbound::{Inbound, QueuedPacket};
 use self::link::Link;
@@ -37,13 +37,13 @@ use self::subscribe::{Subscribing, Unsubscribing};
 use super::counts::Dropped;
 use super::io::{Caller, ConnectionId, Failure, Hello, Reply, Request};
 use super::message::Message;
-use super::records::{self, Part, Progress, SessionId};
+use super::records::{self, Progress, SessionId, SessionPart};
 use super::shared::Shared;
 
 #[derive(Debug)]
 pub(crate) struct Connection {
     link: Link,
-    terms: Terms,
+    terms: ConnectTerms,
     phase: Phase,
     /// The revision of its CONNECT.
     generation: Revision,
@@ -105,7 +105,7 @@ impl Connection {
         let link = Link::new(id, session, who, version, connect.max_packet_size);
         Ok(Self {
             outbound: Outbound::new(&link, connect.receive_max, shared),
-            terms: Terms::of(connect, address, &link)?,
+            terms: ConnectTerms::of(connect, address, &link)?,
             link,
             phase: Phase::Queued,
             generation: Revision(0),
@@ -407,14 +407,14 @@ impl Connection {
 
     fn fenced(&self, operations: Vec<Operation>) -> Txn {
         let compares =
-            vec![records::unchanged(self.link.session.key(&Part::Online), self.generation)];
+            vec![records::unchanged(self.link.session.key(&SessionPart::Online), self.generation)];
         Txn { compares, ..Txn::of(operations) }
     }
 
     /// The operation that stores the progress. The transaction with it must be the next one.
     fn put_progress(&mut self, received: Vec<NonZeroU16>, shared: &Shared) -> Operation {
         let progress = Progress { received, ..self.outbound.begin_storing(shared) };
-        records::put(self.link.session.key(&Part::Progress), &progress)
+        records::put(self.link.session.key(&SessionPart::Progress), &progress)
     }
 
     /// Takes its filters out of the index.

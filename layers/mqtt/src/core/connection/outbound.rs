@@ -24,7 +24,7 @@ use crate::core::message::{Message, Properties};
 use crate::core::mirror::MqttSession;
 use crate::core::records::{Progress, Sent};
 use crate::core::shared::Shared;
-use crate::core::subscriptions::{Subscription, Subscriptions, Terms};
+use crate::core::subscriptions::{DeliveryTerms, Subscription, Subscriptions};
 use crate::core::topic;
 
 /// How long a new position waits to be stored. What was acknowledged in that time comes again if the gateway dies.
@@ -178,7 +178,7 @@ impl Outbound {
     }
 
     /// `None` if the message is not for this session, or comes through the log.
-    fn terms_from_feed(&self, message: &Message) -> Option<Terms> {
+    fn terms_from_feed(&self, message: &Message) -> Option<DeliveryTerms> {
         let terms = self.subscriptions.terms(message, self.own)?;
         (!self.is_stored() || terms.qos == QoS::AtMostOnce).then_some(terms)
     }
@@ -297,9 +297,12 @@ impl Outbound {
                 .filter(|it| it.qos != QoS::AtMostOnce)?;
             match resumed {
                 Some(Sent { is_received: true, .. }) => None,
-                Some(_) => {
-                    packet_of(&message, Terms { qos: QoS::ExactlyOnce, ..terms }, link, shared)
-                }
+                Some(_) => packet_of(
+                    &message,
+                    DeliveryTerms { qos: QoS::ExactlyOnce, ..terms },
+                    link,
+                    shared,
+                ),
                 None => packet_of(&message, terms, link, shared),
             }
         });
@@ -354,7 +357,7 @@ impl Outbound {
         if qos != QoS::AtMostOnce && !self.window.has_room() {
             return SendOutcome::Blocked;
         }
-        let terms = Terms { qos, retain: true, ids: subscription.id.into_iter().collect() };
+        let terms = DeliveryTerms { qos, retain: true, ids: subscription.id.into_iter().collect() };
         if let Some(publish) = packet_of(message, terms, link, shared) {
             self.send(publish, None, link, shared);
         }
@@ -472,7 +475,7 @@ fn release(id: NonZeroU16) -> Packet {
 /// The packet for a message, without its id. `None` if the user may not read it, it has expired, or it is too long.
 fn packet_of(
     message: &Arc<Message>,
-    terms: Terms,
+    terms: DeliveryTerms,
     link: &Link,
     shared: &mut Shared,
 ) -> Option<Publish> {

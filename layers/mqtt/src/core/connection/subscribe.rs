@@ -18,7 +18,7 @@ use rmqtt_codec::v5::{
 use super::inbound::QueuedPacket;
 use super::{Connection, Pending};
 use crate::core::io::{Caller, Request};
-use crate::core::records::{self, Part};
+use crate::core::records::{self, SessionPart};
 use crate::core::shared::Shared;
 use crate::core::subscriptions::{Shape, Subscription, Subscriptions, shape_of};
 use crate::core::topic;
@@ -103,7 +103,7 @@ impl Connection {
             return shared.call(Caller::Connection(self.link.id), Request::Revision);
         }
         let put = |(filter, it): (&Arc<str>, _)| {
-            records::put(self.link.session.key(&Part::Subscription(filter)), it)
+            records::put(self.link.session.key(&SessionPart::Subscription(filter)), it)
         };
         let operations = subscribing.granted.iter().map(put).collect();
         let needs_room = count > self.outbound.subscriptions.len();
@@ -203,8 +203,9 @@ impl Connection {
         if !self.outbound.is_stored() || unsubscribing.removed.is_empty() {
             return self.unsubscribed(unsubscribing, shared);
         }
-        let key =
-            |filter: &Arc<str>| Range::Key(self.link.session.key(&Part::Subscription(filter)));
+        let key = |filter: &Arc<str>| {
+            Range::Key(self.link.session.key(&SessionPart::Subscription(filter)))
+        };
         let operations = unsubscribing.removed.iter().map(key).map(records::delete).collect();
         self.change(Pending::Unsubscribe(unsubscribing), operations, false, shared);
     }

@@ -4,7 +4,7 @@ use quorate_protocol::command::KeyChange;
 use quorate_protocol::exact;
 use rmqtt_codec::v5::Packet;
 
-use crate::core::records::{Head, Meaning, Part, Progress, Sent, SessionRecord};
+use crate::core::records::{Head, ParsedKey, Progress, Sent, SessionPart, SessionRecord};
 
 pub(super) fn packet(packet: &Packet) -> String {
     let ack = |name, id, code: u8, reason: String| match code {
@@ -39,29 +39,29 @@ pub(super) fn packet(packet: &Packet) -> String {
 /// `None` for a head that reports no loss: nearly every transaction of the router has one.
 pub(super) fn change(change: &KeyChange) -> Option<String> {
     let bytes = change.item.as_ref().map(|item| item.value.as_bytes());
-    let (name, detail) = match Meaning::of(&change.key) {
+    let (name, detail) = match ParsedKey::of(&change.key) {
         None => {
             let verb = if change.is_event { "event" } else { "put" };
             let key = String::from_utf8_lossy(change.key.as_bytes());
             let name = if bytes.is_some() { format!("{verb} {key}") } else { key.into_owned() };
             (name, bytes.map(|bytes| format!(" {}", value(bytes))))
         }
-        Some(Meaning::Head) => {
+        Some(ParsedKey::Head) => {
             let Head { cut, cut_through, gaps, .. } = exact::decode(bytes?)?;
             let text = format!("head cut={cut} cut_through={cut_through} gaps={gaps}");
             return (cut + gaps > 0).then_some(text);
         }
-        Some(Meaning::Prefix) => return None,
-        Some(Meaning::Router) => ("router".to_owned(), None),
-        Some(Meaning::Logged(number)) => (format!("log {number}"), None),
-        Some(Meaning::Session(id, part)) => {
+        Some(ParsedKey::Prefix) => return None,
+        Some(ParsedKey::Router) => ("router".to_owned(), None),
+        Some(ParsedKey::Logged(number)) => (format!("log {number}"), None),
+        Some(ParsedKey::Session(id, part)) => {
             let id = format!("{id:?}");
             let id = id.trim_start_matches('/');
             match part {
-                Part::Online => (format!("online {id}"), None),
-                Part::Record => (format!("record {id}"), bytes.and_then(record)),
-                Part::Progress => (format!("progress {id}"), bytes.and_then(progress)),
-                Part::Subscription(filter) => (format!("subscription {id} {filter}"), None),
+                SessionPart::Online => (format!("online {id}"), None),
+                SessionPart::Record => (format!("record {id}"), bytes.and_then(record)),
+                SessionPart::Progress => (format!("progress {id}"), bytes.and_then(progress)),
+                SessionPart::Subscription(filter) => (format!("subscription {id} {filter}"), None),
             }
         }
     };

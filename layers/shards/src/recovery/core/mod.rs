@@ -80,7 +80,7 @@ enum Job {
 }
 
 /// What a job has found out.
-enum Done {
+enum JobResult {
     Nothing,
     Finished(AttemptId),
     Synced(ShardId, EntryId, Revision),
@@ -129,12 +129,12 @@ pub async fn run(host: &impl Host) -> Infallible {
 }
 
 impl Planner {
-    fn ended(&mut self, (id, done): (JobId, Done), now: Moment) {
+    fn ended(&mut self, (id, done): (JobId, JobResult), now: Moment) {
         self.running.remove(&id);
         match done {
-            Done::Nothing => {}
-            Done::Finished(attempt) => drop(self.finished.insert(attempt)),
-            Done::Synced(shard, map, users_at) => {
+            JobResult::Nothing => {}
+            JobResult::Finished(attempt) => drop(self.finished.insert(attempt)),
+            JobResult::Synced(shard, map, users_at) => {
                 self.synced.insert(shard, (map, users_at, now));
             }
         }
@@ -201,7 +201,7 @@ impl Planner {
     }
 }
 
-async fn work(host: &impl Host, me: ShardId, job: Job) -> Done {
+async fn work(host: &impl Host, me: ShardId, job: Job) -> JobResult {
     let (name, outcome) = match job {
         Job::Finish(decision) => ("finish a transaction", finish(host, decision).await),
         Job::Resolve(attempt, has_home) => {
@@ -209,13 +209,13 @@ async fn work(host: &impl Host, me: ShardId, job: Job) -> Done {
         }
         Job::Forget(attempts) => {
             let sent = host.send(me, ShardCommand::Forget { attempts }).await;
-            ("forget transactions", sent.map(|_| Done::Nothing))
+            ("forget transactions", sent.map(|_| JobResult::Nothing))
         }
         Job::Move(map) => ("move a range", move_range(host, me, &map).await),
         Job::Claim(claim) => {
             let sent = host.send(ShardId::FIRST, claim).await;
             host.sleep(PAUSE).await;
-            ("change the map", sent.map(|_| Done::Nothing))
+            ("change the map", sent.map(|_| JobResult::Nothing))
         }
         Job::Sync(shard, map, users_after) => {
             ("copy the map", sync(host, shard, map, users_after).await)
@@ -226,12 +226,15 @@ async fn work(host: &impl Host, me: ShardId, job: Job) -> Done {
         Err(error) => {
             host.note_failure(name, &error);
             host.sleep(PAUSE).await;
-            Done::Nothing
+            JobResult::Nothing
         }
     }
 }
 
-async fn finish(host: &impl Host, Decision { attempt, others }: Decision) -> Result<Done, Error> {
+async fn finish(
+    host: &impl Host,
+    Decision { attempt, others }: Decision,
+) -> Result<JobResult, Error> {
     let sends = others
         .iter()
         .map(|shard| host.send(*shard, ShardCommand::Finish { attempt, commit: true }));
@@ -242,7 +245,7 @@ async fn finish(host: &impl Host, Decision { attempt, others }: Decision) -> Res
             Err(error) => return Err(error),
         }
     }
-    Ok(Done::Finished(attempt))
+    Ok(JobResult::Finished(attempt))
 }
 
 async fn resolve(
@@ -250,7 +253,7 @@ async fn resolve(
     me: ShardId,
     attempt: Attempt,
     has_home: bool,
-) -> Result<Done, Error> {
+) -> Result<JobResult, Error> {
     // A home leaves the map only without decisions.
     let commit = has_home
         && match host.send(attempt.home, ShardCommand::Resolve { attempt }).await? {
@@ -258,7 +261,7 @@ async fn resolve(
             _ => return Err(mismatch()),
         };
     host.send(me, ShardCommand::Finish { attempt: attempt.id, commit }).await?;
-    Ok(Done::Nothing)
+    Ok(JobResult::Nothing)
 }
 
 async fn sync(
@@ -266,7 +269,7 @@ async fn sync(
     you: ShardId,
     map: ShardMap,
     users_after: Option<Revision>,
-) -> Result<Done, Error> {
+) -> Result<JobResult, Error> {
     let users = match users_after {
         None => None,
         Some(after) => {
@@ -279,14 +282,14 @@ async fn sync(
     };
     match host.send(you, ShardCommand::Sync { you, map, users }).await? {
         Answer::Shard(ShardAnswer::Synced { map, users_at }) => {
-            Ok(Done::Synced(you, map, users_at))
+            Ok(JobResult::Synced(you, map, users_at))
         }
         _ => Err(mismatch()),
     }
 }
 
 /// Moves slice after slice, until nothing is left or a step fails.
-async fn move_range(host: &impl Host, me: ShardId, map: &ShardMap) -> Result<Done, Error> {
+async fn move_range(host: &impl Host, me: ShardId, map: &ShardMap) -> Result<JobResult, Error> {
     // Our map may be older than an order, so only a number that it has issued can have been removed.
     let is_removed = |shard: ShardId| shard <= map.last && !map.shards.contains_key(&shard);
     loop {
@@ -296,7 +299,7 @@ async fn move_range(host: &impl Host, me: ShardId, map: &ShardMap) -> Result<Don
         let cancel =
             |number, why: String| ShardCommand::Cancel { number: Some(number), why: Some(why) };
         let own = match next {
-            NextStep::Nothing => return Ok(Done::Nothing),
+            NextStep::Nothing => return Ok(JobResult::Nothing),
             NextStep::Impossible(number, why) => cancel(number, why.to_string()),
             NextStep::Give(plan) if is_removed(plan.to) => {
                 cancel(plan.number, ShardError::NoShard(plan.to).to_string())

@@ -72,7 +72,7 @@ async fn run(args: Spool) -> Result<Code, Failure> {
     let publisher =
         Publisher::new(shared.clone(), identity, position_key, cluster.clone(), args.timeout)?;
     let mut hooks = Hooks::new(args.on_online.clone(), args.on_offline.clone(), args.offline_after);
-    let run = Run {
+    let run = SpoolRun {
         shared,
         served: Notify::new(),
         has_input_ended: Cell::new(false),
@@ -97,7 +97,7 @@ async fn run(args: Spool) -> Result<Code, Failure> {
 }
 
 /// What the tasks of a running spool share.
-struct Run {
+struct SpoolRun {
     shared: Arc<Shared>,
     /// The cluster has served the spool.
     served: Notify,
@@ -109,7 +109,7 @@ struct Run {
     last_reason: Cell<Option<String>>,
 }
 
-impl Run {
+impl SpoolRun {
     /// Reads the input to its end. Returns only if `--wait` is over after that.
     async fn read(&self, args: &Spool, cluster: &ClusterTarget) -> Failure {
         let (sender, ended) = oneshot::channel();

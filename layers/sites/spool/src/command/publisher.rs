@@ -60,13 +60,13 @@ impl From<Failure> for Setback {
 
 /// The value of the position key: `IDLnumberCsum`. It has only letters and digits, as a cluster's pattern may demand.
 #[derive(Debug, PartialEq, Eq)]
-struct Position {
+struct PublishedPosition {
     id: String,
     number: u64,
     sum: u32,
 }
 
-impl Position {
+impl PublishedPosition {
     fn parse(value: &Value) -> Option<Self> {
         let (id, rest) = std::str::from_utf8(value.as_bytes()).ok()?.split_once('L')?;
         let (number, sum) = rest.split_once('C')?;
@@ -75,7 +75,7 @@ impl Position {
     }
 }
 
-impl fmt::Display for Position {
+impl fmt::Display for PublishedPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}L{}C{:08x}", self.id, self.number, self.sum)
     }
@@ -194,7 +194,8 @@ impl Publisher {
         to: Mark,
     ) -> Result<Option<Value>, Error> {
         let key = self.position_key.as_str();
-        let position = Position { id: self.identity.id.clone(), number: to.number, sum: to.sum };
+        let position =
+            PublishedPosition { id: self.identity.id.clone(), number: to.number, sum: to.sum };
         let position = Value::from(position.to_string());
         let events = lines.iter().map(|line| {
             Operation::Publish(Publish {
@@ -231,7 +232,7 @@ impl Publisher {
             self.follow(0, Mark::default().sum).await?;
             return Ok(Target::Created(Revision(0)));
         };
-        match Position::parse(&value) {
+        match PublishedPosition::parse(&value) {
             Some(position) if position.id == self.identity.id => {
                 self.follow(position.number, position.sum).await?;
                 Ok(Target::Value(value))
@@ -304,11 +305,11 @@ mod tests {
 
     #[test]
     fn a_position_has_a_fixed_form() {
-        let position = Position { id: "00c0ffee".to_owned(), number: 17, sum: 0xabc };
+        let position = PublishedPosition { id: "00c0ffee".to_owned(), number: 17, sum: 0xabc };
         assert_eq!(position.to_string(), "00c0ffeeL17C00000abc");
-        assert_eq!(Position::parse(&position.to_string().into()), Some(position));
+        assert_eq!(PublishedPosition::parse(&position.to_string().into()), Some(position));
         for other in ["", "21.5", "aLCb", "aL1C"] {
-            assert_eq!(Position::parse(&other.into()), None, "{other}");
+            assert_eq!(PublishedPosition::parse(&other.into()), None, "{other}");
         }
     }
 }

@@ -17,7 +17,7 @@ use quorate_cli_common::output::{json_line, print_data, table};
 const ATTEMPTS_MAX: usize = 10;
 
 #[derive(Default)]
-struct Contents {
+struct SpoolContents {
     last: Mark,
     waiting: u64,
     oldest: Option<Mark>,
@@ -38,7 +38,7 @@ pub(super) fn status(dir: &Path, format: Format) -> Result<(), Failure> {
     let Identity { id, key, .. } = Identity::read(dir).map_err(Failure::usage)?;
     let contents =
         (1..ATTEMPTS_MAX).find_map(|_| contents(dir).ok()).map_or_else(|| contents(dir), Ok);
-    let Contents { last, waiting, oldest, bytes } = contents.map_err(disk_failure(dir))?;
+    let SpoolContents { last, waiting, oldest, bytes } = contents.map_err(disk_failure(dir))?;
     let oldest = oldest.map(|mark| utc_micros(mark.time_us));
     if format == Format::Json {
         let json = StatusJson { key, id, read: last.number, waiting, oldest, bytes };
@@ -55,13 +55,13 @@ pub(super) fn status(dir: &Path, format: Format) -> Result<(), Failure> {
     print_data(table(&rows.map(|(name, value)| [name.to_owned(), value])))
 }
 
-fn contents(dir: &Path) -> io::Result<Contents> {
+fn contents(dir: &Path) -> io::Result<SpoolContents> {
     let done = files::read_done(dir).number;
     let mut segments = Vec::new();
     for path in files::segment_paths(dir)? {
         segments.extend(Segment::open(&path)?);
     }
-    let Some(newest) = segments.last() else { return Ok(Contents::default()) };
+    let Some(newest) = segments.last() else { return Ok(SpoolContents::default()) };
     let last = newest.seek(u64::MAX)?.mark;
     let done = done.max(segments[0].before.number);
     let oldest = match segments.iter().rfind(|segment| segment.before.number <= done) {
@@ -69,5 +69,5 @@ fn contents(dir: &Path) -> io::Result<Contents> {
         _ => None,
     };
     let bytes = segments.iter().map(|segment| segment.bytes).sum();
-    Ok(Contents { last, waiting: last.number.saturating_sub(done), oldest, bytes })
+    Ok(SpoolContents { last, waiting: last.number.saturating_sub(done), oldest, bytes })
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_mqtt::core::message::Meta;
-use quorate_mqtt::core::records::{Meaning, Online, Part};
+use quorate_mqtt::core::records::{Online, ParsedKey, SessionPart};
 use quorate_mqtt::core::topic;
 use quorate_protocol::command::KeyChange;
 use quorate_protocol::exact;
@@ -111,7 +111,7 @@ impl History {
 
     /// Returns the name of the message, if the change is one that has a name.
     pub(super) fn note_change(&mut self, change: &KeyChange, by_lease: bool) -> Option<String> {
-        if let Some(Meaning::Session(id, Part::Online)) = Meaning::of(&change.key) {
+        if let Some(ParsedKey::Session(id, SessionPart::Online)) = ParsedKey::of(&change.key) {
             let device = id.client_id()[1..].parse().expect("a client id is a letter and a number");
             self.note_online(device, change, by_lease);
         }

@@ -1,6 +1,6 @@
 //! The shell of a broker: its lease, its calls and its feed.
 
-use quorate_mqtt::core::records::{Head, Meaning, Part, Progress};
+use quorate_mqtt::core::records::{Head, ParsedKey, Progress, SessionPart};
 use quorate_mqtt::core::{
     Broker, Call, Caller, Clock, Counts, Effect, Failure, Gauges, Input, Mirror, Request,
 };
@@ -222,13 +222,13 @@ impl World {
 
 /// A change, for the trace.
 pub(super) fn describe(change: &KeyChange) -> String {
-    let meaning = Meaning::of(&change.key);
+    let meaning = ParsedKey::of(&change.key);
     let value = change.item.as_ref().map(|item| item.value.as_bytes());
     let value = match (&meaning, value) {
         (_, None) => "deleted".to_owned(),
         (None, Some(value)) => name_of(value),
-        (Some(Meaning::Head), Some(value)) => format!("{:?}", exact::decode::<Head>(value)),
-        (Some(Meaning::Session(_, Part::Progress)), Some(value)) => {
+        (Some(ParsedKey::Head), Some(value)) => format!("{:?}", exact::decode::<Head>(value)),
+        (Some(ParsedKey::Session(_, SessionPart::Progress)), Some(value)) => {
             format!("{:?}", exact::decode::<Progress>(value))
         }
         (Some(_), Some(_)) => "written".to_owned(),
