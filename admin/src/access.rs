@@ -150,7 +150,7 @@ impl<'a> Access<'a> {
             SystemKey::User(name) | SystemKey::Role(name) => {
                 Some((name, exact::decode(item.value.as_bytes())?))
             }
-            SystemKey::Switch | SystemKey::Rules | SystemKey::Quota(_) => None,
+            SystemKey::Switch | SystemKey::StateMachineVersion | SystemKey::Quota(_) => None,
         });
         Ok(named.collect())
     }

@@ -410,7 +410,10 @@ impl BackupWriter {
     /// The next system keys of [`SystemKey::all`].
     pub fn users(&mut self, items: &[Item]) {
         // The version of the rules belongs to this cluster.
-        for item in items.iter().filter(|item| SystemKey::of(&item.key) != Some(SystemKey::Rules)) {
+        for item in items
+            .iter()
+            .filter(|item| SystemKey::of(&item.key) != Some(SystemKey::StateMachineVersion))
+        {
             let path = String::from_utf8_lossy(&item.key.as_bytes()[Key::SYSTEM_PREFIX.len()..]);
             let value_base64 = BASE64.encode(item.value.as_bytes());
             self.line(&to_json(SystemLine { system: &path, value_base64 }));

@@ -210,9 +210,9 @@ impl Core {
             now <= reports.opened + self.settings.voting_window_ms
                 && reports.reporters.len() >= self.view.members.takeover_quorum()
         });
-        let patience = self.settings.suspect_after_ms.times(EVICT_AFTER_SUSPECTS);
+        let evict_after = self.settings.suspect_after_ms.times(EVICT_AFTER_SUSPECTS);
         let waiting_since = self.streams.peers.get(&node).and_then(|it| it.waiting_since);
-        reported || waiting_since.is_some_and(|since| now >= since + patience)
+        reported || waiting_since.is_some_and(|since| now >= since + evict_after)
     }
 
     /// Whether a node is alive, is going to stay, and is within one batch of the end.

@@ -65,7 +65,7 @@ impl Opening {
 
     fn wants_raise(&self, replica: &OwnReplica<'_>) -> bool {
         let is_new_and_older =
-            |store: &Store| store.is_new() && store.rules() < replica.rules_known;
+            |store: &Store| store.is_new() && store.state_machine_version() < replica.rules_known;
         self.is_founder && replica.store.is_some_and(is_new_and_older)
     }
 }

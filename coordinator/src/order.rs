@@ -299,7 +299,7 @@ fn check_version(author: &Author, command: &Command, store: &Store) -> Result<()
     let of_author = author.who.name().map(Name::since_version);
     let needed =
         changes.iter().map(AccessChange::since_version).chain(of_author).max().unwrap_or(1);
-    if needed > 1 && store.rules() < needed {
+    if needed > 1 && store.state_machine_version() < needed {
         return Err(invalid(
             "quotas and names with _ need state machine version 2; once every machine runs the new \
              release, run `quorate upgrade finish`",
@@ -311,7 +311,7 @@ fn check_version(author: &Author, command: &Command, store: &Store) -> Result<()
 /// Checks the size of a transaction, its keys and its values. Patterns apply only to writes: a key
 /// stored under an older pattern can still be read and deleted.
 pub(super) fn check_txn(txn: &Txn, patterns: &Patterns) -> Result<(), Refused> {
-    if let Some(why) = txn.flaw() {
+    if let Some(why) = txn.validation_error() {
         return Err(invalid(why));
     }
     for footprint in txn.footprints() {
@@ -328,7 +328,7 @@ pub(super) fn check_txn(txn: &Txn, patterns: &Patterns) -> Result<(), Refused> {
 
 /// The same for the transaction of a layer. Limits and patterns do not apply to its own keys.
 fn check_layer_txn(txn: &Txn, patterns: &Patterns) -> Result<(), Refused> {
-    if let Some(why) = txn.flaw_in_layer() {
+    if let Some(why) = txn.validation_error_in_layer() {
         return Err(invalid(why));
     }
     let mut of_users = txn.footprints().filter(|footprint| !footprint.range.is_layer());

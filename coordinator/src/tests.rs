@@ -293,9 +293,9 @@ impl Runner {
     }
 
     fn request(&self, args: &mut Args<'_>) -> ScriptResult<(CallId, Moment)> {
-        let patience = args.key("for")?.unwrap_or(60_000);
+        let timeout = args.key("for")?.unwrap_or(60_000);
         let call = args.word().ok_or("no call")?;
-        Ok((CallId(parse(call.trim_start_matches('t'))?), self.now + Millis(patience)))
+        Ok((CallId(parse(call.trim_start_matches('t'))?), self.now + Millis(timeout)))
     }
 
     /// Answers the coordinator's last question of this kind to the server.

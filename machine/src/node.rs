@@ -6,7 +6,7 @@ use quorate_client::parse_address;
 use quorate_node::{LOG_SEGMENT_BYTES_DEFAULT, OpenFailed};
 use quorate_process::port::{Port, with_port};
 use quorate_process::{Error, Process, Stop};
-use quorate_protocol::command::RULES;
+use quorate_protocol::command::STATE_MACHINE_VERSION;
 use quorate_transport::relaying::Relay;
 use quorate_transport::{Credentials, KnownCluster, OwnNode};
 
@@ -98,7 +98,7 @@ pub(crate) fn run(
         data,
         cluster,
         log_segment_bytes: options.log_segment_bytes,
-        rules_known: RULES,
+        rules_known: STATE_MACHINE_VERSION,
         // An observer never coordinates, so it needs no shard recovery task.
         may_be_shard: added.may_be_shard || is_observer,
         relay,

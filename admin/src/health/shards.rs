@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate_protocol::command::Range;
 use quorate_protocol::ids::ShardId;
-use quorate_protocol::rpc::steward::ShardStatus;
+use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::shard::ShardMap;
 use quorate_transport::boxed;
 use serde::Serialize;

@@ -148,16 +148,16 @@ impl LoadRun {
         };
         let number = self.taken.fetch_add(1, Ordering::Relaxed);
         let due = self.first + Duration::from_secs_f64(number as f64 / f64::from(rate));
-        let goes_on = || {
+        let continues = || {
             let end = self.tally().end;
             due < end && Instant::now() < end + GRACE
         };
-        if goes_on() {
+        if continues() {
             // Rather early than late, because a late start counts as latency.
             tokio::time::sleep_until((due - TIMER_DELAY_MAX).into()).await;
         }
         let measured_from = self.first + self.load.plan.warmup;
-        goes_on().then(|| {
+        continues().then(|| {
             let start = due.min(Instant::now());
             // What is due in the measurement belongs to it, even if it starts a little early.
             if due < measured_from { start } else { start.max(measured_from) }

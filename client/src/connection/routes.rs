@@ -97,7 +97,7 @@ struct RelayRecord {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Way {
+enum RouteChoice {
     Direct,
     Relay(Address, Member),
 }
@@ -106,9 +106,9 @@ enum Way {
 #[derive(Debug)]
 struct Plan {
     /// Each is tried once, when an earlier one has failed or is silent.
-    untried: VecDeque<Way>,
+    untried: VecDeque<RouteChoice>,
     /// After those, these are tried in turn while the dial is silent.
-    repeated: VecDeque<Way>,
+    repeated: VecDeque<RouteChoice>,
     starts_with_relay: bool,
     was_relayed: bool,
     is_outside: bool,
@@ -192,7 +192,7 @@ impl Routes {
         }
         let mut plan = self.plan(to);
         let deadline = began + Duration::from_millis(DIAL_TIMEOUT_MS).max(plan.stagger * 4);
-        let attempt = |way: Way| async move {
+        let attempt = |way: RouteChoice| async move {
             let dial = Dial {
                 address: &to.address,
                 hello: Hello::new(service, cluster),
@@ -207,7 +207,7 @@ impl Routes {
         let mut attempts = FuturesUnordered::new();
         let mut pending = Vec::new();
         let mut failures = Failures::default();
-        let mut next = vec![Way::Direct];
+        let mut next = vec![RouteChoice::Direct];
         let mut next_at = began;
         if !plan.starts_with_relay {
             next_at += plan.stagger;
@@ -243,7 +243,7 @@ impl Routes {
             if failures.is_conclusive(&plan, &pending) {
                 break;
             }
-            if pending.iter().all(|way| *way == Way::Direct) {
+            if pending.iter().all(|way| *way == RouteChoice::Direct) {
                 next = match is_verdict {
                     true => plan.next_ways(),
                     false => plan.untried.pop_front().into_iter().collect(),
@@ -268,7 +268,7 @@ impl Routes {
             stagger: state.relayed_dial().max(STAGGER_MIN),
         };
         if self.is_typed(address) && is_outside {
-            plan.repeated.push_back(Way::Direct);
+            plan.repeated.push_back(RouteChoice::Direct);
             return plan;
         }
         if !to.may_be_relayed || state.cluster == ClusterId::default() {
@@ -283,7 +283,7 @@ impl Routes {
         let member = match (node, beside) {
             (Some(node), _) => Member::Node(node),
             (None, Some(server)) if to.requires_cluster && is_outside => {
-                plan.untried.push_back(Way::Relay(server.clone(), Member::Beside));
+                plan.untried.push_back(RouteChoice::Relay(server.clone(), Member::Beside));
                 return plan;
             }
             (None, _) => Member::Listed(address.to_string()),
@@ -293,7 +293,7 @@ impl Routes {
         relays.retain(|relay| *relay != address && state.may_relay(relay));
         relays.sort_by_key(|relay| state.relays.get(*relay).map(|it| it.failed_at));
         for relay in relays.into_iter().take(ATTEMPTS_MAX) {
-            let way = Way::Relay(relay.clone(), member.clone());
+            let way = RouteChoice::Relay(relay.clone(), member.clone());
             if self.is_typed(relay) && !state.has_advertised_address {
                 plan.repeated.push_back(way.clone());
             }
@@ -304,15 +304,21 @@ impl Routes {
     }
 
     /// `slower` are the routes that began earlier, and are still silent.
-    fn note_success(&self, address: &Address, way: &Way, took: Duration, slower: &[Way]) {
+    fn note_success(
+        &self,
+        address: &Address,
+        way: &RouteChoice,
+        took: Duration,
+        slower: &[RouteChoice],
+    ) {
         let mut state = self.state.lock();
         let now = Instant::now();
         for silent in slower {
-            if let Way::Relay(relay, _) = silent {
+            if let RouteChoice::Relay(relay, _) = silent {
                 state.note_failed_relay(relay, false);
             }
         }
-        if let Way::Relay(..) = way {
+        if let RouteChoice::Relay(..) = way {
             state.direct.remove(address);
             let retry = RetryDirect { at: now + RETRY_DIRECT_MIN, interval: RETRY_DIRECT_MIN };
             state.relayed.entry(address.clone()).or_insert(retry);
@@ -330,25 +336,27 @@ impl Routes {
     fn note_failure(
         &self,
         to: &Destination,
-        way: Way,
+        way: RouteChoice,
         error: RelayedError,
         failures: &mut Failures,
     ) -> Option<ConnectError> {
         match (way, error) {
-            (Way::Relay(..), RelayedError::EndToEnd(error)) if error.is_rejection() => Some(error),
-            (Way::Relay(relay, _), error) => {
+            (RouteChoice::Relay(..), RelayedError::EndToEnd(error)) if error.is_rejection() => {
+                Some(error)
+            }
+            (RouteChoice::Relay(relay, _), error) => {
                 let does_not_relay = matches!(error, RelayedError::NoRelay(_));
                 self.state.lock().note_failed_relay(&relay, does_not_relay);
                 failures.verdicts += usize::from(matches!(error, RelayedError::Target(_)));
-                let is_telling = |error: &RelayedError| {
+                let is_informative = |error: &RelayedError| {
                     !matches!(error, RelayedError::Relay(_) | RelayedError::NoRelay(_))
                 };
-                if is_telling(&error) || failures.relayed.is_none() {
+                if is_informative(&error) || failures.relayed.is_none() {
                     failures.relayed = Some((relay, error));
                 }
                 None
             }
-            (Way::Direct, RelayedError::EndToEnd(error)) => {
+            (RouteChoice::Direct, RelayedError::EndToEnd(error)) => {
                 // Most other rejections may come from a foreign process at that address.
                 let is_final = match error {
                     ConnectError::Revoked => true,
@@ -358,7 +366,7 @@ impl Routes {
                 failures.direct = Some(error.clone());
                 is_final.then_some(error)
             }
-            (Way::Direct, _) => unreachable!("a direct dial has no relay"),
+            (RouteChoice::Direct, _) => unreachable!("a direct dial has no relay"),
         }
     }
 
@@ -395,10 +403,10 @@ impl Routes {
     }
 }
 
-async fn try_way<'a>(dial: Dial<'a>, way: &Way) -> Result<Greeted<'a>, RelayedError> {
+async fn try_way<'a>(dial: Dial<'a>, way: &RouteChoice) -> Result<Greeted<'a>, RelayedError> {
     match way {
-        Way::Direct => dial.greet().await.map_err(RelayedError::EndToEnd),
-        Way::Relay(relay, member) => dial.greet_through(relay, member).await,
+        RouteChoice::Direct => dial.greet().await.map_err(RelayedError::EndToEnd),
+        RouteChoice::Relay(relay, member) => dial.greet_through(relay, member).await,
     }
 }
 
@@ -441,7 +449,7 @@ impl Plan {
         if self.repeated.is_empty() { 1 } else { BALANCED_VERDICTS }
     }
 
-    fn next_ways(&mut self) -> Vec<Way> {
+    fn next_ways(&mut self) -> Vec<RouteChoice> {
         if let Some(way) = self.untried.pop_front() {
             return vec![way];
         }
@@ -455,7 +463,7 @@ impl Plan {
 impl Failures {
     /// Whether to end the dial: a relay cannot reach the process, and the direct route is not worth the wait. The next
     /// dial begins with another relay.
-    fn is_conclusive(&self, plan: &Plan, pending: &[Way]) -> bool {
+    fn is_conclusive(&self, plan: &Plan, pending: &[RouteChoice]) -> bool {
         let has_verdict = self.verdicts >= plan.verdicts_needed();
         // Behind a load balancer, an earlier attempt may be silent just because it was led to the same dead machine.
         let expects_no_more = plan.untried.is_empty() && (plan.was_relayed || plan.is_outside);

@@ -103,7 +103,7 @@ impl Shards for AcrossShards<'_> {
         found.map_err(|error| name_shard(shard, error))
     }
 
-    async fn born(&self, shard: ShardId) -> Result<EntryId, Error> {
+    async fn start_entry(&self, shard: ShardId) -> Result<EntryId, Error> {
         match self.clusters.connection(shard)?.newest_entry() {
             EntryId::ZERO => Ok(self.read(shard, Txn::default(), Level::Majority).await?.applied),
             known => Ok(known),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_protocol::command::ShardError;
 use quorate_protocol::ids::ShardId;
-use quorate_protocol::rpc::steward::ShardStatus;
+use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::shard::{ShardMap, Site};
 use quorate_transport::sync::Mutex;
 use tokio::time::Instant;

@@ -11,7 +11,7 @@ use quorate_protocol::command::{
 use quorate_protocol::ids::ShardId;
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::{KvClient, Level};
-use quorate_protocol::rpc::steward::ShardStatus;
+use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::shard::Site;
 use quorate_transport::budget::PerKey;
 use quorate_transport::{Credentials, boxed};
@@ -418,5 +418,5 @@ impl Router {
 
 /// Peers cannot decode a transaction that exceeds the limits, so they would not even refuse it.
 fn check_limits(txn: &Txn) -> Result<(), Error> {
-    txn.flaw().map_or(Ok(()), |why| Err(Error::invalid(why)))
+    txn.validation_error().map_or(Ok(()), |why| Err(Error::invalid(why)))
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Command, Txn};
 use quorate_protocol::rpc::kv::{Level, Read};
-use quorate_protocol::rpc::steward::ShardStatus;
+use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::time::Millis;
 use quorate_transport::stub::until;
 use tokio::sync::{Semaphore, SemaphorePermit};

@@ -82,7 +82,7 @@ impl Store {
             Command::SkipTo { revision } => {
                 if revision > self.revision {
                     self.revision = revision.min(SKIPPED_REVISION_MAX).max(self.revision);
-                    self.changes.begin_anew(self.revision, time);
+                    self.changes.restart_history(self.revision, time);
                 }
                 Answer::Done
             }
@@ -90,7 +90,7 @@ impl Store {
                 Ok(()) => self.change_access(changes, &request.origin),
                 Err(error) => Answer::Failed(error),
             },
-            Command::RaiseRules { to } => self.raise_rules(to, &request.origin),
+            Command::RaiseRules { to } => self.raise_state_machine_version(to, &request.origin),
             Command::Barrier(barrier) => self.open_epoch(entry_id, time, &barrier),
         };
         self.charge_entry(cost_before);
@@ -131,8 +131,8 @@ impl Store {
                 Via::Direct | Via::Observer => self.owner(&author.who),
             };
             // A client without a user was ordered before access control came on. It gets no user's answers.
-            let is_nobody = owner.is_none() && self.access_is_on();
-            if is_nobody && self.sessions.is_owned(token.client) {
+            let is_anonymous = owner.is_none() && self.access_is_on();
+            if is_anonymous && self.sessions.is_owned(token.client) {
                 return Some(ApplyResult::Denied(Denial::NoLogin));
             }
             if let Some(result) = self.sessions.admit(token, owner, entry_id.index) {
@@ -179,11 +179,11 @@ impl Store {
             let least = Revision(least).min(SKIPPED_REVISION_MAX);
             // The constant would carry a revision beyond the clock, which the next recovery goes by.
             let by_clock = jump::by_clock(self.revision.max(least), time);
-            self.revision = match by_clock.filter(|_| self.rules() >= 2) {
+            self.revision = match by_clock.filter(|_| self.state_machine_version() >= 2) {
                 Some(revision) => revision,
                 None => Revision(self.revision.0.saturating_add(REVISION_GAP)).max(least),
             };
-            self.changes.begin_anew(self.revision, time);
+            self.changes.restart_history(self.revision, time);
         }
         Answer::Done
     }

@@ -289,7 +289,7 @@ impl Changes {
     }
 
     /// Nothing before this revision and time can be read.
-    pub(crate) fn begin_anew(&mut self, revision: Revision, time: Timestamp) {
+    pub(crate) fn restart_history(&mut self, revision: Revision, time: Timestamp) {
         self.oldest = revision;
         self.oldest_time = time;
         self.freed = revision;

@@ -4,7 +4,7 @@
 //! [`Store::apply_shard`], which runs the commands that exist only for shards.
 //!
 //! A hook that fails rejects the command, and its error is the answer. So hooks are part of the state machine: a change
-//! to their results or their order needs a new [version](Store::rules).
+//! to their results or their order needs a new [version](Store::state_machine_version).
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use quorate_protocol::command::{CommandError, Txn};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{AttemptId, Index, LeaseId};
 use quorate_protocol::record::Key;
-use quorate_protocol::rpc::steward::Decision;
+use quorate_protocol::rpc::shard_recovery::Decision;
 
 use crate::Store;
 use crate::part::Prepared;

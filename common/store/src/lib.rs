@@ -54,7 +54,7 @@
 //! # Rules
 //!
 //! What [`Store::apply`] does depends on the state and the entry, and on nothing that can be tuned. A change to it needs
-//! a new [version of the rules](Store::rules). The logs in `src/tests/frozen` notice a change without one.
+//! a new [version of the rules](Store::state_machine_version). The logs in `src/tests/frozen` notice a change without one.
 //!
 //! # Long commands
 //!
@@ -72,7 +72,7 @@
 //! * `usage`, `quotas`: how much of each quota is used, and which writes it refuses.
 //! * `execution`: runs one transaction, in slices.
 //! * `apply`: one entry, from its session to its answer.
-//! * `rights`, `users`: who may do what; changes of users and roles.
+//! * `permissions`, `users`: who may do what; changes of users and roles.
 //! * `cursors`: named watch positions.
 //! * `hooks`: the points at which `apply` and `execution` call `shard`.
 //! * `shard`: what a shard keeps besides its keys: ownership, prepared parts (`part`), decisions and moves.
@@ -93,7 +93,7 @@ mod limits;
 mod quotas;
 mod execution;
 mod apply;
-mod rights;
+mod permissions;
 mod users;
 mod cursors;
 mod hooks;
@@ -118,7 +118,7 @@ use quorate_protocol::time::Timestamp;
 
 pub use leases::Lease;
 pub use load::{BadSnapshot, Loading};
-pub use rights::Action;
+pub use permissions::Action;
 pub use sessions::{ApplyResult, SessionLimits, StoredAnswer};
 pub use shares::Shares;
 pub use snapshot::{Part, SnapshotId};
@@ -373,7 +373,7 @@ impl Store {
             applied: self.applied,
             revision: self.revision,
             fingerprint: *self.fingerprints.back().expect("the last entry has a fingerprint"),
-            rules: self.rules(),
+            rules: self.state_machine_version(),
         }
     }
 

@@ -12,7 +12,7 @@ use crate::{Store, cost};
 
 impl Store {
     fn is_limited(&self, who: &Principal) -> bool {
-        self.rules() >= 2 && self.rights(who) != Ok(Rights::All)
+        self.state_machine_version() >= 2 && self.rights(who) != Ok(Rights::All)
     }
 
     /// The size of a user's leases. `None` for an administrator, whose leases have no limit.

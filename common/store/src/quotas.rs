@@ -35,7 +35,7 @@ impl Store {
             growths.entry(prefix).or_insert((0, quota)).0 += after - before;
         }
         let mut grown = growths.into_iter().filter(|(_, (growth, _))| *growth > 0);
-        grown.try_for_each(|(prefix, (_, quota))| self.check_room(prefix, quota, 0))
+        grown.try_for_each(|(prefix, (_, quota))| self.check_capacity(prefix, quota, 0))
     }
 
     /// Checks a range of about so many bytes that will come from another shard. If the range has other keys too, the share
@@ -44,13 +44,18 @@ impl Store {
         for (prefix, quota) in self.records.usage().iter() {
             let keys = Range::prefix(prefix);
             if keys.overlaps(range) {
-                self.check_room(prefix, quota, if keys.covers(range) { bytes } else { 0 })?;
+                self.check_capacity(prefix, quota, if keys.covers(range) { bytes } else { 0 })?;
             }
         }
         Ok(())
     }
 
-    fn check_room(&self, prefix: &Key, quota: &QuotaUsage, more: u64) -> Result<(), LimitError> {
+    fn check_capacity(
+        &self,
+        prefix: &Key,
+        quota: &QuotaUsage,
+        more: u64,
+    ) -> Result<(), LimitError> {
         let keys = Range::prefix(prefix);
         let prepared = self.prepared_puts(&keys).inspect(|_| self.spend(cost::scan::NEXT_KEY));
         let prepared = prepared.filter(|put| keys.contains(&put.key));

@@ -14,7 +14,7 @@ use quorate_protocol::rpc::kv::Level;
 use quorate_protocol::rpc::kv::Refused;
 use quorate_protocol::time::{Millis, Moment};
 
-use crate::rights::Action;
+use crate::permissions::Action;
 use crate::{Store, cost, sessions};
 
 /// How much cost each microsecond pays off: about a fifth of a processor.

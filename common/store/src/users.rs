@@ -35,12 +35,13 @@ impl Store {
 
     /// The version of the rules that this state follows.
     #[must_use]
-    pub fn rules(&self) -> u32 {
-        self.system(&SystemKey::Rules).unwrap_or(1)
+    pub fn state_machine_version(&self) -> u32 {
+        self.system(&SystemKey::StateMachineVersion).unwrap_or(1)
     }
 
-    pub(crate) fn raise_rules(&mut self, to: u32, origin: &Origin) -> Answer {
-        let raised = (to > self.rules()).then(|| (SystemKey::Rules.key(), Some(encode(&to))));
+    pub(crate) fn raise_state_machine_version(&mut self, to: u32, origin: &Origin) -> Answer {
+        let raised = (to > self.state_machine_version())
+            .then(|| (SystemKey::StateMachineVersion.key(), Some(encode(&to))));
         if raised.is_some() && self.is_new() {
             // The change joins the current revision. So the first write of a new cluster has revision 2, as in etcd.
             self.revision = Revision(self.revision.0 - 1);
@@ -92,7 +93,8 @@ struct Draft<'a> {
 impl Draft<'_> {
     fn change(&mut self, change: AccessChange) -> Result<(), AccessError> {
         // A coordinator of release 1.0 orders such a record of a backup, and nodes of that release find it invalid.
-        if change.since_version() > 1 && self.store.rules() < change.since_version() {
+        if change.since_version() > 1 && self.store.state_machine_version() < change.since_version()
+        {
             return Err(invalid("this needs version 2; run `quorate upgrade finish`"));
         }
         match change {
@@ -179,7 +181,7 @@ impl Draft<'_> {
             let stored = self.store.records.range(&range).filter_map(|(key, _)| SystemKey::of(key));
             stored.chain(drafted()).collect::<Vec<_>>()
         };
-        let may_conflict = self.store.rules() >= 2
+        let may_conflict = self.store.state_machine_version() >= 2
             && drafted().any(|key| has_underscore(&key) || has_marker(&key));
         if may_conflict
             && all(SystemKey::roles()).iter().any(has_marker)
@@ -298,7 +300,7 @@ impl Draft<'_> {
         let damaged = || invalid(format!("the backup has an invalid record for {key}"));
         match SystemKey::of(key).ok_or_else(damaged)? {
             SystemKey::Switch => return self.change(AccessChange::Switch { on: true }),
-            SystemKey::Rules => return Err(damaged()),
+            SystemKey::StateMachineVersion => return Err(damaged()),
             SystemKey::Quota(prefix) => {
                 let bytes_max = exact::decode(value.as_bytes()).ok_or_else(damaged)?;
                 self.set_quota(prefix, Some(bytes_max))?;

@@ -252,7 +252,7 @@ impl Acceptor {
         let is_client =
             theirs.service == Service::Registry && theirs.flags & Hello::IS_MACHINE == 0;
         let relay = self.relay.get().filter(|_| is_client && own == ClusterId::default());
-        relay.and_then(Relay::home).unwrap_or(own)
+        relay.and_then(Relay::own_cluster).unwrap_or(own)
     }
 
     /// Identifies a dialer that may have the service of its hello, or returns the status to refuse it with.

@@ -42,7 +42,7 @@ pub const USER_BYTES_MAX: usize = 64 << 20;
 pub const SHARE_BYTES: usize = 128 << 10;
 
 /// The most that a stranger's connection holds: enough to ask for the status.
-const STRANGER_BYTES_MAX: usize = 8 << 10;
+const UNAUTHENTICATED_BYTES_MAX: usize = 8 << 10;
 
 /// The most bytes of answers that may wait for one connection; for a limited user, for all connections together. Without
 /// this limit, a client could ask for thousands of large values with small requests, read none, and exhaust the memory.
@@ -79,7 +79,7 @@ pub(crate) struct ConnectionLimit {
 /// For whom a connection counts.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum ConnectionOwner {
-    Stranger,
+    Unauthenticated,
     /// A client without a user, on a port without TLS.
     Unknown,
     Machine,
@@ -91,7 +91,7 @@ enum ConnectionOwner {
 impl ConnectionOwner {
     fn of(who: &Principal) -> Self {
         match who {
-            Principal::Stranger => Self::Stranger,
+            Principal::Stranger => Self::Unauthenticated,
             Principal::Unknown => Self::Unknown,
             Principal::Machine => Self::Machine,
             Principal::Observer => Self::Observer,
@@ -225,7 +225,7 @@ impl Connections {
             let theirs = count(&usage.owner);
             let is_idle = usage.calls == 0;
             let has_too_many = if is_idle { theirs >= own } else { theirs > own + 1 };
-            usage.owner == ConnectionOwner::Stranger || has_too_many
+            usage.owner == ConnectionOwner::Unauthenticated || has_too_many
         };
         let rank =
             |usage: &Usage| (count(&usage.owner), usage.calls == 0, Reverse(usage.idle_since));
@@ -260,8 +260,8 @@ impl Connections {
     /// Where a connection lacks room for this many more bytes, if anywhere.
     fn lacks(&self, usage: &Usage, more: usize) -> Option<LimitScope> {
         let own = match &usage.owner {
-            ConnectionOwner::Stranger => {
-                return (usage.held_bytes + more > STRANGER_BYTES_MAX)
+            ConnectionOwner::Unauthenticated => {
+                return (usage.held_bytes + more > UNAUTHENTICATED_BYTES_MAX)
                     .then_some(LimitScope::Connection);
             }
             ConnectionOwner::Limited(_) => self.accounts[&usage.owner].held_bytes + more,
@@ -340,7 +340,8 @@ impl ConnectionSlot {
     pub(crate) fn shared_answers(&self) -> Option<Arc<Budget>> {
         let connections = self.limit.connections();
         let owner = &connections.open.get(&self.id)?.owner;
-        let is_shared = matches!(owner, ConnectionOwner::Limited(_) | ConnectionOwner::Stranger);
+        let is_shared =
+            matches!(owner, ConnectionOwner::Limited(_) | ConnectionOwner::Unauthenticated);
         is_shared.then(|| Arc::clone(&connections.accounts[owner].answers))
     }
 

@@ -34,7 +34,7 @@ impl Traced for ProbeResponse {}
 type Inbox = mpsc::UnboundedReceiver<(u64, Responder<ProbeResponse>)>;
 
 /// The timeout for every condition, long enough for slow machines.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The disk of the test processes.
 const DISK_ID: DiskId = DiskId(3);
@@ -120,7 +120,7 @@ impl Process {
 }
 
 async fn within<T>(condition: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, condition).await.expect("the condition holds in time")
+    tokio::time::timeout(TEST_TIMEOUT, condition).await.expect("the condition holds in time")
 }
 
 fn link(address: &str) -> Link<ProbeRequest, ProbeResponse> {
@@ -132,7 +132,7 @@ fn request(number: u64) -> ProbeRequest {
 }
 
 async fn call(link: &Link<ProbeRequest, ProbeResponse>, number: u64) -> Result<u64, CallError> {
-    link.call(request(number), PATIENCE).await.map(|ProbeResponse::Probe(number)| number)
+    link.call(request(number), TEST_TIMEOUT).await.map(|ProbeResponse::Probe(number)| number)
 }
 
 /// A raw socket after a valid hello.
@@ -293,7 +293,7 @@ async fn a_dropped_call_does_not_stop_the_work() {
     let mut process = Process::start("127.0.0.1:0").await;
     let link = link(&process.address);
     let responder = {
-        let mut dropped = Box::pin(link.call(request(1), PATIENCE));
+        let mut dropped = Box::pin(link.call(request(1), TEST_TIMEOUT));
         tokio::select! {
             outcome = &mut dropped => panic!("{outcome:?}"),
             (number, responder) = process.next() => {
@@ -329,7 +329,7 @@ async fn a_request_over_the_bound_is_refused_and_the_connection_goes_on() {
     let link = link(&process.address);
     let running = process.echo();
     let body = Bytes::from(vec![0; quorate_transport::FRAME_BYTES_MAX]);
-    let error = link.call(ProbeRequest::Probe { number: 1, body }, PATIENCE).await.unwrap_err();
+    let error = link.call(ProbeRequest::Probe { number: 1, body }, TEST_TIMEOUT).await.unwrap_err();
     assert!(matches!(error, CallError::Unsendable(_)) && error.is_undelivered(), "{error}");
     assert_eq!(call(&link, 2).await, Ok(2));
     running.abort();

@@ -31,14 +31,14 @@ pub type WatchId = i64;
 
 /// A change, shared by all who watch it.
 #[derive(Debug)]
-pub struct Fed<Encoded> {
+pub struct FeedItem<Encoded> {
     /// With the previous item.
     pub change: KeyChange,
     /// For what a gateway makes of the change, so that it does that once.
     pub encoded: Encoded,
 }
 
-impl<Encoded: Default> Fed<Encoded> {
+impl<Encoded: Default> FeedItem<Encoded> {
     pub(super) fn new(change: KeyChange) -> Arc<Self> {
         Arc::new(Self { change, encoded: Encoded::default() })
     }
@@ -78,7 +78,7 @@ pub(super) struct State<Encoded> {
 pub(super) type MailboxId = u64;
 
 /// Changes, each with the watch that it is for.
-pub(super) type Letters<Encoded> = Vec<(WatchId, Arc<Fed<Encoded>>)>;
+pub(super) type WatchChanges<Encoded> = Vec<(WatchId, Arc<FeedItem<Encoded>>)>;
 
 /// What one change counts in each budget. It is in memory once, however many subscribers of a user wait for it.
 type Shares = HashMap<*const Budget, Arc<Held>>;
@@ -88,7 +88,7 @@ pub(super) struct Mailbox<Encoded> {
     /// The watches that are in the index.
     live: BTreeMap<WatchId, Range>,
     /// In the order of the history.
-    letters: Letters<Encoded>,
+    letters: WatchChanges<Encoded>,
     bytes: usize,
     /// That of its user.
     budget: Arc<Budget>,
@@ -181,7 +181,7 @@ impl<Encoded: Default> Feed<Encoded> {
 
 impl<Encoded: Default> Mailbox<Encoded> {
     /// Counts one more letter. `None` if the mailbox or the budget is full.
-    fn make_room(&mut self, fed: &Arc<Fed<Encoded>>, shares: &mut Shares) -> Option<()> {
+    fn make_room(&mut self, fed: &Arc<FeedItem<Encoded>>, shares: &mut Shares) -> Option<()> {
         let is_known = self.letters.last().is_some_and(|(_, last)| Arc::ptr_eq(last, fed));
         if !is_known {
             let share = match shares.entry(Arc::as_ptr(&self.budget)) {
@@ -249,7 +249,7 @@ impl<Encoded: Default> State<Encoded> {
     }
 
     /// Takes the changes of complete revisions out of a mailbox. Also returns their parts of the budget.
-    pub(super) fn collect(&mut self, id: MailboxId) -> (Letters<Encoded>, Vec<Arc<Held>>) {
+    pub(super) fn collect(&mut self, id: MailboxId) -> (WatchChanges<Encoded>, Vec<Arc<Held>>) {
         let complete = self.position.revision;
         let mailbox = self.mailbox(id);
         let count = mailbox.letters.partition_point(|(_, it)| it.change.revision <= complete);
@@ -280,7 +280,7 @@ impl<Encoded: Default> State<Encoded> {
             if found.is_empty() {
                 continue;
             }
-            let fed = Fed::new(change);
+            let fed = FeedItem::new(change);
             for (id, watch) in found.drain(..) {
                 self.deliver(id, watch, &fed, &mut shares);
             }
@@ -298,7 +298,7 @@ impl<Encoded: Default> State<Encoded> {
         &mut self,
         id: MailboxId,
         watch: WatchId,
-        fed: &Arc<Fed<Encoded>>,
+        fed: &Arc<FeedItem<Encoded>>,
         shares: &mut Shares,
     ) {
         let mailbox = self.mailbox(id);
@@ -386,7 +386,7 @@ mod tests {
             previous: None,
             is_event: false,
         };
-        let bytes = Fed::<()>::new(change.clone()).bytes();
+        let bytes = FeedItem::<()>::new(change.clone()).bytes();
         let up_to = WatchPosition { revision: Revision(2), changes: 0 };
         state.dispatch(Polled { changes: vec![change], up_to, access_changed: Revision(0) });
         let held = || budgets.each_ref().map(|budget| budget.held());

@@ -28,7 +28,7 @@ mod logins;
 mod dispatch;
 mod subscriber;
 
-pub use dispatch::{Fed, Feed, WatchId};
+pub use dispatch::{Feed, FeedItem, WatchId};
 pub use in_process::connect;
 pub use logins::{Logins, TOKEN_BYTES_MAX};
 pub use subscriber::{Delivery, Subscriber};

@@ -14,7 +14,7 @@ use quorate_protocol::shard::{Tenure, is_in_no_map};
 use quorate_transport::budget::{Budget, Held};
 use tokio::sync::Notify;
 
-use super::dispatch::{Fed, Feed, Lags, Letters, MAILBOX_BYTES_MAX, MailboxId, WatchId};
+use super::dispatch::{Feed, FeedItem, Lags, MAILBOX_BYTES_MAX, MailboxId, WatchChanges, WatchId};
 use quorate_client::Error;
 use quorate_client::router::{ReadOptions, Router, poll_reply};
 
@@ -28,7 +28,7 @@ const CHECKED_BYTES_MAX: usize = 1 << 20;
 #[derive(Debug)]
 pub enum Delivery<Encoded> {
     /// The next changes of a watch: whole revisions, in order, and at least one.
-    Changes(WatchId, Vec<Arc<Fed<Encoded>>>),
+    Changes(WatchId, Vec<Arc<FeedItem<Encoded>>>),
     /// The watch has ended. With `Compacted`, a watch can begin with the changes of `oldest`.
     Ended(WatchId, Error),
 }
@@ -71,7 +71,7 @@ struct Watched {
 #[derive(Debug)]
 struct Partial<Encoded> {
     position: WatchPosition,
-    changes: Vec<Arc<Fed<Encoded>>>,
+    changes: Vec<Arc<FeedItem<Encoded>>>,
     _held: Held,
 }
 
@@ -178,7 +178,7 @@ impl<Encoded: Default> Subscriber<Encoded> {
                     break (letters, state.position.revision, lost_after);
                 }
             }
-            if self.check_rights(&mut deliveries).await.is_err() {
+            if self.check_permissions(&mut deliveries).await.is_err() {
                 self.wake.notify_one();
                 return deliveries;
             }
@@ -245,7 +245,11 @@ impl<Encoded: Default> Subscriber<Encoded> {
     }
 
     /// Sorts the contents of the mailbox by watch.
-    fn hand_out(&self, mut letters: Letters<Encoded>, deliveries: &mut Vec<Delivery<Encoded>>) {
+    fn hand_out(
+        &self,
+        mut letters: WatchChanges<Encoded>,
+        deliveries: &mut Vec<Delivery<Encoded>>,
+    ) {
         // Stable, so the changes of a watch keep their order.
         letters.sort_by_key(|(id, _)| *id);
         let mut letters = letters.into_iter().peekable();
@@ -294,7 +298,7 @@ impl<Encoded: Default> Subscriber<Encoded> {
         // Its part of the budget stays taken until the end, so that it counts against itself.
         let mut before = self.partial.take();
         let mut all = before.as_mut().map(|it| std::mem::take(&mut it.changes)).unwrap_or_default();
-        all.extend(changes.into_iter().map(Fed::new));
+        all.extend(changes.into_iter().map(FeedItem::new));
         let complete = all.partition_point(|fed| fed.change.revision <= up_to.revision);
         let (changes, rest) = match complete {
             0 => (Vec::new(), all),
@@ -314,7 +318,8 @@ impl<Encoded: Default> Subscriber<Encoded> {
             }
         } else {
             // The values belong to the history.
-            let Some(_held) = self.budget.try_hold(rest.len() * size_of::<Fed<Encoded>>()) else {
+            let Some(_held) = self.budget.try_hold(rest.len() * size_of::<FeedItem<Encoded>>())
+            else {
                 return Some(self.end(id, Error::Refused(Refused::Busy)));
             };
             self.partial = Some(Partial { position: up_to, changes: rest, _held });
@@ -342,7 +347,7 @@ impl<Encoded: Default> Subscriber<Encoded> {
     }
 
     /// Ends the watches that the client may no longer read.
-    async fn check_rights(&mut self, ended: &mut Vec<Delivery<Encoded>>) -> Result<(), Error> {
+    async fn check_permissions(&mut self, ended: &mut Vec<Delivery<Encoded>>) -> Result<(), Error> {
         let access_changed = self.feed.lock().access_changed;
         let options = ReadOptions::default().level(Level::Weak).at_least(access_changed);
         let ids: Vec<_> = self.watches.keys().copied().collect();

@@ -97,8 +97,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECTIONS_MAX: usize = 2_048;
 
 /// How many calls without a known caller each connection may have, and how many more all of them together.
-const STRANGER_CALLS_OWN: usize = 2;
-const STRANGER_CALLS_MAX: usize = 2_048;
+const UNAUTHENTICATED_CALLS_OWN: usize = 2;
+const UNAUTHENTICATED_CALLS_MAX: usize = 2_048;
 
 /// The longest head of a request in HTTP/1, and the most that is read of its body at once.
 const HTTP1_BUFFER_BYTES: usize = 32 << 10;
@@ -151,7 +151,7 @@ pub async fn serve(
     });
     let auth = Arc::new(Auth::new(Caller::new(Principal::Machine, &client, machine)));
     let metrics = Arc::new(metrics);
-    let shared_calls = Arc::new(Budget::new(STRANGER_CALLS_MAX));
+    let shared_calls = Arc::new(Budget::new(UNAUTHENTICATED_CALLS_MAX));
     let counts = Arc::new(Counts::default());
     let gateway = auth.gateway.clone();
     let mut server = auto::Builder::new(TokioExecutor::new());
@@ -172,7 +172,10 @@ pub async fn serve(
             counts: counts.clone(),
             is_loopback: at.ip().is_loopback(),
             visitor,
-            stranger_calls: [Arc::new(Budget::new(STRANGER_CALLS_OWN)), shared_calls.clone()],
+            unauthenticated_calls: [
+                Arc::new(Budget::new(UNAUTHENTICATED_CALLS_OWN)),
+                shared_calls.clone(),
+            ],
         });
         let service = service_fn(move |request| {
             let connection = connection.clone();

@@ -110,7 +110,7 @@ pub(crate) async fn answer(
     let response = route(connection.clone(), request).await;
     // What a method returns with success is counted already.
     if is_public || !response.status().is_success() {
-        connection.for_stranger(response)
+        connection.for_unauthenticated(response)
     } else {
         response
     }
@@ -144,11 +144,13 @@ async fn route(connection: Arc<Connection>, request: Request<Incoming>) -> HttpR
             let version = json!({ "etcdserver": VERSION, "etcdcluster": VERSION });
             json_response(StatusCode::OK, &version)
         }
-        path if path == "/metrics" || health::is_probe(path) => match connection.stranger_call() {
-            Ok(_call) if path == "/metrics" => Box::pin(metrics(&connection)).await,
-            Ok(_call) => Box::pin(health::probe(&connection.auth.gateway, request.uri())).await,
-            Err(status) => json_error_response(&status),
-        },
+        path if path == "/metrics" || health::is_probe(path) => {
+            match connection.unauthenticated_call() {
+                Ok(_call) if path == "/metrics" => Box::pin(metrics(&connection)).await,
+                Ok(_call) => Box::pin(health::probe(&connection.auth.gateway, request.uri())).await,
+                Err(status) => json_error_response(&status),
+            }
+        }
         path => {
             let named = GATEWAY_PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix));
             let found = METHODS.iter().find(|it| named.is_some_and(|path| it.1.contains(&path)));

@@ -56,13 +56,13 @@ pub(crate) struct Connection {
     pub(crate) is_loopback: bool,
     pub(crate) visitor: Arc<Visitor>,
     /// For calls whose caller is not known: the few that this connection may always have, and those that all share.
-    pub(crate) stranger_calls: [Arc<Budget>; 2],
+    pub(crate) unauthenticated_calls: [Arc<Budget>; 2],
 }
 
 impl Connection {
     /// Counts a call for as long as its caller is not known.
-    pub(crate) fn stranger_call(&self) -> Result<Held, Status> {
-        self.stranger_calls
+    pub(crate) fn unauthenticated_call(&self) -> Result<Held, Status> {
+        self.unauthenticated_calls
             .iter()
             .find_map(|it| it.try_hold(1))
             .ok_or_else(errors::too_many_requests)
@@ -70,9 +70,9 @@ impl Connection {
 
     /// Counts a response that no user pays for as such a call, until it has left this process. If there are too many,
     /// the response is a refusal without a body.
-    pub(crate) fn for_stranger(&self, mut response: HttpResponse) -> HttpResponse {
+    pub(crate) fn for_unauthenticated(&self, mut response: HttpResponse) -> HttpResponse {
         let ResponseBody::One(Some(body), _) = response.body_mut() else { return response };
-        match self.stranger_call() {
+        match self.unauthenticated_call() {
             Ok(held) => *body = holding(body.clone(), held),
             Err(status) => {
                 let is_grpc = response.headers().get(CONTENT_TYPE) == Some(&GRPC);
@@ -129,13 +129,13 @@ impl Call {
             if self.requires_leader {
                 return Err(errors::no_majority());
             }
-            let _call = self.connection.stranger_call()?;
+            let _call = self.connection.unauthenticated_call()?;
             machine.check_caught_up(crate::TIMEOUT).await?;
         }
         let caller = match auth.known(&self.credentials).await {
             Some(caller) => caller,
             None => {
-                let _call = self.connection.stranger_call()?;
+                let _call = self.connection.unauthenticated_call()?;
                 Box::pin(auth.admit(&self.credentials)).await?
             }
         };
@@ -217,7 +217,7 @@ impl Call {
         let Self { connection, body, encoding, .. } = self;
         Box::pin(async move {
             let result = async {
-                let _call = connection.stranger_call()?;
+                let _call = connection.unauthenticated_call()?;
                 let mut frames = Frames::new(body, encoding.json(), PUBLIC_BYTES_MAX, None);
                 let request =
                     timeout(TIMEOUT, frames.next()).await.map_err(|_| errors::timed_out())?;
@@ -234,7 +234,7 @@ impl Call {
                 Err(status) => encoding.error_response(&status),
             };
             if response.status().is_success() {
-                connection.for_stranger(response)
+                connection.for_unauthenticated(response)
             } else {
                 response
             }

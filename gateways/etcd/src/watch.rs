@@ -15,7 +15,7 @@ use quorate_client::router::Refused;
 use quorate_client::router::command::{CommandError, Get};
 use quorate_client::router::command::{KeyChange, Range};
 use quorate_client::{Error, Revision};
-use quorate_gateway::{Delivery, Fed, Subscriber, WatchId};
+use quorate_gateway::{Delivery, FeedItem, Subscriber, WatchId};
 use quorate_transport::budget::Held;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
@@ -257,14 +257,14 @@ impl WatchStream {
     async fn send_changes(
         &mut self,
         watch_id: WatchId,
-        changes: &[Arc<Fed<EncodedEvent>>],
+        changes: &[Arc<FeedItem<EncodedEvent>>],
         header: pb::ResponseHeader,
     ) -> Result<(), Status> {
         let Some(watch) = self.open.get_mut(&watch_id) else { return Ok(()) };
         let Watch {
             no_puts, no_deletes, wants_previous, compacted_start, accepts_fragments, ..
         } = *watch;
-        let is_wanted = |fed: &&Arc<Fed<EncodedEvent>>| match fed.change.item {
+        let is_wanted = |fed: &&Arc<FeedItem<EncodedEvent>>| match fed.change.item {
             Some(_) => !no_puts,
             None => !no_deletes,
         };
@@ -273,7 +273,7 @@ impl WatchStream {
         // Only the history has so much at once. It is for this watch alone, and each event is encoded when it is sent.
         let is_shared = wanted.iter().map(|fed| fed.bytes()).sum::<usize>() <= SHARED_BYTES_MAX;
         let has_previous =
-            |fed: &Fed<_>| wants_previous && compacted_start != Some(fed.change.revision);
+            |fed: &FeedItem<_>| wants_previous && compacted_start != Some(fed.change.revision);
         let encode = |fed| encoded(fed, has_previous(fed), is_shared);
         let mut rest = &wanted[..];
         while !rest.is_empty() {
@@ -397,7 +397,7 @@ enum NotCreated {
 }
 
 /// A change as a field of a response. If it `is_shared`, it is encoded once for all watches.
-fn encoded(fed: &Fed<EncodedEvent>, with_previous: bool, is_shared: bool) -> Cow<'_, [u8]> {
+fn encoded(fed: &FeedItem<EncodedEvent>, with_previous: bool, is_shared: bool) -> Cow<'_, [u8]> {
     let encode = || {
         let events = vec![event(&fed.change, with_previous)];
         pb::WatchResponse { events, ..Default::default() }.encode_to_vec()

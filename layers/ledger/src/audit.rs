@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::format::{
     Decided, Frontier, Hash, LedgerFile, PublicKey, Receipt, Signature, Statement, TreeHead, encode,
 };
-use crate::state::{BlockFlaw, Limits, State};
+use crate::state::{BlockError, Limits, State};
 
 /// A tree head with a machine's true signature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -93,7 +93,7 @@ impl Audit {
     }
 
     /// Checks and applies the next block.
-    pub fn take(&mut self, decided: &Decided) -> Result<(), BlockFlaw> {
+    pub fn take(&mut self, decided: &Decided) -> Result<(), BlockError> {
         self.state.check_decided(decided)?;
         self.state.check(&decided.block, |_| false)?;
         let growth = &self.state.apply(&decided.block).growth;

@@ -99,30 +99,30 @@ impl Liar {
     }
 
     /// Rewrites the effects of the machine with this state. What it writes to its own disk stays true.
-    pub fn twist(&mut self, state: &State, effects: Vec<Effect>) -> Vec<Effect> {
-        let mut twisted = Vec::new();
+    pub fn falsify(&mut self, state: &State, effects: Vec<Effect>) -> Vec<Effect> {
+        let mut falsified = Vec::new();
         for effect in effects {
             match effect {
                 Effect::Send { to, message } => {
-                    let messages = self.twist_message(state, &to, message);
-                    twisted
+                    let messages = self.falsify_message(state, &to, message);
+                    falsified
                         .extend(messages.into_iter().map(|message| Effect::Send { to, message }));
                 }
                 Effect::Reply { call, reply } => {
-                    twisted.push(Effect::Reply { call, reply: self.twist_reply(state, reply) });
+                    falsified.push(Effect::Reply { call, reply: self.falsify_reply(state, reply) });
                 }
                 effect => {
                     if let Effect::Keep(decided) = &effect {
                         remember(&mut self.requests, decided.block.requests()[0].clone());
                     }
-                    twisted.push(effect);
+                    falsified.push(effect);
                 }
             }
         }
-        twisted
+        falsified
     }
 
-    fn twist_message(&mut self, state: &State, to: &PublicKey, message: Message) -> Vec<Message> {
+    fn falsify_message(&mut self, state: &State, to: &PublicKey, message: Message) -> Vec<Message> {
         let Message { mut height, gossip } = message;
         let ledger = state.file().id();
         let gossip = match (self.lie, gossip) {
@@ -139,14 +139,14 @@ impl Liar {
                 gossip
             }
             (_, Gossip::Proposal(proposal, polka)) if self.is_own(ledger, &proposal) => {
-                let Some(block) = self.twist_block(&proposal.block) else { return Vec::new() };
+                let Some(block) = self.falsify_block(&proposal.block) else { return Vec::new() };
                 remember(&mut self.shown, (*to, *proposal.block.hash(), *block.hash()));
                 let polka = polka.filter(|polka| polka.block == *block.hash());
                 let rounds = (proposal.round, proposal.polka_round.filter(|_| polka.is_some()));
                 Gossip::Proposal(Proposal::sign(block, rounds, ledger, &self.key), polka)
             }
             (_, Gossip::Votes(votes, polka)) => {
-                let votes = votes.into_iter().map(|it| self.twist_vote(state, to, height, it));
+                let votes = votes.into_iter().map(|it| self.falsify_vote(state, to, height, it));
                 Gossip::Votes(votes.collect(), polka.filter(|_| self.lie != Lie::Equivocate))
             }
             (_, gossip) => gossip,
@@ -162,7 +162,7 @@ impl Liar {
     }
 
     /// `None` if it proposes nothing.
-    fn twist_block(&mut self, block: &Block) -> Option<Block> {
+    fn falsify_block(&mut self, block: &Block) -> Option<Block> {
         let mut header = **block;
         let mut requests = block.requests().to_vec();
         match self.lie {
@@ -180,7 +180,7 @@ impl Liar {
         (!requests.is_empty()).then(|| Block::new(header, requests))
     }
 
-    fn twist_vote(&mut self, state: &State, to: &PublicKey, height: Height, vote: Vote) -> Vote {
+    fn falsify_vote(&mut self, state: &State, to: &PublicKey, height: Height, vote: Vote) -> Vote {
         if state.file().seat_of(&self.key.public()) != Some(vote.seat) {
             return vote;
         }
@@ -206,7 +206,7 @@ impl Liar {
         Some(Message { height, gossip: Gossip::Votes(votes.collect(), None) })
     }
 
-    fn twist_reply(&mut self, state: &State, reply: Reply) -> Reply {
+    fn falsify_reply(&mut self, state: &State, reply: Reply) -> Reply {
         match (self.lie, reply) {
             (Lie::Silent, _) => Reply::Later,
             (Lie::Zero, Reply::Executed(executed)) => {

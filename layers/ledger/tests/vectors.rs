@@ -11,7 +11,7 @@ use quorate_ledger::format::{
     Action, BadReceipt, Block, Body, Certificate, Decided, FileError, Height, LedgerFile, Member,
     Receipt, Request, Rights, Seat, SecretKey, Signature, Statement, Vote, VoteKind, encode,
 };
-use quorate_ledger::state::{BlockFlaw, Limits, State};
+use quorate_ledger::state::{BlockError, Limits, State};
 use quorate_protocol::command::{Compare, Get, Operation, Put, Range, Txn};
 use quorate_protocol::exact;
 use quorate_protocol::ids::{LeaseId, Revision};
@@ -232,12 +232,12 @@ fn the_audit_checks_what_a_certificate_vouches_for() {
         Request::try_from((Body { nonce: 99, ..(*real).clone() }, *real.signature())).unwrap();
     let mut short = decide(&state, vec![real.clone()]);
     short.precommits.signatures[2] = short.precommits.signatures[1];
-    for (decided, flaw) in [
-        (decide(&state, vec![forged]), BlockFlaw::Forged),
-        (decide(&state, vec![real.clone(), real]), BlockFlaw::Request),
-        (decide(&state, Vec::new()), BlockFlaw::Size),
-        (short, BlockFlaw::Uncertified),
+    for (decided, validation_error) in [
+        (decide(&state, vec![forged]), BlockError::Forged),
+        (decide(&state, vec![real.clone(), real]), BlockError::Request),
+        (decide(&state, Vec::new()), BlockError::Size),
+        (short, BlockError::Uncertified),
     ] {
-        assert_eq!(Audit::new(&first_file(), Limits::REAL).take(&decided), Err(flaw));
+        assert_eq!(Audit::new(&first_file(), Limits::REAL).take(&decided), Err(validation_error));
     }
 }

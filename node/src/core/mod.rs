@@ -96,7 +96,7 @@ impl Core {
             }
             // Our own coordinator tells its replica itself.
             Event::Committed(_) if Some(self.replica.promised().coordinator) == self.node() => {}
-            Event::Committed(entry_id) => self.replica.told_committed(entry_id, effects),
+            Event::Committed(entry_id) => self.replica.learn_committed(entry_id, effects),
             Event::Pull(call, pull) => self.replica.pull(call, pull, effects),
             Event::CopyFrom(call, order) => self.replica.copy_from(call, order, effects),
             Event::Appoint(call, appointment) => {

@@ -13,7 +13,7 @@ mod incarnation;
 
 use std::collections::VecDeque;
 
-use quorate_protocol::command::RULES;
+use quorate_protocol::command::STATE_MACHINE_VERSION;
 use quorate_protocol::entry::Frame;
 use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::{Epoch, Incarnation};
@@ -239,7 +239,7 @@ impl Replica {
             true => [EntryId::ZERO; 3],
             false => [self.log.epochs.last(), self.log.epochs.base(), self.applied],
         };
-        let prepared = Prepared { position, log_base, applied, rules_known: RULES };
+        let prepared = Prepared { position, log_base, applied, rules_known: STATE_MACHINE_VERSION };
         self.reply_durably(call, ReplicaResponse::Prepare(Ok(prepared)), effects);
     }
 

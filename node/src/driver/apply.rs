@@ -62,7 +62,7 @@ impl Driver {
     }
 
     /// The end of this process, if it does not know this version of the rules. It would compute other answers.
-    pub(super) fn unknown_rules(&self, rules: u32) -> Option<Output> {
+    pub(super) fn unknown_state_machine_version(&self, rules: u32) -> Option<Output> {
         let known = self.rules_known;
         (rules > known).then(|| {
             Output::Fail(format!(
@@ -115,7 +115,7 @@ impl Driver {
         if !progress.is_within_entry() {
             probe.before_batch(before);
         }
-        let rules = store.rules();
+        let rules = store.state_machine_version();
         let mut batch = Batch { driver: self, rules, replies: Vec::new() };
         let stopped = progress.run(&mut store, &mut batch, part_bytes, probe);
         let mut replies = batch.replies;
@@ -210,7 +210,7 @@ impl Entries for Batch<'_> {
         let driver = &mut *self.driver;
         let entry = driver.next_entry(store.applied())?;
         let rules = if let Command::RaiseRules { to } = entry.command { to } else { self.rules };
-        if let Some(fail) = driver.unknown_rules(rules) {
+        if let Some(fail) = driver.unknown_state_machine_version(rules) {
             driver.applying.is_paused = true;
             driver.out.push(fail);
             return None;

@@ -201,7 +201,7 @@ impl Driver {
                 self.answer(call, response);
             }
             CoordinatorEffect::DiscardState => {
-                self.work.push_back(QueuedEvent::Node(Event::Damaged))
+                self.work.push_back(QueuedEvent::Node(Event::Damaged));
             }
             CoordinatorEffect::Serving { .. } | CoordinatorEffect::SteppedDown { .. } => {}
         }

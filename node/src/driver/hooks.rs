@@ -13,17 +13,17 @@ use super::Driver;
 
 impl Driver {
     pub(super) fn after_state_change(&mut self) {
-        self.wake_steward();
+        self.wake_recovery_task();
     }
 
     pub(super) fn on_tick(&mut self) {
-        self.wake_steward();
+        self.wake_recovery_task();
         self.end_pause();
     }
 
     /// The number of calls that wait for news in a hook. They do not keep the node from resting.
     #[must_use]
     pub fn long_polls_in_hooks(&self) -> usize {
-        self.waiting_stewards()
+        self.waiting_recovery_calls()
     }
 }

@@ -322,8 +322,8 @@ impl Driver {
         self.maintain_log();
         if let Some(store) = &mut self.store {
             self.waiting.watches.free_history(self.now, store);
-            let rules = store.rules();
-            self.out.extend(self.unknown_rules(rules));
+            let rules = store.state_machine_version();
+            self.out.extend(self.unknown_state_machine_version(rules));
         }
     }
 

@@ -59,7 +59,7 @@ impl Driver {
                 self.ask_coordinator();
             }
             // These wait at the coordinator's core, which has a limit of its own.
-            (_, redirect) => match read.flaw().or(redirect) {
+            (_, redirect) => match read.validation_error().or(redirect) {
                 Some(refused) => self.reader().refuse_read(call, refused),
                 None => self.query(call, Query::Read(who, read.txn), deadline),
             },

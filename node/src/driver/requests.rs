@@ -119,7 +119,9 @@ impl Driver {
             KvRequest::Pause { time, .. } => {
                 KvResponse::Pause(self.pause_writes(&author.who, time))
             }
-            KvRequest::Steward { query } => return self.steward(call, &author.who, query),
+            KvRequest::Steward { query } => {
+                return self.on_recovery_query(call, &author.who, query);
+            }
             KvRequest::Settings {} => KvResponse::Settings(Box::new(self.node.settings().clone())),
             KvRequest::Committed {} => KvResponse::Committed(self.committed(&author.who)),
             KvRequest::Coordinator {} => KvResponse::Coordinator(self.coordinator_info()),

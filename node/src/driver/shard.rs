@@ -5,14 +5,14 @@
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Command, ShardCommand};
 use quorate_protocol::rpc::kv::{KvResponse, Refused};
-use quorate_protocol::rpc::steward::{StewardQuery, StewardReply};
+use quorate_protocol::rpc::shard_recovery::{StewardQuery, StewardReply};
 use quorate_protocol::time::{Millis, Moment};
 use quorate_store::Store;
 
 use super::{CallId, Driver, QueuedEvent, Response};
 
 /// How long the steward's call waits for news. It notices old parts only when it is answered.
-const STEWARD_WAIT: Millis = Millis(250);
+const RECOVERY_POLL_WAIT: Millis = Millis(250);
 
 /// A slice has about this many times [`part_bytes`](super::InitialState::part_bytes).
 const PARTS_OF_SLICE: u64 = 4;
@@ -25,7 +25,7 @@ const RUN_FACTOR: u64 = 9;
 #[derive(Debug, Default)]
 pub(super) struct ShardWaits {
     /// The steward's call, the version that it has seen, and when it came.
-    steward: Option<(CallId, u64, Moment)>,
+    recovery_call: Option<(CallId, u64, Moment)>,
     /// When the pause began, and when it ends.
     pause: Option<(Moment, Moment)>,
     next_pause_at: Moment,
@@ -33,20 +33,20 @@ pub(super) struct ShardWaits {
 
 impl Driver {
     /// How many calls of the steward wait for news.
-    pub(super) fn waiting_stewards(&self) -> usize {
-        usize::from(self.shard.steward.is_some())
+    pub(super) fn waiting_recovery_calls(&self) -> usize {
+        usize::from(self.shard.recovery_call.is_some())
     }
 
-    pub(super) fn steward(&mut self, call: CallId, who: &Principal, query: StewardQuery) {
+    pub(super) fn on_recovery_query(&mut self, call: CallId, who: &Principal, query: StewardQuery) {
         let store = match self.serving(who) {
             Ok((_, store)) if *who == Principal::Machine => store,
             Ok(_) => {
-                return self.answer_steward(
+                return self.answer_recovery_task(
                     call,
                     Err(Refused::Invalid { why: "only for machines".to_owned() }),
                 );
             }
-            Err(refused) => return self.answer_steward(call, Err(refused)),
+            Err(refused) => return self.answer_recovery_task(call, Err(refused)),
         };
         let reply = match query {
             StewardQuery::Plan => {
@@ -54,28 +54,31 @@ impl Driver {
             }
             StewardQuery::Users { after } => StewardReply::Users(store.copy_users(after)),
             StewardQuery::Chores { seen } => {
-                if let Some((earlier, ..)) = self.shard.steward.replace((call, seen, self.now)) {
-                    self.answer_steward(earlier, Err(Refused::Busy));
+                if let Some((earlier, ..)) =
+                    self.shard.recovery_call.replace((call, seen, self.now))
+                {
+                    self.answer_recovery_task(earlier, Err(Refused::Busy));
                 }
-                return self.wake_steward();
+                return self.wake_recovery_task();
             }
         };
         let reply = if store.is_damaged() { Err(Refused::Damaged) } else { Ok(reply) };
-        self.answer_steward(call, reply);
+        self.answer_recovery_task(call, reply);
     }
 
-    fn answer_steward(&mut self, call: CallId, reply: Result<StewardReply, Refused>) {
+    fn answer_recovery_task(&mut self, call: CallId, reply: Result<StewardReply, Refused>) {
         self.answer(call, Response::Kv(KvResponse::Steward(reply)));
     }
 
-    pub(super) fn wake_steward(&mut self) {
-        let version = self.store.as_ref().map(Store::chores_version);
+    pub(super) fn wake_recovery_task(&mut self) {
+        let version = self.store.as_ref().map(Store::recovery_work_version);
         let is_due = |(_, seen, at): &mut (_, u64, Moment)| {
-            version != Some(*seen) || self.now >= *at + STEWARD_WAIT
+            version != Some(*seen) || self.now >= *at + RECOVERY_POLL_WAIT
         };
-        if let Some((call, ..)) = self.shard.steward.take_if(is_due) {
-            let chores = self.store.as_ref().and_then(Store::chores).ok_or(Refused::NotServing);
-            self.answer_steward(call, chores.map(|chores| StewardReply::Chores(Box::new(chores))));
+        if let Some((call, ..)) = self.shard.recovery_call.take_if(is_due) {
+            let work =
+                self.store.as_ref().and_then(Store::recovery_work).ok_or(Refused::NotServing);
+            self.answer_recovery_task(call, work.map(|work| StewardReply::Chores(Box::new(work))));
         }
     }
 

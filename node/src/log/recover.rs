@@ -21,7 +21,7 @@ pub struct OpenReport {
     /// How many bytes of an unfinished write were cut off.
     pub torn_bytes: u64,
     /// The first damage to acknowledged data. The log ends before it, and `lost_data` is set.
-    pub rot: Option<Rot>,
+    pub rot: Option<Corruption>,
     /// The new names of the segments that were set aside.
     pub set_aside: Vec<String>,
 }
@@ -29,7 +29,7 @@ pub struct OpenReport {
 /// Damage to acknowledged data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{what}")]
-pub struct Rot {
+pub struct Corruption {
     /// The file.
     pub file: String,
     /// Where in it the damage begins.
@@ -130,11 +130,11 @@ pub(super) fn recover<F: Files>(
         Some(oldest) if epochs.base() > meta.durable_applied => {
             let file = FileName::Segment(oldest.number).to_string();
             let what = format!("the log's end is damaged, or a file older than {file} is missing");
-            Some(Rot { file, offset: 0, what })
+            Some(Corruption { file, offset: 0, what })
         }
         None if begun && numbers.is_empty() => {
             let what = "the log is gone: every file of it is missing".to_owned();
-            Some(Rot { file: FileName::Segment(1).to_string(), offset: 0, what })
+            Some(Corruption { file: FileName::Segment(1).to_string(), offset: 0, what })
         }
         _ => None,
     };
@@ -152,7 +152,7 @@ pub(super) fn recover<F: Files>(
 }
 
 /// A file with a segment's name, and its header.
-type FoundSegment<File> = (Segment<File>, Result<SegmentHeader, Rot>);
+type FoundSegment<File> = (Segment<File>, Result<SegmentHeader, Corruption>);
 
 fn open_segment<F: Files>(
     files: &F,
@@ -167,7 +167,7 @@ fn open_segment<F: Files>(
     let mut header = vec![0; header_bytes];
     file.read_at(0, &mut header).map_err(failed)?;
     let rot = |offset, what: String| {
-        Err(Rot { file: name.clone(), offset, what: format!("{name} is damaged: {what}") })
+        Err(Corruption { file: name.clone(), offset, what: format!("{name} is damaged: {what}") })
     };
     let header = match SegmentHeader::decode(&header, &name)? {
         None => rot(0, "its header".to_owned()),
@@ -259,7 +259,8 @@ impl<File: LogFile> RecoveredLog<File> {
                 // Rot, a torn write, or just the end.
                 if end.is_some() || group::any_within(rest, salt, self.sequence) {
                     let what = format!("{name} is damaged at byte {at}");
-                    self.report.rot = Some(Rot { file: name.clone(), offset: at as u64, what });
+                    self.report.rot =
+                        Some(Corruption { file: name.clone(), offset: at as u64, what });
                 } else if let Some(torn) = group::Header::find(rest, salt) {
                     self.report.torn_bytes = torn.group_bytes().min(rest.len() as u64);
                 }

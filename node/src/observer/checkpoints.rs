@@ -10,7 +10,7 @@ use quorate_protocol::rpc::source::{Position, SourceRequest, SourceResponse};
 use quorate_protocol::time::{Millis, Moment};
 use quorate_store::{SnapshotId, Store};
 
-use super::follow::{Problem, unknown_rules};
+use super::follow::{Problem, unknown_state_machine_version};
 use super::{CallFailed, Driver, Output, Purpose};
 use crate::driver::{CheckpointReply, CheckpointStep};
 use crate::reader::Reader;
@@ -22,7 +22,7 @@ const SAVE_INTERVAL_MIN: Millis = Millis(10_000);
 const BYTES_PER_MS: u64 = 1 << 10;
 
 /// A change of users or roles is saved this many times sooner: a restart must not bring back a right that has ended.
-const ACCESS_HASTE: u64 = 10;
+const ACCESS_SAVE_SPEEDUP: u64 = 10;
 
 #[derive(Debug)]
 pub(super) struct Checkpoints {
@@ -122,7 +122,7 @@ impl Driver {
         let Checkpoints { saved, ended_at, is_wanted, failure, .. } = &self.checkpoints;
         let mut interval = Millis(self.store.bytes() as u64 / BYTES_PER_MS).max(SAVE_INTERVAL_MIN);
         if self.store.access_changed() > self.checkpoints.saved_revision && failure.is_none() {
-            interval = Millis(interval.0 / ACCESS_HASTE);
+            interval = Millis(interval.0 / ACCESS_SAVE_SPEEDUP);
         }
         let is_first = *saved == EntryId::ZERO && failure.is_none();
         let is_due = *is_wanted || self.is_stopping || is_first || self.now >= *ended_at + interval;
@@ -166,7 +166,7 @@ impl Driver {
                     tracing::error!(why);
                 }
                 if self.checkpoints.is_wanted || matches!(writing, CheckpointWrite::Copy(_)) {
-                    self.fail(Problem::Lasting(why.clone()));
+                    self.fail(Problem::Permanent(why.clone()));
                 }
                 self.ended(&writing, Some(why));
             }
@@ -212,9 +212,11 @@ impl Driver {
                 self.step(CheckpointStep::Copied(parts));
             }
             (Ok(SourceResponse::Open(Err(why)) | SourceResponse::Page(Err(why))), _) => {
-                self.fail(Problem::Passing(format!("it needs a copy of the state: {why}")));
+                self.fail(Problem::Transient(format!("it needs a copy of the state: {why}")));
             }
-            (Ok(_), _) => self.fail(Problem::Passing("its source gives a wrong answer".to_owned())),
+            (Ok(_), _) => {
+                self.fail(Problem::Transient("its source gives a wrong answer".to_owned()));
+            }
             (Err(failed), _) => self.fail(failed.into()),
         }
     }
@@ -225,12 +227,12 @@ impl Driver {
         let has_state = self.age().is_some() && ours.applied != EntryId::ZERO;
         let must_keep = theirs.has_newer_history_than(&ours) && has_state;
         let problem = if !self.may_copy(theirs) {
-            Some(Problem::Passing("its source lags behind it".to_owned()))
+            Some(Problem::Transient("its source lags behind it".to_owned()))
         } else if theirs.rules > self.rules_known {
-            Some(Problem::Lasting(unknown_rules(theirs.rules, self.rules_known)))
+            Some(Problem::Permanent(unknown_state_machine_version(theirs.rules, self.rules_known)))
         } else if must_keep && self.checkpoints.saved != ours.applied {
             self.checkpoints.is_wanted = true;
-            Some(Problem::Passing("it saves its state before it copies a new history".to_owned()))
+            Some(Problem::Transient("it saves its state before it copies a new history".to_owned()))
         } else {
             None
         };
@@ -251,7 +253,7 @@ impl Driver {
 
     fn close_session(&mut self) {
         let close = SourceRequest::Close { observer: self.me };
-        self.call_source(close, Purpose::Nothing, self.following.patience);
+        self.call_source(close, Purpose::Nothing, self.following.timeout);
     }
 
     /// The last step is done.

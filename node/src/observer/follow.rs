@@ -29,8 +29,8 @@ const CHECK_IN_TIMEOUT: Millis = Millis(3_000);
 const FIND_INTERVAL: Millis = Millis(500);
 
 /// The timeout of a call for entries or a page. It doubles when one runs out, because the link may just be slow.
-const PATIENCE_MIN: Millis = Millis(1_500);
-const PATIENCE_MAX: Millis = Millis(24_000);
+const CALL_TIMEOUT_MIN: Millis = Millis(1_500);
+const CALL_TIMEOUT_MAX: Millis = Millis(24_000);
 
 /// How much is asked for at once. It doubles while answers come quickly.
 const BATCH_BYTES_MIN: u32 = 64 << 10;
@@ -42,7 +42,7 @@ const LOGGED_MAX: usize = 16;
 const OLDER_HISTORY: &str = "the cluster lacks changes that this observer has seen, so its disks were probably rolled \
     back; the data here stays. Save it with `quorate backup --level weak`, then start the observer on an empty directory";
 
-pub(super) fn unknown_rules(rules: u32, known: u32) -> String {
+pub(super) fn unknown_state_machine_version(rules: u32, known: u32) -> String {
     format!(
         "the data follows version {rules} of the rules, and this program knows {known}; install the newer \
          release for this observer. Its data stays"
@@ -53,16 +53,16 @@ pub(super) fn unknown_rules(rules: u32, known: u32) -> String {
 #[derive(Debug)]
 pub(super) enum Problem {
     /// It may pass by itself.
-    Passing(String),
+    Transient(String),
     /// It needs an operator.
-    Lasting(String),
+    Permanent(String),
 }
 
 impl From<CallFailed> for Problem {
     fn from(failed: CallFailed) -> Self {
         match failed {
-            CallFailed::Rejected(why) => Self::Lasting(why),
-            CallFailed::NotSent(why) | CallFailed::Unanswered(why) => Self::Passing(why),
+            CallFailed::Rejected(why) => Self::Permanent(why),
+            CallFailed::NotSent(why) | CallFailed::Unanswered(why) => Self::Transient(why),
         }
     }
 }
@@ -88,7 +88,7 @@ pub(super) struct Following {
     find_at: Option<Moment>,
     /// When the last call for entries or a page was made.
     asked_at: Moment,
-    pub(super) patience: Millis,
+    pub(super) timeout: Millis,
     batch_bytes: u32,
     /// Entries that are not applied yet, and the age that the state has once they are.
     entries: VecDeque<Entry>,
@@ -112,7 +112,7 @@ impl Following {
             heard_at: None,
             find_at: Some(Moment(0)),
             asked_at: Moment(0),
-            patience: PATIENCE_MIN,
+            timeout: CALL_TIMEOUT_MIN,
             batch_bytes: BATCH_BYTES_MIN,
             entries: VecDeque::new(),
             aged_then: None,
@@ -125,12 +125,12 @@ impl Following {
     }
 
     pub(super) fn problem(&self) -> Option<&str> {
-        let (Problem::Passing(why) | Problem::Lasting(why)) = self.problem.as_ref()?;
+        let (Problem::Transient(why) | Problem::Permanent(why)) = self.problem.as_ref()?;
         Some(why)
     }
 
     pub(super) fn needs_operator(&self) -> bool {
-        matches!(self.problem, Some(Problem::Lasting(_)))
+        matches!(self.problem, Some(Problem::Permanent(_)))
     }
 
     pub(super) fn check_in_soon(&mut self) {
@@ -145,13 +145,13 @@ impl Following {
     /// Adapts to the speed of the link, after a call for entries or a page.
     pub(super) fn adapt(&mut self, now: Moment, answer: &Result<SourceResponse, CallFailed>) {
         let took = now.since(self.asked_at);
-        if answer.is_ok() && took.times(3) < self.patience {
-            self.patience = Millis(self.patience.0 / 2).max(PATIENCE_MIN);
-            if took.times(3) < PATIENCE_MIN {
+        if answer.is_ok() && took.times(3) < self.timeout {
+            self.timeout = Millis(self.timeout.0 / 2).max(CALL_TIMEOUT_MIN);
+            if took.times(3) < CALL_TIMEOUT_MIN {
                 self.batch_bytes = (self.batch_bytes * 2).min(BATCH_BYTES_MAX);
             }
-        } else if answer.is_err() && took >= self.patience {
-            self.patience = self.patience.times(2).min(PATIENCE_MAX);
+        } else if answer.is_err() && took >= self.timeout {
+            self.timeout = self.timeout.times(2).min(CALL_TIMEOUT_MAX);
             self.batch_bytes = BATCH_BYTES_MIN;
         }
     }
@@ -210,7 +210,7 @@ impl Driver {
     /// Calls the source for entries or a part of a copy. Only one such call is under way.
     pub(super) fn fetch(&mut self, request: SourceRequest, purpose: fn(u64) -> Purpose) {
         self.following.asked_at = self.now;
-        self.call_source(request, purpose(self.following.attempt), self.following.patience);
+        self.call_source(request, purpose(self.following.attempt), self.following.timeout);
     }
 
     pub(super) fn found(&mut self, found: Result<Vec<String>, CallFailed>) {
@@ -243,13 +243,13 @@ impl Driver {
         let is_behind = self.is_behind();
         let Following { problem: known, logged, .. } = &mut self.following;
         match &problem {
-            Problem::Lasting(why) => {
+            Problem::Permanent(why) => {
                 if logged.len() < LOGGED_MAX && logged.insert(why.clone()) {
                     tracing::error!(why, "cannot follow the cluster");
                 }
             }
-            Problem::Passing(_) if matches!(known, Some(Problem::Lasting(_))) => return,
-            Problem::Passing(why) => {
+            Problem::Transient(_) if matches!(known, Some(Problem::Permanent(_))) => return,
+            Problem::Transient(why) => {
                 if is_behind && logged.is_empty() {
                     logged.insert(why.clone());
                     tracing::warn!(why, "no source is current; trying on");
@@ -268,12 +268,12 @@ impl Driver {
             Ok(SourceResponse::CheckIn(Ok(news))) => *news,
             // The answer may be behind a long one. The call for entries has a timeout of its own.
             _ if !is_first => return,
-            Ok(_) => return self.fail(Problem::Passing("its source is not ready".to_owned())),
+            Ok(_) => return self.fail(Problem::Transient("its source is not ready".to_owned())),
             Err(failed) => return self.fail(failed.into()),
         };
         source.node = Some(news.node);
         if let Some(ours) = self.cluster().filter(|ours| *ours != news.cluster) {
-            return self.fail(Problem::Lasting(format!(
+            return self.fail(Problem::Permanent(format!(
                 "the data here is of cluster {ours}, and cluster {} answers; give the address of the \
                  first, or start the observer on an empty directory",
                 news.cluster
@@ -312,7 +312,7 @@ impl Driver {
     }
 
     pub(super) fn ask_for_entries(&mut self) {
-        if self.burdens_coordinator() {
+        if self.follows_coordinator_needlessly() {
             self.end_attempt();
             return self.keep_following();
         }
@@ -323,7 +323,7 @@ impl Driver {
     }
 
     /// Whether the source coordinates, although another node could be the source.
-    fn burdens_coordinator(&self) -> bool {
+    fn follows_coordinator_needlessly(&self) -> bool {
         let (Some(source), Some((coordinator, address))) =
             (&self.following.source, self.coordinator())
         else {
@@ -348,7 +348,7 @@ impl Driver {
         self.following.adapt(self.now, &answer);
         let Followed { offer, source, age, waited } = match answer {
             Ok(SourceResponse::Follow(Ok(followed))) => followed,
-            Ok(_) => return self.fail(Problem::Passing("its source is not ready".to_owned())),
+            Ok(_) => return self.fail(Problem::Transient("its source is not ready".to_owned())),
             Err(failed) => return self.fail(failed.into()),
         };
         self.following.heard_at = Some(self.now);
@@ -359,7 +359,7 @@ impl Driver {
         let problem = match offer {
             Offer::Entries(batch) if batch.is_empty() && !is_current => {
                 self.note_age(aged.filter(|_| source.applied == ours.applied));
-                Problem::Passing("its source hears no coordinator that has a majority".to_owned())
+                Problem::Transient("its source hears no coordinator that has a majority".to_owned())
             }
             Offer::Entries(batch) => match self.take_entries(&batch) {
                 Ok(()) => {
@@ -370,17 +370,17 @@ impl Driver {
                 Err(problem) => problem,
             },
             Offer::Differs if !source.has_newer_history_than(&ours) && is_current => {
-                Problem::Lasting(OLDER_HISTORY.to_owned())
+                Problem::Permanent(OLDER_HISTORY.to_owned())
             }
             Offer::Differs if !source.has_newer_history_than(&ours) => {
-                Problem::Passing("its source has an outdated history".to_owned())
+                Problem::Transient("its source has an outdated history".to_owned())
             }
             _ if self.may_copy(&source) => return self.open_copy(),
             // It was complete well after we had our last entry, and lacks that.
             _ if is_current && self.following.was_idle_for(self.source_age_max().times(3)) => {
-                Problem::Lasting(OLDER_HISTORY.to_owned())
+                Problem::Permanent(OLDER_HISTORY.to_owned())
             }
-            _ => Problem::Passing("its source lags behind it".to_owned()),
+            _ => Problem::Transient("its source lags behind it".to_owned()),
         };
         self.fail(problem);
     }
@@ -393,14 +393,14 @@ impl Driver {
     fn take_entries(&mut self, batch: &Bytes) -> Result<(), Problem> {
         let frames = decode_batch(self.store.applied(), batch);
         let frames =
-            frames.map_err(|error| Problem::Passing(format!("a batch is invalid: {error}")))?;
+            frames.map_err(|error| Problem::Transient(format!("a batch is invalid: {error}")))?;
         let mut entries: VecDeque<_> = frames.into_iter().map(|frame| frame.entry).collect();
         let needs = |entry: &Entry| match entry.command {
             Command::RaiseRules { to } if to > self.rules_known => Some(to),
             _ => None,
         };
         if let Some(rules) = entries.front().and_then(needs) {
-            return Err(Problem::Lasting(unknown_rules(rules, self.rules_known)));
+            return Err(Problem::Permanent(unknown_state_machine_version(rules, self.rules_known)));
         }
         entries.truncate(entries.iter().position(|it| needs(it).is_some()).unwrap_or(usize::MAX));
         self.following.entries = entries;

@@ -103,8 +103,11 @@ impl Driver {
         } = initial;
         let me = NodeId::of_observer(disk_id);
         let mut out = Vec::new();
-        if store.rules() > rules_known {
-            out.push(Output::Fail(follow::unknown_rules(store.rules(), rules_known)));
+        if store.state_machine_version() > rules_known {
+            out.push(Output::Fail(follow::unknown_state_machine_version(
+                store.state_machine_version(),
+                rules_known,
+            )));
         }
         Self {
             now,

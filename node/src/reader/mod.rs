@@ -14,7 +14,7 @@ use quorate_protocol::ids::{NodeId, Revision};
 use quorate_protocol::rpc::kv::{
     Cursors, KvResponse, NodeStatus, Principals, Refused, RightsReply,
 };
-use quorate_protocol::rpc::steward::ShardStatus;
+use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Millis, Moment, Timestamp};
 use quorate_store::{Action, Shares, Store};
@@ -117,7 +117,7 @@ pub(crate) fn status_of(store: Option<&Store>, settings: &Settings, bytes_max: u
         live_bytes,
         memory: store.map(Store::memory).unwrap_or_default(),
         access_is_on: store.is_some_and(Store::access_is_on),
-        rules: store.map_or(0, Store::rules),
+        rules: store.map_or(0, Store::state_machine_version),
         shard: store.and_then(Store::shard_id),
         state_bytes_max: bytes_max,
         history_bytes_max: settings.history_bytes_max(bytes_max, live_bytes),

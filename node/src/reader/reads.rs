@@ -61,7 +61,7 @@ impl Reader<'_> {
     /// Takes a weak read, or one that the coordinator must confirm. After the latter, call [`ask`](Self::ask).
     pub(crate) fn read(&mut self, call: CallId, who: Principal, read: Read, deadline: Moment) {
         let waiting = WaitingRead { call, who, read, deadline };
-        if let Some(refused) = waiting.read.flaw() {
+        if let Some(refused) = waiting.read.validation_error() {
             self.refuse_read(call, refused);
         } else if self.waiting.reads.waiting() >= WAITING_MAX {
             self.refuse_read(call, Refused::Busy);

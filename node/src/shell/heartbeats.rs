@@ -239,10 +239,10 @@ async fn call(
             tokio::time::sleep(RETRY_INTERVAL).await;
             continue;
         };
-        let patience = (beats.own().interval * TIMEOUT_BEATS).max(TIMEOUT_MIN);
+        let call_timeout = (beats.own().interval * TIMEOUT_BEATS).max(TIMEOUT_MIN);
         let request = HeartbeatRequest::Beat { beat };
         let span = tracing::trace_span!(parent: None, "heartbeat", to = %node);
-        let outcome = timeout(patience, link.call(request, patience)).await;
+        let outcome = timeout(call_timeout, link.call(request, call_timeout)).await;
         drop(span);
         match outcome {
             Ok(Ok(HeartbeatResponse::Beat(theirs))) => {
@@ -351,8 +351,8 @@ mod tests {
             let HeartbeatRequest::Beat { beat } = request;
             responder.send(HeartbeatResponse::Beat(beat));
         }));
-        let patience = Duration::from_secs(20);
-        timeout(patience, async {
+        let call_timeout = Duration::from_secs(20);
+        timeout(call_timeout, async {
             while ours.take_heard().is_empty() {
                 tokio::task::yield_now().await;
             }
@@ -362,7 +362,7 @@ mod tests {
 
         drop(listener);
         serving.abort();
-        let input = timeout(patience, inputs.recv()).await.expect("it is asked at once");
+        let input = timeout(call_timeout, inputs.recv()).await.expect("it is asked at once");
         assert!(matches!(
             input,
             Some(inbox::Input::Driver(Input::Heard(Event::RefusedBy(NodeId(2)))))

@@ -164,7 +164,7 @@ enum PendingCall {
 struct Node {
     ticked_at: Instant,
     /// When the last input came that was not routine.
-    stirred_at: Instant,
+    last_activity_at: Instant,
     driver: Driver,
     log_thread: JobThread<LogJob>,
     heartbeats: HeartbeatThread,
@@ -215,7 +215,7 @@ impl Process for Node {
         let shell = Shell::start(config, directory, inbox.clone(), driver::Input::CheckpointReply)?;
         Ok(Self {
             ticked_at: Instant::now(),
-            stirred_at: Instant::now(),
+            last_activity_at: Instant::now(),
             driver: Driver::new(Moment::default(), initial),
             log_thread: JobThread::start(
                 "log",
@@ -276,17 +276,17 @@ impl Process for Node {
                     self.driver.stop(self.shell.now(), &mut self.shell.timeline);
                 }
                 () = &mut tick => self.tick(),
-                () = beats.news.notified(), if self.is_calm() => self.stirred_at = Instant::now(),
+                () = beats.news.notified(), if self.is_quiet() => self.last_activity_at = Instant::now(),
                 registered = &mut registration, if !has_registered => {
                     has_registered = true;
                     self.registered(registered?);
                 }
                 1.. = inputs.recv_many(&mut burst, BURST_MAX) => {
-                    if self.is_calm() {
+                    if self.is_quiet() {
                         self.take_beats();
                     }
                     if !burst.iter().all(ticks::is_routine) {
-                        self.stirred_at = Instant::now();
+                        self.last_activity_at = Instant::now();
                     }
                     for input in burst.drain(..) {
                         self.take(input);

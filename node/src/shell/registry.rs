@@ -45,8 +45,8 @@ impl Servers {
         if let Some(leader) = leader {
             // A cluster may have grown beyond the list, so a single given server need not be the leader.
             let is_only = self.given.iter().all(|given| given.address() == leader.address());
-            let patience = if is_only { TIMEOUT } else { ATTEMPT_TIMEOUT };
-            match leader.call(request.clone(), patience).await {
+            let call_timeout = if is_only { TIMEOUT } else { ATTEMPT_TIMEOUT };
+            match leader.call(request.clone(), call_timeout).await {
                 Ok(answer) if !answer.is_not_leading() => return Ok(answer),
                 Err(error) if is_only => return Err(error),
                 _ => *self.leader() = None,

@@ -12,14 +12,14 @@ use crate::driver::Request;
 const TICK: Duration = Duration::from_millis(10);
 
 /// A node rests only after so long with nothing but routine.
-const CALM_MIN: Duration = Duration::from_secs(1);
+const QUIET_MIN: Duration = Duration::from_secs(1);
 
 /// The longest rest, whatever the setting `heartbeat` is. The settings and the history are looked after at ticks.
 const REST_MAX: Duration = Duration::from_millis(250);
 
 impl Node {
-    pub(super) fn is_calm(&self) -> bool {
-        self.ticked_at >= self.stirred_at + CALM_MIN
+    pub(super) fn is_quiet(&self) -> bool {
+        self.ticked_at >= self.last_activity_at + QUIET_MIN
     }
 
     pub(super) fn next_tick(&self) -> Instant {
@@ -27,7 +27,7 @@ impl Node {
         let long_polls = self.driver.watchers()
             + self.driver.waiting_observers()
             + self.driver.long_polls_in_hooks();
-        if !self.is_calm() || self.shell.pending_calls.len() > long_polls {
+        if !self.is_quiet() || self.shell.pending_calls.len() > long_polls {
             return soon;
         }
         let later = self.ticked_at + Duration::from(self.driver.rest()).clamp(TICK, REST_MAX);

@@ -26,7 +26,7 @@ use super::survey::Fitness;
 use super::{Core, START_RETRY_INTERVAL, SURVEY_RETRY_INTERVAL};
 
 /// After so many failures, a first coordinator with less data may start.
-const PATIENT_FAILURES: u32 = 3;
+const WAIT_FOR_BEST_FAILURES_MAX: u32 = 3;
 
 /// If an election takes this many times `suspect_after`, the server's own network may be the cause.
 const STUCK_AFTER_SUSPECTS: u64 = 4;
@@ -164,11 +164,11 @@ impl Core {
     #[must_use]
     pub fn reaches_too_few_nodes(&self) -> bool {
         let Some(election) = &self.election else { return false };
-        let patience = self.state.settings.suspect_after_ms.times(STUCK_AFTER_SUSPECTS);
+        let stuck_after = self.state.settings.suspect_after_ms.times(STUCK_AFTER_SUSPECTS);
         let timed_out = election.answered(|it| it == Fitness::Silent(Silence::Timeout));
         let silent = timed_out.union(&election.unanswered());
         let has_failed = matches!(election.phase, Phase::Resting { .. });
-        has_failed && !silent.is_empty() && self.now >= election.since + patience
+        has_failed && !silent.is_empty() && self.now >= election.since + stuck_after
     }
 
     /// Looks for a first coordinator: another node than `failed`, if there is one.
@@ -412,8 +412,8 @@ impl Core {
         // After a rebuild, some node is known to hold this much. Wait for it.
         let floors = directory.values().map(|known| known.floor);
         // One that failed may only be slow. What it alone holds is given up only after a few failures.
-        let is_patient = self.failures < PATIENT_FAILURES;
-        let held = fit.iter().filter(|_| is_patient).map(|node| election.position(node));
+        let waits_for_best = self.failures < WAIT_FOR_BEST_FAILURES_MAX;
+        let held = fit.iter().filter(|_| waits_for_best).map(|node| election.position(node));
         let most = floors.chain(held).max().unwrap_or_default();
         let candidates = fit.filter(|node| !election.tried.contains(&node));
         let first = (candidates.iter())
@@ -494,7 +494,7 @@ impl Core {
         }
         // The node may have begun the epoch after a timeout, or when an earlier server appointed it.
         let timed_out = matches!(why, NotAppointed::Unreachable(Silence::Timeout));
-        let perhaps_begun = timed_out || self.activation.as_ref().is_some_and(|it| it.inherited);
+        let may_have_started = timed_out || self.activation.as_ref().is_some_and(|it| it.inherited);
         let fitness = match why {
             NotAppointed::Unreachable(silence) => Some(Fitness::Silent(silence)),
             NotAppointed::Refused(AppointRefused::LostData) => {
@@ -507,7 +507,7 @@ impl Core {
             NotAppointed::Refused(_) => None,
         };
         let Some(election) = self.election.as_mut().filter(|it| it.is_appointing()) else {
-            return self.fail_proposal(perhaps_begun);
+            return self.fail_proposal(may_have_started);
         };
         election.tried.insert(node);
         // A first coordinator that did not answer may only be slow. The next survey shows whether it is gone.
@@ -517,7 +517,7 @@ impl Core {
         }
         if election.cause == Cause::Start {
             self.failures = self.failures.saturating_add(1);
-            self.withdraw(perhaps_begun);
+            self.withdraw(may_have_started);
             return self.appoint_first();
         }
         match self.nominate() {

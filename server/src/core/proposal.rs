@@ -61,8 +61,8 @@ impl Core {
         old: &Members,
         coordinator: NodeId,
     ) -> Result<(), RegistryError> {
-        let stranger = members.iter().find(|node| !self.state.directory.contains_key(node));
-        let why = if let Some(node) = stranger {
+        let unregistered = members.iter().find(|node| !self.state.directory.contains_key(node));
+        let why = if let Some(node) = unregistered {
             return Err(RegistryError::UnknownNode { node });
         } else if !members.contains(coordinator) {
             format!("{members} lacks {coordinator}, which proposes it; to leave, resign")
@@ -148,8 +148,8 @@ impl Core {
         }
         // If another node is taking over already, no election is needed. An election that had proposed this node has
         // nothing left to wait for.
-        let goes_on = repeated && !is_proposed && self.election.is_some();
-        if self.state.proposed.is_none() && !goes_on {
+        let continues = repeated && !is_proposed && self.election.is_some();
+        if self.state.proposed.is_none() && !continues {
             let mut election = Election::new(Cause::Vacant, self.now);
             election.last_resort.insert(node);
             self.elect(election);
@@ -159,19 +159,19 @@ impl Core {
 
     /// Withdraws the proposed view, so that it can no longer be activated.
     ///
-    /// The node of a first view may have begun it all the same (`perhaps_begun`), from its own log.
+    /// The node of a first view may have begun it all the same (`may_have_started`), from its own log.
     /// The next node begins from another log, so it needs a new incarnation. Otherwise the two would
     /// mistake each other's entries for their own.
     ///
     /// A rebuilt registry, which has floors and no view, keeps its incarnation: all logs belong to it, and each node that
     /// may begin holds what was committed. In a new one, the followers would drop their logs for a copy.
-    pub(super) fn withdraw(&mut self, perhaps_begun: bool) {
+    pub(super) fn withdraw(&mut self, may_have_started: bool) {
         self.activation = None;
         let state = self.change();
         state.proposed = None;
         let has_floors = state.directory.values().any(|known| known.floor > EntryId::ZERO);
         let begins_incarnation = state.active.is_none() && !has_floors;
-        if begins_incarnation && perhaps_begun {
+        if begins_incarnation && may_have_started {
             state.incarnation = state.incarnation.next();
         }
     }
@@ -187,13 +187,13 @@ impl Core {
 
     /// The proposed view was not activated in time, or its coordinator could not be reached.
     /// Replaces it after a new survey of the members.
-    pub(super) fn fail_proposal(&mut self, perhaps_begun: bool) {
+    pub(super) fn fail_proposal(&mut self, may_have_started: bool) {
         let Some(proposed) = &self.state.proposed else { return };
         let coordinator = proposed.view.coordinator;
         let kind = proposed.kind.clone();
         self.failures = self.failures.saturating_add(1);
         if self.state.active.is_none() {
-            self.withdraw(perhaps_begun);
+            self.withdraw(may_have_started);
             return self.find_first_coordinator(Some(coordinator));
         }
         let mut election = Election::new(Cause::TimedOut, self.now);

@@ -317,7 +317,7 @@ fn only_a_confirmed_leader_reports_a_lost_state() {
     let mut world = World::new(3);
     world.wait(LONG);
     let [first] = world.leaders()[..] else { panic!("one leads") };
-    let stranger = |node| RegistryRequest::Register {
+    let register_new = |node| RegistryRequest::Register {
         registering: RegisterRequest {
             address: "n:1".to_owned(),
             disk_id: DiskId(1),
@@ -332,12 +332,12 @@ fn only_a_confirmed_leader_reports_a_lost_state() {
     };
     // An id that it never issued may come from a newer leader.
     world.away.insert(first);
-    assert!(world.call(first, stranger(40)).is_none());
+    assert!(world.call(first, register_new(40)).is_none());
     world.wait(LONG);
     assert!(world.stopped.is_empty(), "{:?}", world.stopped);
     // If a confirmed leader never issued it, its state was lost.
     let [next] = world.leaders()[..] else { panic!("one leads") };
-    world.call(next, stranger(40));
+    world.call(next, register_new(40));
     world.wait(Millis(100));
     assert!(world.stopped.contains(&next));
 }

@@ -39,7 +39,7 @@ impl NodeCalls {
             let result = match node_client.survey(within(timeout)).await.map_err(unwrap_error) {
                 Ok(survey) => Ok(survey),
                 Err(CallError::Rejected(ConnectError::OtherDisk { found, .. })) => {
-                    Ok(stranger(found))
+                    Ok(unregistered_survey(found))
                 }
                 Err(error) => Err(silence(&error)),
             };
@@ -110,7 +110,7 @@ impl Stub for Retrying {
 
 /// The survey answer of a process with another disk. Only the disk matters: it proves that the
 /// node is gone.
-fn stranger(disk_id: DiskId) -> Survey {
+fn unregistered_survey(disk_id: DiskId) -> Survey {
     Survey { disk_id, ..Survey::default() }
 }
 
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     /// A generous deadline, even for a slow machine.
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
     /// A node that has not registered.
     async fn node(disk_id: u128) -> (Listener, KnownCluster, NodeAddress) {
@@ -149,7 +149,7 @@ mod tests {
     }
 
     async fn answer(heard: &mut mpsc::UnboundedReceiver<seat::Event>) -> Result<Survey, Silence> {
-        let event = tokio::time::timeout(PATIENCE, heard.recv()).await.unwrap().unwrap();
+        let event = tokio::time::timeout(TEST_TIMEOUT, heard.recv()).await.unwrap().unwrap();
         match event {
             seat::Event::Core(Event::SurveyAnswer(_, _, result)) => result,
             other => panic!("{other:?}"),
@@ -163,9 +163,9 @@ mod tests {
         for cluster in [0, 1] {
             joined.set_id(ClusterId(cluster));
             let (nodes, mut heard) = nodes();
-            nodes.survey(SurveyId(1), NodeId(3), (DiskId(1), address.clone()), PATIENCE);
-            let turned_away = listener.accept().await.unwrap_err();
-            assert!(turned_away.to_string().contains("looks for the node"), "{turned_away}");
+            nodes.survey(SurveyId(1), NodeId(3), (DiskId(1), address.clone()), TEST_TIMEOUT);
+            let rejection = listener.accept().await.unwrap_err();
+            assert!(rejection.to_string().contains("looks for the node"), "{rejection}");
             assert_eq!(answer(&mut heard).await.map(|survey| survey.disk_id), Ok(DiskId(2)));
         }
     }
@@ -174,9 +174,9 @@ mod tests {
     async fn a_node_that_is_registering_is_waited_for() {
         let (mut listener, cluster, place) = node(1).await;
         let (nodes, mut heard) = nodes();
-        nodes.survey(SurveyId(1), NodeId(3), place, PATIENCE);
-        let turned_away = listener.accept().await.unwrap_err();
-        assert!(turned_away.to_string().contains("not registered"), "{turned_away}");
+        nodes.survey(SurveyId(1), NodeId(3), place, TEST_TIMEOUT);
+        let rejection = listener.accept().await.unwrap_err();
+        assert!(rejection.to_string().contains("not registered"), "{rejection}");
         cluster.set_id(ClusterId(1));
         let serving = async {
             let accepted = loop {
@@ -187,7 +187,7 @@ mod tests {
             };
             let connection = accepted.into_connection();
             let inbox = |_: AppointeeRequest, responder: Responder<_>| {
-                responder.send(AppointeeResponse::Survey(stranger(DiskId(1))));
+                responder.send(AppointeeResponse::Survey(unregistered_survey(DiskId(1))));
             };
             serve_channel(connection, inbox).await
         };

@@ -8,7 +8,7 @@ use quorate_transport::{Dial, Hello, Link, relaying};
 
 use super::*;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A server that is the only one of its registry, its port, and its address.
 async fn open(dir: &std::path::Path) -> (Server, TcpListener, String) {
@@ -44,7 +44,7 @@ async fn a_server_whose_disk_thread_dies_stops() {
         listener,
         std::future::pending(),
     );
-    let error = tokio::time::timeout(PATIENCE, running).await.unwrap().unwrap_err();
+    let error = tokio::time::timeout(TEST_TIMEOUT, running).await.unwrap().unwrap_err();
     assert!(matches!(error, Error::DiskThread), "{error}");
 }
 
@@ -56,7 +56,7 @@ async fn a_server_with_lost_state_says_so_and_stops() {
     let link = Link::new(address, Service::Registry, KnownCluster::default());
     let view = Promise { epoch: Epoch(9), coordinator: NodeId(1) };
     let answer: RegistryResponse =
-        link.call(RegistryRequest::Activate { view }, PATIENCE).await.unwrap();
+        link.call(RegistryRequest::Activate { view }, TEST_TIMEOUT).await.unwrap();
     assert_eq!(answer.error(), Some(&RegistryError::LostState { epoch: Epoch(9) }));
     let error = running.await.unwrap().unwrap_err();
     assert!(matches!(error, Error::Stopped(StopReason::LostState(_))), "{error}");
@@ -79,13 +79,14 @@ async fn without_tls_a_relayed_caller_is_an_administrator_but_no_machine() {
     let dial = move |address: String| async move {
         let address = &address;
         let credentials = &Credentials::default();
-        let dial = Dial { address, hello, credentials, requires_cluster: true, timeout: PATIENCE };
+        let dial =
+            Dial { address, hello, credentials, requires_cluster: true, timeout: TEST_TIMEOUT };
         Ok(dial.through(address, &Member::Listed(address.clone())).await.unwrap())
     };
     let dialer = Box::new(move || Box::pin(dial(address.clone())) as _);
     let link = Link::with_dialer("server".to_owned(), Service::Registry, dialer);
     let is_denied = async |request| {
-        let answer: RegistryResponse = link.call(request, PATIENCE).await.unwrap();
+        let answer: RegistryResponse = link.call(request, TEST_TIMEOUT).await.unwrap();
         matches!(answer.error(), Some(RegistryError::Denied { .. }))
     };
     assert!(is_denied(RegistryRequest::CheckIn { node: NodeId(1) }).await);

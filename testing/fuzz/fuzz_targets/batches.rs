@@ -13,12 +13,12 @@ use quorate_protocol::entry::{FRAME_HEADER_BYTES, decode_batch, decode_frames};
 use quorate_protocol::entry_id::EntryId;
 
 fuzz_target!(|data: &[u8]| {
-    let Some((mended, rest)) = choose(data) else { return };
+    let Some((fixed, rest)) = choose(data) else { return };
     let Some((prev, rest)) = rest.split_first_chunk::<16>() else { return };
     let number = |at: usize| u64::from_le_bytes(prev[at..at + 8].try_into().expect("eight"));
     let prev = EntryId::new(number(0), number(8));
     let mut batch = rest.to_vec();
-    if mended & 1 == 1 {
+    if fixed & 1 == 1 {
         checksums::batch(&mut batch);
     }
     let batch = Bytes::from(batch);

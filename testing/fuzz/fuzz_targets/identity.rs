@@ -9,9 +9,9 @@ use quorate_fuzz::{checksums, choose};
 use quorate_node::shell::identity::{parse, print};
 
 fuzz_target!(|data: &[u8]| {
-    let Some((mended, rest)) = choose(data) else { return };
+    let Some((fixed, rest)) = choose(data) else { return };
     let mut text = String::from_utf8_lossy(rest).into_owned();
-    if mended & 1 == 1 {
+    if fixed & 1 == 1 {
         text = checksums::identity(&text);
     }
     let Ok((disk_id, identity)) = parse(&text) else { return };

@@ -16,9 +16,9 @@ fn decode(file: &[u8]) -> Option<Record> {
 }
 
 fuzz_target!(|data: &[u8]| {
-    let Some((mended, rest)) = choose(data) else { return };
+    let Some((fixed, rest)) = choose(data) else { return };
     let mut file = rest.to_vec();
-    if mended & 1 == 1 {
+    if fixed & 1 == 1 {
         checksums::server_state(&mut file);
     }
     let Some(state) = decode(&file) else { return };

@@ -46,10 +46,10 @@ pub fn segment(file: &mut [u8], disk_id: u128, segment: u64) {
     let mut name = [0; 24];
     name[..16].copy_from_slice(&disk_id.to_le_bytes());
     name[16..].copy_from_slice(&segment.to_le_bytes());
-    mend_groups(groups, xxh3_64(&name));
+    fix_groups(groups, xxh3_64(&name));
 }
 
-fn mend_groups(groups: &mut [u8], salt: u64) {
+fn fix_groups(groups: &mut [u8], salt: u64) {
     let mut rest = groups;
     while rest.len() >= GROUP_HEADER_BYTES && rest.starts_with(GROUP_MAGIC) {
         let batches_at = GROUP_HEADER_BYTES.saturating_add(number(rest, 24));

@@ -21,7 +21,7 @@ pub struct File {
     kind: u8,
     number: u64,
     /// Whether to correct the checksums.
-    mended: bool,
+    fixed: bool,
     /// The file's length.
     bytes: u32,
     /// The beginning of the header.
@@ -51,7 +51,7 @@ impl File {
                 place[..fits].copy_from_slice(&part[..fits]);
             }
         }
-        if self.mended {
+        if self.fixed {
             checksums::segment(&mut content, DISK_ID, self.number);
         }
         content
@@ -74,7 +74,7 @@ pub fn decode(input: &[u8]) -> Option<TornDisk> {
 /// # Panics
 /// If a file does not belong to a log.
 #[must_use]
-pub fn encode(disk: &TornDisk, mended: bool) -> Vec<u8> {
+pub fn encode(disk: &TornDisk, fixed: bool) -> Vec<u8> {
     let file = |(name, content): (String, Vec<u8>)| {
         let (kind, number) = name.strip_suffix(".seg").unwrap().split_once('-').unwrap();
         let kind = KINDS.iter().position(|it| *it == kind).unwrap();
@@ -82,7 +82,7 @@ pub fn encode(disk: &TornDisk, mended: bool) -> Vec<u8> {
         File {
             kind: u8::try_from(kind).unwrap(),
             number: number.parse().unwrap(),
-            mended,
+            fixed,
             bytes: u32::try_from(content.len()).unwrap(),
             header: trimmed(header),
             groups: trimmed(groups),

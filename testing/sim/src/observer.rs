@@ -2,7 +2,7 @@
 
 use quorate_node::driver::CheckpointReply;
 use quorate_node::observer::{Driver, InitialState, Input, Output};
-use quorate_protocol::command::RULES;
+use quorate_protocol::command::STATE_MACHINE_VERSION;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::DiskId;
 use quorate_protocol::rpc::source::News;
@@ -71,7 +71,7 @@ impl Observer {
             store,
             state_bytes_max: u64::MAX,
             part_bytes: plan.part_bytes,
-            rules_known: RULES,
+            rules_known: STATE_MACHINE_VERSION,
         };
         self.driver = Some(Driver::new(self.clock.now(now), initial));
     }

@@ -3,7 +3,7 @@
 //! Each run has only some kinds of faults, at its own rate. Many runs that each exaggerate a few faults reach
 //! more states than runs in which everything fails at once.
 
-use quorate_protocol::command::RULES;
+use quorate_protocol::command::STATE_MACHINE_VERSION;
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Millis;
@@ -91,7 +91,12 @@ impl Plan {
             clients: rng.one_of(&[3, 4, 5, 6]) + usize::from(has_users),
             has_users,
             keys: rng.one_of(&[1, 2, 4]),
-            rules_known: rng.one_of(&[1, RULES, RULES, RULES]),
+            rules_known: rng.one_of(&[
+                1,
+                STATE_MACHINE_VERSION,
+                STATE_MACHINE_VERSION,
+                STATE_MACHINE_VERSION,
+            ]),
             part_bytes: rng.one_of(&[1, 300, 1 << 20]),
             session_limits: SessionLimits {
                 sessions: rng.one_of(&[1, 2, 4, 64, 64, 64]),

@@ -71,7 +71,7 @@ impl Actor {
     /// The administrator learns the state machine version in the same way.
     pub(crate) fn log_in(&mut self, store: &Store) {
         if let Self::Administrator(administrator) = self {
-            administrator.has_quotas |= store.rules() >= 2;
+            administrator.has_quotas |= store.state_machine_version() >= 2;
         }
         if let Self::User { name, login: login @ None, .. } = self {
             *login = store.user(name).map(|user| Proof::Password(user.password_set_at));

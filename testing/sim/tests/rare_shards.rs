@@ -5,7 +5,7 @@ use quorate_protocol::command::{Command, Range, ShardCommand, Txn};
 use quorate_protocol::entry::Entry;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClusterId, Epoch, Revision, ShardId};
-use quorate_protocol::rpc::steward::NextStep;
+use quorate_protocol::rpc::shard_recovery::NextStep;
 use quorate_protocol::shard::{Site, Tenure, TenureEnd};
 use quorate_store::Store;
 

@@ -39,7 +39,7 @@ type Attack = fn(AttackTarget) -> LocalBoxFuture<'static, ()>;
 pub(crate) const ATTACKS: [(&str, Attack); 12] = [
     ("none", |_| pending().boxed_local()),
     ("wrong-logins", |it| wrong_logins(it).boxed_local()),
-    ("strangers-bodies", |it| strangers_bodies(it).boxed_local()),
+    ("strangers-bodies", |it| unauthenticated_bodies(it).boxed_local()),
     ("waiting-reads", |it| waiting_reads(it).boxed_local()),
     ("unread-responses", |it| unread_responses(it).boxed_local()),
     ("stored-answers", |it| stored_answers(it).boxed_local()),
@@ -92,7 +92,7 @@ async fn wrong_logins(target: AttackTarget) {
 }
 
 /// Large bodies without a login, while idle connections fill both ports.
-async fn strangers_bodies(target: AttackTarget) {
+async fn unauthenticated_bodies(target: AttackTarget) {
     let mut idle = Vec::new();
     for (address, count) in [(&target.http, 300), (&target.etcd, 2_100)] {
         for _ in 0..count {

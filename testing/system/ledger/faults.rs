@@ -40,13 +40,13 @@ fn any_one_machine_may_be_killed_stopped_rolled_back_or_edited() {
     for (number, fault) in [1, 1, 2, 3, 4, 1].into_iter().zip(faults) {
         parties.kill(number);
         fault(&parties.data(number));
-        load.goes_on();
+        load.expect_progress();
         parties.serve(number, &[]);
         parties.wait_until_well();
-        load.goes_on();
+        load.expect_progress();
     }
     parties.signal(2, Signal::STOP);
-    load.goes_on();
+    load.expect_progress();
     parties.signal(2, Signal::CONT);
     load.finish();
 
@@ -71,7 +71,7 @@ fn clients_get_only_true_answers_whatever_one_machine_says() {
         parties.kill(2);
         parties.serve(2, &["--lie", name]);
         wait_until("the liar takes part", || parties.http(2, "/readyz").ends_with("ok\n"));
-        load.goes_on();
+        load.expect_progress();
         if lie == Lie::Garbage {
             wait_until(name, || parties.status()["machines"][1]["state"] == "lied");
         }

@@ -41,13 +41,13 @@ impl Load {
             });
         });
         let load = Self { counter, thread };
-        load.goes_on();
+        load.expect_progress();
         load
     }
 
     /// Waits for some more writes.
     #[track_caller]
-    pub(crate) fn goes_on(&self) {
+    pub(crate) fn expect_progress(&self) {
         let wanted = self.counter.acknowledged.load(SeqCst) + 10;
         wait_until("writes go on", || {
             assert!(!self.thread.is_finished(), "the load has failed");
@@ -56,7 +56,7 @@ impl Load {
     }
 
     pub(crate) fn finish(self) {
-        self.goes_on();
+        self.expect_progress();
         self.counter.stops.store(true, SeqCst);
         self.thread.join().unwrap();
     }

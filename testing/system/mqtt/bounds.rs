@@ -45,9 +45,9 @@ async fn a_malformed_or_oversized_packet_ends_only_its_own_connection() {
     }
     // Before CONNECT there is no answer. The last is a CONNECT of 16 KiB.
     for bytes in [&b"\xc0\x00"[..], b"\x10\x00", b"\x10\x07\0\x04MQTT\x05", b"\x10\x80\x80\x01"] {
-        let mut stranger = Client::dial(address, V3).await.unwrap();
-        stranger.send_bytes(bytes).await.unwrap();
-        assert_eq!(stranger.next().await, None, "{bytes:?}");
+        let mut unauthenticated = Client::dial(address, V3).await.unwrap();
+        unauthenticated.send_bytes(bytes).await.unwrap();
+        assert_eq!(unauthenticated.next().await, None, "{bytes:?}");
     }
     // The longest packet passes. All but its payload takes 9 bytes.
     let payload = vec![b'x'; PACKET_BYTES_MAX - 9];

@@ -21,7 +21,7 @@ async fn send(client: &Client, command: ShardCommand) -> Result<(), Error> {
 }
 
 /// Knows the authority, and has no certificate.
-fn stranger(cluster: &Cluster) -> Credentials {
+fn unauthenticated(cluster: &Cluster) -> Credentials {
     let dir = cluster.dir().join("authority");
     std::fs::create_dir_all(&dir).unwrap();
     std::fs::copy(cluster.certificates("ca.pem").unwrap(), dir.join("ca.pem")).unwrap();
@@ -47,7 +47,7 @@ fn users_and_their_rights_hold_in_every_shard() {
 
     // The users came with the shard.
     let alice = cluster.client_with(2, cluster.credentials("alice"));
-    let nobody = cluster.client_with(2, stranger(&cluster));
+    let nobody = cluster.client_with(2, unauthenticated(&cluster));
     cluster.block_on(async {
         alice.router().txn(put_both("app/1/k", "app/2/k")).await.unwrap();
         assert!(has_no_right(&alice.read("secret/k").await));
@@ -65,7 +65,7 @@ fn users_and_their_rights_hold_in_every_shard() {
     let bob = cluster.client_with(2, cluster.credentials("bob"));
     cluster.block_on(eventually("bob gets in", async || bob.read("app/2/k").await.ok()));
     let login = Some(Login::new("carol".to_owned(), "open sesame".to_owned()));
-    let carol = cluster.client_with(1, Credentials { login, ..stranger(&cluster) });
+    let carol = cluster.client_with(1, Credentials { login, ..unauthenticated(&cluster) });
     cluster.block_on(carol.router().txn(put_both("app/1/carol", "app/2/carol"))).unwrap();
 
     // With its home down, a part stays until its owner drops it.

@@ -15,7 +15,7 @@ use quorate_client::router::command::{
 use quorate_client::router::{Changes, Listing, ReadOptions};
 use quorate_client::{Client, Error, Key, Transaction, Value};
 use quorate_harness::{Process, TIMEOUT, wait_until};
-use quorate_protocol::rpc::steward::ShardStatus;
+use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::seeded::SeededRng;
 use tokio::time::{sleep, timeout};
 

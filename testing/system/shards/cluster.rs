@@ -13,7 +13,7 @@ use quorate_client::router::command::{
 use quorate_client::router::{ChangeOptions, Credentials, Router, ShardId, Tls};
 use quorate_client::{Client, Error};
 use quorate_harness::{Fleet, POLL_INTERVAL, TIMEOUT, eventually, run_ok, succeeds, within};
-use quorate_protocol::rpc::steward::ShardStatus;
+use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::shard::Site;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;

@@ -118,8 +118,8 @@ impl TokenTask {
                 Err(error) => return Some(Err(error)),
             }
         }
-        let born = cx.shared.committed.expect("an index is known by now");
-        Some(Ok(cx.shared.tokens.issue(born)))
+        let start_index = cx.shared.committed.expect("an index is known by now");
+        Some(Ok(cx.shared.tokens.issue(start_index)))
     }
 }
 

@@ -45,7 +45,7 @@ async fn attempt(shards: &impl Shards, txn: &Txn, split: &Split) -> Result<Appli
         |parts: &mut dyn Iterator<Item = (&ShardId, &Txn)>| parts.next().map(|(shard, _)| *shard);
     let writing = first(&mut split.parts.iter().filter(|(_, part)| !part.is_read()));
     let home = writing.or(first(&mut split.parts.iter())).expect("it spans shards");
-    let attempt = Attempt { id: shards.new_attempt(), home, born: shards.born(home).await? };
+    let attempt = Attempt { id: shards.new_attempt(), home, born: shards.start_entry(home).await? };
     let others: Vec<_> = split.parts.keys().copied().filter(|shard| *shard != home).collect();
     let prepare = |shard: &ShardId| {
         let command = ShardCommand::Prepare { attempt, txn: split.parts[shard].clone() };

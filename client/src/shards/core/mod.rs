@@ -51,7 +51,7 @@ pub trait Shards {
     async fn change(&self, shard: ShardId, command: Command) -> Result<Applied, Error>;
     async fn read(&self, shard: ShardId, txn: Txn, level: Level) -> Result<QueryResult, Error>;
     /// An entry that a shard has committed, the newer the better.
-    async fn born(&self, shard: ShardId) -> Result<EntryId, Error>;
+    async fn start_entry(&self, shard: ShardId) -> Result<EntryId, Error>;
     /// Drops a part if that is possible soon, also after the request's time is up.
     async fn abort(&self, shard: ShardId, attempt: AttemptId);
     /// Asks a shard to hold back writes. Returns whether it does.

@@ -43,7 +43,7 @@ impl Owners<'_> {
     }
 
     pub(super) fn split(&self, txn: &Txn) -> Result<Split, Error> {
-        if let Some(why) = txn.flaw_across_shards() {
+        if let Some(why) = txn.validation_error_across_shards() {
             return Err(invalid(why));
         }
         let mut split = Split { parts: BTreeMap::new(), places: Vec::new() };

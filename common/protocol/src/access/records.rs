@@ -28,7 +28,7 @@ pub enum SystemKey {
     /// It exists while access control is on.
     Switch,
     /// The version of the rules, as a `u32`, once it was raised.
-    Rules,
+    StateMachineVersion,
     /// A [`Role`].
     Role(Name),
     /// A [`User`].
@@ -42,7 +42,7 @@ impl SystemKey {
     pub fn key(&self) -> Key {
         match self {
             Self::Switch => Key::system(&["access"]),
-            Self::Rules => Key::system(&["rules"]),
+            Self::StateMachineVersion => Key::system(&["rules"]),
             Self::Role(name) => Key::system(&["role/", name.as_str()]),
             Self::User(name) => Key::system(&["user/", name.as_str()]),
             Self::Quota(prefix) => Key::system(&["quota/", prefix]),
@@ -58,7 +58,7 @@ impl SystemKey {
             Some(("user", name)) => name.parse().ok().map(Self::User),
             Some(("quota", prefix)) => Some(Self::Quota(prefix.to_owned())),
             None if path == "access" => Some(Self::Switch),
-            None if path == "rules" => Some(Self::Rules),
+            None if path == "rules" => Some(Self::StateMachineVersion),
             _ => None,
         }
     }
@@ -67,7 +67,7 @@ impl SystemKey {
     #[must_use]
     pub fn since_version(&self) -> u32 {
         match self {
-            Self::Switch | Self::Rules => 1,
+            Self::Switch | Self::StateMachineVersion => 1,
             Self::Role(name) | Self::User(name) => name.since_version(),
             Self::Quota(_) => 2,
         }
@@ -219,7 +219,7 @@ mod tests {
         let ann: Name = "ann".parse().unwrap();
         let all = [
             SystemKey::Switch,
-            SystemKey::Rules,
+            SystemKey::StateMachineVersion,
             SystemKey::Role(ann.clone()),
             SystemKey::User(ann),
             SystemKey::Quota("app/a/".to_owned()),

@@ -49,7 +49,7 @@ use crate::view::{Members, View};
 
 /// The newest version of the state machine's rules that this program knows. A state begins with version 1, and only
 /// [`Command::RaiseRules`] changes that.
-pub const RULES: u32 = 2;
+pub const STATE_MACHINE_VERSION: u32 = 2;
 
 /// How many bytes the keys and values of one command may have together.
 pub const COMMAND_BYTES_MAX: usize = 16 << 20;

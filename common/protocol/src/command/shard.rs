@@ -157,7 +157,7 @@ impl ShardCommand {
 
     /// Whether only the steward of a shard sends it.
     #[must_use]
-    pub fn is_of_steward(&self) -> bool {
+    pub fn is_from_recovery_task(&self) -> bool {
         match self {
             Self::Finish { commit, .. } => *commit,
             Self::Resolve { .. } | Self::Forget { .. } | Self::Claim { .. } | Self::Sync { .. } => {

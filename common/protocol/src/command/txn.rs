@@ -149,19 +149,19 @@ impl Txn {
 
     /// What is wrong with it in any state: it has too many operations, nests too deep, or names a system key.
     #[must_use]
-    pub fn flaw(&self) -> Option<String> {
-        self.flaw_unless(|_| false)
+    pub fn validation_error(&self) -> Option<String> {
+        self.validation_error_unless(|_| false)
     }
 
     /// The same for the transaction of a layer, which may name the keys of layers.
     #[must_use]
-    pub fn flaw_in_layer(&self) -> Option<String> {
-        self.flaw_unless(Range::is_layer)
+    pub fn validation_error_in_layer(&self) -> Option<String> {
+        self.validation_error_unless(Range::is_layer)
     }
 
     /// Why it cannot be a transaction across shards, or a part of one.
     #[must_use]
-    pub fn flaw_across_shards(&self) -> Option<&'static str> {
+    pub fn validation_error_across_shards(&self) -> Option<&'static str> {
         if !self.otherwise.is_empty() {
             Some(
                 "a transaction across shards cannot have an else branch; run that as a second transaction",
@@ -175,7 +175,7 @@ impl Txn {
         }
     }
 
-    fn flaw_unless(&self, is_allowed: fn(&Range) -> bool) -> Option<String> {
+    fn validation_error_unless(&self, is_allowed: fn(&Range) -> bool) -> Option<String> {
         let count = self.count();
         if count > OPERATIONS_MAX {
             return Some(format!(

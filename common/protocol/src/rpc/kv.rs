@@ -16,7 +16,7 @@ use crate::list;
 use crate::metrics::Metrics;
 use crate::record::Key;
 use crate::rpc::registry::{CoordinatorInfo, SERVERS_MAX};
-use crate::rpc::steward::{ShardStatus, StewardQuery, StewardReply};
+use crate::rpc::shard_recovery::{ShardStatus, StewardQuery, StewardReply};
 use crate::settings::{REVOKED_MAX, Settings};
 use crate::shard::Tenure;
 use crate::since::Since;
@@ -132,10 +132,10 @@ impl Read {
 
     /// Why no state would answer it, if so.
     #[must_use]
-    pub fn flaw(&self) -> Option<Refused> {
+    pub fn validation_error(&self) -> Option<Refused> {
         let changes =
             (!self.txn.is_read()).then(|| "a read changes nothing; send it as a change".to_owned());
-        changes.or_else(|| self.txn.flaw()).map(|why| Refused::Invalid { why })
+        changes.or_else(|| self.txn.validation_error()).map(|why| Refused::Invalid { why })
     }
 }
 

@@ -17,7 +17,7 @@ pub mod bulk;
 pub mod heartbeat;
 pub mod registry;
 pub mod replica;
-pub mod steward;
+pub mod shard_recovery;
 pub mod kv;
 pub mod source;
 

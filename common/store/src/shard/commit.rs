@@ -13,7 +13,7 @@ use quorate_protocol::command::{
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{AttemptId, Index, LeaseId, ShardId};
 use quorate_protocol::record::Key;
-use quorate_protocol::rpc::steward::Decision;
+use quorate_protocol::rpc::shard_recovery::Decision;
 
 use super::locks::Count;
 use super::ownership::needs;
@@ -82,7 +82,7 @@ impl Shard {
 
     /// What `Prepare` and `Commit` both check. `named` are the other shards.
     fn admits_part(&self, txn: &Txn, named: &[ShardId]) -> Result<(), CommandError> {
-        if let Some(why) = txn.flaw_across_shards() {
+        if let Some(why) = txn.validation_error_across_shards() {
             return Err(ShardError::Invalid(why.to_owned()).into());
         }
         self.admits(txn)?;

@@ -17,7 +17,7 @@ use crate::changes::Origin;
 
 /// Whether a system key is copied to all shards. Each has its own version of the rules.
 pub(super) fn is_copied(key: &Key) -> bool {
-    SystemKey::of(key).is_some_and(|key| key != SystemKey::Rules)
+    SystemKey::of(key).is_some_and(|key| key != SystemKey::StateMachineVersion)
 }
 
 impl Shard {
@@ -119,7 +119,8 @@ impl Store {
 
     /// Whether it could become a shard: it has no keys, leases, cursors or users.
     fn is_empty(&self) -> bool {
-        let is_data = |(key, _): (&Key, _)| SystemKey::of(key) != Some(SystemKey::Rules);
+        let is_data =
+            |(key, _): (&Key, _)| SystemKey::of(key) != Some(SystemKey::StateMachineVersion);
         self.leases.iter().len() == 0 && !self.records.range(&Range::all()).any(is_data)
     }
 
@@ -154,7 +155,7 @@ impl Store {
             let replaced = self.records.range(&all).filter(|_| after.is_none());
             let mut writes: BTreeMap<_, _> = replaced.map(|(key, _)| (key.clone(), None)).collect();
             writes.extend(records);
-            let rules = self.rules();
+            let rules = self.state_machine_version();
             let is_known =
                 |key: &Key| SystemKey::of(key).is_some_and(|it| it.since_version() <= rules);
             writes.retain(|key, _| is_copied(key) && is_known(key));

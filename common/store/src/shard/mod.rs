@@ -24,7 +24,7 @@ use quorate_protocol::command::{Answer, CommandError, Range, ShardCommand, Shard
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{AttemptId, Epoch, LeaseId, Revision, ShardId};
 use quorate_protocol::range_map::RangeMap;
-use quorate_protocol::rpc::steward::Decision;
+use quorate_protocol::rpc::shard_recovery::Decision;
 use quorate_protocol::shard::{ShardMap, Tenure};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;

@@ -12,7 +12,7 @@ use quorate_protocol::command::{
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{LeaseId, Revision, ShardId};
 use quorate_protocol::record::Key;
-use quorate_protocol::rpc::steward::NextStep;
+use quorate_protocol::rpc::shard_recovery::NextStep;
 use quorate_protocol::shard::{Tenure, TenureEnd, is_of_each_shard};
 
 use super::{Head, Reservation, Shard};

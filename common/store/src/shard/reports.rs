@@ -7,7 +7,7 @@ use quorate_protocol::command::{Range, UserCopy};
 use quorate_protocol::ids::{Revision, ShardId};
 use quorate_protocol::jump::REVISION_GAP;
 use quorate_protocol::record::Key;
-use quorate_protocol::rpc::steward::{Chores, ShardStatus};
+use quorate_protocol::rpc::shard_recovery::{Chores, ShardStatus};
 use quorate_protocol::shard::Tenure;
 
 use super::Head;
@@ -61,15 +61,15 @@ impl Store {
 
     /// Changes when the steward has something new to do at once.
     #[must_use]
-    pub fn chores_version(&self) -> u64 {
+    pub fn recovery_work_version(&self) -> u64 {
         self.shard.as_ref().map_or(0, |shard| shard.version.wrapping_add(self.access_changed.0))
     }
 
     #[must_use]
-    pub fn chores(&self) -> Option<Chores> {
+    pub fn recovery_work(&self) -> Option<Chores> {
         let shard = self.shard.as_ref()?;
         Some(Chores {
-            version: self.chores_version(),
+            version: self.recovery_work_version(),
             status: self.shard_status()?,
             must_claim: shard.head.must_claim(self.revision),
             parts: shard.parts.values().map(|(part, _)| part.attempt).collect(),

@@ -22,7 +22,7 @@ use quorate_golden_scripts::{Args, ScriptResult, print};
 use quorate_protocol::command::{Attempt, Get, Operation, Plan, ShardCommand, Slice, Txn};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{AttemptId, ClusterId, ShardId};
-use quorate_protocol::rpc::steward::NextStep;
+use quorate_protocol::rpc::shard_recovery::NextStep;
 use quorate_protocol::shard::{Site, Tenure};
 
 use super::script::{self, range};

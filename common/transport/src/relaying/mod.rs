@@ -103,7 +103,7 @@ pub struct Relay {
 /// The cluster of each listener, by its services. A server that is not a registry member knows none, but its node does.
 type Ports = Arc<Mutex<BTreeMap<&'static [Service], KnownCluster>>>;
 
-fn home_of(ports: &Ports) -> Option<ClusterId> {
+fn cluster_of(ports: &Ports) -> Option<ClusterId> {
     ports.lock().values().map(KnownCluster::id).find(|id| *id != ClusterId::default())
 }
 
@@ -143,8 +143,8 @@ impl Relay {
     }
 
     /// The cluster of this process, once it knows that.
-    pub(crate) fn home(&self) -> Option<ClusterId> {
-        home_of(&self.ports)
+    pub(crate) fn own_cluster(&self) -> Option<ClusterId> {
+        cluster_of(&self.ports)
     }
 
     /// Takes over a client after its hello. If the relay's thread is too far behind, the connection is closed.
@@ -209,18 +209,18 @@ impl Shared {
         target: &Target,
         client: SocketAddr,
     ) -> Result<(TcpStream, RelaySlot), Refusal> {
-        let home = home_of(&self.ports).ok_or(Refusal::UnknownTarget)?;
+        let own_cluster = cluster_of(&self.ports).ok_or(Refusal::UnknownTarget)?;
         // Also for a known target, which may have moved.
-        self.targets.refresh(home, target.cluster);
-        let mut address = match self.targets.address(home, target) {
+        self.targets.refresh(own_cluster, target.cluster);
+        let mut address = match self.targets.address(own_cluster, target) {
             Some(address) => address,
             None => {
                 let _waiting = self.waiting.try_acquire().map_err(|_| Refusal::Busy)?;
-                self.targets.look_up(home, target).await.ok_or(Refusal::UnknownTarget)?
+                self.targets.look_up(own_cluster, target).await.ok_or(Refusal::UnknownTarget)?
             }
         };
         // The second attempt is for a target that has moved.
-        let moved = self.targets.moved(home, target, address.clone());
+        let moved = self.targets.moved(own_cluster, target, address.clone());
         let mut moved = std::pin::pin!(moved);
         address = tokio::select! {
             reached = self.reach(&address, target.cluster, client) => match reached {

@@ -116,22 +116,22 @@ impl Targets {
         Arc::new(Self { credentials, servers, node, state, answered })
     }
 
-    /// The address of a target, if it is known now. `home` is the relay's own cluster.
-    pub(super) fn address(&self, home: ClusterId, target: &Target) -> Option<String> {
+    /// The address of a target, if it is known now. `own_cluster` is the relay's own cluster.
+    pub(super) fn address(&self, own_cluster: ClusterId, target: &Target) -> Option<String> {
         let state = self.state.lock();
-        let is_home = target.cluster == home;
+        let is_own_cluster = target.cluster == own_cluster;
         let site = state.sites.value.get(&target.cluster);
-        if !is_home && site.is_none() {
+        if !is_own_cluster && site.is_none() {
             return None;
         }
         let cluster = state.clusters.get(&target.cluster);
         match &target.member {
-            Member::Beside => self.node.clone().filter(|_| is_home),
+            Member::Beside => self.node.clone().filter(|_| is_own_cluster),
             Member::Node(node) => cluster?.nodes.value.get(node).cloned(),
             Member::Listed(name) => {
                 let internal = cluster.and_then(|it| it.registry.value.public.get(name));
                 let mut listed = (site.into_iter().flatten())
-                    .chain(self.servers.iter().filter(|_| is_home))
+                    .chain(self.servers.iter().filter(|_| is_own_cluster))
                     .chain(cluster.into_iter().flat_map(Cluster::addresses));
                 internal.or_else(|| listed.find(|it| *it == name)).cloned()
             }
@@ -150,17 +150,17 @@ impl Targets {
     /// Asks until the target is known, for at most [`LOOKUP_TIMEOUT`].
     pub(super) async fn look_up(
         self: &Arc<Self>,
-        home: ClusterId,
+        own_cluster: ClusterId,
         target: &Target,
     ) -> Option<String> {
         let mut answered = self.answered.subscribe();
         let search = async {
             loop {
-                if let Some(address) = self.address(home, target) {
+                if let Some(address) = self.address(own_cluster, target) {
                     return address;
                 }
                 // An answer may have named further processes to ask.
-                self.refresh(home, target.cluster);
+                self.refresh(own_cluster, target.cluster);
                 let _ = timeout(LOOKUP_PAUSE / 4, answered.changed()).await;
             }
         };
@@ -168,10 +168,15 @@ impl Targets {
     }
 
     /// Waits until the target has another address than `old`, and returns that.
-    pub(super) async fn moved(&self, home: ClusterId, target: &Target, old: String) -> String {
+    pub(super) async fn moved(
+        &self,
+        own_cluster: ClusterId,
+        target: &Target,
+        old: String,
+    ) -> String {
         let mut answered = self.answered.subscribe();
         loop {
-            if let Some(address) = self.address(home, target).filter(|it| *it != old) {
+            if let Some(address) = self.address(own_cluster, target).filter(|it| *it != old) {
                 return address;
             }
             answered.changed().await.expect("the sender is a field of `self`");
@@ -179,18 +184,18 @@ impl Targets {
     }
 
     /// Starts those lookups for the targets in `cluster` that are neither in progress nor in their pause.
-    pub(super) fn refresh(self: &Arc<Self>, home: ClusterId, cluster: ClusterId) {
+    pub(super) fn refresh(self: &Arc<Self>, own_cluster: ClusterId, cluster: ClusterId) {
         let mut state = self.state.lock();
-        let mut wanted = state.lookups_in(home, &self.servers, self.node.as_slice());
+        let mut wanted = state.lookups_in(own_cluster, &self.servers, self.node.as_slice());
         // The map also decides the shares of the home cluster's processes.
         let of_nodes = wanted.iter().filter(|it| it.question == TargetQuery::Nodes);
         let maps = of_nodes.map(|it| Lookup { question: TargetQuery::Shards, ..it.clone() });
         wanted.extend(maps.collect::<Vec<_>>());
-        if let Some(site) = state.sites.value.get(&cluster).filter(|_| cluster != home) {
+        if let Some(site) = state.sites.value.get(&cluster).filter(|_| cluster != own_cluster) {
             wanted.extend(state.lookups_at_site(cluster, site));
         }
         for lookup in wanted {
-            let has_room = lookup.cluster == home || state.lookups.len() < LOOKUPS_MAX;
+            let has_room = lookup.cluster == own_cluster || state.lookups.len() < LOOKUPS_MAX;
             if has_room && state.lookups.insert(lookup.clone()) {
                 tokio::spawn(essential("a lookup of the relay", Arc::clone(self).run(lookup)));
             }

@@ -12,7 +12,7 @@ use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
 use quorate_protocol::rpc::registry::{
     CoordinatorInfo, RegistryRequest, RegistryResponse, ServerStatus,
 };
-use quorate_protocol::rpc::steward::ShardStatus;
+use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::shard::Site;
 use quorate_protocol::view::Registration;
 use quorate_transport::relay::{Member, RelayedError};

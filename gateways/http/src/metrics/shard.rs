@@ -1,7 +1,7 @@
 //! This machine's shard. A cluster that is not sharded has none of these metrics.
 
 use quorate_metrics::Scrape;
-use quorate_protocol::rpc::steward::ShardStatus;
+use quorate_protocol::rpc::shard_recovery::ShardStatus;
 
 pub(crate) fn render(scrape: &mut Scrape, shard: &ShardStatus) {
     let mut gauge = |name: &str, help: &str, value: u64| {

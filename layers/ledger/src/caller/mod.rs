@@ -29,7 +29,7 @@ use crate::format::{
 use tally::ReplyTally;
 
 /// How long the first round waits for enough replies. Later ones wait up to four times as long.
-const PATIENCE: Millis = Millis(500);
+const ROUND_TIMEOUT: Millis = Millis(500);
 
 /// How long a round waits for the last machines, once `2f + 1` have replied without agreeing.
 const STRAGGLER_WAIT: Millis = Millis(10);
@@ -189,10 +189,10 @@ impl Call {
             self.enter(CallStage::Submit(Request::sign(body, session.file().id(), key)));
         }
         let file = self.file;
-        let mut patience = PATIENCE.times(1 << self.rounds.min(2));
+        let mut timeout = ROUND_TIMEOUT.times(1 << self.rounds.min(2));
         let ask = match &self.stage {
             CallStage::Submit(request) => {
-                patience = patience.times(2);
+                timeout = timeout.times(2);
                 Ask::Submit { file, request: request.clone() }
             }
             CallStage::Terms => {
@@ -202,11 +202,11 @@ impl Call {
             CallStage::Query => Ask::Query { file, query: self.query(session) },
         };
         if let Ask::Query { query: Query::Changes(watch, None), .. } = &ask {
-            patience = Millis(patience.0 + watch.wait.0);
+            timeout = Millis(timeout.0 + watch.wait.0);
         }
         self.rounds += 1;
         self.tally.begin_round();
-        self.wake_at = now + patience;
+        self.wake_at = now + timeout;
         Ok(CallRound { question: self.question, ask })
     }
 

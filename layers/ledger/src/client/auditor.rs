@@ -13,7 +13,7 @@ use crate::format::{
     Ask, BLOCKS_AT_ONCE_BYTES, BLOCKS_AT_ONCE_MAX, Evidence, Height, PublicKey, Receipt, Reply,
     Seat,
 };
-use crate::state::{BlockFlaw, Limits};
+use crate::state::{BlockError, Limits};
 
 #[derive(Debug)]
 pub struct AuditReport {
@@ -43,7 +43,7 @@ pub enum Finding {
     /// The blocks do not have what a receipt for this block says.
     LacksReceipt(Height),
     /// `2f + 1` machines have decided a block that breaks the rules.
-    BrokenBlock(Height, BlockFlaw),
+    BrokenBlock(Height, BlockError),
     /// `f + 1` machines have signed another history, or two blocks were decided at one height.
     Fork,
     /// `2f + 1` machines lack this block, which an earlier audit or a receipt has.
@@ -170,10 +170,12 @@ impl Ledger {
                 }
                 // One that sends little at a time must not set the pace.
                 Ok(()) => sources.push_back((source, status)),
-                Err(BlockFlaw::Uncertified) => {
+                Err(BlockError::Uncertified) => {
                     findings.push(Finding::FalseBlock(source.seat, next));
                 }
-                Err(flaw) => findings.push(Finding::BrokenBlock(next, flaw)),
+                Err(validation_error) => {
+                    findings.push(Finding::BrokenBlock(next, validation_error));
+                }
             }
         }
         findings.dedup();

@@ -253,5 +253,5 @@ impl Ledger {
 
 /// The machines cannot decode a transaction that exceeds the limits, so they could not say what is wrong with it.
 fn check_limits(txn: &Txn) -> Result<(), Error> {
-    txn.flaw().map_or(Ok(()), |why| Err(Error::Invalid(why)))
+    txn.validation_error().map_or(Ok(()), |why| Err(Error::Invalid(why)))
 }

@@ -31,7 +31,7 @@ pub use voting::{Input, Timer};
 use crate::format::{
     Decided, Evidence, Height, LedgerFile, PublicKey, Reply, SecretKey, Signature, TreeHead,
 };
-use crate::state::{BlockFlaw, State};
+use crate::state::{BlockError, State};
 use calls::Watcher;
 use intake::Intake;
 use peers::Peers;
@@ -200,9 +200,11 @@ impl Machine {
             }
             match self.state.check_decided(&decided) {
                 Ok(()) => self.commit(decided),
-                Err(flaw) => {
-                    self.has_seen_fork |= flaw == BlockFlaw::OtherChain;
-                    self.effects.extend((flaw == BlockFlaw::OtherRoot).then_some(Effect::Diverged));
+                Err(validation_error) => {
+                    self.has_seen_fork |= validation_error == BlockError::OtherChain;
+                    self.effects.extend(
+                        (validation_error == BlockError::OtherRoot).then_some(Effect::Diverged),
+                    );
                     break;
                 }
             }

@@ -108,8 +108,8 @@ impl Peers {
 
     /// Those that may have the block at this height. A machine that hears too few cannot tell, and tries all.
     fn sources(&self, now: Moment, height: Height, quorum: usize) -> Vec<PublicKey> {
-        let is_lonely = self.beyond(now, Height(0)) < quorum;
-        let sources = self.peers.iter().filter(|(_, it)| is_lonely || it.height > height);
+        let hears_too_few = self.beyond(now, Height(0)) < quorum;
+        let sources = self.peers.iter().filter(|(_, it)| hears_too_few || it.height > height);
         sources.filter(|(_, it)| !it.is_fetching).map(|(key, _)| *key).collect()
     }
 

@@ -192,7 +192,7 @@ impl Stage {
         event.into_iter().for_each(|event| machine.handle(self.now, event));
         let mut effects = machine.advance(self.now);
         if let Some(liar) = &mut host.liar {
-            effects = liar.twist(machine.state(), effects);
+            effects = liar.falsify(machine.state(), effects);
         }
         effects.into_iter().for_each(|effect| self.carry_out(number, effect));
     }

@@ -67,7 +67,7 @@ impl Statement {
     /// Whether an honest machine signs at most one of the two.
     #[must_use]
     pub fn contradicts(&self, other: &Self) -> bool {
-        let is_same_occasion = match (self, other) {
+        let is_same_slot = match (self, other) {
             (Self::Proposal { height, round, .. }, Self::Proposal { height: h, round: r, .. }) => {
                 (height, round) == (h, r)
             }
@@ -78,7 +78,7 @@ impl Statement {
             (Self::TreeHead(one), Self::TreeHead(other)) => one.size == other.size,
             _ => false,
         };
-        is_same_occasion && self != other
+        is_same_slot && self != other
     }
 }
 

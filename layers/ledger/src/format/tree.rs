@@ -20,20 +20,21 @@ impl TreeHead {
     /// Whether the proof shows that this tree has the leaf at this index.
     #[must_use]
     pub fn includes(&self, index: u64, leaf: &[u8], proof: &[Hash]) -> bool {
-        index < self.size && climb(index, self.size, leaf_hash(leaf), proof) == Some(self.root)
+        index < self.size
+            && root_from_proof(index, self.size, leaf_hash(leaf), proof) == Some(self.root)
     }
 }
 
 /// The root that a proof leads to. Its last hash is the sibling at the top.
-fn climb(index: u64, size: u64, leaf: Hash, proof: &[Hash]) -> Option<Hash> {
+fn root_from_proof(index: u64, size: u64, leaf: Hash, proof: &[Hash]) -> Option<Hash> {
     if size == 1 {
         return proof.is_empty().then_some(leaf);
     }
     let (sibling, below) = proof.split_last()?;
     let left = left_size(size);
     Some(match index.checked_sub(left) {
-        None => parent(&climb(index, left, leaf, below)?, sibling),
-        Some(index) => parent(sibling, &climb(index, size - left, leaf, below)?),
+        None => parent(&root_from_proof(index, left, leaf, below)?, sibling),
+        Some(index) => parent(sibling, &root_from_proof(index, size - left, leaf, below)?),
     })
 }
 

@@ -19,7 +19,7 @@ pub(super) enum Queue {
     /// The messages and blocks of a machine. They never rest: applying a block counts as theirs.
     Machine(PublicKey),
     Writer(PublicKey),
-    Strangers,
+    Unauthenticated,
 }
 
 #[derive(Debug)]

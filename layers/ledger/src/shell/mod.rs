@@ -136,7 +136,7 @@ fn principal(shared: &Shared, key: &[u8; 32]) -> Principal {
 
 fn queue_of(shared: &Shared, half: &[u8; 16]) -> Queue {
     let keys = shared.keys.read();
-    keys.get(half).copied().unwrap_or(Queue::Strangers)
+    keys.get(half).copied().unwrap_or(Queue::Unauthenticated)
 }
 
 async fn serve(accepted: Accepted, shared: Arc<Shared>) {
@@ -146,7 +146,7 @@ async fn serve(accepted: Accepted, shared: Arc<Shared>) {
     };
     let serving =
         serve_channel(accepted.into_connection(), |LedgerRequest::Ask { ask }, responder| {
-            let queue = half.map_or(Queue::Strangers, |half| queue_of(&shared, &half));
+            let queue = half.map_or(Queue::Unauthenticated, |half| queue_of(&shared, &half));
             let (queue, arrival) = match (queue, ask) {
                 (Queue::Machine(from), Ask::Tell(message)) => {
                     (queue, Arrival::Message(from, message, responder))
@@ -154,7 +154,7 @@ async fn serve(accepted: Accepted, shared: Arc<Shared>) {
                 (Queue::Machine(key), ask) => (Queue::Writer(key), Arrival::Call(ask, responder)),
                 // Its key may have become known since it has connected. The next connection finds out.
                 (_, ask @ Ask::Tell(_))
-                | (Queue::Strangers, ask @ Ask::Query { query: Query::Terms(_), .. }) => {
+                | (Queue::Unauthenticated, ask @ Ask::Query { query: Query::Terms(_), .. }) => {
                     (queue, Arrival::LastCall(ask, responder))
                 }
                 (_, ask) => (queue, Arrival::Call(ask, responder)),

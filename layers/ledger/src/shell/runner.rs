@@ -215,7 +215,7 @@ impl Runner {
         mut effects: Vec<Effect>,
     ) -> io::Result<Option<LoopExit>> {
         if let Some(liar) = &mut self.liar {
-            effects = liar.twist(machine.state(), effects);
+            effects = liar.falsify(machine.state(), effects);
         }
         self.disk.write(&effects)?;
         let mut end = None;

@@ -103,7 +103,7 @@ impl State {
     fn run_txn(&mut self, writer: &PublicKey, txn: Txn) -> Result<Outcome, Failure> {
         // An earlier request of this block may have revoked it.
         let rights = &self.chain.writers.get(writer).ok_or(Failure::NoWriter)?.rights;
-        if txn.flaw().is_some() {
+        if txn.validation_error().is_some() {
             return Err(Failure::Malformed);
         }
         for footprint in txn.footprints() {

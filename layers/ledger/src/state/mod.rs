@@ -134,7 +134,7 @@ pub enum Eligibility {
 
 /// Why a block cannot be the next one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BlockFlaw {
+pub enum BlockError {
     #[error("it does not have the signatures of enough machines")]
     Uncertified,
     #[error("it does not follow the block before it")]
@@ -265,11 +265,11 @@ impl State {
         &self,
         block: &Block,
         is_known: impl Fn(&Request) -> bool,
-    ) -> Result<(), BlockFlaw> {
+    ) -> Result<(), BlockError> {
         self.check_header(block)?;
         let count = block.requests().len();
         if !(1..=BLOCK_REQUESTS_MAX).contains(&count) || block.bytes() > BLOCK_BYTES_MAX {
-            return Err(BlockFlaw::Size);
+            return Err(BlockError::Size);
         }
         let mut ids = BTreeSet::new();
         let mut used = BTreeMap::new();
@@ -279,27 +279,27 @@ impl State {
             let is_new = ids.insert(request.id().short());
             match self.eligibility(request) {
                 Eligibility::Open { quota_left } if is_new && *used <= quota_left => {}
-                _ => return Err(BlockFlaw::Request),
+                _ => return Err(BlockError::Request),
             }
         }
         let is_signed = |it: &Request| is_known(it) || it.is_signed(self.file().id());
-        if block.requests().iter().all(is_signed) { Ok(()) } else { Err(BlockFlaw::Forged) }
+        if block.requests().iter().all(is_signed) { Ok(()) } else { Err(BlockError::Forged) }
     }
 
     /// Checks a block that others have decided. `f + 1` honest machines have checked its requests.
-    pub fn check_decided(&self, decided: &Decided) -> Result<(), BlockFlaw> {
+    pub fn check_decided(&self, decided: &Decided) -> Result<(), BlockError> {
         if decided.block.height != self.next_height() || !decided.is_certified(self.file()) {
-            return Err(BlockFlaw::Uncertified);
+            return Err(BlockError::Uncertified);
         }
         self.check_header(&decided.block)
     }
 
-    fn check_header(&self, block: &Block) -> Result<(), BlockFlaw> {
+    fn check_header(&self, block: &Block) -> Result<(), BlockError> {
         let ours = self.header(block.round);
         if (block.height, block.previous) != (ours.height, ours.previous) {
-            return Err(BlockFlaw::OtherChain);
+            return Err(BlockError::OtherChain);
         }
-        if block.root == ours.root { Ok(()) } else { Err(BlockFlaw::OtherRoot) }
+        if block.root == ours.root { Ok(()) } else { Err(BlockError::OtherRoot) }
     }
 
     /// Applies the next block, which is decided.

@@ -21,7 +21,7 @@ impl State {
     /// Reads as of `at` if that is possible, and otherwise now. `None` if the transaction is not a valid read.
     #[must_use]
     pub fn read(&self, txn: &Txn, at: Option<Revision>) -> Option<Found> {
-        if txn.flaw().is_some() || !txn.is_read() {
+        if txn.validation_error().is_some() || !txn.is_read() {
             return None;
         }
         let newest = self.store.revision();

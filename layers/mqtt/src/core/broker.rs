@@ -42,7 +42,7 @@ pub struct Broker {
     timers: BTreeSet<(Moment, ConnectionId)>,
     /// The connections that may have something to do in this step.
     woken: BTreeSet<ConnectionId>,
-    is_fetching_rights: bool,
+    is_fetching_permissions: bool,
     shed_at: Moment,
 }
 
@@ -77,7 +77,7 @@ impl Broker {
             access_changed: Revision(0),
             subscribers: FilterIndex::default(),
             awaiting_feed: BTreeSet::new(),
-            awaiting_rights: BTreeSet::new(),
+            awaiting_permissions: BTreeSet::new(),
             reads: 0,
             subscription_budgets: PerKey::default(),
             retained_budgets: PerKey::default(),
@@ -91,7 +91,7 @@ impl Broker {
             owners: BTreeMap::new(),
             timers: BTreeSet::new(),
             woken: BTreeSet::new(),
-            is_fetching_rights: false,
+            is_fetching_permissions: false,
             shed_at: Moment(0),
         }
     }
@@ -128,7 +128,7 @@ impl Broker {
             self.shed();
             self.advance_woken();
         }
-        self.fetch_rights();
+        self.fetch_permissions();
         self.router.advance(&mut self.shared);
         std::mem::take(&mut self.shared.effects)
     }
@@ -220,8 +220,9 @@ impl Broker {
     fn changes(&mut self, changes: Vec<KeyChange>, through: Revision, access_changed: Revision) {
         if access_changed > self.shared.access_changed {
             self.shared.access_changed = access_changed;
-            let open = self.connections.iter().filter(|(_, entry)| entry.connection.needs_rights());
-            self.shared.awaiting_rights.extend(open.map(|(id, _)| *id));
+            let open =
+                self.connections.iter().filter(|(_, entry)| entry.connection.needs_permissions());
+            self.shared.awaiting_permissions.extend(open.map(|(id, _)| *id));
         }
         for change in changes {
             let Some(update) = self.shared.mirror.apply(change) else { continue };
@@ -279,15 +280,15 @@ impl Broker {
                 self.with(id, |it, shared| it.take_page(outcome, shared));
             }
             Caller::Rights(ids) => {
-                self.is_fetching_rights = false;
+                self.is_fetching_permissions = false;
                 let Ok(Reply::Rights(found)) = outcome else {
-                    return self.shared.awaiting_rights.extend(ids);
+                    return self.shared.awaiting_permissions.extend(ids);
                 };
                 for (id, rights) in ids.into_iter().zip(found.rights) {
                     if found.revision >= self.shared.access_changed {
-                        self.shared.awaiting_rights.remove(&id);
+                        self.shared.awaiting_permissions.remove(&id);
                     }
-                    self.with(id, |it, shared| it.set_rights(rights, found.revision, shared));
+                    self.with(id, |it, shared| it.set_permissions(rights, found.revision, shared));
                 }
             }
             Caller::Orphan(session) if outcome.is_err() => self.remove_orphan(&session),
@@ -299,16 +300,16 @@ impl Broker {
         }
     }
 
-    fn fetch_rights(&mut self) {
-        if self.is_fetching_rights {
+    fn fetch_permissions(&mut self) {
+        if self.is_fetching_permissions {
             return;
         }
-        let awaiting = std::iter::from_fn(|| self.shared.awaiting_rights.pop_first());
+        let awaiting = std::iter::from_fn(|| self.shared.awaiting_permissions.pop_first());
         let users = awaiting
             .filter_map(|id| Some((id, self.connections.get(&id)?.connection.who().clone())));
         let (ids, users): (Vec<_>, Vec<_>) = users.take(PRINCIPALS_MAX).unzip();
         if !ids.is_empty() {
-            self.is_fetching_rights = true;
+            self.is_fetching_permissions = true;
             self.shared.call(Caller::Rights(ids), Request::Rights(users));
         }
     }

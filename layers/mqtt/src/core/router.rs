@@ -54,12 +54,12 @@ pub(crate) struct Router {
     called_at: Moment,
     offline_calls: usize,
     /// `None` while another gateway is the router.
-    office: Option<Office>,
+    elected: Option<ElectedState>,
 }
 
 /// What only the elected router has.
 #[derive(Debug, Default)]
-struct Office {
+struct ElectedState {
     sweeper: Sweeper,
     sweep_at: Moment,
     /// When to look at each offline session; `by_time` has the same.
@@ -71,20 +71,20 @@ impl Router {
     pub(crate) fn new(limits: LogLimits) -> Self {
         let awaited = Revision(0);
         let called_at = Moment(0);
-        Self { limits, is_calling: false, awaited, called_at, offline_calls: 0, office: None }
+        Self { limits, is_calling: false, awaited, called_at, offline_calls: 0, elected: None }
     }
 
     pub(crate) fn is_elected(&self) -> bool {
-        self.office.is_some()
+        self.elected.is_some()
     }
 
     /// The mirror has changed.
     pub(crate) fn note(&mut self, update: &Update, mirror: &Mirror) {
-        let Some(office) = &mut self.office else { return };
+        let Some(elected) = &mut self.elected else { return };
         match update {
-            Update::Session(id) => office.schedule(id, due_at(mirror, id)),
-            Update::Progress(id) => office.sweeper.moved(id, mirror),
-            Update::Subscriptions(id) => office.sweeper.resubscribed(id),
+            Update::Session(id) => elected.schedule(id, due_at(mirror, id)),
+            Update::Progress(id) => elected.sweeper.moved(id, mirror),
+            Update::Subscriptions(id) => elected.sweeper.resubscribed(id),
             Update::Message(_) | Update::Logged(..) => {}
         }
     }
@@ -96,11 +96,11 @@ impl Router {
             return;
         }
         if mirror.router() != Some(shared.lease) {
-            self.office = None;
-        } else if self.office.is_none() {
-            let office = self.office.insert(Office::default());
+            self.elected = None;
+        } else if self.elected.is_none() {
+            let elected = self.elected.insert(ElectedState::default());
             for (id, _) in mirror.sessions() {
-                office.schedule(id, due_at(mirror, id));
+                elected.schedule(id, due_at(mirror, id));
             }
         }
         if self.may_call(mirror) {
@@ -117,7 +117,7 @@ impl Router {
             }
         }
         while self.offline_calls < OFFLINE_CALLS_MAX
-            && let Some(id) = self.office.as_mut().and_then(|it| it.pop_due(shared.clock.time))
+            && let Some(id) = self.elected.as_mut().and_then(|it| it.pop_due(shared.clock.time))
         {
             self.settle(id, shared, WithWill::IfDue);
         }
@@ -129,16 +129,16 @@ impl Router {
 
     /// When it has work again, unless an input comes first.
     pub(crate) fn next_timer(&self, shared: &Shared) -> Option<Moment> {
-        let office = self.office.as_ref()?;
+        let elected = self.elected.as_ref()?;
         let mirror = &shared.mirror;
         let clock = shared.clock;
         let moment_of = |time: Timestamp| clock.now + time.since(clock.time);
-        let offline = office.by_time.first().filter(|_| self.offline_calls < OFFLINE_CALLS_MAX);
+        let offline = elected.by_time.first().filter(|_| self.offline_calls < OFFLINE_CALLS_MAX);
         let offline = offline.map(|(time, _)| moment_of(*time));
         if !self.may_call(mirror) {
             return offline;
         }
-        let sweep = office.sweeper.has_work(mirror).then_some(office.sweep_at);
+        let sweep = elected.sweeper.has_work(mirror).then_some(elected.sweep_at);
         [offline, sweep, self.idle_move_at(mirror), self.too_old_at(mirror).map(moment_of)]
             .into_iter()
             .flatten()
@@ -174,25 +174,25 @@ impl Router {
         let clock = shared.clock;
         let must_move = self.idle_move_at(mirror).is_some_and(|at| at <= clock.now);
         let is_too_old = self.too_old_at(mirror).is_some_and(|at| at <= clock.time);
-        let office = self.office.as_mut()?;
+        let elected = self.elected.as_mut()?;
         let bytes_max = usize::try_from(self.limits.bytes_max).unwrap_or(usize::MAX);
-        let is_sweep_due = office.sweep_at <= clock.now || mirror.log.bytes() > bytes_max;
-        if is_sweep_due && office.sweeper.has_work(mirror) {
-            office.sweeper.sweep(mirror);
-            if !office.sweeper.has_work(mirror) {
-                office.sweep_at = clock.now + SWEEP_INTERVAL;
+        let is_sweep_due = elected.sweep_at <= clock.now || mirror.log.bytes() > bytes_max;
+        if is_sweep_due && elected.sweeper.has_work(mirror) {
+            elected.sweeper.sweep(mirror);
+            if !elected.sweeper.has_work(mirror) {
+                elected.sweep_at = clock.now + SWEEP_INTERVAL;
             }
         }
         let mut head = mirror.head().copied().unwrap_or_default();
         let mut operations = Vec::new();
-        let garbage = office.sweeper.garbage(mirror, DELETED_MAX);
+        let garbage = elected.sweeper.garbage(mirror, DELETED_MAX);
         let left = mirror.log.bytes() - delete_garbage(mirror, &garbage, &mut operations);
         if left > bytes_max || is_too_old {
             // Somewhat more than needed, so that cuts are rare.
             let surplus = if left > bytes_max { left - bytes_max / 16 * 15 } else { 0 };
             let before = Timestamp(clock.time.0.saturating_sub(self.limits.keep.0));
             let through = cut(mirror, surplus, before, &mut head);
-            office.sweeper.cut(through);
+            elected.sweeper.cut(through);
             operations.push(delete_logged(0, through));
         }
         if mirror.has_loss() {
@@ -260,7 +260,10 @@ impl Router {
             Failure::Invalid(_) if has_will => Dropped::Invalid,
             _ => {
                 let again = Timestamp(shared.clock.time.0 + RETRY.0);
-                return self.office.iter_mut().for_each(|office| office.schedule(&id, Some(again)));
+                return self
+                    .elected
+                    .iter_mut()
+                    .for_each(|elected| elected.schedule(&id, Some(again)));
             }
         };
         shared.counts.note_dropped(why, 1);
@@ -275,7 +278,7 @@ enum WithWill {
     Never,
 }
 
-impl Office {
+impl ElectedState {
     fn schedule(&mut self, id: &SessionId, at: Option<Timestamp>) {
         if let Some(before) = self.due.remove(id) {
             self.by_time.remove(&(before, id.clone()));

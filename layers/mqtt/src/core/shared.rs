@@ -26,7 +26,7 @@ pub(crate) struct Shared {
     /// The connections that wait for the mirror to move.
     pub(crate) awaiting_feed: BTreeSet<ConnectionId>,
     /// The connections whose rights must be fetched.
-    pub(crate) awaiting_rights: BTreeSet<ConnectionId>,
+    pub(crate) awaiting_permissions: BTreeSet<ConnectionId>,
     /// How many pages of retained messages are being read.
     pub(crate) reads: usize,
     /// What the subscriptions of each user take at this gateway, and the retained messages that wait for them.

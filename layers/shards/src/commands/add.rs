@@ -22,7 +22,7 @@ const UNREACHABLE: &str = "start the new shard with `quorate serve`, with a --cl
     authority of this cluster";
 
 /// An empty state may have one record, the version of the rules. Two records take more than this.
-const RULES_BYTES_MAX: u64 = 400;
+const VERSION_RECORD_BYTES_MAX: u64 = 400;
 
 /// What has become of a cluster.
 pub enum Entered {
@@ -128,12 +128,12 @@ async fn coordinator_status(candidate: &Shard) -> Result<NodeStatus, Failure> {
 }
 
 fn check_empty(node: &NodeStatus) -> Result<(), Failure> {
-    let rules_bytes = if node.rules > 1 { RULES_BYTES_MAX } else { 0 };
+    let version_bytes = if node.rules > 1 { VERSION_RECORD_BYTES_MAX } else { 0 };
     let why = match node.shard {
         Some(id) => format!("is {id} of another map, or was removed from this one"),
         None if node.keys > 0 => format!("is not empty: it has {} keys", node.keys),
         None if node.memory.leases > 0 => "is not empty: it has leases".to_owned(),
-        None if node.memory.keys > rules_bytes => {
+        None if node.memory.keys > version_bytes => {
             "is not empty: it has users, roles, cursors or devices".to_owned()
         }
         None => return Ok(()),

@@ -162,7 +162,7 @@ async fn plan(
     }
     for (id, target) in &survey.reports {
         let incoming = steps.iter().filter(|step| step.to == *id);
-        moves::expect_room(target, incoming.map(|step| step.size.bytes).sum())?;
+        moves::expect_capacity(target, incoming.map(|step| step.size.bytes).sum())?;
     }
     Ok(steps)
 }

@@ -38,7 +38,7 @@ struct ListJson<'a> {
 
 pub(super) async fn list(shards: &Shards) -> Result<CommandOutput, Failure> {
     let loads = join_all(shards.iter().map(|shard| measure::load(shard, LOAD_WINDOW)));
-    let (survey, loads) = futures::join!(shards.glance(), loads);
+    let (survey, loads) = futures::join!(shards.survey_once(), loads);
     let rows = shards.iter().zip(loads).map(|(shard, load)| Row::new(shards, &survey, shard, load));
     let rows: Vec<_> = rows.collect();
     let head =
@@ -176,7 +176,7 @@ struct OwnerJson<'a> {
 
 /// The map may lag behind a move, so it counts only if no shard says that it has the key.
 pub(super) async fn of(shards: &Shards, key: &Key) -> Result<CommandOutput, Failure> {
-    let survey = shards.glance().await;
+    let survey = shards.survey_once().await;
     let owner = |report: &Report| -> Option<ShardId> {
         let status = &report.status;
         let outgoing = status.outgoing.as_ref().filter(|(range, _)| range.contains(key));

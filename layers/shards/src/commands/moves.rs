@@ -81,7 +81,7 @@ impl<'a> Move<'a> {
     async fn check(shards: &'a Shards, range: &Range, to: ShardId) -> Result<Self, Failure> {
         let target = shards.get(to)?;
         // A shard that has no part in the move may be down.
-        let mut survey = shards.glance().await;
+        let mut survey = shards.survey_once().await;
         if survey.silent.contains_key(&to) || !ranges::without(range, survey.accounted()).is_empty()
         {
             // There may be a failover, or a slice has passed between the looks at two shards.
@@ -154,16 +154,16 @@ impl<'a> Move<'a> {
 
     /// Waits until the sources are done. Returns how many keys have arrived.
     async fn follow(&mut self) -> Result<u64, Failure> {
-        let goes_on = |failure: Failure| {
+        let still_running = |failure: Failure| {
             failure.hint("the move goes on when it is back; repeat this command to follow it")
         };
         let (range, to) = self.order.clone();
         let mut arrived = 0;
         loop {
             let sources = try_join_all(self.sources.iter().map(|it| it.report())).await;
-            let sources = sources.map_err(goes_on)?;
+            let sources = sources.map_err(still_running)?;
             // After the sources, so that it has every slice that they have dropped.
-            let target = self.target.report().await.map_err(goes_on)?;
+            let target = self.target.report().await.map_err(still_running)?;
             let owned = &target.status.owned;
             let new: Vec<_> = self.left.iter().flat_map(|it| ranges::within(it, owned)).collect();
             arrived += measure::count(&target.reader, &new).await;
@@ -235,10 +235,10 @@ async fn check_room(target: &Report, parts: &[(&Report, Vec<Range>)]) -> Result<
     for (source, ranges) in parts {
         bytes += measure::size(&source.reader, ranges).await?.bytes;
     }
-    expect_room(target, bytes)
+    expect_capacity(target, bytes)
 }
 
-pub(super) fn expect_room(target: &Report, bytes: u64) -> Result<(), Failure> {
+pub(super) fn expect_capacity(target: &Report, bytes: u64) -> Result<(), Failure> {
     if bytes <= target.room() {
         return Ok(());
     }

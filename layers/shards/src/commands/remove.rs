@@ -52,14 +52,14 @@ pub(super) async fn remove(
         survey.reports[&id].expect_ready()?;
         let owned = survey.reports[&id].status.owned.clone();
         if !owned.is_empty() {
-            let heir = choose_heir(shards, &mut survey, id, into)?;
+            let recipient = choose_recipient(shards, &mut survey, id, into)?;
             // For all ranges, before the first of them moves.
-            for end in [id, heir] {
+            for end in [id, recipient] {
                 moves::check_cursors(shards, &survey.reports[&end], &owned).await?;
             }
             for range in &owned {
-                let moved = moves::carry_out(shards, range, heir).await?;
-                print_message(&moves::describe(range, heir, moved));
+                let moved = moves::carry_out(shards, range, recipient).await?;
+                print_message(&moves::describe(range, recipient, moved));
                 keys += moved;
             }
         }
@@ -75,7 +75,7 @@ pub(super) async fn remove(
 }
 
 /// The shard that gets the keys. Fails unless all of them fit.
-fn choose_heir(
+fn choose_recipient(
     shards: &Shards,
     survey: &mut ShardReports,
     leaving: ShardId,
@@ -83,11 +83,11 @@ fn choose_heir(
 ) -> Result<ShardId, Failure> {
     let others = survey.reports.values().filter(|it| it.status.id != leaving);
     let others = others.filter(|it| it.expect_ready().is_ok() && !it.status.is_retired);
-    let roomiest = others.max_by_key(|it| it.room()).map_or(ShardId::FIRST, |it| it.status.id);
-    let heir = shards.get(into.unwrap_or(roomiest))?.id;
-    survey.expect(heir)?;
-    moves::expect_room(&survey.reports[&heir], survey.reports[&leaving].node.memory.keys)?;
-    Ok(heir)
+    let most_free = others.max_by_key(|it| it.room()).map_or(ShardId::FIRST, |it| it.status.id);
+    let recipient = shards.get(into.unwrap_or(most_free))?.id;
+    survey.expect(recipient)?;
+    moves::expect_capacity(&survey.reports[&recipient], survey.reports[&leaving].node.memory.keys)?;
+    Ok(recipient)
 }
 
 /// Takes a shard out of the map, once that gives it no keys.

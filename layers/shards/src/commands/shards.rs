@@ -12,7 +12,7 @@ use quorate_client::router::command::{Answer, Range, ShardCommand, ShardError};
 use quorate_client::router::{ChangeOptions, Router, ShardId};
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
-use quorate_protocol::rpc::steward::ShardStatus;
+use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::shard::ShardMap;
 
 use quorate_cli_common::connect::{ClusterTarget, STATUS_TIMEOUT};
@@ -121,7 +121,7 @@ impl Shards {
     }
 
     /// Asks each shard once.
-    pub(super) async fn glance(&self) -> ShardReports {
+    pub(super) async fn survey_once(&self) -> ShardReports {
         self.collect(join_all(self.iter().map(Shard::look)).await)
     }
 
@@ -145,7 +145,7 @@ impl Shards {
     pub(super) async fn wait_for_map(&self, holds: impl Fn(&ShardMap) -> bool) -> bool {
         let deadline = Instant::now() + self.timeout;
         loop {
-            let reports = self.glance().await.reports;
+            let reports = self.survey_once().await.reports;
             let mut synced = reports.values().filter(|it| it.has_joined());
             if reports.contains_key(&ShardId::FIRST) && synced.all(|it| holds(&it.status.map)) {
                 return true;

@@ -10,7 +10,7 @@ use quorate_machine::{Assembly, Layer};
 use quorate_protocol::command::{Answer, ShardCommand};
 use quorate_protocol::ids::ShardId;
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
-use quorate_protocol::rpc::steward::{ShardStatus, StewardQuery, StewardReply};
+use quorate_protocol::rpc::shard_recovery::{ShardStatus, StewardQuery, StewardReply};
 use quorate_protocol::time::{Millis, Moment};
 use quorate_transport::OwnNode;
 use quorate_transport::own_node::{OwnLink, Standing};

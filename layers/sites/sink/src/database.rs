@@ -38,7 +38,7 @@ impl Stored {
         }
         let version: i32 = client.query_one("SELECT version FROM sink", &[]).await?.try_get(0)?;
         if version != VERSION {
-            return Err(Fault::Misfit(format!(
+            return Err(Fault::Mismatch(format!(
                 "its tables have version {version}, and this release knows {VERSION}; upgrade the sink"
             )));
         }
@@ -48,7 +48,7 @@ impl Stored {
         Ok(Some(Self {
             cluster: row.try_get::<_, &str>(0)?.parse().unwrap_or_default(),
             prefix: row.try_get::<_, &[u8]>(1)?.into(),
-            cursor: row.try_get::<_, &str>(2)?.parse().map_err(Fault::Misfit)?,
+            cursor: row.try_get::<_, &str>(2)?.parse().map_err(Fault::Mismatch)?,
             position: SinkPosition::from_sql(row.try_get(3)?, row.try_get(4)?),
         }))
     }
@@ -56,7 +56,7 @@ impl Stored {
     /// Rows of two prefixes must never mix.
     pub(crate) fn check_prefix(&self, prefix: &Key) -> Result<(), Fault> {
         if self.prefix != *prefix {
-            return Err(Fault::Misfit(format!(
+            return Err(Fault::Mismatch(format!(
                 "it has the history of the prefix '{}', not of '{prefix}'; check --prefix, or use \
                  another database or schema",
                 self.prefix
@@ -74,7 +74,7 @@ pub(crate) async fn create(
 ) -> Result<(), Fault> {
     let encoding: String = client.query_one("SHOW server_encoding", &[]).await?.try_get(0)?;
     if encoding != "UTF8" {
-        return Err(Fault::Misfit(format!(
+        return Err(Fault::Mismatch(format!(
             "its encoding is {encoding}, which cannot hold all text; create it with ENCODING 'UTF8'"
         )));
     }

@@ -36,7 +36,7 @@ pub(crate) enum Fault {
     /// Another sink has moved the position.
     Raced,
     /// The database does not fit this sink. That is fatal.
-    Misfit(String),
+    Mismatch(String),
     Fatal(Error),
 }
 

@@ -16,7 +16,7 @@
 //! * `sibling`: filling a gap from another database.
 //! * `database`: all writes; `schema.sql`: the tables.
 //! * `row`: a change as a row; `payload`: which bytes PostgreSQL takes as text or JSON.
-//! * `target`: URLs and connections; `password`, `tls`: their credentials; `patience`: their timeout.
+//! * `target`: URLs and connections; `password`, `tls`: their credentials; `timeout`: their timeout.
 //! * `position`, `error`: plain data.
 //!
 //! What is deliberately absent: state outside the database, and any write to the cluster besides the cursor and its
@@ -35,7 +35,7 @@ mod payload;
 mod target;
 mod password;
 mod tls;
-mod patience;
+mod timeout;
 mod position;
 mod error;
 

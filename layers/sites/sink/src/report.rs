@@ -18,7 +18,7 @@ pub(crate) struct Report {
     pub(crate) metrics: Arc<Metrics>,
     /// The kinds of faults that were logged since the sink last worked. A restart shows as several errors of one kind.
     logged: Vec<Discriminant<Fault>>,
-    has_seen_rival: bool,
+    has_seen_other_sink: bool,
     is_caught_up: bool,
     /// When progress was last shown, and how many changes were written by then.
     shown: (Instant, u64),
@@ -29,7 +29,7 @@ impl Report {
         Self {
             metrics: Arc::default(),
             logged: Vec::new(),
-            has_seen_rival: false,
+            has_seen_other_sink: false,
             is_caught_up: false,
             shown: (Instant::now(), 0),
         }
@@ -37,11 +37,11 @@ impl Report {
 
     pub(crate) fn fault(&mut self, fault: &Fault) {
         match fault {
-            Fault::Raced if !self.has_seen_rival => {
-                self.has_seen_rival = true;
+            Fault::Raced if !self.has_seen_other_sink => {
+                self.has_seen_other_sink = true;
                 return info!("another sink writes to this database too; that does no harm");
             }
-            Fault::Raced | Fault::Overtaken | Fault::Misfit(_) | Fault::Fatal(_) => return,
+            Fault::Raced | Fault::Overtaken | Fault::Mismatch(_) | Fault::Fatal(_) => return,
             _ => {}
         }
         self.metrics.up.store(0, Relaxed);
@@ -60,7 +60,7 @@ impl Report {
             Fault::DatabaseRefuses(why) | Fault::DiskFull(why) => {
                 error!("the database refuses: {why}. The sink tries again, and skips nothing");
             }
-            Fault::Raced | Fault::Overtaken | Fault::Misfit(_) | Fault::Fatal(_) => {}
+            Fault::Raced | Fault::Overtaken | Fault::Mismatch(_) | Fault::Fatal(_) => {}
         }
     }
 

@@ -12,10 +12,10 @@ use tokio_postgres::Client;
 
 use crate::database::{Advance, Stored};
 use crate::error::{Error, Fault};
-use crate::patience::Patience;
 use crate::position::SinkPosition;
 use crate::source::SourceCluster;
 use crate::target::{Connection, DatabaseTarget};
+use crate::timeout::DatabaseTimeout;
 
 /// A user may add columns of their own, so the copy names ours.
 const CHANGES: &str = "cluster, history, revision, ordinal, time, author, kind, key, key_text, value, \
@@ -31,7 +31,7 @@ const IS_ACTIVE: &str =
 pub(crate) struct Sibling<'a> {
     pub(crate) target: &'a DatabaseTarget,
     connection: Connection,
-    patience: Patience,
+    timeout: DatabaseTimeout,
     cluster: ClusterId,
     position: SinkPosition,
     /// Its gaps after our position.
@@ -45,12 +45,12 @@ pub(crate) async fn choose<'a>(
     targets: &'a [DatabaseTarget],
     ours: &Stored,
     source: &SourceCluster,
-    patience: Patience,
+    timeout: DatabaseTimeout,
 ) -> Result<Option<Sibling<'a>>, Fault> {
     let mut ahead = Vec::new();
     let mut away = None;
     for target in targets {
-        let opened = patience.wait(Sibling::open(target, ours, source, patience)).await;
+        let opened = timeout.wait(Sibling::open(target, ours, source, timeout)).await;
         match opened.map_err(|fault| blame(target, fault)) {
             Ok(sibling) => ahead.extend(sibling),
             Err(fault @ Fault::Fatal(_)) => return Err(fault),
@@ -69,9 +69,9 @@ impl<'a> Sibling<'a> {
         target: &'a DatabaseTarget,
         ours: &Stored,
         source: &SourceCluster,
-        patience: Patience,
+        timeout: DatabaseTimeout,
     ) -> Result<Option<Self>, Fault> {
-        let connection = target.connect(patience).await?;
+        let connection = target.connect(timeout).await?;
         let client = &connection.client;
         // The transaction ends with the connection.
         client.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY").await?;
@@ -84,7 +84,7 @@ impl<'a> Sibling<'a> {
         if stored.cursor == ours.cursor {
             return Ok(None);
         }
-        if !counts_alike(&stored, ours, source)? {
+        if !has_comparable_positions(&stored, ours, source)? {
             tracing::warn!(sibling = %target, "it cannot help: it has not had the same --adopt-cluster");
             return Ok(None);
         }
@@ -108,7 +108,7 @@ impl<'a> Sibling<'a> {
             ));
         }
         let Stored { cluster, position, .. } = stored;
-        Ok(Some(Self { target, connection, patience, cluster, position, gaps }))
+        Ok(Some(Self { target, connection, timeout, cluster, position, gaps }))
     }
 
     /// About how many revisions its gaps have.
@@ -126,17 +126,17 @@ impl<'a> Sibling<'a> {
         ours: &mut Client,
         after: SinkPosition,
     ) -> Result<u64, Fault> {
-        let advance = self.patience.wait(Advance::begin(ours, after, self.position)).await?;
+        let advance = self.timeout.wait(Advance::begin(ours, after, self.position)).await?;
         let (history, revision) = after.to_sql();
         let newer = format!("(history, revision) > ({history}, {revision}) ORDER BY 2, 3, 4");
         let copied = self.copy(&advance, ("changes", CHANGES), &newer).await?;
-        self.patience.wait(advance.clear_current()).await?;
+        self.timeout.wait(advance.clear_current()).await?;
         self.copy(&advance, ("current", CURRENT), "true").await?;
         for (after, last) in &self.gaps {
-            self.patience.wait(advance.add_gap(*after, *last)).await?;
+            self.timeout.wait(advance.add_gap(*after, *last)).await?;
         }
-        self.patience.wait(advance.set_cluster(self.cluster)).await?;
-        self.patience.wait(advance.commit()).await?;
+        self.timeout.wait(advance.set_cluster(self.cluster)).await?;
+        self.timeout.wait(advance.commit()).await?;
         Ok(copied)
     }
 
@@ -148,23 +148,27 @@ impl<'a> Sibling<'a> {
         condition: &str,
     ) -> Result<u64, Fault> {
         let theirs = |fault| blame(self.target, fault);
-        let patience = self.patience;
+        let timeout = self.timeout;
         let sql = format!(
             "COPY (SELECT {columns} FROM {table} WHERE {condition}) TO STDOUT (FORMAT binary)"
         );
         let mut reading =
-            pin!(patience.wait(self.connection.client.copy_out(&sql)).await.map_err(theirs)?);
+            pin!(timeout.wait(self.connection.client.copy_out(&sql)).await.map_err(theirs)?);
         let sql = format!("COPY {table} ({columns}) FROM STDIN (FORMAT binary)");
-        let mut writing = pin!(patience.wait(advance.transaction.copy_in::<_, Bytes>(&sql)).await?);
-        while let Some(bytes) = patience.wait(reading.try_next()).await.map_err(theirs)? {
-            patience.wait(writing.feed(bytes)).await?;
+        let mut writing = pin!(timeout.wait(advance.transaction.copy_in::<_, Bytes>(&sql)).await?);
+        while let Some(bytes) = timeout.wait(reading.try_next()).await.map_err(theirs)? {
+            timeout.wait(writing.feed(bytes)).await?;
         }
-        patience.wait(writing.finish()).await
+        timeout.wait(writing.finish()).await
     }
 }
 
 /// Whether a sibling's positions mean the same as ours. While we adopt a cluster, it may have the old one or the new one.
-fn counts_alike(theirs: &Stored, ours: &Stored, source: &SourceCluster) -> Result<bool, Fault> {
+fn has_comparable_positions(
+    theirs: &Stored,
+    ours: &Stored,
+    source: &SourceCluster,
+) -> Result<bool, Fault> {
     let adoptions = theirs.position.adoptions();
     if theirs.cluster == source.cluster {
         Ok(adoptions == source.adoptions || ours.position == SinkPosition::START)
@@ -172,7 +176,7 @@ fn counts_alike(theirs: &Stored, ours: &Stored, source: &SourceCluster) -> Resul
         Ok(adoptions == ours.position.adoptions())
     } else {
         let (old, new) = (theirs.cluster, source.cluster);
-        Err(Fault::Misfit(format!(
+        Err(Fault::Mismatch(format!(
             "it has the history of cluster {old}, and this is cluster {new}; if this one has replaced \
              it, first start that database's own sink with --adopt-cluster {new}. Otherwise leave \
              out this --fill-from"
@@ -186,7 +190,7 @@ fn blame(target: &DatabaseTarget, fault: Fault) -> Fault {
         Fault::DatabaseAway(why) | Fault::DatabaseRefuses(why) | Fault::DiskFull(why) => {
             Fault::SiblingAway(format!("{target}: {why}"))
         }
-        Fault::Misfit(why) => {
+        Fault::Mismatch(why) => {
             Fault::Fatal(Error::Config(format!("cannot fill a gap from {target}: {why}")))
         }
         other => other,

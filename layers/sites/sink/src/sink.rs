@@ -16,13 +16,13 @@ use crate::cursor::Cursor;
 use crate::database::{self, Advance, Stored};
 use crate::error::{Error, Fault};
 use crate::metrics::Metrics;
-use crate::patience::Patience;
 use crate::position::{SinkPosition, Tail};
 use crate::report::Report;
 use crate::row::Row;
 use crate::sibling;
 use crate::source::{self, Batch, SourceCluster};
 use crate::target::{Connection, DatabaseTarget};
+use crate::timeout::DatabaseTimeout;
 
 /// The pause after a failed attempt. It doubles until the sink works again.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -102,7 +102,7 @@ impl Sink {
             let Err(fault) = self.attempt().await else { return Ok(()) };
             let database = &self.config.database;
             match fault {
-                Fault::Misfit(why) => {
+                Fault::Mismatch(why) => {
                     return Err(Error::Config(format!(
                         "cannot use the database {database}: {why}"
                     )));
@@ -129,26 +129,26 @@ impl Sink {
     }
 
     async fn attempt(&mut self) -> Result<(), Fault> {
-        let patience = self.patience();
-        let mut connection = self.config.database.connect(patience).await?;
+        let timeout = self.timeout();
+        let mut connection = self.config.database.connect(timeout).await?;
         self.client = source::owner(&self.cluster, &self.config.prefix).await?;
         loop {
             // In this order, the position is never ahead of the cluster, even if another sink writes.
-            let stored = patience.wait(Stored::read(&connection.client)).await?;
+            let stored = timeout.wait(Stored::read(&connection.client)).await?;
             let mut source = SourceCluster::read(&self.client, &self.range()).await?;
             let Some(stored) = stored else {
                 let client = &mut connection.client;
                 let prefix = &self.config.prefix;
-                patience.wait(database::create(client, source.cluster, prefix)).await?;
+                timeout.wait(database::create(client, source.cluster, prefix)).await?;
                 continue;
             };
             stored.check_prefix(&self.config.prefix)?;
             source.adoptions = stored.position.adoptions();
-            let tail = patience.wait(database::tail(&connection.client, stored.position)).await?;
-            let misfit = self.misfit(&stored, tail, &source).await?;
-            if let Some(why) = &misfit {
+            let tail = timeout.wait(database::tail(&connection.client, stored.position)).await?;
+            let mismatch = self.mismatch(&stored, tail, &source).await?;
+            if let Some(why) = &mismatch {
                 if self.config.adopt != Some(source.cluster) {
-                    return Err(Fault::Misfit(format!(
+                    return Err(Fault::Mismatch(format!(
                         "{why}, go on with --adopt-cluster {}, which keeps all rows and records a gap",
                         source.cluster
                     )));
@@ -157,7 +157,7 @@ impl Sink {
                 source.adoptions += 1;
             }
             self.begin(&connection, &stored, &source).await?;
-            if misfit.is_none() && source.continues(stored.position) {
+            if mismatch.is_none() && source.continues(stored.position) {
                 return self.follow(connection, tail, (stored.position, &source)).await;
             }
             self.close_gap(&mut connection, &stored, &source).await?;
@@ -165,7 +165,7 @@ impl Sink {
     }
 
     /// Why the cluster does not continue the database, if so. It ends with the condition under which to adopt it.
-    async fn misfit(
+    async fn mismatch(
         &self,
         stored: &Stored,
         tail: Tail,
@@ -210,7 +210,7 @@ impl Sink {
         source: &SourceCluster,
     ) -> Result<(), Fault> {
         let position = stored.position;
-        let losses = self.patience().wait(database::count_losses(&connection.client)).await?;
+        let losses = self.timeout().wait(database::count_losses(&connection.client)).await?;
         let metrics = &self.report.metrics;
         metrics.gaps.store(losses, Relaxed);
         metrics.revision.store(position.revision.0, Relaxed);
@@ -234,9 +234,9 @@ impl Sink {
         source: &SourceCluster,
     ) -> Result<(), Fault> {
         let after = stored.position;
-        let patience = self.patience();
+        let timeout = self.timeout();
         if let Some(sibling) =
-            sibling::choose(&self.config.siblings, stored, source, patience).await?
+            sibling::choose(&self.config.siblings, stored, source, timeout).await?
         {
             info!(from = %sibling.target, "filling a gap");
             let changes = sibling.copy_to(&mut connection.client, after).await?;
@@ -251,18 +251,18 @@ impl Sink {
             _ => source.newest,
         };
         let last = source.position(revision);
-        let advance = patience.wait(Advance::begin(&mut connection.client, after, last)).await?;
-        patience.wait(advance.add_gap(after, last)).await?;
-        patience.wait(advance.set_cluster(source.cluster)).await?;
-        patience.wait(advance.clear_current()).await?;
+        let advance = timeout.wait(Advance::begin(&mut connection.client, after, last)).await?;
+        timeout.wait(advance.add_gap(after, last)).await?;
+        timeout.wait(advance.set_cluster(source.cluster)).await?;
+        timeout.wait(advance.clear_current()).await?;
         let all = Get { at: Some(revision), ..Get::of(self.range()) };
         let mut listing = Listing::new(&self.client, all, source::read_options());
         let time_field = self.config.time_field.as_deref();
         while let Some(items) = listing.next().await? {
             let rows: Vec<_> = items.iter().map(|item| Row::of_item(item, time_field)).collect();
-            patience.wait(advance.put_current(&rows)).await?;
+            timeout.wait(advance.put_current(&rows)).await?;
         }
-        patience.wait(advance.commit()).await?;
+        timeout.wait(advance.commit()).await?;
         if after == SinkPosition::START {
             info!(
                 revision = revision.0,
@@ -311,7 +311,7 @@ impl Sink {
         mut batches: mpsc::Receiver<Result<Batch, Fault>>,
         (mut position, source): (SinkPosition, &SourceCluster),
     ) -> Result<(), Fault> {
-        let patience = self.patience();
+        let timeout = self.timeout();
         let mut received = Vec::new();
         loop {
             // Before any write, because it may make room.
@@ -336,9 +336,9 @@ impl Sink {
                 let to = source.position(through);
                 let rows = Row::of_changes(&changes, self.config.time_field.as_deref());
                 let advance =
-                    patience.wait(Advance::begin(&mut connection.client, position, to)).await?;
-                patience.wait(advance.add_changes(rows)).await?;
-                patience.wait(advance.commit()).await?;
+                    timeout.wait(Advance::begin(&mut connection.client, position, to)).await?;
+                timeout.wait(advance.add_changes(rows)).await?;
+                timeout.wait(advance.commit()).await?;
                 position = to;
                 self.pause = PAUSE_MIN;
                 self.report.metrics.written.fetch_add(changes.len() as u64, Relaxed);
@@ -354,7 +354,7 @@ impl Sink {
     /// Deletes one round of old rows. If there were any, the next round is due at once.
     async fn prune(&mut self, connection: &mut Connection) -> Result<(), Fault> {
         let Some(keep) = self.config.keep.filter(|_| self.is_pruning_due()) else { return Ok(()) };
-        let deleted = self.patience().wait(database::prune(&mut connection.client, keep)).await?;
+        let deleted = self.timeout().wait(database::prune(&mut connection.client, keep)).await?;
         self.report.metrics.pruned.fetch_add(deleted, Relaxed);
         if deleted == 0 {
             self.prune_at = Instant::now() + PRUNE_INTERVAL;
@@ -370,8 +370,8 @@ impl Sink {
         self.cursor.as_mut().expect("`begin` has made the cursor").follow(to, has_new_rows).await
     }
 
-    fn patience(&self) -> Patience {
-        Patience(self.config.database_timeout)
+    fn timeout(&self) -> DatabaseTimeout {
+        DatabaseTimeout(self.config.database_timeout)
     }
 
     fn range(&self) -> Range {

@@ -13,7 +13,7 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 
 use crate::error::{Error, Fault};
 use crate::password::{self, variable};
-use crate::patience::Patience;
+use crate::timeout::DatabaseTimeout;
 use crate::tls::{Check, TlsOptions};
 
 const DEFAULT_PORT: u16 = 5_432;
@@ -120,7 +120,7 @@ impl DatabaseTarget {
         Ok((password, MakeRustlsConnect::new(self.tls.load()?)))
     }
 
-    pub(crate) async fn connect(&self, patience: Patience) -> Result<Connection, Fault> {
+    pub(crate) async fn connect(&self, timeout: DatabaseTimeout) -> Result<Connection, Fault> {
         let (password, tls) = self.credentials().map_err(Fault::DatabaseRefuses)?;
         let mut config = self.config.clone();
         if let Some(password) = password {
@@ -130,7 +130,7 @@ impl DatabaseTarget {
             let (client, connection) = config.connect(tls).await?;
             let mut task = JoinSet::new();
             task.spawn(connection);
-            let session = format!("{SESSION}; SET lock_timeout = {}", patience.lock_timeout_ms());
+            let session = format!("{SESSION}; SET lock_timeout = {}", timeout.lock_timeout_ms());
             client.batch_execute(&session).await?;
             Ok(Connection { client, task })
         };

@@ -64,7 +64,11 @@ impl Replica {
 
     /// A client was told that an entry is committed. If that is an entry of the coordinator that we follow, this says the
     /// same as its next append will.
-    pub(in crate::core) fn told_committed(&mut self, entry_id: EntryId, effects: &mut Vec<Effect>) {
+    pub(in crate::core) fn learn_committed(
+        &mut self,
+        entry_id: EntryId,
+        effects: &mut Vec<Effect>,
+    ) {
         if self.follows().is_some_and(|promised| promised.epoch == entry_id.epoch) {
             self.commit(entry_id, effects);
         }

@@ -179,9 +179,9 @@ fn batches(seeds: &Seeds) {
         ("none", Vec::new()),
     ];
     for (name, entries) in table {
-        for mended in [0, 1] {
-            let name = format!("{name}-{mended}");
-            seeds.put("batches", &name, &[&[mended], &prev, &batch(&entries)]);
+        for fixed in [0, 1] {
+            let name = format!("{name}-{fixed}");
+            seeds.put("batches", &name, &[&[fixed], &prev, &batch(&entries)]);
         }
     }
 }
@@ -193,9 +193,9 @@ fn logs(seeds: &Seeds) {
     let disk = TornDisk::default();
     let mut number = 0;
     let mut put = |disk: &TornDisk| {
-        for mended in [false, true] {
-            let name = format!("{number:02}-{}", if mended { "mended" } else { "as-is" });
-            seeds.put("log", &name, &[&directory::encode(disk, mended)]);
+        for fixed in [false, true] {
+            let name = format!("{number:02}-{}", if fixed { "mended" } else { "as-is" });
+            seeds.put("log", &name, &[&directory::encode(disk, fixed)]);
         }
         number += 1;
     };
@@ -233,9 +233,9 @@ fn logs(seeds: &Seeds) {
     let mut log = open(&disk);
     log.write(&[LogOp::Mark(false)]).expect("a valid log");
     drop(log);
-    for mended in [false, true] {
-        let name = format!("damaged-{mended}");
-        seeds.put("log", &name, &[&directory::encode(&disk, mended)]);
+    for fixed in [false, true] {
+        let name = format!("damaged-{fixed}");
+        seeds.put("log", &name, &[&directory::encode(&disk, fixed)]);
     }
 }
 
@@ -246,9 +246,9 @@ fn snapshots(seeds: &Seeds) {
         let entry_id = entry.id;
         store.apply(entry).expect("it is short");
         let bytes = snapshot(&mut store);
-        for mended in [0, 1] {
-            let name = format!("{}-{mended}", entry_id.index);
-            seeds.put("snapshots", &name, &[&[mended], &bytes]);
+        for fixed in [0, 1] {
+            let name = format!("{}-{fixed}", entry_id.index);
+            seeds.put("snapshots", &name, &[&[fixed], &bytes]);
         }
     }
 }
@@ -267,10 +267,10 @@ fn server_states(seeds: &Seeds) {
         ..young.clone()
     };
     for (name, state) in [("young", young), ("grown", grown)] {
-        for mended in [0, 1] {
+        for fixed in [0, 1] {
             let record = Record::alone(DiskId(3), "h:1".to_owned(), state.clone());
             let file = state_file::encode(&record);
-            seeds.put("server_state", &format!("{name}-{mended}"), &[&[mended], &file]);
+            seeds.put("server_state", &format!("{name}-{fixed}"), &[&[fixed], &file]);
         }
     }
 }
@@ -278,9 +278,9 @@ fn server_states(seeds: &Seeds) {
 fn identities(seeds: &Seeds) {
     let files = [None, Some((ClusterId(9), NodeId(3)))].map(|it| print(DiskId(7), it));
     for (number, file) in files.iter().enumerate() {
-        for mended in [0, 1] {
-            let name = format!("node-{number}-{mended}");
-            seeds.put("identity", &name, &[&[mended], file.as_bytes()]);
+        for fixed in [0, 1] {
+            let name = format!("node-{number}-{fixed}");
+            seeds.put("identity", &name, &[&[fixed], file.as_bytes()]);
         }
     }
 }

@@ -92,7 +92,7 @@ impl Applied {
             }
             _ => return,
         }
-        if self.checks_revisions && store.rules() >= 2 {
+        if self.checks_revisions && store.state_machine_version() >= 2 {
             let revision = store.revision();
             let (lowest, highest) =
                 self.revisions.entry(store.incarnation()).or_insert((revision, revision));

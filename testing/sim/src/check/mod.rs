@@ -5,7 +5,7 @@
 //! * [`copies`]: and on those of half of the machines.
 //! * [`order`]: transactions are strictly serializable, and watches miss nothing.
 //! * [`leases`]: no lease ends early, and a lock has one holder.
-//! * [`rights`]: nobody writes or sees anything after their right to it has ended.
+//! * [`permissions`]: nobody writes or sees anything after their right to it has ended.
 //! * [`promises`]: a node's promises never go back, even over restarts.
 //! * [`floors`]: the server's floors never go back, and never exceed what the node had on disk.
 //! * [`epochs`]: one node serves in an epoch, and only in a view that the server activated.
@@ -20,7 +20,7 @@ pub(crate) mod leases;
 pub(crate) mod observers;
 pub(crate) mod order;
 pub(crate) mod promises;
-pub(crate) mod rights;
+pub(crate) mod permissions;
 
 use std::any::Any;
 
@@ -80,7 +80,7 @@ pub(crate) struct Checks {
     pub(crate) copies: copies::Copies,
     pub(crate) order: order::Order,
     pub(crate) leases: leases::Leases,
-    pub(crate) rights: rights::Rights,
+    pub(crate) rights: permissions::Permissions,
     pub(crate) promises: promises::Promises,
     pub(crate) floors: floors::Floors,
     pub(crate) epochs: epochs::Epochs,

@@ -86,7 +86,9 @@ fn audit_of(world: &World, blocks: &[Decided]) -> Result<Audit, String> {
     let receipts = world.callers.iter().filter_map(|caller| caller.last_receipt.as_ref());
     receipts.flat_map(Claim::of).for_each(|claim| audit.compare(claim));
     for decided in blocks {
-        audit.take(decided).map_err(|flaw| format!("block {}: {flaw}", decided.block.height))?;
+        audit.take(decided).map_err(|validation_error| {
+            format!("block {}: {validation_error}", decided.block.height)
+        })?;
     }
     Ok(audit)
 }

@@ -218,7 +218,7 @@ impl World {
         }
         let mut effects = machine.advance(self.scheduler.now());
         if let Some(liar) = &mut host.liar {
-            effects = liar.twist(machine.state(), effects);
+            effects = liar.falsify(machine.state(), effects);
         }
         let wake_at = machine.wake_at();
         assert!(
@@ -381,7 +381,7 @@ impl World {
                     }
                     CallResult::Found(Found::Changes(_, up_to), _) => caller.watched = up_to,
                     CallResult::Found(Found::Compacted(oldest), _) => {
-                        caller.watched.revision = oldest
+                        caller.watched.revision = oldest;
                     }
                     CallResult::Found(..) => self.figures.reads += 1,
                 }

@@ -87,7 +87,11 @@ impl Cluster {
     }
 
     fn change(&mut self, who: Principal, txn: Txn, needs_room: bool) -> Result<Reply, Failure> {
-        assert_eq!(txn.flaw_in_layer(), None, "a broker has sent an invalid transaction");
+        assert_eq!(
+            txn.validation_error_in_layer(),
+            None,
+            "a broker has sent an invalid transaction"
+        );
         let command = Command::Layer { txn, needs_room };
         if self.is_full && command.grows() {
             return Err(Failure::Full);

@@ -36,7 +36,7 @@ pub(super) enum Fault {
     Compact,
     /// Compacts without regard to the router's cursor.
     Shrink,
-    ChangeRights,
+    ChangePermissions,
     FillStore,
 }
 
@@ -49,7 +49,7 @@ impl Fault {
         (Self::EndLease, "ended lease", 50),
         (Self::Compact, "compaction", 50),
         (Self::Shrink, "compaction for size", 15),
-        (Self::ChangeRights, "change of rights", 35),
+        (Self::ChangePermissions, "change of rights", 35),
         (Self::FillStore, "full store", 10),
     ];
 }

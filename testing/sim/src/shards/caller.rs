@@ -163,7 +163,7 @@ impl Shards for Route<'_> {
         }
     }
 
-    async fn born(&self, shard: ShardId) -> Result<EntryId, Error> {
+    async fn start_entry(&self, shard: ShardId) -> Result<EntryId, Error> {
         self.caller.find(shard)?;
         match self.caller.connection(shard).newest_entry() {
             EntryId::ZERO => Ok(self.read(shard, Txn::default(), Level::Majority).await?.applied),

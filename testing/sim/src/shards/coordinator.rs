@@ -11,7 +11,7 @@ use quorate_client::router::Refused;
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Answer, Command, ShardCommand};
 use quorate_protocol::ids::{Epoch, ShardId};
-use quorate_protocol::rpc::steward::{ShardStatus, StewardQuery, StewardReply};
+use quorate_protocol::rpc::shard_recovery::{ShardStatus, StewardQuery, StewardReply};
 use quorate_protocol::time::{Millis, Moment};
 use quorate_shards::recovery::core::{self as recovery, Host};
 
@@ -21,7 +21,7 @@ use super::plan::DELAY_MAX;
 use super::world::World;
 
 /// As in the node's driver.
-const STEWARD_WAIT: Millis = Millis(250);
+const RECOVERY_POLL_WAIT: Millis = Millis(250);
 
 const LEASE_TICK: Millis = Millis(100);
 
@@ -47,7 +47,7 @@ pub(super) fn start(world: &Rc<World>, shard: ShardId) {
 }
 
 impl Coordinator {
-    fn is_in_office(&self) -> bool {
+    fn is_coordinator(&self) -> bool {
         self.caller.world.at(self.caller.local, |cluster| cluster.epoch == self.epoch)
     }
 
@@ -55,7 +55,7 @@ impl Coordinator {
     async fn end_leases(&self) {
         let world = &self.caller.world;
         let shard = self.caller.local;
-        while self.is_in_office() {
+        while self.is_coordinator() {
             if world.at(shard, |cluster| cluster.store.leases().len() == 0) {
                 let _ = world.at(shard, Cluster::next_entry).await;
                 continue;
@@ -83,15 +83,15 @@ impl Host for Coordinator {
         let shard = self.caller.local;
         if let StewardQuery::Chores { seen } = query {
             let news = async {
-                while world.at(shard, |cluster| cluster.store.chores_version()) == seen {
+                while world.at(shard, |cluster| cluster.store.recovery_work_version()) == seen {
                     let _ = world.at(shard, Cluster::next_entry).await;
                 }
             };
-            world.executor.until(world.now() + STEWARD_WAIT, news).await;
+            world.executor.until(world.now() + RECOVERY_POLL_WAIT, news).await;
         }
         let reply = world.at(shard, |cluster| match query {
             StewardQuery::Chores { .. } => {
-                cluster.store.chores().map(Box::new).map(StewardReply::Chores)
+                cluster.store.recovery_work().map(Box::new).map(StewardReply::Chores)
             }
             StewardQuery::Plan => {
                 Some(StewardReply::Next(cluster.store.next_step(world.plan.slice_bytes)))
@@ -100,7 +100,7 @@ impl Host for Coordinator {
                 Some(StewardReply::Users(cluster.store.copy_users(after)))
             }
         });
-        let reply = reply.filter(|_| self.is_in_office() && world.serves(shard));
+        let reply = reply.filter(|_| self.is_coordinator() && world.serves(shard));
         // The steward's thread may hang, and then acts on what is long past.
         world.stall().await;
         reply.ok_or(Error::Refused(Refused::NotServing))

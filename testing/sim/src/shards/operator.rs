@@ -10,7 +10,7 @@ use quorate_protocol::access::{
 use quorate_protocol::command::{Command, Range, ShardCommand};
 use quorate_protocol::ids::{ClusterId, ShardId};
 use quorate_protocol::range_map::RangeMap;
-use quorate_protocol::rpc::steward::ShardStatus;
+use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::shard::Site;
 use quorate_protocol::time::{Millis, Moment};
 
@@ -20,7 +20,7 @@ use super::world::World;
 use crate::rng::RngExt;
 
 /// The wait before it looks again, or repeats a command.
-const PATIENCE: Millis = Millis(100);
+const RETRY_PAUSE: Millis = Millis(100);
 
 pub(super) struct Operator(Caller);
 
@@ -54,7 +54,7 @@ impl Operator {
 
     async fn insist(&self, shard: ShardId, command: ShardCommand) {
         while self.send(shard, command.clone()).await.is_err() {
-            self.0.world.sleep(PATIENCE).await;
+            self.0.world.sleep(RETRY_PAUSE).await;
         }
     }
 
@@ -89,7 +89,7 @@ impl Operator {
     pub(super) async fn move_range(&self, from: ShardId, range: Range, to: ShardId) {
         self.insist(from, ShardCommand::Order { range, to }).await;
         while self.status(from).is_some_and(|it| it.order.is_some() || it.outgoing.is_some()) {
-            self.0.world.sleep(PATIENCE).await;
+            self.0.world.sleep(RETRY_PAUSE).await;
         }
     }
 
@@ -104,7 +104,7 @@ impl Operator {
                 0 => drop(self.send(from, ShardCommand::Cancel { number: None, why: None }).await),
                 1 | 2 if world.plan.has_users => {
                     world.command(ShardId::FIRST, Command::Access(vec![set_role(false)]));
-                    world.sleep_up_to(PATIENCE).await;
+                    world.sleep_up_to(RETRY_PAUSE).await;
                     world.command(ShardId::FIRST, Command::Access(vec![set_role(true)]));
                 }
                 3 if world.plan.has_quotas => {
@@ -143,7 +143,7 @@ impl Operator {
         while self.send(shard, ShardCommand::Retire).await.is_err() {
             let order = ShardCommand::Order { range: Range::all(), to: ShardId::FIRST };
             drop(self.send(shard, order).await);
-            world.sleep(PATIENCE).await;
+            world.sleep(RETRY_PAUSE).await;
         }
         self.insist(ShardId::FIRST, ShardCommand::Remove { shard }).await;
         if world.percent(70) {

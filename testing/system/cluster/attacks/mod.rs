@@ -1,6 +1,6 @@
 //! What strangers and users may try against a machine that runs `quorate serve`, and how their access ends.
 //!
-//! * [`strangers`]: callers without an account.
+//! * [`unauthenticated`]: callers without an account.
 //! * [`neighbours`]: one user against the others.
 //! * [`ending`]: new passwords, removed users and revoked certificates.
 //! * [`keeping`]: users outlive a disaster, changes leave a trace, and files are private.
@@ -8,4 +8,4 @@
 mod ending;
 mod keeping;
 mod neighbours;
-mod strangers;
+mod unauthenticated;

@@ -207,13 +207,13 @@ async fn a_revoked_right_ends_only_its_watches_and_they_show_nothing_later() {
             while !stream.next().await.created {}
             let revoked = revoke("a/").await;
             let mut has_ended = false;
-            let mut other_goes_on = false;
-            while !(has_ended && other_goes_on) {
+            let mut other_continues = false;
+            while !(has_ended && other_continues) {
                 let response = stream.next().await;
                 let is_later = response.events.iter().any(|event| revision_of(event) > revoked);
                 if response.watch_id == 0 {
                     assert!(!response.canceled, "{response:?}");
-                    other_goes_on |= is_later;
+                    other_continues |= is_later;
                 } else {
                     assert!(!is_later && !has_ended, "revoked at {revoked}: {response:?}");
                     has_ended = response.cancel_reason == "etcdserver: permission denied";

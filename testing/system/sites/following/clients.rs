@@ -98,7 +98,7 @@ async fn a_client_of_an_observer_goes_on_when_the_coordinator_dies_or_hangs() {
     let start = client.write("count", "0").await.unwrap();
     let mut changes = Changes::new(client.router(), Range::Key("count".into()), start);
     let mut count = 0;
-    let mut goes_on = async || {
+    let mut expect_progress = async || {
         for _ in 0..5 {
             count += 1;
             let value = Value::from(count.to_string());
@@ -118,15 +118,15 @@ async fn a_client_of_an_observer_goes_on_when_the_coordinator_dies_or_hangs() {
 
     let killed = fleet.coordinator();
     fleet.kill(killed);
-    goes_on().await;
+    expect_progress().await;
     fleet.start(killed, 3, &[]);
     fleet.wait_whole(3);
 
     let paused = fleet.pid(fleet.coordinator());
     signal(paused, "STOP");
-    goes_on().await;
+    expect_progress().await;
     signal(paused, "CONT");
-    goes_on().await;
+    expect_progress().await;
 }
 
 #[test]

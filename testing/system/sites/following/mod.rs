@@ -5,5 +5,5 @@ mod clients;
 mod recovery;
 mod bad_input;
 mod gateways;
-mod rights;
+mod permissions;
 mod attacks;

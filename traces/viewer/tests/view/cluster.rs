@@ -306,7 +306,7 @@ impl Cluster {
                 }
             }
             ClusterStep::Deliver { sent, from, to, message } => {
-                self.deliver(sent, from, to, message)
+                self.deliver(sent, from, to, message);
             }
             ClusterStep::Synced { host, from, message } => self.synced(host, from, message),
             ClusterStep::Suspect(lost) => {

@@ -15,7 +15,8 @@ use quorate_protocol::access::{
 };
 use quorate_protocol::command::{
     ANSWER_BYTES_MAX, ATTEMPTS_MAX, Answer, CURSORS_MAX, CURSORS_OF_USER_MAX, Command,
-    CommandError, LEASES_OF_USER_MAX, Operation, RULES, SCANNED_BYTES_MAX, USER_KEYS_MAX,
+    CommandError, LEASES_OF_USER_MAX, Operation, SCANNED_BYTES_MAX, STATE_MACHINE_VERSION,
+    USER_KEYS_MAX,
 };
 use quorate_protocol::entry::{Entry, decode_frames};
 use quorate_protocol::ids::ShardId;
@@ -33,7 +34,7 @@ const LIMITS: SessionLimits = SessionLimits { sessions: 3, answer_bytes: 3_000 }
 const RULE: &str = "\
 What `apply` does has changed, or the encoding of an entry. In a rolling upgrade, old and new nodes would then make \
 different states of the same log, and acknowledged writes would be lost.
-Keep the old behaviour, and put the new one under a new version of the rules (`RULES`, `Store::rules`). \
+Keep the old behaviour, and put the new one under a new version of the rules (`STATE_MACHINE_VERSION`, `Store::state_machine_version`). \
 `QUORATE_FREEZE=1 cargo test -p quorate-store frozen` then writes its log.";
 
 fn path(version: u32) -> String {
@@ -92,13 +93,13 @@ fn freeze() {
     let source = std::fs::read_to_string(SOURCE).expect("the script is there");
     goldenscript::generate(&mut runner, &source).expect("the script can be run");
     let mut store = Store::with_limits(LIMITS);
-    let mut text = limits(RULES) + "\n";
+    let mut text = limits(STATE_MACHINE_VERSION) + "\n";
     for entry in runner.shards.remove(&ShardId::FIRST).unwrap().log {
         let mut frame = bytes::BytesMut::new();
         entry.encode(&mut frame);
         writeln!(text, "{} {}", hex(&frame), outcome(&mut store, entry)).unwrap();
     }
-    std::fs::write(path(RULES), text).unwrap();
+    std::fs::write(path(STATE_MACHINE_VERSION), text).unwrap();
 }
 
 /// How many kinds [`kinds`] tells apart.
@@ -148,11 +149,13 @@ fn kinds(command: &Command) -> Vec<usize> {
 #[test]
 fn apply_does_what_it_did_when_its_rules_were_frozen() {
     // Not `UPDATE_GOLDENFILES`: this must never happen along the way. And no log is ever changed.
-    if std::env::var_os("QUORATE_FREEZE").is_some() && !std::fs::exists(path(RULES)).unwrap() {
+    if std::env::var_os("QUORATE_FREEZE").is_some()
+        && !std::fs::exists(path(STATE_MACHINE_VERSION)).unwrap()
+    {
         freeze();
     }
     let mut seen = BTreeSet::new();
-    for version in 1..=RULES {
+    for version in 1..=STATE_MACHINE_VERSION {
         let text = std::fs::read_to_string(path(version)).expect("each version has a frozen log");
         let mut lines = text.lines();
         assert_eq!(lines.next(), Some(&*limits(version)), "a limit of version {version}\n{RULE}");

@@ -148,7 +148,9 @@ fn describe(finding: &Finding, file: &LedgerFile) -> String {
         Finding::LacksReceipt(height) => {
             format!("these blocks do not have what the receipt for block {height} says")
         }
-        Finding::BrokenBlock(height, flaw) => format!("a block {height} was decided, but {flaw}"),
+        Finding::BrokenBlock(height, validation_error) => {
+            format!("a block {height} was decided, but {validation_error}")
+        }
         Finding::Fork => format!(
             "the ledger has forked: more than {} of its machines have signed two histories",
             file.liars_max()

@@ -249,7 +249,7 @@ impl Connection {
             self.link.send(packet, shared);
         }
         // Asking for them also finds a login that has ended since.
-        shared.awaiting_rights.insert(self.link.id);
+        shared.awaiting_permissions.insert(self.link.id);
         shared.effects.push(Effect::Resume(self.link.id));
     }
 

@@ -122,7 +122,7 @@ impl Link {
     pub(super) fn rights(&self, shared: &mut Shared) -> Option<&Rights> {
         let current = self.rights.as_ref().filter(|(_, at)| *at >= shared.access_changed);
         if current.is_none() {
-            shared.awaiting_rights.insert(self.id);
+            shared.awaiting_permissions.insert(self.id);
         }
         current.map(|(rights, _)| rights)
     }
@@ -132,7 +132,7 @@ impl Link {
         self.rights.as_ref().is_some_and(|(rights, _)| *rights == Rights::All || test(rights))
     }
 
-    pub(super) fn set_rights(&mut self, rights: Rights, at: Revision) {
+    pub(super) fn set_permissions(&mut self, rights: Rights, at: Revision) {
         self.rights = Some((rights, at));
     }
 }

@@ -204,9 +204,9 @@ impl Connection {
     /// Drops what waits for a device that is too slow. It keeps its connection only if all that was of QoS 0. Returns how
     /// many more bytes the shell will free.
     pub(crate) fn shed(&mut self, shared: &mut Shared) -> usize {
-        let may_go_on = self.outbound.waits_with_qos_0();
+        let may_continue = self.outbound.waits_with_qos_0();
         shared.counts.note_dropped(Dropped::Slow, self.outbound.clear_queue());
-        if may_go_on {
+        if may_continue {
             return 0;
         }
         let unsent = self.link.unsent_bytes();
@@ -243,18 +243,18 @@ impl Connection {
     }
 
     /// Users or roles have changed, so its rights are fetched again even if nothing is delivered.
-    pub(crate) fn needs_rights(&self) -> bool {
+    pub(crate) fn needs_permissions(&self) -> bool {
         self.phase == Phase::Open && self.link.is_open()
     }
 
-    pub(crate) fn set_rights(
+    pub(crate) fn set_permissions(
         &mut self,
         rights: Result<Rights, Denial>,
         at: Revision,
         shared: &mut Shared,
     ) {
         match rights {
-            Ok(rights) => self.link.set_rights(rights, at),
+            Ok(rights) => self.link.set_permissions(rights, at),
             Err(_) => self.close(Some(Reason::NotAuthorized), shared),
         }
     }

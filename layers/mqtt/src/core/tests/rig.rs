@@ -213,7 +213,7 @@ impl Rig {
                 return Ok(Reply::Rights(RightsReply { revision, rights }));
             }
         };
-        assert_eq!(command.txn().and_then(Txn::flaw_in_layer), None);
+        assert_eq!(command.txn().and_then(Txn::validation_error_in_layer), None);
         assert!(command.bytes() <= COMMAND_BYTES_MAX, "the coordinator would refuse it");
         if self.is_full && command.grows() {
             return Err(Failure::Full);

@@ -17,7 +17,7 @@ use quorate_protocol::command::{
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{AttemptId, Revision, ShardId};
 use quorate_protocol::rpc::kv::Refused;
-use quorate_protocol::rpc::steward::{
+use quorate_protocol::rpc::shard_recovery::{
     Chores, Decision, NextStep, ShardStatus, StewardQuery, StewardReply,
 };
 use quorate_protocol::shard::ShardMap;
@@ -115,14 +115,14 @@ pub async fn run(host: &impl Host) -> Infallible {
                 }
             }
         };
-        let Ok(StewardReply::Chores(chores)) = reply else {
+        let Ok(StewardReply::Chores(recovery_work)) = reply else {
             host.sleep(PAUSE).await;
             continue;
         };
-        seen = chores.version;
-        host.note_status(&chores.status);
-        let me = chores.status.id;
-        for (id, job) in planner.plan(*chores, host.now()) {
+        seen = recovery_work.version;
+        host.note_status(&recovery_work.status);
+        let me = recovery_work.status.id;
+        for (id, job) in planner.plan(*recovery_work, host.now()) {
             jobs.push(async move { (id, work(host, me, job).await) });
         }
     }
@@ -141,8 +141,8 @@ impl Planner {
     }
 
     /// The jobs to begin.
-    fn plan(&mut self, chores: Chores, now: Moment) -> Vec<(JobId, Job)> {
-        let Chores { status, must_claim, parts, decisions, .. } = chores;
+    fn plan(&mut self, recovery_work: Chores, now: Moment) -> Vec<(JobId, Job)> {
+        let Chores { status, must_claim, parts, decisions, .. } = recovery_work;
         let map = &status.map;
         let mut jobs = Vec::new();
         let mut begin = |id, job: &mut dyn FnMut() -> Job| {
@@ -204,8 +204,8 @@ impl Planner {
 async fn work(host: &impl Host, me: ShardId, job: Job) -> JobResult {
     let (name, outcome) = match job {
         Job::Finish(decision) => ("finish a transaction", finish(host, decision).await),
-        Job::Resolve(attempt, has_home) => {
-            ("resolve a transaction", resolve(host, me, attempt, has_home).await)
+        Job::Resolve(attempt, has_deciding_shard) => {
+            ("resolve a transaction", resolve(host, me, attempt, has_deciding_shard).await)
         }
         Job::Forget(attempts) => {
             let sent = host.send(me, ShardCommand::Forget { attempts }).await;
@@ -252,10 +252,10 @@ async fn resolve(
     host: &impl Host,
     me: ShardId,
     attempt: Attempt,
-    has_home: bool,
+    has_deciding_shard: bool,
 ) -> Result<JobResult, Error> {
     // A home leaves the map only without decisions.
-    let commit = has_home
+    let commit = has_deciding_shard
         && match host.send(attempt.home, ShardCommand::Resolve { attempt }).await? {
             Answer::Shard(ShardAnswer::Resolved { commit }) => commit,
             _ => return Err(mismatch()),
@@ -310,7 +310,7 @@ async fn move_range(host: &impl Host, me: ShardId, map: &ShardMap) -> Result<Job
                         give(host, plan).await?;
                         continue;
                     }
-                    Err(error) if is_lasting(&error) => {
+                    Err(error) if is_permanent(&error) => {
                         cancel(plan.number, format!("{} refuses: {error}", plan.to))
                     }
                     Err(error) => return Err(error),
@@ -334,7 +334,7 @@ async fn move_range(host: &impl Host, me: ShardId, map: &ShardMap) -> Result<Job
 }
 
 /// Whether a target's refusal of a slice needs an operator.
-fn is_lasting(error: &Error) -> bool {
+fn is_permanent(error: &Error) -> bool {
     match error {
         Error::Refused(Refused::Full { .. } | Refused::Denied(_)) => true,
         Error::Refused(refused) => refused.is_permanent(),

@@ -26,7 +26,7 @@ use tokio::time::{sleep, timeout};
 
 pub use self::args::Spool;
 use self::hooks::Hooks;
-use self::publisher::{Publisher, Setback};
+use self::publisher::{PublishError, Publisher};
 use self::shared::{Shared, disk_failure};
 use crate::files::{self, OpenError};
 use crate::queue::Queue;
@@ -140,7 +140,7 @@ impl SpoolRun {
     /// Returns once the input has ended, and all is published or the cluster refuses.
     async fn publish(&self, mut publisher: Publisher, idle: Duration) -> Result<(), Failure> {
         // Each outage gets one line in the log, and so does each new refusal.
-        let mut reported: Option<Setback> = None;
+        let mut reported: Option<PublishError> = None;
         loop {
             let is_last = self.has_input_ended.get();
             if is_last && self.waiting().await? == 0 {
@@ -148,7 +148,7 @@ impl SpoolRun {
                 tokio::task::yield_now().await;
                 return Ok(());
             }
-            let Err(setback) = publisher.step().await else {
+            let Err(error) = publisher.step().await else {
                 reported = None;
                 self.last_reason.set(None);
                 self.served.notify_one();
@@ -157,19 +157,22 @@ impl SpoolRun {
                 }
                 continue;
             };
-            match (&setback, &reported) {
-                (Setback::Silence(_), Some(Setback::Silence(_))) => {}
-                (Setback::Refusal(why), _) if is_last => return Err(Failure::refused(why)),
-                (Setback::Refusal(why), Some(Setback::Refusal(before))) if why == before => {}
-                (Setback::Silence(why) | Setback::Refusal(why), _) => {
+            match (&error, &reported) {
+                (PublishError::Retryable(_), Some(PublishError::Retryable(_))) => {}
+                (PublishError::NeedsOperator(why), _) if is_last => {
+                    return Err(Failure::refused(why));
+                }
+                (PublishError::NeedsOperator(why), Some(PublishError::NeedsOperator(before)))
+                    if why == before => {}
+                (PublishError::Retryable(why) | PublishError::NeedsOperator(why), _) => {
                     print_message(&format!("cannot publish, and will keep trying: {why}"));
                 }
-                (Setback::Fatal(failure), _) => return Err(Failure::unavailable(failure)),
+                (PublishError::Fatal(failure), _) => return Err(Failure::unavailable(failure)),
             }
-            if let Setback::Silence(why) | Setback::Refusal(why) = &setback {
+            if let PublishError::Retryable(why) | PublishError::NeedsOperator(why) = &error {
                 self.last_reason.set(Some(why.clone()));
             }
-            reported = Some(setback);
+            reported = Some(error);
             // New lines do not cut the pause short, but the end of the input does.
             let input_ends = async {
                 while self.has_input_ended.get() == is_last {

@@ -30,29 +30,29 @@ const BATCH_LINES_MAX: usize = 1_024;
 
 /// Why a step failed.
 #[derive(Debug)]
-pub(super) enum Setback {
+pub(super) enum PublishError {
     /// Try again.
-    Silence(String),
+    Retryable(String),
     /// Trying again helps once an operator has done something.
-    Refusal(String),
+    NeedsOperator(String),
     /// The spool cannot go on.
     Fatal(Failure),
 }
 
-impl From<Error> for Setback {
+impl From<Error> for PublishError {
     fn from(error: Error) -> Self {
         match error {
-            Error::Unavailable { why } | Error::Unknown { why, .. } => Self::Silence(why),
-            Error::Expired { .. } => Self::Silence(error.to_string()),
+            Error::Unavailable { why } | Error::Unknown { why, .. } => Self::Retryable(why),
+            Error::Expired { .. } => Self::Retryable(error.to_string()),
             Error::Refused(refused @ Refused::NoMajority { .. }) => {
-                Self::Silence(refused.to_string())
+                Self::Retryable(refused.to_string())
             }
-            error => Self::Refusal(error.to_string()),
+            error => Self::NeedsOperator(error.to_string()),
         }
     }
 }
 
-impl From<Failure> for Setback {
+impl From<Failure> for PublishError {
     fn from(failure: Failure) -> Self {
         Self::Fatal(failure)
     }
@@ -130,7 +130,7 @@ impl Publisher {
     }
 
     /// Publishes one batch. If no line waits, it only reads the position key. Success shows that the cluster serves us.
-    pub(super) async fn step(&mut self) -> Result<(), Setback> {
+    pub(super) async fn step(&mut self) -> Result<(), PublishError> {
         loop {
             let known = self.expected.take();
             let is_fresh = known.is_none();
@@ -152,7 +152,7 @@ impl Publisher {
     }
 
     /// Sets `expected` if the position has moved past these lines.
-    async fn publish(&mut self, expected: Target, lines: &[Line]) -> Result<(), Setback> {
+    async fn publish(&mut self, expected: Target, lines: &[Line]) -> Result<(), PublishError> {
         let last = lines.last().expect("a batch has lines");
         let mut sent = self.send(expected.clone(), lines, last.place.mark).await;
         let mut refusal = None;
@@ -227,7 +227,7 @@ impl Publisher {
     }
 
     /// Reads the position key, and finishes the lines that it covers. Returns the condition that it has not changed.
-    async fn read_position(&mut self) -> Result<Target, Setback> {
+    async fn read_position(&mut self) -> Result<Target, PublishError> {
         let Some(value) = self.read_key().await? else {
             self.follow(0, Mark::default().sum).await?;
             return Ok(Target::Created(Revision(0)));
@@ -242,7 +242,7 @@ impl Publisher {
         }
     }
 
-    async fn read_key(&mut self) -> Result<Option<Value>, Setback> {
+    async fn read_key(&mut self) -> Result<Option<Value>, PublishError> {
         let key = self.position_key.as_str();
         let read = async |router: &Router| {
             Client::from(router.clone()).with_timeout(self.timeout).read(key).await
@@ -261,7 +261,7 @@ impl Publisher {
     }
 
     /// Acts on a position of this spool's id.
-    async fn follow(&mut self, number: u64, sum: u32) -> Result<(), Setback> {
+    async fn follow(&mut self, number: u64, sum: u32) -> Result<(), PublishError> {
         let done = self.shared.with(move |queue| {
             let is_ours = if number > queue.last().number {
                 false
@@ -290,9 +290,9 @@ impl Publisher {
         Ok(())
     }
 
-    fn conflict(&self, writer: &str) -> Setback {
+    fn conflict(&self, writer: &str) -> PublishError {
         let key = &self.position_key;
-        Setback::Refusal(format!(
+        PublishError::NeedsOperator(format!(
             "{writer} has written {key}; if that is gone for good, run `quorate delete {key}`, or else give this \
              spool its own --position-key"
         ))

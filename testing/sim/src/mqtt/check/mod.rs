@@ -3,7 +3,7 @@
 //! Each payload begins with a name that is unique in the run, unless it is empty.
 //!
 //! * `history`: what has happened.
-//! * `delivery`, `order`, `once`, `retained`, `wills`, `rights`, `rest`: one promise each.
+//! * `delivery`, `order`, `once`, `retained`, `wills`, `permissions`, `rest`: one promise each.
 
 mod history;
 mod delivery;
@@ -11,7 +11,7 @@ mod order;
 mod once;
 mod retained;
 mod wills;
-mod rights;
+mod permissions;
 mod rest;
 
 use quorate_mqtt::core::Mirror;
@@ -48,7 +48,7 @@ impl Checks {
         let Some(name) = self.history.note_change(change, by_lease) else { return };
         self.judge("wills", wills::published(&self.history, &name, change));
         self.judge("once", once::published(&self.history, &name));
-        self.judge("rights", rights::published(&self.history, &name));
+        self.judge("rights", permissions::published(&self.history, &name));
     }
 
     /// A device was told that its message is accepted.
@@ -59,7 +59,7 @@ impl Checks {
     /// A device has handed a message to its application.
     pub(super) fn delivered(&mut self, device: usize, publish: &Publish) {
         let name = name_of(&publish.payload);
-        self.judge("rights", rights::delivered(&self.history, device, &name, &publish.topic));
+        self.judge("rights", permissions::delivered(&self.history, device, &name, &publish.topic));
         if !publish.retain && !name.is_empty() {
             self.judge("once", once::delivered(&self.history, device, &name, publish.qos));
             let verdict = order::delivered(&mut self.history, device, &name, publish.qos);

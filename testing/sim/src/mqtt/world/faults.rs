@@ -42,7 +42,7 @@ impl World {
             }
             Fault::Compact => self.command(Command::Compact { revision }),
             Fault::Shrink => self.command(Command::Shrink { revision }),
-            Fault::ChangeRights => self.change_rights(device),
+            Fault::ChangePermissions => self.change_permissions(device),
             Fault::FillStore => self.cluster.is_full ^= true,
         }
     }
@@ -55,7 +55,7 @@ impl World {
         self.command(Command::Txn(txn));
     }
 
-    fn change_rights(&mut self, device: usize) {
+    fn change_permissions(&mut self, device: usize) {
         let next = self.cluster.store.revision().next();
         let seen = &mut self.checks.history.devices[device];
         let toggle = |role, unable: &mut Option<_>| {

@@ -32,10 +32,10 @@ impl World {
         if !is_busy && device.traits.dies {
             return self.hang_up(number);
         }
-        let patience_ms = if device.is_accepted { KEEP_ALIVE_MS + 1_000 } else { 1_000 };
+        let timeout_ms = if device.is_accepted { KEEP_ALIVE_MS + 1_000 } else { 1_000 };
         if device.socket.is_none() {
             self.dial(number);
-        } else if now_ms > device.heard_ms + patience_ms || (is_busy && self.rng.percent(1)) {
+        } else if now_ms > device.heard_ms + timeout_ms || (is_busy && self.rng.percent(1)) {
             self.hang_up(number);
         } else if device.is_accepted && is_busy && self.rng.percent(1) {
             let goodbye = Disconnect::new(DisconnectReasonCode::NormalDisconnection);

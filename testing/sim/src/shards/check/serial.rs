@@ -107,16 +107,16 @@ impl Serial {
     /// The client of a change has its outcome.
     pub(crate) fn end(&mut self, id: ChangeId, outcome: Result<&TxnResult, &Error>) -> Verdict {
         let Change { txn, began, fate, .. } = &mut self.changes[id.0];
-        let misfit = || format!("{id:?} is {fate:?}, but has returned {outcome:?}");
+        let mismatch = || format!("{id:?} is {fate:?}, but has returned {outcome:?}");
         match outcome {
             Err(Error::Unknown { .. } | Error::Expired { .. }) => return Ok(()),
             Ok(result) if result.succeeded => {
-                return require(*fate == Fate::Applied(Shown::of(result)), SERIAL, misfit);
+                return require(*fate == Fate::Applied(Shown::of(result)), SERIAL, mismatch);
             }
-            Ok(_) => require(may_fail(txn, &self.moments[*began..]), SERIAL, misfit)?,
+            Ok(_) => require(may_fail(txn, &self.moments[*began..]), SERIAL, mismatch)?,
             Err(_) => {}
         }
-        require(*fate == Fate::Open, ONCE, misfit)?;
+        require(*fate == Fate::Open, ONCE, mismatch)?;
         *fate = Fate::Denied;
         Ok(())
     }

@@ -25,7 +25,7 @@ enum Need {
 
 /// Who may do what, from one entry on.
 #[derive(Clone, Debug, Default)]
-struct Rules {
+struct AccessModel {
     index: Index,
     revision: Revision,
     is_on: bool,
@@ -37,7 +37,7 @@ struct Rules {
     grants: BTreeMap<Name, Grant>,
 }
 
-impl Rules {
+impl AccessModel {
     fn change(&mut self, change: AccessChange) {
         match change {
             AccessChange::Switch { on } => self.is_on = on,
@@ -91,12 +91,12 @@ enum Shown {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Rights {
+pub(crate) struct Permissions {
     pub(super) wrong: FirstViolation,
     shown: Vec<(Principal, Vec<Need>, Shown)>,
 }
 
-impl Rights {
+impl Permissions {
     /// A read was answered right after this entry.
     pub(crate) fn read(&mut self, who: Principal, txn: &Txn, applied: Index) {
         self.shown.push((who, needs_of(txn), Shown::State(applied)));
@@ -112,7 +112,7 @@ impl Rights {
         log: impl Iterator<Item = (&'a Entry, &'a ApplyResult)>,
         figures: &mut Figures,
     ) {
-        let mut rules = Rules::default();
+        let mut rules = AccessModel::default();
         let mut history = Vec::new();
         for (entry, result) in log {
             let answer = self.check_entry(&rules, entry, result, figures);
@@ -147,7 +147,7 @@ impl Rights {
     /// Returns the answer, if this entry was executed.
     fn check_entry<'a>(
         &mut self,
-        rules: &Rules,
+        rules: &AccessModel,
         entry: &Entry,
         result: &'a ApplyResult,
         figures: &mut Figures,

@@ -79,8 +79,9 @@ impl Store {
                 _ => return deny("change users, roles or the cluster"),
             }
         }
-        let is_of_steward = matches!(command, Command::Shard(command) if command.is_of_steward());
-        if is_of_steward && author.who != Principal::Machine {
+        let is_from_recovery_task =
+            matches!(command, Command::Shard(command) if command.is_from_recovery_task());
+        if is_from_recovery_task && author.who != Principal::Machine {
             let user = author.who.account().ok_or(Denial::NoLogin)?;
             return Err(Denial::NoRight { user, what: "do what only a machine may".into() });
         }

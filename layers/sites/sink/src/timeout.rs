@@ -6,9 +6,9 @@ use crate::error::Fault;
 
 /// How long the database may take for one step of bounded size.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Patience(pub(crate) Duration);
+pub(crate) struct DatabaseTimeout(pub(crate) Duration);
 
-impl Patience {
+impl DatabaseTimeout {
     /// After a failure the connection must be dropped.
     pub(crate) async fn wait<T, E: Into<Fault>>(
         self,
