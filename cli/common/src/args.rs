@@ -13,21 +13,21 @@ use quorate_client::router::Level;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::units::{self, TIMES};
 
-/// The longest `sleep`: a day.
+/// The maximum duration of `sleep`: one day.
 const SLEEP_MS_MAX: u64 = 86_400_000;
 
-/// The longest time to live of a key.
+/// The maximum time to live of a key.
 const DURATION_MAX: Duration = Duration::from_secs(3_650 * 24 * 3_600);
 
 /// The default directory of `quorate up`.
 pub const DATA_DEFAULT: &str = ".quorate";
 
-/// Which cluster to connect to.
+/// Options that select the cluster to connect to.
 #[derive(Clone, Debug, Default, Args)]
 pub struct ClusterArgs {
-    /// Addresses of machines. One is enough, also through a tunnel or a load balancer
-    /// [default: the cluster of `quorate up` in .quorate, here or in a parent directory, which must run; else the
-    /// current context; else 127.0.0.1:4747]
+    /// The addresses of the cluster's machines. One address is enough, and it can be a tunnel or a load balancer
+    /// [default: the `quorate up` cluster in .quorate, in the current directory or a parent, which must be running;
+    /// otherwise the current context; otherwise 127.0.0.1:4747]
     #[arg(long, env = "QUORATE_SERVER", value_name = "ADDR[,ADDR]", value_delimiter = ',')]
     #[arg(global = true)]
     pub server: Vec<String>,
@@ -40,10 +40,10 @@ pub struct ClusterArgs {
 pub struct ConnectArgs {
     #[command(flatten)]
     pub cluster: ClusterArgs,
-    /// Log in as this user. The password is taken from QUORATE_PASSWORD, or asked for
+    /// Log in as this user. The password is read from QUORATE_PASSWORD, or from a prompt
     #[arg(long, env = "QUORATE_USER", value_name = "NAME", global = true)]
     pub user: Option<String>,
-    /// Use this saved connection: see `quorate context`
+    /// Use the connection settings saved under this name; see `quorate context`
     #[arg(long, env = "QUORATE_CONTEXT", value_name = "NAME", global = true)]
     pub context: Option<String>,
     #[command(flatten)]
@@ -52,7 +52,7 @@ pub struct ConnectArgs {
     pub timeout_given: TimeoutGiven,
 }
 
-/// Whether the user has chosen the command's `--timeout`. It adds no argument of its own.
+/// Records whether the user set the command's `--timeout` explicitly. This type adds no argument of its own.
 ///
 /// clap consumes each argument as it fills a field, so [`ConnectArgs`] must be declared before the timeout.
 #[derive(Clone, Copy, Debug, Default)]
@@ -60,7 +60,7 @@ pub struct TimeoutGiven(pub bool);
 
 impl FromArgMatches for TimeoutGiven {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        // Some commands have no such argument.
+        // Some commands have no `--timeout`.
         let has_timeout = matches.ids().any(|id| id == "timeout");
         Ok(Self(has_timeout && matches.value_source("timeout") != Some(ValueSource::DefaultValue)))
     }
@@ -80,31 +80,31 @@ impl Args for TimeoutGiven {
     }
 }
 
-/// Tracing of this process.
+/// Options for recording a trace of this process.
 #[derive(Clone, Debug, Default, Args)]
 pub struct Tracing {
-    /// Record a trace in this directory, for `quorate trace`
+    /// Record a trace in this directory, for viewing with `quorate trace`
     #[arg(long, env = "QUORATE_TRACE", value_name = "DIR", global = true)]
     pub trace: Option<PathBuf>,
-    /// Name of the process in the trace [default: its role, with its address or a number]
+    /// The name of this process in the trace [default: its role, followed by its address or a number]
     #[arg(long, env = "QUORATE_TRACE_NAME", value_name = "NAME", global = true)]
     pub trace_name: Option<String>,
 }
 
-/// Options of each request, and how to print the answer.
+/// Options for each request and for printing its result.
 #[derive(Clone, Copy, Debug, Args)]
 pub struct RequestArgs {
-    /// How long to try, such as 500ms, 10s or 1m
+    /// The timeout for the request, including retries, such as 500ms, 10s or 1m
     #[arg(long, env = "QUORATE_TIMEOUT", value_name = "TIME", default_value = "10s")]
     #[arg(value_parser = parse_timeout)]
     pub timeout: Duration,
-    /// How to print
+    /// The output format
     #[arg(short, long, env = "QUORATE_OUTPUT", value_name = "FORMAT", default_value = "text")]
     pub output: Format,
-    /// The same as `-o json`
+    /// Print JSON; the same as `-o json`
     #[arg(long, env = "QUORATE_JSON", value_parser = FalseyValueParser::new())]
     pub json: bool,
-    /// Show which node answered, at which revision, and which nodes agreed to a read
+    /// Show which node responded, at which revision, and which nodes confirmed a read
     #[arg(short, long, env = "QUORATE_VERBOSE", value_parser = FalseyValueParser::new())]
     pub verbose: bool,
 }
@@ -117,14 +117,14 @@ impl RequestArgs {
 
 #[derive(Clone, Copy, Debug, Args)]
 pub struct Consistency {
-    /// The consistency of reads: `majority` and `nearby` are linearizable, the latter answered by any
-    /// node; `weak` may be stale
+    /// The consistency level of reads. `majority` and `nearby` are linearizable, and any node can serve `nearby`.
+    /// `weak` may return stale data
     #[arg(long, env = "QUORATE_LEVEL", default_value = "majority")]
     #[arg(default_value_if("max_age", ArgPredicate::IsPresent, "weak"))]
     #[arg(value_parser = level_parser())]
     pub level: Level,
-    /// Read weakly, but exit with 5 if the answer may be older than this, such as 2s. With another --level, no
-    /// answer is old
+    /// Bounded staleness: read at level `weak`, but exit with 5 if the data may be older than this, such as 2s. Has no
+    /// effect with the other levels, which never return stale data
     #[arg(long, env = "QUORATE_MAX_AGE", value_name = "TIME", value_parser = parse_duration)]
     pub max_age: Option<Duration>,
 }
@@ -144,14 +144,14 @@ pub enum Format {
     Json,
 }
 
-/// How to print, for the commands without [`RequestArgs`].
+/// The output options of the commands that have no [`RequestArgs`].
 #[derive(Clone, Copy, Debug, Args)]
 pub struct OutputArgs {
-    /// How to print
+    /// The output format
     #[arg(short, long, env = "QUORATE_OUTPUT", value_name = "FORMAT", default_value = "text")]
     #[arg(global = true)]
     output: Format,
-    /// The same as `-o json`
+    /// Print JSON; the same as `-o json`
     #[arg(long, env = "QUORATE_JSON", value_parser = FalseyValueParser::new(), global = true)]
     json: bool,
 }
@@ -162,19 +162,19 @@ impl OutputArgs {
     }
 }
 
-/// How `up` runs its processes.
+/// Options for the processes that `up` starts.
 #[derive(Debug, Args)]
 pub struct Launch {
-    /// The directory for the data and the logs of all machines
+    /// The directory for the data and logs of all machines
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = DATA_DEFAULT)]
     pub data: PathBuf,
-    /// Return once the machines serve; `quorate down` stops them
+    /// Run in the background, and return once the cluster is available. Stop it with `quorate down`
     #[arg(long, env = "QUORATE_DETACH", value_parser = FalseyValueParser::new())]
     pub detach: bool,
-    /// What the processes log, to files in the data directory
+    /// The log level of the processes, which write their logs to files in the data directory
     #[arg(long, env = "QUORATE_LOG", value_name = "LEVEL", default_value = "info")]
     pub log: String,
-    /// Record traces of all processes in this directory, for `quorate trace`
+    /// Record traces of all processes in this directory, for viewing with `quorate trace`
     #[arg(long, env = "QUORATE_TRACE", value_name = "DIR")]
     pub trace: Option<PathBuf>,
     #[command(flatten)]
@@ -183,23 +183,23 @@ pub struct Launch {
     pub request: RequestArgs,
 }
 
-/// The most nodes `quorate up` starts, and the most observers and shards.
+/// The maximum number of nodes that `quorate up` starts. The same limit applies to observers and to shards.
 pub const NODES_MAX: u32 = 10;
 
 /// Arguments of every server and node process.
 #[derive(Clone, Debug, Args)]
 pub struct ProcessArgs {
-    /// The address for others to connect to, if it is not the listening address
+    /// The address that other machines and clients connect to, if it differs from the listen address
     #[arg(long, env = "QUORATE_ADVERTISE", value_name = "ADDR")]
     pub advertise: Option<String>,
-    /// What to log on standard error: error, warn, info, debug, trace, or a tracing filter
+    /// The log level: error, warn, info, debug, trace, or a `tracing` filter. The log is written to standard error
     #[arg(long, env = "QUORATE_LOG", value_name = "LEVEL", default_value = "info")]
     pub log: String,
-    /// The format of the log
+    /// The log format
     #[arg(long, env = "QUORATE_LOG_FORMAT", value_name = "FORMAT", default_value = "text")]
     pub log_format: Format,
-    /// Listen beyond this machine without TLS: anyone who can connect can then read, change and break
-    /// everything
+    /// Allow listening on a non-loopback address without TLS. Anyone who can connect can then read and change all data,
+    /// and disrupt the cluster
     #[arg(long, env = "QUORATE_INSECURE", value_parser = FalseyValueParser::new())]
     pub insecure: bool,
     #[command(flatten)]
@@ -208,16 +208,16 @@ pub struct ProcessArgs {
     pub child: Child,
 }
 
-/// Flags that `quorate up` gives to its child processes.
+/// Flags that `quorate up` passes to its child processes.
 #[derive(Clone, Copy, Debug, Default, Args)]
 pub struct Child {
     /// Stop when standard input closes, which means that the parent has exited
     #[arg(long, hide = true)]
     pub parent_pipe: bool,
-    /// Start a session of its own (setsid)
+    /// Start a new session (setsid)
     #[arg(long, hide = true)]
     pub own_session: bool,
-    /// Print the listening address as one line on standard output
+    /// Print the listen address as one line on standard output
     #[arg(long, hide = true)]
     pub announce: bool,
 }
@@ -227,18 +227,18 @@ pub struct Child {
 pub struct OperatorArgs {
     #[command(flatten)]
     pub connect: ConnectArgs,
-    /// How long to try, such as 500ms, 10s or 1m
+    /// The timeout for each request, including retries, such as 500ms, 10s or 1m
     #[arg(long, env = "QUORATE_TIMEOUT", value_name = "TIME", default_value = "5s")]
     #[arg(global = true)]
     #[arg(value_parser = parse_timeout)]
     pub timeout: Duration,
 }
 
-/// How connections are secured.
+/// Options for securing connections.
 #[derive(Clone, Debug, Default, Args)]
 pub struct TlsArgs {
-    /// Encrypt all connections with the certificates in this directory: ca.pem, cert.pem and key.pem, as
-    /// `quorate certs` makes them
+    /// Encrypt and authenticate all connections (TLS, mTLS) with the certificates in this directory: ca.pem, cert.pem
+    /// and key.pem, as created by `quorate certs`
     #[arg(long, env = "QUORATE_TLS", value_name = "DIR", global = true)]
     pub tls: Option<PathBuf>,
 }
@@ -269,60 +269,60 @@ impl std::str::FromStr for Victim {
 
 /// Parses a node id: `2` or `n2`.
 pub fn parse_node(text: &str) -> Result<NodeId, String> {
-    text.parse().map_err(|_| "write the number of a node, such as 2".to_owned())
+    text.parse().map_err(|_| "expected a node number such as 2".to_owned())
 }
 
-/// Parses a whole number. Unlike that of `str::parse`, the error says what is expected.
+/// Parses an integer. Unlike the error of `str::parse`, the error says what was expected.
 pub fn parse_number<T: FromStr>(text: &str) -> Result<T, String> {
-    text.parse().map_err(|_| "write a whole number".to_owned())
+    text.parse().map_err(|_| "expected a whole number".to_owned())
 }
 
 pub fn parse_revision(text: &str) -> Result<u64, String> {
-    text.parse().map_err(|_| "write a revision, such as 17".to_owned())
+    text.parse().map_err(|_| "expected a revision such as 17".to_owned())
 }
 
 /// Rejects an empty prefix, so that an unset variable in a script does not delete everything.
 pub fn parse_delete_prefix(text: &str) -> Result<String, String> {
     match text {
-        "" => Err("it is empty; to delete all keys, use --all".to_owned()),
+        "" => Err("the prefix is empty; to delete all keys, use --all".to_owned()),
         _ => Ok(text.to_owned()),
     }
 }
 
-/// Parses the time of `sleep`, in milliseconds.
+/// Parses the argument of `sleep`, and returns it in milliseconds.
 pub fn parse_sleep(text: &str) -> Result<u64, String> {
     match text.parse().ok().or_else(|| units::parse(text, TIMES)) {
-        None => Err("write a time such as 500ms or 2s".to_owned()),
-        Some(ms) if ms > SLEEP_MS_MAX => Err("at most 1d".to_owned()),
+        None => Err("expected a duration such as 500ms or 2s".to_owned()),
+        Some(ms) if ms > SLEEP_MS_MAX => Err("the maximum is 1d".to_owned()),
         Some(ms) => Ok(ms),
     }
 }
 
 const TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
 
-/// Parses a timeout: as [`parse_duration`], but at most an hour.
+/// Parses a timeout: a duration greater than zero and at most one hour.
 pub fn parse_timeout(text: &str) -> Result<Duration, String> {
     match parse_duration(text) {
-        Ok(time) if time > TIMEOUT_MAX => Err("at most 60m".to_owned()),
+        Ok(time) if time > TIMEOUT_MAX => Err("the maximum is 60m".to_owned()),
         outcome => outcome,
     }
 }
 
-/// As [`parse_wait`], but not zero.
+/// Parses a duration like [`parse_wait`], but rejects zero.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     match parse_wait(text)? {
-        Duration::ZERO => Err("zero is too short".to_owned()),
+        Duration::ZERO => Err("the duration must be greater than zero".to_owned()),
         time => Ok(time),
     }
 }
 
-/// Parses a duration such as `500ms` or `2h`. A bare number is seconds, as for `timeout` in a Unix shell.
+/// Parses a duration such as `500ms` or `2h`. A number without a unit is in seconds, as in the Unix `timeout` command.
 pub fn parse_wait(text: &str) -> Result<Duration, String> {
     let unit = if text.bytes().all(|byte| byte.is_ascii_digit()) { "s" } else { "" };
     let ms = units::parse(&format!("{text}{unit}"), TIMES);
     match ms.map(Duration::from_millis) {
-        None => Err("write a time such as 500ms, 10s, 5m, 1h30m or 90d".to_owned()),
-        Some(time) if time > DURATION_MAX => Err("at most 3650d".to_owned()),
+        None => Err("expected a duration such as 500ms, 10s, 5m, 1h30m or 90d".to_owned()),
+        Some(time) if time > DURATION_MAX => Err("the maximum is 3650d".to_owned()),
         Some(time) => Ok(time),
     }
 }

@@ -1,7 +1,7 @@
-//! `quorate context`: connections that are saved under a name.
+//! `quorate context`: connection settings that are saved under a name.
 //!
-//! They are in `$XDG_CONFIG_HOME/quorate/contexts.json`, or `~/.config/quorate/contexts.json`. The file has no
-//! secrets: only addresses, the path of the certificates, and the name of a user.
+//! Contexts are stored in `$XDG_CONFIG_HOME/quorate/contexts.json` or `~/.config/quorate/contexts.json`. The file
+//! contains no secrets: only addresses, the path of the certificates, and a user name.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -16,38 +16,38 @@ use crate::output::{json_line, print_data, print_message, table};
 
 #[derive(Debug, Subcommand)]
 pub enum ContextCommand {
-    /// Save a connection, or replace the one of this name. Passwords are never saved
+    /// Save connection settings as a context, replacing any context with the same name. Passwords are never saved
     Add {
         /// The name of the context
         name: String,
-        /// Addresses of the servers
+        /// The addresses of the cluster's machines
         #[arg(long, env = "QUORATE_SERVER", value_name = "ADDR[,ADDR]", value_delimiter = ',')]
         #[arg(required = true)]
         server: Vec<String>,
-        /// The directory with the certificates, as `quorate certs` makes them
+        /// The directory with the TLS certificates, as created by `quorate certs`
         #[arg(long, env = "QUORATE_TLS", value_name = "DIR")]
         tls: Option<PathBuf>,
         /// Log in as this user
         #[arg(long, env = "QUORATE_USER", value_name = "NAME")]
         user: Option<String>,
     },
-    /// Make a context the current one: commands use it if they name no other cluster
+    /// Select the current context, which commands use unless they specify another cluster
     Use {
         /// The name of the context
         name: String,
     },
-    /// Stop using the current context, but keep it saved
+    /// Stop using the current context, without deleting it
     Unset,
-    /// Show all contexts; a star marks the current one
+    /// List all contexts. A star marks the context that is in use
     List(OutputArgs),
-    /// Forget a context
+    /// Delete a saved context
     Remove {
         /// The name of the context
         name: String,
     },
 }
 
-/// The contents of the file.
+/// The contents of the contexts file.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Contexts {
     pub current: Option<String>,
@@ -58,7 +58,7 @@ pub struct Contexts {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Context {
     pub server: Vec<String>,
-    /// An absolute path.
+    /// The absolute path of the certificate directory.
     pub tls: Option<PathBuf>,
     pub user: Option<String>,
 }
@@ -74,7 +74,8 @@ struct ContextJson<'a> {
 }
 
 impl Contexts {
-    /// Reads the file. A missing one is empty. A damaged one is an error: the command would reach another cluster.
+    /// Reads the contexts file. A missing file counts as empty. A damaged file is an error, because ignoring it could
+    /// send the command to a different cluster.
     pub fn load() -> Result<Self, Failure> {
         let Some(file) = file() else { return Ok(Self::default()) };
         let parsed = match std::fs::read(&file) {
@@ -87,13 +88,20 @@ impl Contexts {
 
     pub fn get(&self, name: &str) -> Result<&Context, Failure> {
         self.contexts.get(name).ok_or_else(|| {
-            Failure::usage(format!("there is no context '{name}'; see `quorate context list`"))
+            Failure::usage(format!(
+                "the context '{name}' does not exist; see `quorate context list`"
+            ))
         })
     }
 
-    /// Replaces the file atomically.
+    /// Replaces the contexts file atomically.
     fn save(&self) -> Result<(), Failure> {
-        let file = file().ok_or_else(|| Failure::usage("set HOME or XDG_CONFIG_HOME"))?;
+        let file = file().ok_or_else(|| {
+            Failure::usage(
+                "cannot save the context, because there is no configuration directory; set HOME or \
+                 XDG_CONFIG_HOME",
+            )
+        })?;
         let write = || -> io::Result<()> {
             let dir = file.parent().expect("the file is in a directory");
             std::fs::create_dir_all(dir)?;
@@ -106,7 +114,8 @@ impl Contexts {
         write().map_err(Failure::cannot(format!("write {}", file.display())))
     }
 
-    /// The context that commands use here without `--context`, and a warning if that is not the current one.
+    /// Returns the context that commands in this directory use without `--context`, and a warning if it is not the
+    /// current context.
     fn in_use(&self, local: Option<&Path>) -> (Option<String>, Option<String>) {
         let (used, why) = if std::env::var_os("QUORATE_SERVER").is_some() {
             (None, "QUORATE_SERVER is set".to_owned())
@@ -116,7 +125,10 @@ impl Contexts {
             let dir = dir.display();
             (
                 None,
-                format!("commands here use the cluster in {dir}, unless you add --context {name}"),
+                format!(
+                    "commands in this directory use the local cluster in {dir}, unless you add \
+                     --context {name}"
+                ),
             )
         } else {
             return (self.current.clone(), None);
@@ -152,7 +164,9 @@ impl Contexts {
         match format {
             Format::Json => print_data(lines),
             Format::Text if rows.is_empty() => {
-                print_message("no contexts; save one: quorate context add NAME --server ADDR");
+                print_message(
+                    "no contexts are saved; add one with `quorate context add NAME --server ADDR`",
+                );
                 Ok(())
             }
             Format::Text => {
@@ -166,7 +180,7 @@ impl Contexts {
     }
 }
 
-/// `local` is the directory of the cluster of `quorate up`, if there is one here.
+/// Runs a `quorate context` command. `local` is the directory of the `quorate up` cluster, if one was found.
 pub fn context(command: ContextCommand, local: Option<&Path>) -> Result<Code, Failure> {
     let mut saved = Contexts::load()?;
     let mut note = None;
@@ -176,13 +190,15 @@ pub fn context(command: ContextCommand, local: Option<&Path>) -> Result<Code, Fa
         }
         ContextCommand::Add { name, server, tls, user } => {
             if name.is_empty() {
-                return Err(Failure::usage("the name of the context is empty"));
+                return Err(Failure::usage("the context name must not be empty"));
             }
             let server = server.iter().map(|text| quorate_client::parse_address(text.trim()));
             let server = server.collect::<Result<_, _>>().map_err(Failure::usage)?;
             let tls = tls.map(std::path::absolute).transpose().map_err(Failure::usage)?;
             if saved.current.as_ref() != Some(&name) {
-                note = Some(format!("saved; to make it current: quorate context use {name}"));
+                note = Some(format!(
+                    "saved the context; to make it the current one, run `quorate context use {name}`"
+                ));
             }
             saved.contexts.insert(name, Context { server, tls, user });
         }

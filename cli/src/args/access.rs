@@ -1,4 +1,4 @@
-//! Arguments of the commands on certificates, users, roles and quotas.
+//! Arguments of the commands that manage certificates, users, roles and quotas.
 
 use std::path::PathBuf;
 
@@ -10,41 +10,44 @@ use quorate_cli_common::args::{OperatorArgs, OutputArgs};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Certs {
-    /// Make a certificate authority for a new cluster
+    /// Create the certificate authority (CA) for a new cluster
     Init(AuthorityDir),
-    /// Issue certificates for machines, or for users: a directory each, for --tls
+    /// Issue TLS certificates for machines, observers or users. Each is written to its own directory, for use with
+    /// --tls
     Issue(Issue),
-    /// Replace certificates with new ones of the same serial. Running processes reload them automatically
+    /// Renew certificates, keeping their serial numbers. Running processes reload them automatically
     Renew(Renew),
-    /// Make the cluster refuse a certificate and all its renewals, for good. Its connections end
+    /// Permanently revoke a certificate and all its renewals, and close the connections that use it
     Revoke(Box<Revoke>),
 }
 
-/// Where the certificate authority is.
+/// The location of the certificate authority.
 #[derive(Debug, Args)]
 pub(crate) struct AuthorityDir {
-    /// The directory of the authority. Its key can issue certificates for anybody: keep it off the
-    /// machines of the cluster
+    /// The directory of the certificate authority (CA). Its private key can issue a certificate for any machine or
+    /// user, so do not store it on the cluster's machines
     #[arg(long, env = "QUORATE_AUTHORITY", value_name = "DIR", default_value = "quorate-certs")]
     pub(crate) authority: PathBuf,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Issue {
-    /// The machines, or the users. Any name will do for a machine, but browsers and etcd's clients can only
-    /// connect to one that is named after its host name or address
+    /// The names of the machines, or of the users with --client. Quorate accepts any name for a machine, but browsers
+    /// and etcd clients require the name to be the host name or IP address that they connect to
     #[arg(value_name = "NAME", required = true)]
     pub(crate) names: Vec<String>,
-    /// More host names and addresses for each of these certificates, such as that of a load balancer, or *.example.com
+    /// Additional host names and IP addresses (subject alternative names) for each certificate, such as the name of a
+    /// load balancer or *.example.com
     #[arg(long, value_name = "NAME,...", value_delimiter = ',', conflicts_with = "client")]
     pub(crate) also: Vec<String>,
-    /// For users, who then need no password
+    /// Issue client certificates, with which users log in without a password (mTLS)
     #[arg(long)]
     pub(crate) client: bool,
-    /// For observers. They read everything and act for users, but never for root, and cannot join the cluster
+    /// Issue certificates for observers. An observer can read all data and act on behalf of any user except root, but
+    /// cannot join the cluster
     #[arg(long, conflicts_with = "client")]
     pub(crate) observer: bool,
-    /// Days until they expire
+    /// The number of days until the certificates expire
     #[arg(long, value_name = "DAYS", default_value_t = 365)]
     #[arg(value_parser = value_parser!(u32).range(1..=3_650))]
     pub(crate) days: u32,
@@ -54,10 +57,10 @@ pub(crate) struct Issue {
 
 #[derive(Debug, Args)]
 pub(crate) struct Renew {
-    /// Directories that `quorate certs issue` made. The certificate of a machine gets the name of its directory
+    /// Directories created by `quorate certs issue`. A machine's certificate is renewed for the name of its directory
     #[arg(value_name = "DIR", required = true)]
     pub(crate) directories: Vec<PathBuf>,
-    /// Days until they expire
+    /// The number of days until the certificates expire
     #[arg(long, value_name = "DAYS", default_value_t = 365)]
     #[arg(value_parser = value_parser!(u32).range(1..=3_650))]
     pub(crate) days: u32,
@@ -67,13 +70,13 @@ pub(crate) struct Renew {
 
 #[derive(Debug, Args)]
 pub(crate) struct Revoke {
-    /// The directory of the certificate, its cert.pem, or the serial that `quorate certs issue` printed
+    /// The certificate's directory, its cert.pem file, or the serial number that `quorate certs issue` printed
     #[arg(value_name = "DIR | FILE | SERIAL", required_unless_present = "all_of")]
     pub(crate) certificate: Option<PathBuf>,
-    /// The user whose certificate has this serial
+    /// The user who owns the certificate, if you identify it by serial number
     #[arg(long, value_name = "USER", conflicts_with = "all_of")]
     pub(crate) of: Option<Name>,
-    /// All certificates that were issued for this user so far
+    /// Revoke all certificates issued to this user so far
     #[arg(long, value_name = "USER", conflicts_with = "certificate")]
     pub(crate) all_of: Option<Name>,
     #[command(flatten)]
@@ -82,101 +85,106 @@ pub(crate) struct Revoke {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum UserCommand {
-    /// Add a user. `root` is the administrator: adding it turns access control on. If the user exists, this replaces
-    /// its password; at a terminal, it asks first
+    /// Add a user. Adding `root`, the administrator, enables access control
+    ///
+    /// If the user already exists, this command replaces the password. In a terminal, it asks for confirmation first.
     Add(UserLogin),
-    /// Replace the password of a user, which ends its logins
+    /// Change a user's password, and end the logins that used the old password
     Passwd(UserLogin),
-    /// Remove a user, and revoke its certificates
+    /// Remove a user and revoke the user's certificates
     Remove {
-        /// The user
+        /// The name of the user
         name: Name,
     },
-    /// Give a role to a user
+    /// Grant a role to a user
     Grant(UserRole),
-    /// Take a role away from a user
+    /// Revoke a role from a user
     Revoke(UserRole),
-    /// Show all users and roles; as JSON, only the users
+    /// List all users and roles. JSON output lists only the users
     List(OutputArgs),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct UserLogin {
-    /// The user. The password is taken from QUORATE_NEW_PASSWORD, or asked for
+    /// The name of the user. The password is read from QUORATE_NEW_PASSWORD, or from a prompt
     pub(crate) name: Name,
-    /// Without a password: the user logs in with a certificate from `quorate certs issue --client`. Needs TLS
+    /// Set no password: the user logs in with a client certificate (mTLS) from `quorate certs issue --client`. Requires
+    /// TLS
     #[arg(long)]
     pub(crate) certificate: bool,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct UserRole {
-    /// The user
+    /// The name of the user
     pub(crate) name: Name,
-    /// The role
+    /// The name of the role
     pub(crate) role: Name,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RoleCommand {
-    /// Let the users with a role read or write the keys that begin with a prefix
+    /// Grant a role permission to read and write the keys with a prefix
+    ///
+    /// If the role already has a permission for the same prefix, the new permission replaces it.
     Allow {
-        /// The role; the first prefix creates it
+        /// The name of the role. The role is created if it does not exist
         role: Name,
-        /// The prefix; '' is every key. `{user}` in it stands for the name of each user, as in 'devices/{user}/'
+        /// The key prefix; '' matches every key. `{user}` is replaced by the name of each user, as in 'devices/{user}/'
         prefix: String,
-        /// Reading and watching only
+        /// Allow only reading and watching
         #[arg(long, conflicts_with = "write")]
         read: bool,
-        /// Writing and deleting only
+        /// Allow only writing and deleting
         #[arg(long)]
         write: bool,
     },
-    /// Take a prefix away from a role
+    /// Remove a role's permission for a prefix
     Deny {
-        /// The role
+        /// The name of the role
         role: Name,
-        /// The prefix
+        /// The key prefix, exactly as it was given to `quorate role allow`
         prefix: String,
     },
-    /// Remove a role, also from its users
+    /// Delete a role and revoke it from all users
     Remove {
-        /// The role
+        /// The name of the role
         role: Name,
     },
-    /// Show all roles, and what they allow
+    /// List all roles and their permissions
     List(OutputArgs),
 }
 
 #[derive(Clone, Copy, Debug, Subcommand)]
 pub(crate) enum AuthCommand {
-    /// Turn access control on: every client must log in. It needs the user `root`
+    /// Enable authentication and access control, so that every client must log in. The user `root` must exist
     Enable,
-    /// Turn access control off: every client may do everything. Users and roles are kept
+    /// Disable authentication and access control, so that every client has full access. Users and roles are kept
     Disable,
-    /// Print `on` or `off`
+    /// Print whether access control is `on` or `off`
     Status,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum QuotaCommand {
-    /// Limit the size of the keys with a prefix. Writes that would exceed it are refused, also those of root
+    /// Limit the total size of the keys with a prefix. Writes that would exceed the quota are refused, even for root
     Set {
-        /// The prefix, such as team-a/. The prefixes of quotas must not overlap
+        /// The key prefix, such as team-a/. It must not overlap the prefix of another quota
         prefix: String,
-        /// The limit, such as 64MiB. Each key counts its name, its value and 200 bytes. With shards, it applies to each shard
+        /// The size limit, such as 64MiB. Each key uses the size of its name and value plus 200 bytes. In a sharded
+        /// cluster, the limit applies to each shard separately
         #[arg(value_parser = parse_size)]
         size: u64,
     },
-    /// Show all quotas, and how much of each is used
+    /// List all quotas and their current usage
     List(OutputArgs),
     /// Remove the quota of a prefix
     Remove {
-        /// The prefix
+        /// The key prefix of the quota
         prefix: String,
     },
 }
 
 fn parse_size(text: &str) -> Result<u64, &'static str> {
-    units::parse(text, SIZES).ok_or("write a size such as 500KiB, 64MiB or 1GiB")
+    units::parse(text, SIZES).ok_or("expected a size such as 500KiB, 64MiB or 1GiB")
 }

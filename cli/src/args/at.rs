@@ -45,7 +45,7 @@ impl FromStr for At {
             format!("{zero}{text}").parse().ok().filter(|_| is_clock).map(When::Clock)
         };
         when.map(Self::Time).ok_or(
-            "write a revision, such as 17, or a time, such as 14:30, '10m ago' or 2030-01-31T14:30:00Z",
+            "expected a revision such as 17, or a time such as 14:30, '10m ago' or 2030-01-31T14:30:00Z",
         )
     }
 }

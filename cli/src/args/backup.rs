@@ -10,22 +10,23 @@ use super::shared::{Common, Holding, Via};
 
 #[derive(Debug, Args)]
 pub(crate) struct Backup {
-    /// Where to write; `-` is standard output
+    /// The file to write, or `-` for standard output
     pub(crate) file: PathBuf,
     /// Overwrite the file if it exists
     #[arg(long)]
     pub(crate) force: bool,
-    /// FILE is a directory: write and verify a backup there that is named after the time, then delete all but the newest N
+    /// Rotate backups: treat FILE as a directory, write a timestamped backup there, verify it, and delete all but the
+    /// newest N backups
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     #[arg(conflicts_with_all = ["force", "checkpoint", "prefix", "at"])]
     pub(crate) keep: Option<u16>,
-    /// Read an observer's data directory, or a checkpoint file in it, instead of asking a cluster
+    /// Read from an observer's data directory or checkpoint file instead of connecting to a cluster
     #[arg(long, value_name = "DIR | FILE", conflicts_with_all = ["at", "via", "max_age"])]
     pub(crate) checkpoint: Option<PathBuf>,
-    /// Only keys with this prefix
+    /// Include only the keys with this prefix
     #[arg(long, default_value = "")]
     pub(crate) prefix: String,
-    /// As of this revision, or of a time such as 14:30, '10m ago' or 2030-01-31T14:30:00Z
+    /// Read the data as of this revision, or as of a time such as 14:30, '10m ago' or 2030-01-31T14:30:00Z
     #[arg(long, value_name = "REVISION | TIME")]
     pub(crate) at: Option<At>,
     #[command(flatten)]
@@ -38,33 +39,34 @@ pub(crate) struct Backup {
 
 #[derive(Debug, Args)]
 pub(crate) struct Restore {
-    /// The file; `-` is standard input. `restore` and `import` both take a backup, or lines as `export` and
-    /// `list --json` print them. These need only `key` and `value`
+    /// The file to read, or `-` for standard input. Both `restore` and `import` accept a backup, or JSON lines as
+    /// printed by `export` and `list --json`. Each line needs only the fields `key` and `value`
     #[arg(required_unless_present = "from_etcd", conflicts_with = "FromEtcd")]
     pub(crate) file: Option<PathBuf>,
-    /// Write into a cluster that has keys already, and overwrite those of the same name. Its users and
-    /// settings stay as they are
+    /// Load into a cluster that already has keys, and overwrite keys with the same name. The cluster's users and
+    /// settings are not changed
     #[arg(long)]
     pub(crate) merge: bool,
-    /// Only the keys that begin with this
+    /// Load only the keys with this prefix
     #[arg(long, conflicts_with_all = ["from", "to"])]
     pub(crate) prefix: Option<String>,
-    /// Only the keys from this one on
+    /// Load only the keys from this key on (inclusive)
     #[arg(long, value_name = "KEY")]
     pub(crate) from: Option<String>,
-    /// Only the keys before this one
+    /// Load only the keys before this key (exclusive)
     #[arg(long, value_name = "KEY")]
     pub(crate) to: Option<String>,
-    /// Only write keys that the cluster lacks, and overwrite none
+    /// Load only the keys that do not exist in the cluster, and never overwrite a key
     #[arg(long, conflicts_with = "merge")]
     pub(crate) missing_only: bool,
-    /// Only say what would be written, and which keys would be overwritten
+    /// Report what would be written and which keys would be overwritten, without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Also restore the users and settings. Without this, only a complete restore into an empty cluster does
+    /// Also restore users and settings. By default, they are restored only when a whole backup is restored into an
+    /// empty cluster
     #[arg(long)]
     pub(crate) all: bool,
-    /// Skip this many keys, to resume after an interruption
+    /// Skip the first N keys of the file, to resume an interrupted restore
     #[arg(long, value_name = "N", default_value = "0", value_parser = parse_number::<u64>)]
     pub(crate) skip: u64,
     #[command(flatten)]
@@ -75,27 +77,28 @@ pub(crate) struct Restore {
     pub(crate) common: Common,
 }
 
-/// The options of an import from a running etcd.
+/// Options for importing from a running etcd cluster.
 #[derive(Debug, Args)]
 pub(crate) struct FromEtcd {
-    /// Copy the keys of a running etcd, such as `http://10.0.0.1:2379`, as of one revision. Keys keep their leases,
-    /// which get their full time again. Revisions go on far above etcd's, and etcd's users are not copied
+    /// Migrate from etcd: copy a consistent snapshot of the keys of a running etcd, such as `http://10.0.0.1:2379`.
+    /// Keys keep their leases, which restart with their full TTL. Revisions continue far above etcd's revision. etcd's
+    /// users are not copied
     #[arg(long, value_name = "URL", conflicts_with_all = ["all", "skip", "from", "to", "missing_only", "dry_run"])]
     pub(crate) from_etcd: Option<String>,
-    /// With --from-etcd: leave out the keys that this cluster refuses, such as too long ones. Without it, nothing
-    /// is imported if there are any
+    /// With --from-etcd, skip keys that this cluster refuses, such as keys that are too long. By default, nothing is
+    /// imported if any key would be refused
     #[arg(long)]
     pub(crate) skip_refused: bool,
-    /// For https: the certificate of the authority that signed etcd's
+    /// The CA certificate that signed etcd's server certificate, for an https URL
     #[arg(long, value_name = "FILE")]
     pub(crate) etcd_cacert: Option<PathBuf>,
-    /// For https: a client certificate that etcd accepts
+    /// A client certificate that etcd accepts (mTLS), for an https URL
     #[arg(long, value_name = "FILE", requires_all = ["etcd_cacert", "etcd_key"])]
     pub(crate) etcd_cert: Option<PathBuf>,
     /// The private key of --etcd-cert
     #[arg(long, value_name = "FILE", requires = "etcd_cert")]
     pub(crate) etcd_key: Option<PathBuf>,
-    /// Log in to etcd as this user. The password is taken from QUORATE_ETCD_PASSWORD, or asked for
+    /// Log in to etcd as this user. The password is read from QUORATE_ETCD_PASSWORD, or from a prompt
     #[arg(long, value_name = "NAME")]
     pub(crate) etcd_user: Option<String>,
 }

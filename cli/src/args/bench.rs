@@ -8,75 +8,76 @@ use quorate_transport::connection_limit::CLIENT_CONNECTIONS_MAX;
 
 use quorate_cli_common::args::{ConnectArgs, Consistency, OutputArgs, parse_timeout, parse_wait};
 
-/// Also the limit of the setting `value_bytes_max`.
+/// The largest value that a benchmark can write. The setting `value_bytes_max` has the same upper limit.
 const VALUE_BYTES_MAX: i64 = 15 << 20;
 
 const KEYS_MAX: i64 = 10_000_000;
 
-/// One connection has at most this many requests in flight.
+/// The maximum number of clients, which equals the number of requests that one connection can have in flight.
 const CLIENTS_MAX: i64 = 4_096;
 
-/// Below the limit of a node, [`CLIENT_CONNECTIONS_MAX`], so that other clients can still connect.
+/// The maximum number of connections. It is below a node's limit, [`CLIENT_CONNECTIONS_MAX`], so that other clients can
+/// still connect.
 const CONNECTIONS_MAX: u32 = 500;
 const _: () = assert!((CONNECTIONS_MAX as usize) < CLIENT_CONNECTIONS_MAX);
 
-/// Requests per second.
+/// The maximum rate, in requests per second.
 const RATE_MAX: i64 = 1_000_000;
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Bench {
     #[command(flatten)]
     pub(crate) connect: ConnectArgs,
-    /// Which requests to send: `mixed` reads and writes; `zipf` too, mostly on a few hot keys; `transfer`
-    /// runs transactions that move 1 from a key below `bench/a/` to one below `bench/b/`, or back
+    /// The kind of requests to send. `mixed` sends reads and writes. `zipf` does the same, mostly on a few hot keys.
+    /// `transfer` runs transactions that move an amount of 1 between a key under `bench/a/` and a key under `bench/b/`
     #[arg(long, env = "QUORATE_WORKLOAD", default_value = "write")]
     pub(crate) workload: Workload,
-    /// Percentage of reads in `mixed` and `zipf` [default: 50]
+    /// The percentage of reads in the `mixed` and `zipf` workloads [default: 50]
     #[arg(long, env = "QUORATE_READS", value_name = "PERCENT")]
     #[arg(value_parser = value_parser!(u8).range(0..=100))]
     pub(crate) reads: Option<u8>,
-    /// Size of each value, in bytes
+    /// The size of each value, in bytes
     #[arg(long, env = "QUORATE_VALUE_BYTES", value_name = "N", default_value = "256")]
     #[arg(value_parser = value_parser!(u32).range(1..=VALUE_BYTES_MAX))]
     pub(crate) value_bytes: u32,
-    /// Number of keys; all begin with `bench/`, and stay until `bench --clean`
+    /// The number of keys. They all have the prefix `bench/`, and remain until you run `quorate bench --clean`
     #[arg(long, env = "QUORATE_KEYS", value_name = "N", default_value = "20000")]
     #[arg(value_parser = value_parser!(u32).range(1..=KEYS_MAX))]
     pub(crate) keys: u32,
-    /// Write so many keys in each transaction, and count each
+    /// The number of keys to write in each transaction. Each key counts as one write in the results
     #[arg(long, env = "QUORATE_BATCH", value_name = "N", default_value = "1")]
     #[arg(value_parser = value_parser!(u32).range(1..=1_000))]
     pub(crate) batch: u32,
-    /// Number of clients; each has one request in flight
+    /// The number of concurrent clients. Each client has one request in flight
     #[arg(long, env = "QUORATE_CLIENTS", value_name = "N", default_value = "64")]
     #[arg(value_parser = value_parser!(u32).range(1..=CLIENTS_MAX))]
     pub(crate) clients: u32,
-    /// Number of connections that they share [default: one per client, at most 500]
+    /// The number of connections that the clients share [default: one per client, at most 500]
     #[arg(long, env = "QUORATE_CONNECTIONS", value_name = "N")]
     #[arg(value_parser = value_parser!(u32).range(1..=i64::from(CONNECTIONS_MAX)))]
     pub(crate) connections: Option<u32>,
     #[command(flatten)]
     pub(crate) consistency: Consistency,
-    /// How long to measure, such as 500ms, 10s or 1m
+    /// The duration of the measurement, such as 500ms, 10s or 1m
     #[arg(long, env = "QUORATE_DURATION", value_name = "TIME", default_value = "10s")]
     #[arg(value_parser = parse_timeout)]
     pub(crate) duration: Duration,
-    /// How long to warm up before measuring; 0 skips it
+    /// The duration of the warm-up before the measurement; 0 skips the warm-up
     #[arg(long, env = "QUORATE_WARMUP", value_name = "TIME", default_value = "1s")]
     #[arg(value_parser = parse_wait)]
     pub(crate) warmup: Duration,
-    /// Start this many requests per second, even if earlier ones are unanswered, and count latency from
-    /// the intended start [default: each client waits for its answer]
+    /// Start this many requests per second without waiting for responses (open loop), and measure latency from each
+    /// request's scheduled start [default: each client waits for its response]
     #[arg(long, env = "QUORATE_RATE", value_name = "N")]
     #[arg(value_parser = value_parser!(u32).range(1..=RATE_MAX))]
     pub(crate) rate: Option<u32>,
-    /// How long to try one request, such as 500ms, 10s or 1m
+    /// The timeout for each request, such as 500ms, 10s or 1m
     #[arg(long, env = "QUORATE_TIMEOUT", value_name = "TIME", default_value = "10s")]
     #[arg(value_parser = parse_timeout)]
     pub(crate) timeout: Duration,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
-    /// Only delete the keys of earlier runs
+    /// Delete the keys written by earlier benchmarks, and do not run a benchmark
     #[arg(long, env = "QUORATE_CLEAN", value_parser = FalseyValueParser::new())]
     pub(crate) clean: bool,
 }

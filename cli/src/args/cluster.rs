@@ -12,31 +12,31 @@ use quorate_protocol::rpc::registry::SERVERS_MAX;
 
 use quorate_cli_common::args::{ClusterArgs, OperatorArgs, ProcessArgs, TlsArgs, parse_node};
 
-/// Arguments of a machine with a node: the endpoints that it offers to clients, and how it keeps its log.
+/// Options of a process that has a node: the endpoints that it offers to clients, and the size of its log segments.
 #[derive(Debug, Args)]
 pub(crate) struct NodeOptions {
-    /// The address for clients outside the network that the machines share, such as a public one
+    /// The address to advertise to clients outside the cluster's private network, such as a public address
     #[arg(long, env = "QUORATE_ADVERTISE_CLIENTS", value_name = "ADDR")]
     pub(crate) advertise_clients: Option<String>,
-    /// Serve the HTTP API, health checks, metrics for Prometheus and a dashboard here, such as 127.0.0.1:4780. With TLS,
-    /// other machines reach it by https
+    /// Serve the HTTP API, health checks, Prometheus metrics and the dashboard at this address, such as 127.0.0.1:4780.
+    /// With --tls, other machines connect with HTTPS
     #[arg(long, env = "QUORATE_HTTP", value_name = "ADDR")]
     pub(crate) http: Option<String>,
-    /// Let web pages of these origins call the HTTP API, such as `https://app.example.com`
+    /// Allow web pages from these origins to call the HTTP API (CORS), such as `https://app.example.com`
     #[arg(long, env = "QUORATE_HTTP_ORIGIN", value_name = "URL,...", value_delimiter = ',')]
     #[arg(value_parser = quorate_http::parse_origin)]
     pub(crate) http_origin: Vec<String>,
-    /// More host names of the HTTP port, such as that of a load balancer. Without TLS, it takes changes only under these,
-    /// the names in --cluster, localhost and IP addresses
+    /// Additional host names for the HTTP port, such as the name of a load balancer. Without TLS, the HTTP API accepts
+    /// changes only if the Host header is one of these names, a name in --cluster, localhost or an IP address
     #[arg(long, env = "QUORATE_HTTP_HOST", value_name = "NAME,...", value_delimiter = ',')]
     #[arg(value_parser = quorate_http::parse_host)]
     pub(crate) http_host: Vec<String>,
-    /// Answer etcd's clients here, such as 127.0.0.1:2379
+    /// Serve the etcd v3 API at this address, such as 127.0.0.1:2379
     #[arg(long, env = "QUORATE_ETCD", value_name = "ADDR")]
     pub(crate) etcd: Option<String>,
     #[command(flatten)]
     pub(crate) mqtt: quorate_mqtt::Mqtt,
-    /// Size of a log segment, in bytes. Tests make it small
+    /// The size of a log segment, in bytes. Tests use small segments
     #[arg(long, hide = true, value_name = "BYTES")]
     #[arg(default_value_t = LOG_SEGMENT_BYTES_DEFAULT)]
     #[arg(value_parser = value_parser!(u64).range(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX))]
@@ -45,43 +45,47 @@ pub(crate) struct NodeOptions {
 
 #[derive(Debug, Args)]
 pub(crate) struct RelayArgs {
-    /// Do not connect clients to the other machines. Clients of this one must then reach those directly
+    /// Do not relay client connections to the other machines. Clients must then be able to reach every machine directly
     #[arg(long, env = "QUORATE_NO_RELAY", value_parser = FalseyValueParser::new())]
     pub(crate) no_relay: bool,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum MachineCommand {
-    /// Give running machines a seat in the registry, so that the cluster survives more losses
+    /// Add running machines to the registry as voting members, so that the cluster tolerates more failures
     ///
-    /// First start `quorate serve` on each, with an empty directory and with the cluster's machines in --cluster.
+    /// First start `quorate serve` on each new machine, with an empty data directory and with the existing machines in
+    /// --cluster.
     Add {
-        /// Their addresses, as in --cluster
+        /// The addresses of the new machines, in the same form as in --cluster
         #[arg(value_name = "ADDR", required = true)]
         addresses: Vec<String>,
     },
-    /// Take machines out of the cluster for good, whether they run or not
+    /// Permanently remove machines from the cluster, whether or not they are running
     ///
-    /// A running one hands over its roles and then ends; a witness runs until it is stopped. To add it again
-    /// later, empty its data directory. Its certificate is revoked, unless it is a witness or another machine uses it.
+    /// A running machine hands over its roles and then exits; a witness keeps running until you stop it. To add a
+    /// removed machine again, empty its data directory first. The machine's certificate is revoked, unless the machine
+    /// is a witness or another machine uses the same certificate.
     Remove {
-        /// Their names, numbers or addresses as `quorate status` shows them, such as n2, 2 or 10.0.0.2
+        /// The names, numbers or addresses of the machines as shown by `quorate status`, such as n2, 2 or 10.0.0.2
         #[arg(value_name = "MACHINE", required = true, value_parser = parse_machine)]
         machines: Vec<Machine>,
     },
-    /// Give the place of a machine that is gone for good to a new one
+    /// Replace a permanently lost machine with a new one
     ///
-    /// The new one must keep data if the old one did. For a witness in its place, use `remove` and `add`.
+    /// If the old machine stored data, the new machine must store data too. To replace it with a witness, use `remove`
+    /// and `add` instead.
     Replace {
         /// The name, number or address of the lost machine, such as n2, 2 or 10.0.0.2
         #[arg(value_parser = parse_machine)]
         old: Machine,
-        /// The address of its replacement
+        /// The address of the new machine
         new: String,
     },
-    /// Prepare a machine for a planned stop, if the others can do without it
+    /// Prepare a machine for planned maintenance: check that the cluster stays available without it, and move the
+    /// coordinator role to another machine
     Drain {
-        /// Its name, number or address as `quorate status` shows it, such as n2, 2 or 10.0.0.2
+        /// The name, number or address of the machine as shown by `quorate status`, such as n2, 2 or 10.0.0.2
         #[arg(value_parser = parse_machine)]
         machine: Machine,
     },
@@ -97,8 +101,8 @@ fn parse_machine(text: &str) -> Result<Machine, String> {
 
 #[derive(Debug, Args)]
 pub(crate) struct Rebuild {
-    /// The machines whose nodes are left. Name every machine of the cluster to lose nothing
-    /// [default: those of --server]
+    /// The machines whose node data has survived. List every machine of the cluster to avoid losing data [default: the
+    /// addresses in --server]
     #[arg(value_name = "ADDR")]
     pub(crate) machines: Vec<String>,
     /// Do not ask for confirmation
@@ -110,31 +114,32 @@ pub(crate) struct Rebuild {
 
 #[derive(Debug, Args)]
 pub(crate) struct Serve {
-    /// The machines that keep the registry of a new cluster: one, three or five. The cluster keeps
-    /// running while a majority of them does. Later the list only helps to find the others: see `quorate machine add`
-    /// [default: one machine, at 127.0.0.1:4747]
+    /// The initial registry members of a new cluster: one, three or five machines. The cluster is available while a
+    /// majority of them is running. After the cluster is created, the list is used only to find the other machines;
+    /// change the membership with `quorate machine add` [default: a single machine at 127.0.0.1:4747]
     #[arg(long, env = "QUORATE_CLUSTER", value_name = "ADDR,...", value_delimiter = ',')]
     pub(crate) cluster: Vec<String>,
-    /// --cluster is one DNS name with the addresses of all machines. A new machine waits until it has this many. Those
-    /// addresses must stay the same
+    /// Use DNS discovery: --cluster is a single DNS name that resolves to the addresses of all machines. A new machine
+    /// waits until the name has this many addresses. The addresses must not change
     #[arg(long, env = "QUORATE_CLUSTER_SIZE", value_name = "N", requires = "cluster")]
     #[arg(value_parser = value_parser!(u8).range(1..=SERVERS_MAX as i64))]
     pub(crate) cluster_size: Option<u8>,
-    /// Hold a seat of the registry and no data, as the third machine beside two with data. If one of those is away,
-    /// writes are on one disk only
+    /// Run as a witness, which votes in the registry but stores no data. Use it as the third machine next to two
+    /// machines with data. While one of those two is down, writes are stored on only one disk
     #[arg(long, env = "QUORATE_WITNESS", value_parser = FalseyValueParser::new())]
     pub(crate) witness: bool,
-    /// The zone of this machine, as ZONE or PROVIDER/ZONE. `quorate doctor` warns if the cluster would not survive the
-    /// outage of one zone or provider
+    /// The availability zone of this machine, as ZONE or PROVIDER/ZONE. `quorate doctor` warns if the outage of one
+    /// zone or provider would make the cluster unavailable
     #[arg(long, env = "QUORATE_ZONE", value_name = "NAME", value_parser = parse_zone)]
     pub(crate) zone: Option<String>,
-    /// Where to listen, if not at the address in the list; the node listens at the port after that
+    /// The address to listen on, if it differs from this machine's address in --cluster. The node listens on the next
+    /// port
     #[arg(long, env = "QUORATE_LISTEN", value_name = "ADDR")]
     pub(crate) listen: Option<String>,
     /// The data directory of this machine
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = "quorate-data")]
     pub(crate) data: PathBuf,
-    /// Let a new cluster accept only letters and digits, in keys and in values
+    /// When creating a cluster, allow only letters and digits in keys and values
     #[arg(long, env = "QUORATE_ALPHANUMERIC", value_parser = FalseyValueParser::new())]
     pub(crate) alphanumeric: bool,
     #[command(flatten)]
@@ -157,20 +162,20 @@ fn parse_zone(text: &str) -> Result<String, &'static str> {
 
 #[derive(Debug, Args)]
 pub(crate) struct Server {
-    /// Where to listen
+    /// The address to listen on
     #[arg(long, env = "QUORATE_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:4747")]
     pub(crate) listen: String,
-    /// The servers of a new cluster, including this one: one, three or five. The cluster keeps running
-    /// while a majority of them does [default: only this one]
+    /// The servers of a new cluster, including this server: one, three or five. The registry is available while a
+    /// majority of them is running [default: only this server]
     #[arg(long, env = "QUORATE_CLUSTER", value_name = "ADDR,...", value_delimiter = ',')]
     pub(crate) cluster: Vec<String>,
-    /// Create no cluster, but wait for `quorate rebuild`, because the disk of this server was lost
+    /// Wait for `quorate rebuild` instead of creating a new cluster. Use this after the server's disk was lost
     #[arg(long)]
     pub(crate) rebuild: bool,
     /// The data directory of the server
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = "quorate-server")]
     pub(crate) data: PathBuf,
-    /// Let a new cluster accept only letters and digits, in keys and in values
+    /// When creating a cluster, allow only letters and digits in keys and values
     #[arg(long, env = "QUORATE_ALPHANUMERIC", value_parser = FalseyValueParser::new())]
     pub(crate) alphanumeric: bool,
     #[command(flatten)]
@@ -185,7 +190,7 @@ pub(crate) struct Server {
 pub(crate) struct Node {
     #[command(flatten)]
     pub(crate) cluster: ClusterArgs,
-    /// Where to listen; port 0 takes any free one
+    /// The address to listen on; port 0 selects any free port
     #[arg(long, env = "QUORATE_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:0")]
     pub(crate) listen: String,
     /// The data directory of the node
@@ -201,7 +206,8 @@ pub(crate) struct Node {
 
 #[derive(Debug, Args)]
 pub(crate) struct Observe {
-    /// Machines of the cluster. One that answers is enough: the observer learns of the others, and remembers them
+    /// Addresses of the cluster's machines. One reachable machine is enough: the observer discovers the others and
+    /// remembers them
     #[arg(
         env = "QUORATE_CLUSTER",
         value_name = "ADDR,...",
@@ -209,7 +215,7 @@ pub(crate) struct Observe {
         required = true
     )]
     pub(crate) machines: Vec<String>,
-    /// Where to listen for clients
+    /// The address to listen on for clients
     #[arg(long, env = "QUORATE_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:4770")]
     pub(crate) listen: String,
     /// The data directory of the observer
@@ -225,7 +231,7 @@ pub(crate) struct Observe {
 
 #[derive(Debug, Args)]
 pub(crate) struct Ready {
-    /// The HTTP port of the machine
+    /// The address of the machine's HTTP port
     #[arg(long, env = "QUORATE_HTTP", value_name = "ADDR", default_value = "127.0.0.1:4780")]
     pub(crate) http: String,
     #[command(flatten)]
@@ -234,6 +240,7 @@ pub(crate) struct Ready {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum UpgradeCommand {
-    /// Switch to the newest rules that all nodes know. Until then, machines can go back to the release before
+    /// Switch to the newest state machine version that all nodes support. After this, machines can no longer be
+    /// downgraded to the previous release
     Finish,
 }

@@ -1,7 +1,7 @@
-//! The commands on keys: the same on the command line, in the shell and in scripts.
+//! Arguments of the commands on keys. The command line, the shell and scripts all use these definitions.
 //!
-//! Options that say *what* a command acts on, such as `--prefix`, cannot be set by environment variables: a
-//! forgotten variable would change every later command.
+//! Options that select the target of a command, such as `--prefix`, have no environment variable, because a forgotten
+//! variable would affect every later command.
 
 use std::time::Duration;
 
@@ -18,60 +18,61 @@ use quorate_cli_common::args::{
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Data {
-    /// Print the value of a key
+    /// Print the value of a key (alias: get)
     #[command(alias = "get")]
     Read(Read),
-    /// Write a value
+    /// Set the value of a key, optionally with a TTL or as a compare-and-swap (aliases: put, set)
     #[command(aliases = ["put", "set"])]
     Write(Write),
-    /// Delete a key, or all keys with a prefix
+    /// Delete a key, or all keys with a prefix (aliases: del, rm)
     #[command(aliases = ["del", "rm"])]
     Delete(Delete),
-    /// List keys and their values, in key order
+    /// List keys and their values in key order, by prefix or by range
     List(List),
-    /// Show one level of the tree of keys, with `/` as the separator
+    /// List one level of keys like a directory, with `/` as the separator
     Ls(Ls),
-    /// Print the past changes of a key or a prefix: the revision, when, by whom, and what
+    /// Print the change history of a key or prefix: revision, time, user and change
     History(History),
-    /// Put a key or a prefix back as it was before its last change, or at an earlier time
+    /// Revert a key or prefix to its state before the last change, or at an earlier time
     Undo(Undo),
-    /// Read and change several keys atomically, under conditions
+    /// Run a transaction: check conditions, then read and change several keys atomically
     Txn(Txn),
-    /// Add to a counter, and print the result
+    /// Atomically increment or decrement a counter, and print the result (alias: incr)
     #[command(alias = "incr")]
     Add(Add),
-    /// Delete an existing key after some time
+    /// Set a time to live (TTL) on an existing key
     Expire(Expire),
-    /// Print the time until a key expires
+    /// Print the remaining time to live (TTL) of a key
     Ttl(KeyArgs),
-    /// Stop a key from expiring
+    /// Remove the TTL of a key, so that the key does not expire
     Keep(Keep),
-    /// Print changes as they happen: the revision, when, by whom, and what
+    /// Watch a key or prefix, and print each change: revision, time, user and change
     Watch(Watch),
-    /// Publish an event: `watch --events` gets it, and no key changes
+    /// Publish an event to `watch --events` subscribers, without changing any key (pub/sub)
     Publish(Publish),
-    /// List or remove the cursors of `watch --cursor`
+    /// List or remove cursors, the saved positions of `watch --cursor`
     #[command(subcommand)]
     Cursor(CursorCommand),
-    /// Run a command while holding a lock
+    /// Run a command while holding a distributed lock
     Lock(Lock),
-    /// Run a command while being the leader
+    /// Take part in a leader election, and run a command while this process is the leader
     Elect(Elect),
-    /// Keep a key for as long as a command runs, such as the address of a service
+    /// Register a service for discovery: keep a key for as long as a command runs
     Register(Register),
-    /// Write a snapshot of all keys, users and settings to a file.
-    /// Without a majority, use `--level weak`
+    /// Write a consistent snapshot of all keys, users and settings to a file
+    ///
+    /// If the cluster has lost its quorum, add `--level weak` to back up the data of one node.
     #[command(
         after_help = "Examples:\n  quorate backup all.jsonl\n  quorate backup all.jsonl --via 10.0.1.5:4770                     \
         from an observer\n  quorate backup all.jsonl --checkpoint /var/lib/quorate-observer  \
         from its files"
     )]
     Backup(Backup),
-    /// Write only the keys, as plain lines of JSON that you can edit and `import`. Keys that expire are left out
+    /// Export keys as JSON lines that you can edit and `import`. Keys with a TTL are omitted
     Export(Backup),
-    /// Load a `backup` into an empty cluster, or some of its keys into any cluster
+    /// Restore a backup into an empty cluster, or selected keys into any cluster
     Restore(Restore),
-    /// Load keys from an `export`, or from a running etcd with `--from-etcd`
+    /// Import keys from an `export` file, or from a running etcd with `--from-etcd`
     Import(Restore),
 }
 
@@ -116,7 +117,7 @@ impl Data {
         }
     }
 
-    /// The address of `--via`.
+    /// Returns the address given with `--via`, if any.
     pub(crate) fn via(&self) -> Option<&str> {
         match self {
             Self::Read(Read { via, .. })
@@ -131,12 +132,12 @@ impl Data {
 
 #[derive(Debug, Args)]
 pub(crate) struct Read {
-    /// The key. In bash, `$'a\nb'` is one with a newline
+    /// The key. To include a newline in bash, write `$'a\nb'`
     pub(crate) key: String,
-    /// As of this revision, or of a time such as 14:30, '10m ago' or 2030-01-31T14:30:00Z
+    /// Read the data as of this revision, or as of a time such as 14:30, '10m ago' or 2030-01-31T14:30:00Z
     #[arg(long, value_name = "REVISION | TIME")]
     pub(crate) at: Option<At>,
-    /// Print the exact bytes of the value, without a final newline
+    /// Print the exact bytes of the value, without a trailing newline
     #[arg(long, env = "QUORATE_RAW", value_parser = FalseyValueParser::new())]
     #[arg(conflicts_with = "output")]
     pub(crate) raw: bool,
@@ -148,7 +149,8 @@ pub(crate) struct Read {
     pub(crate) common: Common,
 }
 
-/// In 1.0, changes accepted `--level` for a ledger, and a cluster ignored it. Scripts may still pass it.
+/// A hidden `--level` option that has no effect. In release 1.0, the commands that change keys accepted it for use with
+/// a ledger, and scripts may still pass it.
 #[derive(Debug, Default, Args)]
 pub(crate) struct IgnoredLevel {
     #[arg(long = "level", hide = true, value_parser = quorate_cli_common::args::level_parser())]
@@ -157,22 +159,22 @@ pub(crate) struct IgnoredLevel {
 
 #[derive(Debug, Args)]
 pub(crate) struct Write {
-    /// The key. In bash, `$'a\nb'` is one with a newline
+    /// The key. To include a newline in bash, write `$'a\nb'`
     pub(crate) key: String,
-    /// The value. `-` reads standard input, `@FILE` a file. `@@x` is the text `@x`; `@=TEXT` is TEXT,
-    /// whatever it begins with: `@=-` is a dash, `@=-v` is -v
+    /// The value. `-` reads it from standard input, and `@FILE` from a file. `@=TEXT` writes TEXT literally, so `@=-`
+    /// writes a dash and `@=-v` writes -v. `@@x` writes the text `@x`
     #[arg(allow_hyphen_values = true)]
     pub(crate) value: String,
-    /// Only if there is no such key
+    /// Write only if the key does not exist
     #[arg(long, conflicts_with_all = ["if_revision", "if_value"])]
     pub(crate) if_absent: bool,
-    /// Only if the key was last changed at this revision
+    /// Compare-and-swap: write only if the key was last changed at this revision
     #[arg(long, value_name = "REVISION", value_parser = parse_revision)]
     pub(crate) if_revision: Option<u64>,
-    /// Only if the key has this value; `-`, `@FILE` and `@=TEXT` work here too
+    /// Compare-and-swap: write only if the key has this value. Accepts `-`, `@FILE` and `@=TEXT`, like the value
     #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
     pub(crate) if_value: Option<String>,
-    /// Delete the key after this time, such as 30s or 5m
+    /// The time to live (TTL): delete the key after this time, such as 30s or 5m
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub(crate) ttl: Option<Duration>,
     #[command(flatten)]
@@ -185,31 +187,31 @@ pub(crate) struct Write {
 
 #[derive(Debug, Args)]
 pub(crate) struct Delete {
-    /// The key. In bash, `$'a\nb'` is one with a newline
+    /// The key. To include a newline in bash, write `$'a\nb'`
     #[arg(required_unless_present_any = ["prefix", "all"], conflicts_with_all = ["prefix", "all"])]
     pub(crate) key: Option<String>,
-    /// All keys with this prefix
+    /// Delete all keys with this prefix
     #[arg(long, value_parser = parse_delete_prefix)]
     pub(crate) prefix: Option<String>,
-    /// All keys
+    /// Delete all keys
     #[arg(long, conflicts_with = "prefix")]
     pub(crate) all: bool,
-    /// Only if the key was last changed at this revision
+    /// Delete only if the key was last changed at this revision
     #[arg(long, value_name = "REVISION", value_parser = parse_revision)]
     #[arg(conflicts_with_all = ["prefix", "all"])]
     pub(crate) if_revision: Option<u64>,
-    /// Only if the key has this value; `-`, `@FILE` and `@=TEXT` work as in `write`
+    /// Delete only if the key has this value. Accepts `-`, `@FILE` and `@=TEXT`, as in `write`
     #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
     #[arg(conflicts_with_all = ["prefix", "all"])]
     pub(crate) if_value: Option<String>,
-    /// With --prefix or --all: only print the keys that would be deleted
+    /// With --prefix or --all, print the keys that would be deleted, without deleting them
     #[arg(long, conflicts_with = "key")]
     pub(crate) dry_run: bool,
-    /// With --prefix or --all: delete in many requests, and show the progress. This is not atomic. Only root may delete more
-    /// than 20,000 keys in one request
+    /// With --prefix or --all, delete the keys in several requests and show the progress. The deletion is then not
+    /// atomic. Users other than root can delete at most 20,000 keys in one request
     #[arg(long, conflicts_with = "key")]
     pub(crate) batches: bool,
-    /// Do not ask. At a terminal, --prefix and --all ask first
+    /// Do not ask for confirmation. By default, --prefix and --all ask when run in a terminal
     #[arg(long, short)]
     pub(crate) yes: bool,
     #[command(flatten)]
@@ -222,31 +224,31 @@ pub(crate) struct Delete {
 
 #[derive(Debug, Args)]
 pub(crate) struct List {
-    /// Only keys with this prefix
+    /// List only the keys with this prefix
     #[arg(conflicts_with_all = ["from", "to", "prefix_flag"])]
     pub(crate) prefix: Option<String>,
-    /// The prefix as a flag, as in other commands
+    /// The prefix as an option, for consistency with other commands
     #[arg(long = "prefix", hide = true, value_name = "PREFIX", conflicts_with_all = ["from", "to"])]
     pub(crate) prefix_flag: Option<String>,
-    /// Only keys from this one on
+    /// List only the keys from this key on (inclusive)
     #[arg(long, value_name = "KEY")]
     pub(crate) from: Option<String>,
-    /// Only keys before this one
+    /// List only the keys before this key (exclusive)
     #[arg(long, value_name = "KEY")]
     pub(crate) to: Option<String>,
-    /// Only the keys, without values
+    /// Print only the keys, without their values
     #[arg(long)]
     pub(crate) keys: bool,
-    /// Only print how many there are
+    /// Print only the number of keys
     #[arg(long)]
     pub(crate) count: bool,
-    /// At most this many
+    /// List at most this many keys
     #[arg(long, value_name = "N", value_parser = parse_number::<u32>)]
     pub(crate) limit: Option<u32>,
-    /// In reverse order
+    /// List the keys in reverse order
     #[arg(long)]
     pub(crate) reverse: bool,
-    /// As of this revision, or of a time such as 14:30, '10m ago' or 2030-01-31T14:30:00Z
+    /// Read the data as of this revision, or as of a time such as 14:30, '10m ago' or 2030-01-31T14:30:00Z
     #[arg(long, value_name = "REVISION | TIME")]
     pub(crate) at: Option<At>,
     #[command(flatten)]
@@ -259,9 +261,9 @@ pub(crate) struct List {
 
 #[derive(Debug, Args)]
 pub(crate) struct Ls {
-    /// The directory, such as services/web [default: the top level]
+    /// The directory to list, such as services/web [default: the top level]
     pub(crate) directory: Option<String>,
-    /// As of this revision, or of a time such as 14:30, '10m ago' or 2030-01-31T14:30:00Z
+    /// Read the data as of this revision, or as of a time such as 14:30, '10m ago' or 2030-01-31T14:30:00Z
     #[arg(long, value_name = "REVISION | TIME")]
     pub(crate) at: Option<At>,
     #[command(flatten)]
@@ -274,10 +276,10 @@ pub(crate) struct Ls {
 
 #[derive(Debug, Args)]
 pub(crate) struct History {
-    /// The key. In bash, `$'a\nb'` is one with a newline
+    /// The key. To include a newline in bash, write `$'a\nb'`
     #[arg(required_unless_present = "prefix", conflicts_with = "prefix")]
     pub(crate) key: Option<String>,
-    /// All keys with this prefix, as far back as the history is kept
+    /// Show the changes to all keys with this prefix, as far back as the history is retained
     #[arg(long)]
     pub(crate) prefix: Option<String>,
     #[command(flatten)]
@@ -287,23 +289,25 @@ pub(crate) struct History {
 }
 
 #[derive(Debug, Args)]
-#[command(after_help = "\
-Shows what will change, and asks. All keys change together, and only if none of them has changed
-meanwhile. An undo is a change like any other, so a second `undo` takes it back.")]
+#[command(
+    after_help = "The command shows the changes that it will make and asks for confirmation. It \
+        reverts all keys in one transaction, and only if none of them has changed in the meantime. An \
+        undo is an ordinary change, so a second `undo` reverts the first."
+)]
 pub(crate) struct Undo {
-    /// The key. In bash, `$'a\nb'` is one with a newline
+    /// The key. To include a newline in bash, write `$'a\nb'`
     #[arg(required_unless_present = "prefix", conflicts_with = "prefix")]
     pub(crate) key: Option<String>,
-    /// All keys with this prefix, except temporary ones such as locks and registered services
+    /// Revert all keys with this prefix, except temporary keys such as locks and service registrations
     #[arg(long, value_parser = NonEmptyStringValueParser::new())]
     pub(crate) prefix: Option<String>,
-    /// Go back to this revision, or to a time such as 14:30 or '10m ago' [default: before the last change]
+    /// Revert to this revision, or to a time such as 14:30 or '10m ago' [default: just before the last change]
     #[arg(long, value_name = "REVISION | TIME")]
     pub(crate) to: Option<At>,
-    /// Only show what would change
+    /// Show what would change, without changing anything
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(long, short)]
     pub(crate) yes: bool,
     #[command(flatten)]
@@ -314,9 +318,9 @@ pub(crate) struct Undo {
 
 #[derive(Debug, Args)]
 pub(crate) struct Expire {
-    /// The key. In bash, `$'a\nb'` is one with a newline
+    /// The key. To include a newline in bash, write `$'a\nb'`
     pub(crate) key: String,
-    /// Its new time to live, such as 30s or 5m
+    /// The new time to live, such as 30s or 5m
     #[arg(value_name = "TIME", value_parser = parse_duration)]
     pub(crate) ttl: Duration,
     #[command(flatten)]
@@ -327,7 +331,7 @@ pub(crate) struct Expire {
 
 #[derive(Debug, Args)]
 pub(crate) struct KeyArgs {
-    /// The key. In bash, `$'a\nb'` is one with a newline
+    /// The key. To include a newline in bash, write `$'a\nb'`
     pub(crate) key: String,
     #[command(flatten)]
     pub(crate) common: Common,
@@ -335,7 +339,7 @@ pub(crate) struct KeyArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct Keep {
-    /// The key. In bash, `$'a\nb'` is one with a newline
+    /// The key. To include a newline in bash, write `$'a\nb'`
     pub(crate) key: String,
     #[command(flatten)]
     pub(crate) holding: Holding,
@@ -345,29 +349,30 @@ pub(crate) struct Keep {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Each line is a condition or a command. Conditions come first: they are checked
-against the values before the transaction. All commands are applied atomically,
-or none:
+Each line is a condition or a command. Conditions come first, and are checked
+against the values from before the transaction. Either all commands are applied
+atomically, or none is applied:
   if lamp = on               or !=
-  if money >= 10             a whole number; or >, <, <=
+  if money >= 10             compares integers; or >, <, <=
   if lamp revision = 12      or !=, <, >
   if lock absent             or exists
   write lamp off             or with --ttl 30s at the end
   add money -10              or with --ttl 30s, which applies if the key is new
   delete lock                or delete --prefix locks/, or delete --all
-  publish bell ring          an event
+  publish bell ring          publishes an event
   read lamp                  or list lamps/
-  else                       what follows runs if a condition does not hold
+  else                       the following lines run if a condition is false
   read money
 
   quorate txn 'if a >= 10' 'add a -10' 'add b 10'")]
 pub(crate) struct Txn {
-    /// The lines, or `-` to take them from standard input
+    /// The lines of the transaction, or `-` to read them from standard input
     #[arg(required_unless_present = "file", conflicts_with = "file", value_name = "LINE")]
-    // Without quotes, a line may end in a number. The error then says what to do.
+    // If the user forgets the quotes, a word may be a negative number. Accept it here, so that our own error can
+    // explain the quoting.
     #[arg(allow_negative_numbers = true)]
     pub(crate) lines: Vec<String>,
-    /// A file with the lines
+    /// Read the lines of the transaction from this file
     #[arg(long)]
     pub(crate) file: Option<String>,
     #[command(flatten)]
@@ -380,12 +385,12 @@ pub(crate) struct Txn {
 
 #[derive(Debug, Args)]
 pub(crate) struct Add {
-    /// The key; a missing key counts as 0
+    /// The key of the counter. A key that does not exist counts as 0
     pub(crate) key: String,
-    /// How much to add; may be negative
+    /// The amount to add; a negative number subtracts
     #[arg(allow_negative_numbers = true, default_value = "1", value_parser = parse_number::<i64>)]
     pub(crate) number: i64,
-    /// If this creates the key, delete it after this time, such as 1m. An existing key keeps its expiry
+    /// The time to live (TTL) if this command creates the key, such as 1m. An existing key keeps its current TTL
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub(crate) ttl: Option<Duration>,
     #[command(flatten)]
@@ -398,38 +403,38 @@ pub(crate) struct Add {
 
 #[derive(Debug, Args)]
 pub(crate) struct Watch {
-    /// The key
+    /// The key to watch
     #[arg(required_unless_present = "prefix", conflicts_with = "prefix")]
     pub(crate) key: Option<String>,
-    /// All keys with this prefix
+    /// Watch all keys with this prefix
     #[arg(long)]
     pub(crate) prefix: Option<String>,
-    /// Only changes after this revision [default: from now on]
+    /// Start with the first change after this revision [default: only new changes]
     #[arg(long, value_name = "REVISION", value_parser = parse_revision)]
     pub(crate) after: Option<u64>,
-    /// Exit after this many changes. All changes of a transaction are shown, even if they exceed it
+    /// Exit after this many changes. All changes of the last transaction are printed, even if that exceeds the limit
     #[arg(long, value_name = "N", value_parser = parse_number::<u64>)]
     pub(crate) limit: Option<u64>,
-    /// Begin with the present state, as writes at the current revision. They do not count for --limit. --exec runs
-    /// once for them, even if there are no keys
+    /// First print the existing keys, as writes at the current revision. They do not count towards --limit. --exec runs
+    /// once for this initial state, even if no key exists
     #[arg(long, conflicts_with = "after")]
     pub(crate) initial: bool,
-    /// Run this with `sh -c` once for each revision, one after the other. QUORATE_REVISION is the revision, and
-    /// QUORATE_CHANGES names a file with all its changes, as `watch` prints them. QUORATE_KEY and QUORATE_CHANGE (write,
-    /// delete or publish) describe the last of them, and standard input is its value. If a run fails, the watch goes on;
-    /// at --limit it exits with the status of the first that failed
+    /// Run this command with `sh -c` for each revision, one run at a time. QUORATE_REVISION holds the revision, and
+    /// QUORATE_CHANGES holds the path of a file with all its changes, in the output format of `watch`. QUORATE_KEY and
+    /// QUORATE_CHANGE (write, delete or publish) describe the last change, whose value is on standard input. The watch
+    /// continues if a run fails; when it reaches --limit, it exits with the status of the first failed run
     #[arg(long, value_name = "COMMAND")]
     pub(crate) exec: Option<String>,
-    /// Also show events, from `publish` or from MQTT. --exec then runs once for each event or change, and
-    /// QUORATE_INDEX counts the runs of one revision, from 0
+    /// Also print events from `publish` and from MQTT clients. --exec then runs once for each event or change, and
+    /// QUORATE_INDEX numbers the runs within a revision, starting at 0
     #[arg(long)]
     pub(crate) events: bool,
-    /// Go on where the last watch with this cursor stopped; a new cursor begins now. Of several watches with one
-    /// cursor, one runs and the others stand by. With --exec, the cursor moves after each success, and a run that fails
-    /// is repeated; with --limit, the watch exits instead
+    /// Resume from the position saved in this named cursor; a new cursor starts at the current revision. If several
+    /// watches use the same cursor, one is active and the others are on standby. With --exec, the cursor advances after
+    /// each successful run, and a failed run is retried; with --limit, a failed run ends the watch instead
     #[arg(long, value_name = "NAME", conflicts_with_all = ["after", "initial"])]
     pub(crate) cursor: Option<CursorName>,
-    /// With --cursor: how long others stand by if this process is killed or cut off
+    /// With --cursor, the time until a standby watch takes over if this process is killed or disconnected
     #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "10s")]
     #[arg(requires = "cursor")]
     pub(crate) ttl: Duration,
@@ -441,9 +446,9 @@ pub(crate) struct Watch {
 
 #[derive(Debug, Args)]
 pub(crate) struct Publish {
-    /// The key whose watchers get the event. It need not exist
+    /// The key to publish the event under. The key does not need to exist
     pub(crate) key: String,
-    /// The value; `-`, `@FILE` and `@=TEXT` work as in `write`
+    /// The value of the event. Accepts `-`, `@FILE` and `@=TEXT`, as in `write`
     #[arg(allow_hyphen_values = true)]
     pub(crate) value: String,
     #[command(flatten)]
@@ -456,12 +461,12 @@ pub(crate) struct Publish {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum CursorCommand {
-    /// Show each cursor, how far it is behind, and how much history it holds
+    /// List all cursors, with their lag and the amount of history that each retains
     List {
         #[command(flatten)]
         common: Common,
     },
-    /// Remove a cursor that has no reader, so that it no longer holds history
+    /// Remove a cursor that has no active reader, so that it no longer retains history
     Remove {
         /// The name of the cursor
         name: CursorName,
@@ -472,22 +477,22 @@ pub(crate) enum CursorCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct Lock {
-    /// The name of the lock. Its key is locks/NAME, so `etcdctl lock NAME` is a different lock
+    /// The name of the lock. The lock uses the key locks/NAME, so it is not the same lock as `etcdctl lock NAME`
     #[arg(required_unless_present_any = ["list", "key"])]
     pub(crate) name: Option<String>,
-    /// The full key of the lock, instead of a name. `--key deploy` is the lock of `etcdctl lock deploy`
+    /// The full key of the lock, instead of a name. `--key deploy` is the same lock as `etcdctl lock deploy`
     #[arg(long, conflicts_with = "name", value_parser = NonEmptyStringValueParser::new())]
     pub(crate) key: Option<String>,
-    /// The command with its arguments. If this process is killed, so is the command, but not what it has started.
-    /// The command gets QUORATE_TOKEN, a fencing token that rises with every holder. It also gets QUORATE_HOLDING:
-    /// `quorate` then refuses its changes once the lock is lost
+    /// The command to run, with its arguments. If this process is killed, the command is killed too, but the command's
+    /// child processes are not. QUORATE_TOKEN holds a fencing token that increases with each new holder.
+    /// QUORATE_HOLDING is also set, so that changes made with `quorate` are refused once the lock is lost
     #[arg(last = true, required_unless_present_any = ["list", "break_lock"])]
     pub(crate) command: Vec<String>,
-    /// Take the lock from its holder: ask it to end its command, and wait until it has, or until its --ttl is over.
-    /// With --wait, take it by force after that time
+    /// Break the lock: ask the holder to stop its command, and wait until it has done so or its --ttl has passed. With
+    /// --wait, release the lock by force after that time
     #[arg(long = "break", conflicts_with_all = ["command", "list"])]
     pub(crate) break_lock: bool,
-    /// Show the holder of each lock, or only of NAME, and the queue behind it
+    /// List the holder and the waiting clients of each lock, or only of the lock NAME
     #[arg(long, conflicts_with = "command")]
     pub(crate) list: bool,
     #[command(flatten)]
@@ -498,10 +503,10 @@ pub(crate) struct Lock {
 
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct LeaseTime {
-    /// How long others wait if this process is killed or cut off
+    /// The time to live (TTL) of the lease: how long other clients must wait if this process is killed or disconnected
     #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "10s")]
     pub(crate) ttl: Duration,
-    /// Give up if others still have it after this time; 0 tries once [default: wait for ever]
+    /// The maximum time to wait for the lock or the leadership; 0 tries only once [default: wait indefinitely]
     #[arg(long, value_name = "TIME", value_parser = parse_wait)]
     pub(crate) wait: Option<Duration>,
 }
@@ -511,19 +516,19 @@ pub(crate) struct Elect {
     /// The name of the election
     #[arg(required_unless_present = "list")]
     pub(crate) name: Option<String>,
-    /// The command with its arguments. If this process is killed, so is the command, but not what it has started.
-    /// The command gets QUORATE_TOKEN, a fencing token that rises with every leader. It also gets QUORATE_HOLDING:
-    /// `quorate` then refuses its changes once the leadership is lost
+    /// The command to run, with its arguments. If this process is killed, the command is killed too, but the command's
+    /// child processes are not. QUORATE_TOKEN holds a fencing token that increases with each new leader.
+    /// QUORATE_HOLDING is also set, so that changes made with `quorate` are refused once the leadership is lost
     #[arg(last = true, required_unless_present_any = ["list", "resign"])]
     pub(crate) command: Vec<String>,
-    /// Make the leader resign: ask it to end its command, and wait until it has, or until its --ttl is over. With
-    /// --wait, depose it by force after that time
+    /// Make the current leader resign: ask it to stop its command, and wait until it has done so or its --ttl has
+    /// passed. With --wait, remove the leader by force after that time
     #[arg(long, conflicts_with_all = ["command", "list"])]
     pub(crate) resign: bool,
-    /// Show the leader of each election, or only of NAME, and the queue behind it
+    /// List the leader and the waiting candidates of each election, or only of the election NAME
     #[arg(long, conflicts_with = "command")]
     pub(crate) list: bool,
-    /// What others see of this candidate [default: its host and process id]
+    /// The value that identifies this candidate to other clients [default: the host name and process ID]
     #[arg(long, value_name = "TEXT")]
     pub(crate) value: Option<String>,
     #[command(flatten)]
@@ -534,21 +539,22 @@ pub(crate) struct Elect {
 
 #[derive(Debug, Args)]
 pub(crate) struct Register {
-    /// The key, such as services/web/host-a. Give each instance its own: of two that share one, the first to end
-    /// may delete it for both
+    /// The key, such as services/web/host-a. Use a different key for each instance: if two instances share a key, the
+    /// first one to exit may delete it
     pub(crate) key: String,
-    /// The value, such as an address. `-` reads standard input, `@FILE` a file
+    /// The value, such as the address of the service. `-` reads it from standard input, and `@FILE` from a file
     pub(crate) value: String,
-    /// The command with its arguments. If this process is killed, so is the command, but not what it has started
+    /// The command to run, with its arguments. If this process is killed, the command is killed too, but the command's
+    /// child processes are not
     #[arg(last = true, required = true)]
     pub(crate) command: Vec<String>,
-    /// How long the key stays if this process is killed or cut off
+    /// The time to live (TTL): how long the key remains if this process is killed or disconnected
     #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "10s")]
     pub(crate) ttl: Duration,
-    /// A health check, run with `sh -c`. The key exists only while the check exits with 0
+    /// A health check command, run with `sh -c`. The key exists only while the check exits with status 0
     #[arg(long, value_name = "COMMAND")]
     pub(crate) check: Option<String>,
-    /// How often to run the check. A run that takes longer is killed, and has failed
+    /// The interval between health checks. A check that runs longer than this is killed and counts as failed
     #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "3s")]
     #[arg(requires = "check")]
     pub(crate) check_interval: Duration,

@@ -8,20 +8,20 @@ use super::Cli;
 
 /// Each heading, with its commands.
 const GROUPS: [(&str, &str); 9] = [
-    ("Try it out", "demo up down shell"),
+    ("Getting started", "demo up down shell"),
     (
         "Keys",
         "read write delete list ls history undo watch publish spool cursor txn add expire ttl keep",
     ),
-    ("Locks, leaders and services", "lock elect register"),
-    ("Backups and history", "backup verify restore export import sink"),
+    ("Distributed locks, leader election and service discovery", "lock elect register"),
+    ("Backup, restore and export", "backup verify restore export import sink"),
     (
-        "Run a cluster",
+        "Running a cluster",
         "serve server node observe ready status doctor settings machine shard upgrade",
     ),
-    ("Recover from a disaster", "rebuild abandon-data"),
-    ("Machines that may lie", "ledger"),
-    ("Access", "context certs auth user role quota device"),
+    ("Disaster recovery", "rebuild abandon-data"),
+    ("Byzantine fault tolerance", "ledger"),
+    ("Connections, security and access control", "context certs auth user role quota device"),
     ("Tools", "run sleep trace bench completions manual help"),
 ];
 

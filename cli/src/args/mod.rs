@@ -1,7 +1,8 @@
-//! Command-line arguments. Variables named `typed` have one of these structs: the arguments as the user typed them.
+//! Command-line arguments. A variable named `typed` holds one of these structs: the arguments as the user typed them.
 //!
-//! Options can also be set by environment variables; the flag wins. `--yes` cannot: a forgotten variable would
-//! confirm every question. Neither can options that say what a command acts on: see `data`.
+//! Most options can also be set by an environment variable, and the flag takes precedence. `--yes` has no variable,
+//! because a forgotten variable would confirm every prompt. Options that select the target of a command have none
+//! either: see `data`.
 
 pub(crate) mod invocation;
 mod help;
@@ -49,9 +50,9 @@ pub(crate) use help::with_shared_heading;
 pub(crate) use shared::{Common, Holding};
 pub(crate) use trace::TraceCommand;
 
-const EXIT_CODES: &str = "Exit codes: 0 done, 1 no such key, 2 usage, 3 refused, \
-4 outcome unknown, 5 unavailable, 6 a condition does not hold, 7 (status) the store is full or no \
-other machine may be lost, (doctor) something needs attention.";
+const EXIT_CODES: &str = "Exit codes: 0 success, 1 key not found, 2 usage error, 3 request refused, 4 \
+    outcome unknown, 5 unavailable, 6 condition not met, 7 degraded (status: the store is full, or the \
+    cluster tolerates no further failure; doctor: a problem needs attention).";
 
 /// A small, durable, linearizable key-value store for a handful of machines.
 #[derive(Debug, Parser)]
@@ -63,73 +64,78 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// See the design at work: a real cluster of four, told from its trace
+    /// Run a guided demo on a real four-node cluster, explained from its trace
     ///
-    /// Shows an appointment, a write, a majority read, the repair of false data, an election and the removal of a
-    /// failed node. Then it stops the cluster, and leaves a timeline of the run in a new temporary directory.
+    /// The demo shows the appointment of a coordinator, a write, a majority read, the repair of corrupted data, an
+    /// election and the removal of a failed node. It then stops the cluster and saves a timeline of the run in a new
+    /// temporary directory.
     Demo,
-    /// Start a whole cluster on this machine, with a shell
+    /// Start a local development cluster, and open a shell
     Up(Up),
-    /// Stop a cluster or a ledger that `quorate up` or `quorate ledger up` started
+    /// Stop a local cluster or ledger that was started with `quorate up` or `quorate ledger up`
     #[command(alias = "stop")]
     Down {
-        /// The directory of the cluster [default: .quorate, here or in a parent directory]
+        /// The directory of the local cluster [default: .quorate in the current directory or the nearest parent that
+        /// has one]
         #[arg(long, env = "QUORATE_DATA", value_name = "DIR")]
         data: Option<PathBuf>,
     },
-    /// Run one machine of a cluster: the same command on each
+    /// Run one machine of a cluster: a server and a node in one process
     Serve(Serve),
-    /// Run the server, the registry of a cluster
+    /// Run only a server, which keeps the registry: the cluster's membership and coordinator
     Server(Server),
-    /// Run one node
+    /// Run only a node, which stores the data
     Node(Node),
-    /// Keep a copy of the data near its readers, without a vote
+    /// Run an observer: a non-voting read replica close to its clients
     ///
-    /// An observer follows a cluster, and only dials out. Clients use its address like that of a machine. It answers
-    /// weak reads and watches itself, and passes on writes. If it is cut off, it goes on answering weak reads.
+    /// An observer replicates the cluster's data over outgoing connections only. Clients connect to it like to any
+    /// machine. It serves weak reads and watches locally, and forwards writes to the cluster. If it loses its
+    /// connection to the cluster, it continues to serve weak reads.
     #[command(
         after_help = "Examples:\n  quorate observe 10.0.0.1,10.0.0.2 --tls certs/office --listen 0.0.0.0\n  quorate read --server 127.0.0.1:4770 --max-age 2s KEY"
     )]
     Observe(Observe),
-    /// Check that one machine can serve requests, as /readyz does. Exits with 5 if it cannot
+    /// Check that one machine is ready for requests, like the /readyz probe. Exits with 5 if it is not
     Ready(Ready),
     #[command(flatten)]
     Data(Box<Data>),
-    /// Publish each line of standard input exactly once and in order; lines wait on the disk while offline
+    /// Publish each line of standard input exactly once and in order, buffering on disk while offline
     Spool(Spool),
-    /// Keep the history of some keys in a database
+    /// Copy the changes of a key prefix into a database (change data capture)
     #[command(subcommand)]
     Sink(SinkCommand),
-    /// Check that a backup is complete and undamaged
+    /// Verify that a backup is complete and matches its checksum
     Verify {
-        /// The backup; `-` is standard input
+        /// The backup file, or `-` for standard input
         file: PathBuf,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Do nothing for a while
+    /// Pause for the given time
     Sleep {
-        /// How long, such as 500ms or 2s. A bare number is milliseconds
+        /// The time to pause, such as 500ms or 2s. A number without a unit is in milliseconds
         #[arg(value_name = "TIME", value_parser = parse_sleep)]
         ms: u64,
     },
-    /// Read commands from the terminal, or lines from a pipe
+    /// Open an interactive shell, or run commands from a pipe
     Shell(Shell),
-    /// Run a script: a file, `-` for standard input, or steps such as R,k W,k,v D,k T,500
+    /// Run a script from a file or standard input, or short steps such as R,k W,k,v D,k T,500
     Run(Run),
-    /// Show all servers and nodes. Exits with 5 if the cluster does not serve, and with 7 if the store is full, or a
-    /// machine is missing and no other may be lost
+    /// Show the health of the cluster and the state of each machine
+    ///
+    /// Exits with 5 if the cluster is unavailable. Exits with 7 if the cluster is degraded, for example if the store is
+    /// full, or if a machine is down and the cluster tolerates no further failure.
     Status(Status),
-    /// Show or change the settings of the cluster
+    /// Show or change the cluster's configuration settings
     Settings(Settings),
-    /// Add, remove, replace and drain machines
+    /// Manage cluster membership: add, remove, replace and drain machines
     Machine {
         #[command(subcommand)]
         command: MachineCommand,
         #[command(flatten)]
         operator: OperatorArgs,
     },
-    /// Spread the keys over several clusters: add shards, and move keys between them
+    /// Manage sharding: add clusters as shards, and move key ranges between them
     #[command(after_help = shard::EXAMPLES)]
     Shard {
         #[command(subcommand)]
@@ -139,23 +145,23 @@ pub(crate) enum Command {
         #[command(flatten)]
         operator: OperatorArgs,
     },
-    /// A store on machines that may lie (experimental). Runs the separate program quorate-ledger
+    /// Use a Byzantine fault tolerant ledger (experimental). Runs the separate program quorate-ledger
     #[command(disable_help_flag = true)]
     Ledger {
-        /// The command and the options for quorate-ledger
+        /// The command and options to pass to quorate-ledger
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<OsString>,
     },
-    /// Finish an upgrade, once every machine runs the new release
+    /// Finish a rolling upgrade, after every machine runs the new release
     Upgrade {
         #[command(subcommand)]
         command: UpgradeCommand,
         #[command(flatten)]
         operator: OperatorArgs,
     },
-    /// Make a new registry from the nodes, after most servers lost their disks
+    /// Rebuild the registry from the nodes, after a majority of the servers lost their disks
     Rebuild(Rebuild),
-    /// Continue with the data of one node, after the majority is gone for good
+    /// Recover from permanent quorum loss by continuing with one node's data. Can lose writes
     AbandonData {
         /// Do not ask for confirmation
         #[arg(long)]
@@ -163,46 +169,47 @@ pub(crate) enum Command {
         #[command(flatten)]
         operator: OperatorArgs,
     },
-    /// Check for common problems, and suggest remedies. Exits with 5 if the cluster does not serve, and with 7 if
-    /// something else needs attention
+    /// Diagnose common problems and suggest fixes
+    ///
+    /// Exits with 5 if the cluster is unavailable, and with 7 if another problem needs attention.
     Doctor(OperatorArgs),
-    /// Save connections under a name, and choose the one that commands use
+    /// Save connection settings under a name, and switch between clusters
     #[command(subcommand)]
     Context(ContextCommand),
-    /// Print the manual page
+    /// Print the man page
     Manual,
-    /// Make and revoke certificates for machines and users
+    /// Issue, renew and revoke certificates for TLS and mutual TLS (mTLS)
     #[command(subcommand)]
     Certs(Certs),
-    /// Turn access control on or off
+    /// Enable or disable authentication and role-based access control (RBAC)
     Auth {
         #[command(subcommand)]
         command: AuthCommand,
         #[command(flatten)]
         operator: OperatorArgs,
     },
-    /// Manage users and their roles
+    /// Manage users, their passwords and their roles
     User {
         #[command(subcommand)]
         command: UserCommand,
         #[command(flatten)]
         operator: OperatorArgs,
     },
-    /// Manage which keys users may read and write
+    /// Manage roles and their permissions on key prefixes (RBAC)
     Role {
         #[command(subcommand)]
         command: RoleCommand,
         #[command(flatten)]
         operator: OperatorArgs,
     },
-    /// Limit how much may be stored under a prefix
+    /// Manage storage quotas for key prefixes
     Quota {
         #[command(subcommand)]
         command: QuotaCommand,
         #[command(flatten)]
         operator: OperatorArgs,
     },
-    /// Manage the devices that connect by MQTT, and see which are online
+    /// Manage MQTT devices, and show which are online
     Device {
         #[command(subcommand)]
         command: DeviceCommand,
@@ -211,22 +218,22 @@ pub(crate) enum Command {
         #[command(flatten)]
         operator: OperatorArgs,
     },
-    /// Measure the throughput and latency of a cluster
+    /// Benchmark the throughput and latency of a cluster
     Bench(Bench),
-    /// Show traces: as a timeline, as a web page, or in words
+    /// View recorded traces as a timeline, a web page or text
     #[command(subcommand)]
     Trace(TraceCommand),
-    /// Print a completion script for a shell
+    /// Print a shell completion script
     Completions {
-        /// Which shell
+        /// The shell to generate the script for
         shell: clap_complete::Shell,
     },
-    /// Become a command that is killed when its parent dies: `lock`, `elect` and `register` start theirs with this
+    /// Execute a command that is killed when its parent dies. Used internally by `lock`, `elect` and `register`
     #[command(hide = true)]
     RunHeld {
-        /// The process id of the parent
+        /// The process ID of the parent
         parent: u32,
-        /// The command with its arguments
+        /// The command to run, with its arguments
         #[arg(last = true, required = true)]
         command: Vec<String>,
     },
@@ -246,7 +253,8 @@ pub(crate) struct Shell {
 pub(crate) struct Run {
     #[command(flatten)]
     pub(crate) connect: ConnectArgs,
-    /// A file of shell lines, `-` for standard input, or the steps themselves
+    /// A file with one shell command per line, `-` for standard input, or short steps: R,KEY reads, W,KEY,VALUE writes,
+    /// D,KEY deletes, and T,MS pauses for MS milliseconds
     #[arg(required = true, value_name = "FILE | STEP")]
     pub(crate) script: Vec<String>,
     #[command(flatten)]
@@ -259,13 +267,13 @@ pub(crate) struct Run {
 pub(crate) struct Status {
     #[command(flatten)]
     pub(crate) connect: ConnectArgs,
-    /// Also show the details: servers, epoch, memory, access control, and each node's position in the log
+    /// Also show the servers, the epoch, memory usage, access control, and each node's log position
     #[arg(short, long, env = "QUORATE_VERBOSE", value_parser = FalseyValueParser::new())]
     pub(crate) verbose: bool,
-    /// Show it again every second until interrupted
+    /// Print the status every second until interrupted
     #[arg(short, long, env = "QUORATE_WATCH", value_parser = FalseyValueParser::new())]
     pub(crate) watch: bool,
-    /// How long to wait for processes that do not answer, such as 500ms or 2s
+    /// The timeout for each process to respond, such as 500ms or 2s
     #[arg(long, env = "QUORATE_TIMEOUT", value_name = "TIME", default_value = "1s")]
     #[arg(value_parser = parse_timeout)]
     pub(crate) timeout: Duration,
@@ -279,7 +287,7 @@ pub(crate) struct Settings {
     pub(crate) connect: ConnectArgs,
     #[command(subcommand)]
     pub(crate) command: Option<SettingsCommand>,
-    /// How long to try, such as 500ms, 10s or 1m
+    /// The timeout for the request, including retries, such as 500ms, 10s or 1m
     #[arg(
         long,
         env = "QUORATE_TIMEOUT",
@@ -297,14 +305,14 @@ pub(crate) struct Settings {
 pub(crate) enum SettingsCommand {
     /// Print the value of one setting
     Get {
-        /// Its name, as `quorate settings` prints it
+        /// The name of the setting, as listed by `quorate settings`
         name: String,
     },
-    /// Change one setting while the cluster runs
+    /// Change one setting while the cluster is running
     Set {
-        /// Its name, as `quorate settings` prints it
+        /// The name of the setting, as listed by `quorate settings`
         name: String,
-        /// Its new value
+        /// The new value
         #[arg(allow_hyphen_values = true)]
         value: String,
     },
@@ -321,23 +329,23 @@ pub(crate) struct Up {
 
 #[derive(Debug, Args)]
 pub(crate) struct Start {
-    /// How many nodes [default: as many as there were, else 3]
+    /// The number of nodes [default: the same as in the previous run, or 3]
     #[arg(long, env = "QUORATE_NODES", value_name = "N")]
     #[arg(value_parser = value_parser!(u32).range(1..=i64::from(NODES_MAX)))]
     pub(crate) nodes: Option<u32>,
-    /// How many observers: copies of the data without a vote [default: as many as there were]
+    /// The number of observers, which are non-voting read replicas [default: the same as in the previous run]
     #[arg(long, env = "QUORATE_OBSERVERS", value_name = "N")]
     #[arg(value_parser = value_parser!(u32).range(0..=i64::from(NODES_MAX)))]
     pub(crate) observers: Option<u32>,
-    /// How many shards, each a cluster of its own. The first has all keys until `quorate shard move` or `balance`
-    /// spreads them [default: as many as there were, else 1]
+    /// The number of shards, each of which is a separate cluster. The first shard owns all keys until you run `quorate
+    /// shard move` or `quorate shard balance` [default: the same as in the previous run, or 1]
     #[arg(long, env = "QUORATE_SHARDS", value_name = "N")]
     #[arg(value_parser = value_parser!(u32).range(1..=i64::from(NODES_MAX)))]
     pub(crate) shards: Option<u32>,
-    /// Keep the data in a temporary directory, and remove it when the cluster stops
+    /// Store the data in a temporary directory that is deleted when the cluster stops
     #[arg(long, env = "QUORATE_TEMPORARY", value_parser = FalseyValueParser::new())]
     pub(crate) temporary: bool,
-    /// Let a new cluster accept only letters and digits, in keys and in values
+    /// When creating a cluster, allow only letters and digits in keys and values
     #[arg(long, env = "QUORATE_ALPHANUMERIC", value_parser = FalseyValueParser::new())]
     pub(crate) alphanumeric: bool,
     #[command(flatten)]
@@ -346,18 +354,20 @@ pub(crate) struct Start {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Control {
-    /// Start the machines and observers that are down, or restart one machine. They then run until `quorate down`, even if a
-    /// `quorate up` in the foreground is killed
+    /// Start the machines and observers that are down, or restart one machine
+    ///
+    /// Restarted processes run until `quorate down`, even if a `quorate up` in the foreground is killed.
     Restart {
-        /// The machine's name or number, such as n2 or 2. It is killed first if it runs [default: all that are down]
+        /// The name or number of the machine, such as n2 or 2. A running machine is killed first [default: all machines
+        /// that are down]
         #[arg(value_name = "MACHINE", value_parser = parse_node)]
         node: Option<NodeId>,
         #[command(flatten)]
         cluster: LocalCluster,
     },
-    /// Kill a machine, as with kill -9
+    /// Kill a machine with SIGKILL, to simulate a crash
     Kill {
-        /// `coordinator`, or the machine's name or number, such as n2 or 2
+        /// The name or number of the machine, such as n2 or 2, or `coordinator`
         #[arg(value_name = "MACHINE")]
         victim: Victim,
         #[command(flatten)]
@@ -367,10 +377,11 @@ pub(crate) enum Control {
 
 #[derive(Debug, Args)]
 pub(crate) struct LocalCluster {
-    /// The directory of the cluster [default: .quorate, here or in a parent directory]
+    /// The directory of the local cluster [default: .quorate in the current directory or the nearest parent that has
+    /// one]
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR")]
     pub(crate) data: Option<PathBuf>,
-    /// The shard of the machine [default: 1]
+    /// The shard that the machine belongs to [default: 1]
     #[arg(long, value_name = "N", value_parser = shard::parse_id)]
     pub(crate) shard: Option<quorate_client::router::ShardId>,
 }
@@ -392,7 +403,7 @@ mod tests {
             for flag in command.get_arguments() {
                 let Some(long) = flag.get_long() else { continue };
                 let never = matches!(long, "help" | "version" | "yes" | "force" | "rebuild");
-                // They say what a command acts on: see `data`.
+                // These options select the target of a command: see `data`.
                 let what = "at if-absent if-revision if-value ttl prefix all from to keys count \
                             limit reverse file after exec list value merge skip wait client days \
                             certificate read write key break resign of all-of from-etcd skip-refused \

@@ -1,4 +1,4 @@
-//! Groups of options that several commands on keys have.
+//! Groups of options that several commands on keys share.
 
 use clap::Args;
 use quorate_cli_common::args::{ConnectArgs, RequestArgs};
@@ -15,15 +15,16 @@ pub(crate) struct Common {
 
 #[derive(Debug, Args)]
 pub(crate) struct Via {
-    /// Ask only the machine, node or observer at this address
+    /// Send the request only to the machine, node or observer at this address
     #[arg(long, value_name = "ADDR", value_parser = parse_address)]
     pub(super) via: Option<String>,
 }
 
-/// The locks that must be held for a change.
+/// The locks that the client must hold for a change to be applied.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Holding {
-    /// Only while these locks are held. `lock` and `elect` set it for the commands that they run
+    /// Apply the change only if these locks are still held (fencing). `lock` and `elect` set this for the command that
+    /// they run
     #[arg(long, env = "QUORATE_HOLDING", value_name = "LOCK@TOKEN")]
     pub(crate) holding: Option<String>,
 }

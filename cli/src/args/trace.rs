@@ -9,66 +9,69 @@ use quorate_cli_common::args::parse_number;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TraceCommand {
-    /// One trace of all processes, for Perfetto and chrome://tracing
+    /// Merge the traces of all processes into one timeline for Perfetto or chrome://tracing
     Merge {
-        /// Directories with recorded traces (--trace), from one or several machines
+        /// Directories with traces recorded with --trace, from one or more machines
         #[arg(required = true, value_name = "DIR")]
         dirs: Vec<PathBuf>,
-        /// Where to write; `-` is standard output
+        /// The file to write, or `-` for standard output
         #[arg(short, long, env = "QUORATE_OUT", value_name = "FILE", default_value = "trace.json")]
         out: PathBuf,
-        /// Also write the web page to this file
+        /// Also write the web page of `trace view` to this file
         #[arg(long, env = "QUORATE_HTML", value_name = "FILE")]
         html: Option<PathBuf>,
     },
-    /// A page with the space-time diagram, for any browser
+    /// Write a web page with a space-time diagram of the trace
     View {
-        /// Directories with recorded traces (--trace), from one or several machines
+        /// Directories with traces recorded with --trace, from one or more machines
         #[arg(required = true, value_name = "DIR")]
         dirs: Vec<PathBuf>,
-        /// Where to write; `-` is standard output
+        /// The file to write, or `-` for standard output
         #[arg(short, long, env = "QUORATE_OUT", value_name = "FILE", default_value = "trace.html")]
         out: PathBuf,
     },
-    /// The log that ShiViz and TSViz read
+    /// Convert the trace to the log format of ShiViz and TSViz
     Shiviz {
-        /// Directories with recorded traces (--trace), from one or several machines
+        /// Directories with traces recorded with --trace, from one or more machines
         #[arg(required = true, value_name = "DIR")]
         dirs: Vec<PathBuf>,
-        /// Where to write; `-` is standard output
+        /// The file to write, or `-` for standard output
         #[arg(short, long, env = "QUORATE_OUT", value_name = "FILE", default_value = "trace.log")]
         out: PathBuf,
     },
-    /// What the slowest requests spent their time on, one line each, if their clients were traced too; exits with 1 if
-    /// there are none
+    /// Show where the slowest requests spent their time
+    ///
+    /// Prints one line for each request. Only requests from clients that ran with --trace are included. Exits with 1 if
+    /// there are no such requests.
     Why {
-        /// Directories with recorded traces (--trace), from one or several machines
+        /// Directories with traces recorded with --trace, from one or more machines
         #[arg(required = true, value_name = "DIR")]
         dirs: Vec<PathBuf>,
-        /// Only requests about this key
+        /// Show only requests for this key
         #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
         key: Option<String>,
-        /// Show at most this many
+        /// Show at most this many requests
         #[arg(long, value_name = "N", default_value = "10", value_parser = parse_number::<usize>)]
         limit: usize,
     },
-    /// What happened to a key, to a request or in the elections, in causal order; exits with 1 if
-    /// there is nothing
+    /// List the events for a key, a request or the elections, in causal order
+    ///
+    /// Exits with 1 if no event matches.
     #[command(group(ArgGroup::new("about").required(true).args(["key", "request", "election"])))]
     Explain {
-        /// Directories with recorded traces (--trace), from one or several machines
+        /// Directories with traces recorded with --trace, from one or more machines
         #[arg(required = true, value_name = "DIR")]
         dirs: Vec<PathBuf>,
-        /// What happened to this key
+        /// Show the events for this key
         #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
         key: Option<String>,
-        /// What happened to this request, by its id in the logs, such as 0c0ffee0.12
+        /// Show the events for the request with this ID from the logs, such as 0c0ffee0.12
         #[arg(long, env = "QUORATE_REQUEST", value_name = "REQUEST")]
         request: Option<String>,
-        /// How coordinators came and went
+        /// Show the elections and changes of coordinator
         #[arg(long, env = "QUORATE_ELECTION", value_parser = FalseyValueParser::new())]
         election: bool,
-        /// List background traffic too, such as calls to servers that do not lead
+        /// Also list background traffic, such as calls to servers that are not the registry leader
         #[arg(long, env = "QUORATE_BACKGROUND", value_parser = FalseyValueParser::new())]
         background: bool,
     },

@@ -1,6 +1,6 @@
-//! Parses the lines of the shell and of scripts: the commands of the command line, and a few more.
+//! Parses the lines of the shell and of scripts. They accept the commands on keys, and a few additional commands.
 //!
-//! `quorate run` also takes short steps: `R,key`, `W,key,value`, `D,key` and `T,milliseconds`.
+//! `quorate run` also accepts short steps: `R,key`, `W,key,value`, `D,key` and `T,milliseconds`.
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -22,49 +22,49 @@ struct Line {
 pub(crate) enum ShellStep {
     #[command(flatten)]
     Data(Box<Data>),
-    /// Do nothing for a while
+    /// Pause for the given time
     Sleep {
-        /// How long, such as 500ms or 2s. A bare number is milliseconds
+        /// The time to pause, such as 500ms or 2s. A number without a unit is in milliseconds
         #[arg(value_name = "TIME", value_parser = parse_sleep)]
         ms: u64,
     },
-    /// Show or change the settings of the cluster
+    /// Show or change the cluster's configuration settings
     Settings {
         #[command(subcommand)]
         command: Option<SettingsCommand>,
     },
-    /// Show the state of every machine
+    /// Show the health of the cluster and the state of each machine
     Status,
-    /// Check for common problems, and suggest remedies
+    /// Diagnose common problems and suggest fixes
     Doctor,
-    /// Kill machine N or the coordinator, as with kill -9 (under `quorate up`)
+    /// Kill a machine with SIGKILL, to simulate a crash (only in `quorate up`)
     Kill {
-        /// The node's number, or `coordinator`
+        /// The number of the machine, or `coordinator`
         node: Victim,
     },
-    /// Start machine N again, or all that are down (under `quorate up`)
+    /// Restart a machine, or start all machines that are down (only in `quorate up`)
     Restart {
-        /// The node's number
+        /// The number of the machine
         #[arg(value_parser = parse_node)]
         node: Option<NodeId>,
     },
-    /// Leave
+    /// Exit the shell
     #[command(alias = "exit")]
     Quit,
 }
 
-/// Why a line has no step to run.
+/// The reason why a line does not produce a step to run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ParseError {
     /// The line is blank, or a comment.
     Empty,
-    /// The line asks for help: this text.
+    /// The line asks for help. Holds the help text.
     Help(String),
-    /// What is wrong, and the correct form.
+    /// The line is invalid. Holds a message that explains the error and the correct form.
     Wrong(String),
 }
 
-/// Parses lines. Options that a line omits are those of the shell.
+/// The parser for lines. A line inherits the options that it omits from the shell.
 #[derive(Debug)]
 pub(crate) struct Grammar {
     command: clap::Command,
@@ -77,7 +77,7 @@ impl Grammar {
         Self { command: with_shared_heading(Line::command()), request, consistency }
     }
 
-    /// Leaves out of help and completion what only works in the shell of `quorate up`.
+    /// Hides the commands that work only in the shell of `quorate up` from help and completion.
     pub(crate) fn without_processes(mut self) -> Self {
         for name in ["kill", "restart"] {
             self.command = self.command.mut_subcommand(name, |command| command.hide(true));
@@ -85,17 +85,17 @@ impl Grammar {
         self
     }
 
-    /// The names of all commands that `help` lists.
+    /// Returns the names of all commands that `help` lists.
     pub(crate) fn names(&self) -> Vec<String> {
         let mut command = self.command.clone();
-        // This adds `help` itself.
+        // Building the command adds `help` itself.
         command.build();
         let listed = command.get_subcommands().filter(|command| !command.is_hide_set());
         let names = listed.flat_map(|it| it.get_visible_aliases().chain([it.get_name()]));
         names.map(str::to_owned).collect()
     }
 
-    /// Whether the word after these is a key, or a prefix of keys.
+    /// Returns whether the word after `words` is a key or a key prefix.
     pub(crate) fn expects_key(&self, words: &[String]) -> bool {
         match words {
             [name] => {
@@ -127,7 +127,7 @@ impl Grammar {
         let is_unknown = self.command.find_subcommand(&*first).is_none();
         if is_unknown && Cli::command().find_subcommand(&*first).is_some() {
             return Err(ParseError::Wrong(format!(
-                "'{first}' does not work in this shell; run `quorate {first}` outside it"
+                "'{first}' is not available in this shell; run `quorate {first}` outside the shell"
             )));
         }
         let matches = self
@@ -136,7 +136,7 @@ impl Grammar {
             .map_err(|error| from_clap(&with_tip(error)))?;
         let mut step = Line::from_arg_matches(&matches).map_err(|error| from_clap(&error))?.step;
         if let (ShellStep::Data(data), Some((_, given))) = (&mut step, matches.subcommand()) {
-            // `cursor` has commands of its own, which have the options.
+            // The options of `cursor` belong to its subcommands.
             self.inherit_options(data, given.subcommand().map_or(given, |(_, inner)| inner))?;
         }
         Ok(step)
@@ -148,7 +148,7 @@ impl Grammar {
         if let Some(flag) = connection.into_iter().find(|it| is_given(it)) {
             let flag = flag.replace('_', "-");
             return Err(ParseError::Wrong(format!(
-                "leave out --{flag}: it is for the whole shell"
+                "--{flag} cannot be set for a single command; pass it when you start the shell"
             )));
         }
         let request = &mut data.common().request;
@@ -169,7 +169,7 @@ impl Grammar {
         Ok(())
     }
 
-    /// Parses a short step such as `R,key`. The error names the correct form.
+    /// Parses a short step such as `R,key`. The error shows the correct forms.
     pub(crate) fn parse_short_step(&mut self, text: &str) -> Result<ShellStep, String> {
         let parts: Vec<&str> = text.splitn(3, ',').collect();
         let words = match parts.as_slice() {
@@ -180,7 +180,7 @@ impl Grammar {
             ["T", ms] => vec!["sleep", ms],
             _ => {
                 return Err(format!(
-                    "'{text}' is not a step; write R,KEY or W,KEY,VALUE or D,KEY or T,MS"
+                    "'{text}' is not a valid step; expected R,KEY or W,KEY,VALUE or D,KEY or T,MS"
                 ));
             }
         };
@@ -202,7 +202,7 @@ fn from_clap(error: &clap::Error) -> ParseError {
     ParseError::Wrong(lines.collect::<Vec<_>>().join("\n"))
 }
 
-/// Whether an argument of `quorate run` is a short step, and not a file.
+/// Returns whether an argument of `quorate run` is a short step rather than a file name.
 pub(crate) fn is_short_step(text: &str) -> bool {
     matches!(text.as_bytes(), [b'R' | b'W' | b'D' | b'T', b',', ..])
 }

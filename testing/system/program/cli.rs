@@ -40,14 +40,14 @@ fn usage_errors_exit_with_2() {
         (&["read", "k", "-o", "xml"], "text, json"),
         (&["up", "--nodes", "0"], "1..=10"),
         (&["up", "--nodes", "many"], "--nodes"),
-        (&["up", "kill", "all"], "number of a node"),
+        (&["up", "kill", "all"], "expected a node number"),
         (&["up", "--log", "bogus=x=y"], "--log"),
         (&["read", "k", "--raw", "-o", "json"], "--raw"),
-        (&["up", "restart", "2"], "no cluster runs"),
+        (&["up", "restart", "2"], "no cluster is running"),
         (&["write", "k", "@/no/such/file"], "@@/no/such/file"),
         (&["write", "k", "-v"], "<VALUE>"),
         (&["write", "k", "-v"], "@=-v"),
-        (&["read", "k", "--at", "1h"], "a revision, such as 17"),
+        (&["read", "k", "--at", "1h"], "a revision such as 17"),
         (&["add", "k", "1.5"], "a whole number"),
         (&["txn", "add", "k", "-1"], "put each line in quotes"),
         (&["delete", "--prefix", ""], "--all"),
@@ -224,7 +224,7 @@ fn down_succeeds_if_nothing_runs() {
     let ended = run(&["down"]);
     assert_eq!((ended.code, ended.stdout.as_str()), (0, ""));
     let said = &ended.stderr;
-    assert!(said.contains("nothing runs") && said.contains("--data"), "{said}");
+    assert!(said.contains("nothing is running") && said.contains("--data"), "{said}");
     assert_eq!(run(&["stop"]).stderr, *said, "another name of `down`");
     let ended = run(&["down", "--data", "typo"]);
     assert_eq!(ended.code, 5, "{}", ended.stderr);

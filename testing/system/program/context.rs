@@ -30,10 +30,13 @@ fn flags_and_the_environment_override_the_current_context() {
     // No password is asked for: the saved user is not sent to another cluster.
     assert!(said(&[], &[("QUORATE_SERVER", &other)]).contains(&other));
     assert!(said(&["--server", &other], &[("QUORATE_CONTEXT", "two")]).contains(&other));
-    assert!(said(&["--context", "one"], &[("QUORATE_SERVER", &other)]).contains("leave one out"));
+    assert!(
+        said(&["--context", "one"], &[("QUORATE_SERVER", &other)])
+            .contains("use only one of the two options")
+    );
 
     run_ok(dir, &["context", "remove", "two"]);
-    assert!(said(&["--context", "two"], &[]).contains("there is no context 'two'"));
+    assert!(said(&["--context", "two"], &[]).contains("the context 'two' does not exist"));
     let file = std::fs::read_to_string(dir.join("config/quorate/contexts.json")).unwrap();
     assert!(!file.contains("two"), "it is not current any more: {file}");
 }
