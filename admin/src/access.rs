@@ -54,8 +54,8 @@ impl<'a> Access<'a> {
             if !nodes.iter().flat_map(|node| &node.status).any(|status| status.rules >= needed) {
                 let who = id.map_or("the cluster".to_owned(), |id| id.to_string());
                 let why = format!(
-                    "this needs state machine version {needed}, and {who} does not report it; once all \
-                     its machines run the new release, run `quorate upgrade finish` there"
+                    "this change requires state machine version {needed}, which {who} does not report; \
+                     after all its machines run the new release, run `quorate upgrade finish` on it"
                 );
                 return Err(Error::Refused(Refused::Invalid { why }));
             }

@@ -28,6 +28,7 @@ use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::{LEASES_MAX, Refused};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Millis;
+use quorate_protocol::units::counted;
 use quorate_transport::boxed;
 use serde::Serialize;
 use serde_json::Value as Json;
@@ -97,7 +98,7 @@ impl fmt::Display for AsOf {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Revision(revision) => write!(f, "revision {revision}"),
-            Self::Shards(all) => write!(f, "one moment of {} shards", all.len()),
+            Self::Shards(all) => write!(f, "a snapshot across {}", counted(all.len(), "shard")),
         }
     }
 }
@@ -107,7 +108,7 @@ impl fmt::Display for AsOf {
 pub fn left_out(expiring: u64) -> String {
     match expiring {
         0 => String::new(),
-        _ => format!("; {expiring} that expire were left out"),
+        _ => format!("; skipped {expiring} with a TTL", expiring = counted(expiring, "key")),
     }
 }
 
@@ -480,12 +481,14 @@ pub enum BadBackup {
     #[error("cannot be read: {0}")]
     Unreadable(#[from] io::Error),
     /// Not a backup, or one in a newer format.
-    #[error("is not a backup that this release can read; if a newer one made it, use that")]
+    #[error(
+        "is not a backup that this release can read; if a newer release created it, use that release"
+    )]
     Foreign,
     /// Lines were changed or lost.
     #[error(
-        "is damaged: line {line} {why}; use another backup. To edit keys, use `quorate export`, or \
-         delete the first and the last line"
+        "is damaged: line {line} {why}; use another backup. If you want to edit keys, use `quorate \
+         export`, or delete the first and last lines of the backup"
     )]
     Damaged {
         /// The number of the line, from one.
@@ -531,11 +534,13 @@ impl<R: BufRead> BackupReader<R> {
                 let is_whole = fields["keys"].as_u64() == Some(self.keys)
                     && checksum == format!("{:08x}", self.checksum);
                 if !is_whole {
-                    return Err(damaged("does not match the lines before it"));
+                    return Err(damaged(
+                        "has a checksum or key count that does not match the preceding lines",
+                    ));
                 }
                 // Empty lines and a second checksum may follow, from `etcdctl snapshot save`.
                 return match self.from.fill_buf()?.starts_with(b"{") {
-                    true => Err(damaged("ends a backup, but another follows")),
+                    true => Err(damaged("is the end of a backup, but another backup follows")),
                     false => Ok(None),
                 };
             }

@@ -59,7 +59,7 @@ pub struct Issued {
 pub fn init(directory: &Path) -> Result<(), AdminError> {
     if directory.join(AUTHORITY_KEY).exists() {
         return Err(AdminError::invalid(format!(
-            "{} already has an authority; name another directory with --authority",
+            "{} already contains a certificate authority; choose another directory with --authority",
             directory.display()
         )));
     }
@@ -102,14 +102,15 @@ pub fn issue(
         |it: &&String| it.parse::<IpAddr>().is_ok() || is_host(it.strip_prefix("*.").unwrap_or(it));
     if let Some(wrong) = also.iter().find(|it| !is_valid(it)) {
         return Err(AdminError::invalid(format!(
-            "'{wrong}' cannot be in a certificate; give an IP address or a host name, without a port"
+            "'{wrong}' cannot be used in a certificate; specify an IP address or a host name, without \
+             a port"
         )));
     }
     let directory = authority.join(name);
     if directory.join(CERTIFICATE).exists() {
         return Err(AdminError::invalid(format!(
-            "{0} has a certificate already; replace it with `quorate certs renew {0}`. If it is \
-             revoked or needs other names, remove the directory first",
+            "{0} already contains a certificate; renew it with `quorate certs renew {0}`. If the \
+             certificate is revoked or needs different names, delete the directory first",
             directory.display()
         )));
     }
@@ -167,8 +168,8 @@ fn sign(
         let path = authority_dir.join(name);
         fs::read_to_string(&path).map_err(|error| {
             AdminError::invalid(format!(
-                "cannot read {}: {error}; make an authority with `quorate certs init`, or name its \
-                 directory with --authority",
+                "cannot read {}: {error}; create a certificate authority with `quorate certs init`, or \
+                 specify its directory with --authority",
                 path.display()
             ))
         })
@@ -212,7 +213,9 @@ fn name_of(directory: &Path) -> Result<String, AdminError> {
     let name = directory.file_name().or(path.file_name());
     let name = name.ok_or_else(|| {
         let shown = directory.display();
-        AdminError::invalid(format!("{shown} has no name for a certificate; use another directory"))
+        AdminError::invalid(format!(
+            "cannot derive a certificate name from the path {shown}; use another directory"
+        ))
     })?;
     Ok(name.to_string_lossy().into_owned())
 }

@@ -30,7 +30,7 @@ pub enum ErrorKind {
     #[error("{0}")]
     Unknown(String),
     /// The caller's lock was lost, so the step was not applied.
-    #[error("not done: the lock is lost")]
+    #[error("not done: the lock was lost")]
     LockLost,
     #[error(transparent)]
     Request(#[from] Error),
@@ -50,7 +50,7 @@ pub enum OperatorError {
     #[error("unavailable: {why}")]
     Unavailable { why: String },
     /// The call was sent, but not answered. It is safe to repeat it.
-    #[error("no answer, so it may or may not have been done: {why}")]
+    #[error("no response, so the operation may or may not have been applied: {why}")]
     Unknown { why: String },
 }
 
@@ -66,11 +66,12 @@ pub enum NoServer {
     #[error(transparent)]
     Unreachable(ConnectError),
     /// Nodes of 1.0 do not say where their servers are.
-    #[error("only addresses of nodes were given")]
+    #[error("the given addresses belong to nodes, not to servers")]
     OnlyNodes,
     /// Observers know only themselves.
     #[error(
-        "this needs a machine of the cluster, not an observer; give the address of one with --server"
+        "this command requires a machine of the cluster, not an observer; specify a machine's address \
+         with --server"
     )]
     OnlyObservers,
 }

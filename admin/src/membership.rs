@@ -45,7 +45,8 @@ impl MachineParts {
     fn of(machine: &Machine, status: &ServerStatus) -> Result<Self, AdminError> {
         let unknown = |name: &dyn std::fmt::Display| {
             AdminError::invalid(format!(
-                "the cluster has no machine {name}; `quorate status` lists their names and addresses"
+                "the cluster has no machine {name}; run `quorate status` to list the names and \
+                 addresses of its machines"
             ))
         };
         let node_address = match machine {
@@ -96,14 +97,17 @@ impl Certificate {
     /// What becomes of it when the machine goes.
     fn fate(self) -> String {
         match self {
-            Self::Unknown => "its certificate is not known here; if no other machine uses it, run `quorate certs revoke DIR`".to_owned(),
+            Self::Unknown => "the registry does not know this machine's certificate; if no other \
+                machine uses the certificate, run `quorate certs revoke DIR`"
+                .to_owned(),
             Self::Shared(serial) => format!(
-                "its certificate stays valid, because other machines use it too; give them new ones, and \
-                 run `quorate certs revoke {serial}`"
+                "the machine's certificate remains valid, because other machines use it too; issue new \
+                 certificates for them, then run `quorate certs revoke {serial}`"
             ),
             Self::Own(serial) => format!(
-                "its certificate {serial} is revoked as soon as `quorate status` no longer lists it; to \
-                 come back, it needs a new one from `quorate certs issue`"
+                "the machine's certificate {serial} is revoked as soon as `quorate status` no longer \
+                 lists the machine; to rejoin, the machine needs a new certificate from `quorate certs \
+                 issue`"
             ),
         }
     }
@@ -175,7 +179,8 @@ impl<'a> Registry<'a> {
         self.command(AdminCommand::AddServer { address: address.clone() }).await?;
         if !self.wait_until(|status| votes(status, address)).await {
             return Err(AdminError::unavailable(format!(
-                "{address} is added, but has not taken its seat yet; see its log, and `quorate status`"
+                "{address} was added, but does not vote in the registry yet; check its log and \
+                 `quorate status`"
             )));
         }
         let is_member = |status: &ServerStatus| {
@@ -184,8 +189,8 @@ impl<'a> Registry<'a> {
             node.is_none_or(|node| members.is_some_and(|members| members.contains(node)))
         };
         self.progress.message(&match self.wait_until(is_member).await {
-            true => format!("{address} has a seat"),
-            false => format!("{address} has a seat; its node is still catching up"),
+            true => format!("{address} is now a registry member"),
+            false => format!("{address} is now a registry member; its node is still catching up"),
         });
         Ok(())
     }
@@ -199,7 +204,7 @@ impl<'a> Registry<'a> {
         let found = found.collect::<Result<Vec<_>, _>>()?;
         let is_named = |seat: &SeatStatus| found.iter().any(|it| it.has_server(&seat.address));
         if status.servers.iter().all(is_named) {
-            let why = "no machine with a seat would be left; add another machine first";
+            let why = "cannot remove all registry members; add another machine first";
             return Err(AdminError::refused(why));
         }
         for parts in found {
@@ -255,11 +260,13 @@ impl<'a> Registry<'a> {
         if !health.nodes.iter().any(|it| it.status.as_ref().is_ok_and(|it| it.shard.is_some())) {
             return Ok(());
         }
-        let by_hand =
-            format!("the other shards may still accept it: run `quorate certs revoke {serial}`");
+        let by_hand = format!(
+            "the other shards may still accept the certificate: run `quorate certs revoke {serial}`"
+        );
         let listed = self.status().await?.nodes;
         if nodes.iter().any(|node| listed.contains_key(&node)) {
-            self.progress.message(&format!("{by_hand} when it is no longer listed"));
+            self.progress
+                .message(&format!("{by_hand} once `quorate status` no longer lists the machine"));
             return Ok(());
         }
         let revoked =
@@ -277,7 +284,10 @@ impl<'a> Registry<'a> {
             }
             Machine::Node(node) => {
                 MachineParts::of(&old, &self.status().await?)?.server.ok_or_else(|| {
-                    AdminError::invalid(format!("{node} has no seat; use `quorate machine remove`"))
+                    AdminError::invalid(format!(
+                        "{node} is not a registry member, so it cannot be replaced; use `quorate \
+                         machine remove`"
+                    ))
                 })?
             }
         };
@@ -285,8 +295,8 @@ impl<'a> Registry<'a> {
         let certificate = self.certificate(&nodes).await?;
         self.command(AdminCommand::ReplaceServer { old: old.clone(), new: new.clone() }).await?;
         self.progress.message(&match self.wait_until(|status| votes(status, &new)).await {
-            true => format!("{new} has taken the place of {old}"),
-            false => format!("{new} takes the place of {old} as soon as it runs `quorate serve`"),
+            true => format!("{new} has replaced {old}"),
+            false => format!("{new} will replace {old} as soon as it runs `quorate serve`"),
         });
         if !self.wait_until(|status| status.nodes.beside(&old).is_empty()).await {
             self.progress.message(&format!(
@@ -304,11 +314,11 @@ impl<'a> Registry<'a> {
         let node = parts.nodes.iter().last();
         let health = Health::take(&self.client, self.timeout).await;
         if let Some(why) = health.outage() {
-            return Err(AdminError::unavailable(format!("the cluster does not serve: {why}")));
+            return Err(AdminError::unavailable(format!("the cluster is unavailable: {why}")));
         }
         if !health.can_do_without(parts.server.as_deref(), node) {
             return Err(AdminError::refused(format!(
-                "without {name}, the cluster would stop serving; see `quorate status`"
+                "cannot drain {name}: the cluster would become unavailable without it; see `quorate status`"
             )));
         }
         if let Some(node) = node {
@@ -316,8 +326,9 @@ impl<'a> Registry<'a> {
                 .admin(AdminCommand::DrainNode { node, to: None }, self.timeout)
                 .await?;
         }
-        self.progress
-            .message(&format!("{name} can be stopped now; stop no other machine until it is back"));
+        self.progress.message(&format!(
+            "{name} can be stopped now; do not stop another machine until it is back"
+        ));
         Ok(())
     }
 }

@@ -83,7 +83,7 @@ impl Probed {
             return self;
         }
         Self::Silent(CallError::Rejected(ConnectError::Rejected(format!(
-            "{address} belongs to cluster {theirs}, not to {ours}; give the address of a process of your own cluster"
+            "{address} belongs to cluster {theirs}, not to {ours}; specify an address of your own cluster"
         ))))
     }
 }
@@ -408,11 +408,12 @@ impl Stub for Leader<'_> {
             }
             Err(Some(error)) => OperatorError::Unavailable { why: error.to_string() },
             Err(None) if operator.links().cluster() == ClusterId::default() => {
-                let why = "no given server has a registry; name a machine with a seat in --server";
+                let why = "none of the given servers has a registry; specify a registry member with \
+                    --server";
                 OperatorError::Unavailable { why: why.to_owned() }
             }
             Err(None) => {
-                let why = "none of the servers leads; see `quorate status`".to_owned();
+                let why = "the registry has no leader; see `quorate status`".to_owned();
                 OperatorError::Unavailable { why }
             }
         };

@@ -22,7 +22,9 @@ pub async fn each(
 /// Names the shard in which a step failed.
 pub fn failed_in<E: Into<AdminError>>(shard: Option<ShardId>) -> impl Fn(E) -> AdminError {
     move |error| match shard {
-        Some(shard) => error.into().hint(format!("that was in {shard}; see `quorate status`")),
+        Some(shard) => {
+            error.into().hint(format!("this error occurred in {shard}; see `quorate status`"))
+        }
         None => error.into(),
     }
 }

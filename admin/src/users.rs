@@ -23,8 +23,8 @@ pub async fn change_access(
     let options = ChangeOptions::default().timeout(timeout);
     for shard in Access::new(client).change_everywhere(changes, options, USERS_WAIT).await? {
         progress.message(&format!(
-            "warning: {shard} does not have this change yet, and goes by the old rights until it \
-             gets it from the first shard; see `quorate status`"
+            "warning: {shard} has not received this change yet, and applies the old permissions until \
+             it gets the change from the first shard; see `quorate status`"
         ));
     }
     Ok(())
@@ -42,7 +42,8 @@ pub async fn revoke_at_servers(
     Operator::new(client).admin(AdminCommand::Revoke { serial }, timeout).await?;
     let all = client.shards(timeout).await.unwrap_or_else(|why| {
         progress.message(&format!(
-            "warning: no node says whether this cluster has other shards; if it has, run this again later: {why}"
+            "warning: cannot determine whether this cluster has other shards; if it does, run this \
+             command again later: {why}"
         ));
         Vec::new()
     });
@@ -56,7 +57,9 @@ pub async fn revoke_at_servers(
     }
     match missed.is_empty() {
         true => Ok(()),
-        false => Err(AdminError::from(ErrorKind::Unknown(missed.join("\n")))
-            .hint("the other shards have revoked it; run this again when all shards serve")),
+        false => Err(AdminError::from(ErrorKind::Unknown(missed.join("\n"))).hint(
+            "the other shards have revoked the certificate; run this command again when all shards are \
+             available",
+        )),
     }
 }

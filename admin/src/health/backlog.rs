@@ -47,13 +47,16 @@ impl Health {
         let state = self.newest_state()?;
         let count = Some(state.cursors.far_behind).filter(|count| *count > 0)?;
         let who = self.name_cursors(count, |it| it.is_far_behind(state.history_bytes_max));
-        let verb = if count == 1 { "holds" } else { "hold" };
+        let verb = if count == 1 { "retains" } else { "retain" };
         Some(Warning {
             what: format!(
-                "{who} {verb} back more than half of the history, and will lose changes when it reaches {} KiB",
+                "{who} {verb} more than half of the history limit, and will lose changes when the \
+                 history reaches {} KiB",
                 state.history_bytes_max >> 10
             ),
-            remedy: "start the reader (for quorate.mqtt: `serve --mqtt`), raise history_bytes, or see `quorate cursor list` and `quorate cursor remove`"
+            remedy: "start the cursor's reader (for quorate.mqtt: `serve --mqtt`), raise \
+                history_bytes, or remove the cursor; see `quorate cursor list` and `quorate cursor \
+                remove`"
                 .to_owned(),
         })
     }
@@ -63,8 +66,10 @@ impl Health {
         let who = self.name_cursors(count, |it| it.lost_through.is_some());
         let verb = if count == 1 { "has" } else { "have" };
         Some(Warning {
-            what: format!("{who} {verb} lost changes, because the history was full or was dropped"),
-            remedy: "start the reader (for quorate.mqtt: `serve --mqtt`), which is told what it lost, or see `quorate cursor list` and `quorate cursor remove`"
+            what: format!("{who} {verb} lost changes, because the history was full or was discarded"),
+            remedy: "start the cursor's reader (for quorate.mqtt: `serve --mqtt`), which is then \
+                notified of the lost revisions, or remove the cursor; see `quorate cursor list` and \
+                `quorate cursor remove`"
                 .to_owned(),
         })
     }
@@ -89,9 +94,10 @@ impl Health {
         let percent = log_bytes.saturating_mul(100).checked_div(log_bytes_max)?;
         (percent > LOG_PERCENT_MAX).then(|| Warning {
             what: format!(
-                "the messages that wait for devices take {percent}% of mqtt_log_bytes, and at the limit the oldest are lost"
+                "queued messages for MQTT devices use {percent}% of mqtt_log_bytes; at the limit, the \
+                 oldest messages are dropped"
             ),
-            remedy: "`quorate device list` shows for whom they wait".to_owned(),
+            remedy: "run `quorate device list` to see which devices have queued messages".to_owned(),
         })
     }
 }

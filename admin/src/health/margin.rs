@@ -5,6 +5,7 @@
 
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::registry::{SeatStatus, ServerStatus};
+use quorate_protocol::units::counted;
 use quorate_protocol::view::{Members, View};
 
 use super::Health;
@@ -28,19 +29,65 @@ impl Health {
             return "unknown: no server answers".to_owned();
         };
         let has_node = |seat: &&SeatStatus| !server.nodes.beside(&seat.address).is_empty();
-        let witnesses = server.servers.len() - server.servers.iter().filter(has_node).count();
-        let machines = match (server.size, witnesses) {
-            (1, 0) => "1 machine".to_owned(),
-            (size, 0) => format!("{size} machines"),
-            (size, _) => format!("{size} with data and {witnesses} with only a seat"),
-        };
-        match self.may_lose() {
-            _ if self.outage().is_some() => machines,
-            0 if self.reach_warning().is_some() && self.degraded().is_none() => {
-                format!("{machines}; how many may be lost is unknown from here")
+        let with_node = server.servers.iter().filter(has_node).count();
+        let without_node = server.servers.len() - with_node;
+        let has_separate_servers = with_node == 0 && without_node > 0;
+        let size = match without_node {
+            0 => counted(server.size, "machine"),
+            _ if has_separate_servers => {
+                format!("{} and {}", counted(server.size, "node"), counted(without_node, "server"))
             }
-            0 => format!("{machines}, of which none may be lost now"),
-            count => format!("{machines}, of which any {count} may be lost now"),
+            _ => format!(
+                "{} with data and {}",
+                counted(server.size, "machine"),
+                counted(without_node, "witness")
+            ),
+        };
+        let Some(view) = self.serving_view() else { return size };
+        let is_unknown = self.reach_warning().is_some() && self.degraded().is_none();
+        let tolerated = match self.may_lose() {
+            0 if is_unknown => "this client cannot determine the fault tolerance".to_owned(),
+            // Without a registry, no election can replace a coordinator that fails.
+            _ if server.is_leaderless() => "tolerates no failures".to_owned(),
+            _ if has_separate_servers => self.tolerance_by_role(view),
+            0 => self.tolerance_outside_registry(server, view),
+            count => format!("tolerates {}", counted(count, "failure")),
+        };
+        format!("{size}; {tolerated}")
+    }
+
+    /// Describes the fault tolerance of a cluster whose servers and nodes are separate processes.
+    fn tolerance_by_role(&self, view: &View) -> String {
+        let nodes = match self.spare_nodes(view) {
+            0 => "no node failures".to_owned(),
+            count => counted(count, "node failure"),
+        };
+        match self.spare_seats() {
+            0 => {
+                let server = if self.seats().len() == 1 { "the server" } else { "a server" };
+                format!(
+                    "tolerates {nodes}; if {server} fails, reads and writes continue, but no new \
+                     coordinator can be elected"
+                )
+            }
+            count => format!("tolerates {nodes} and {}", counted(count, "server failure")),
+        }
+    }
+
+    /// Describes the fault tolerance of a cluster that cannot lose an arbitrary machine. It may still tolerate the
+    /// failure of machines that do not vote in the registry.
+    fn tolerance_outside_registry(&self, server: &ServerStatus, view: &View) -> String {
+        let votes = |node| {
+            let mut voters = server.servers.iter().filter(|seat| seat.votes);
+            voters.any(|seat| server.nodes.beside(&seat.address).contains(node))
+        };
+        let outside = self.present(view).iter().filter(|node| !votes(*node)).count();
+        match self.spare_nodes(view).min(outside) {
+            0 => "tolerates no failures".to_owned(),
+            count => format!(
+                "tolerates {}, but only of machines that do not vote in the registry",
+                counted(count, "failure")
+            ),
         }
     }
 
@@ -60,7 +107,10 @@ impl Health {
     pub fn degraded(&self) -> Option<String> {
         let view = self.serving_view()?;
         if self.server().is_some_and(ServerStatus::is_leaderless) {
-            return Some("no server leads: until that is fixed, no machine may be lost".to_owned());
+            return Some(
+                "the registry has no leader: until that is fixed, the cluster tolerates no further failure"
+                    .to_owned(),
+            );
         }
         // This client's own network does not make the cluster degraded.
         let is_cut_off = |seat: &SeatStatus| {
@@ -83,7 +133,8 @@ impl Health {
             }
             let (one, other) = self.broken_links(view).pop()?;
             return Some(format!(
-                "{one} and {other} do not reach each other: until that is fixed, no machine may be lost"
+                "{one} and {other} cannot reach each other: until that is fixed, the cluster tolerates \
+                 no further failure"
             ));
         }
         // A machine whose server and node are both absent is named once.
@@ -99,7 +150,7 @@ impl Health {
             .collect();
         let verb = if missing.len() == 1 { "is" } else { "are" };
         Some(format!(
-            "{} {verb} down or catching up: until that is fixed, no other machine may be lost",
+            "{} {verb} down or catching up: until that is fixed, the cluster tolerates no further failure",
             missing.join(" and ")
         ))
     }
@@ -108,7 +159,7 @@ impl Health {
     pub fn full(&self) -> Option<String> {
         let status = self.status_of(self.serving_view()?.coordinator).filter(|it| it.is_full())?;
         Some(format!(
-            "the store is full, so writes are refused: it takes {} MiB, and the limit is {} MiB",
+            "the store is full, so writes are refused: it uses {} MiB, and the limit is {} MiB",
             status.live_bytes.div_ceil(1 << 20),
             status.state_bytes_max >> 20
         ))
@@ -118,13 +169,13 @@ impl Health {
     pub fn one_copy_risk(&self) -> Option<String> {
         let server = self.server().filter(|server| server.size > 1 && server.copies == 1)?;
         let when = match self.has_one_copy() {
-            true => "writes are on one disk only now",
+            true => "writes are currently stored on only one disk",
             false => {
-                "if all but one of the machines with data are away, writes are on one disk only"
+                "while only one machine with data is running, writes are stored on only one disk"
             }
         };
         let why = if server.size > 2 { " (one_copy is on)" } else { "" };
-        Some(format!("{when}, and are lost if that disk is{why}"))
+        Some(format!("{when}, and are lost if that disk fails{why}"))
     }
 
     /// Whether the view has a single member.
@@ -143,8 +194,8 @@ impl Health {
         let seats: Vec<_> = self.seats().iter().map(|seat| seat.address.as_str()).collect();
         (seats.len() > 1 && !alone.is_empty()).then(|| Warning {
             what: format!(
-                "{alone} has no other machine in --cluster, and founds a second cluster if it starts \
-                 with an empty disk while the others are away"
+                "{alone} lists no other machine in --cluster, so it would create a second cluster if \
+                 it started with an empty disk while the other machines are unreachable"
             ),
             remedy: format!("restart it with --cluster {}", seats.join(",")),
         })
@@ -159,14 +210,19 @@ impl Health {
         if !seatless.is_empty() {
             let any_running = seatless.iter().any(|at| server.applicants.iter().any(|it| it == at));
             let remedy = match any_running {
-                true => "give them seats with `quorate machine add`, or take them out of the list",
+                true => {
+                    "add them to the registry with `quorate machine add`, or remove them from --cluster"
+                }
                 false => {
-                    "take them out of the list at the next restart; if they are new, start them and \
-                     run `quorate machine add`"
+                    "remove them from --cluster at the next restart; if they are new machines, start \
+                     them and run `quorate machine add`"
                 }
             };
             return Some(Warning {
-                what: format!("--cluster names machines without a seat: {}", seatless.join(" ")),
+                what: format!(
+                    "--cluster lists machines that are not registry members: {}",
+                    seatless.join(" ")
+                ),
                 remedy: remedy.to_owned(),
             });
         }
@@ -175,8 +231,8 @@ impl Health {
         let seats = self.seats().len();
         let applicants = server.applicants.join(" ");
         (tolerates(seats + server.applicants.len()) > tolerates(seats)).then(|| Warning {
-            what: format!("machines run without a seat: {applicants}"),
-            remedy: format!("to survive more losses, run `quorate machine add {applicants}`"),
+            what: format!("these running machines are not registry members: {applicants}"),
+            remedy: format!("to tolerate more failures, run `quorate machine add {applicants}`"),
         })
     }
 

@@ -23,6 +23,7 @@ use quorate_protocol::command::CursorInfo;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::registry::ServerStatus;
+use quorate_protocol::units::counted;
 use quorate_protocol::view::View;
 use quorate_transport::boxed;
 
@@ -118,7 +119,7 @@ impl Health {
         }
         for node in view.iter().flat_map(|view| view.members.iter()) {
             if !found.nodes.iter().any(|report| report.node == Some(node)) {
-                let status = Err("no answering process knows its address".to_owned());
+                let status = Err("no reachable process knows this node's address".to_owned());
                 let node = Some(node);
                 let address = String::new();
                 found.nodes.push(NodeReport { node, address, status });
@@ -145,12 +146,13 @@ impl Health {
             return self.observers_outage();
         }
         if self.is_unknown() {
-            let why = "this client cannot reach the coordinator, and no process that answers knows whether it serves";
+            let why = "this client cannot reach the coordinator, and no reachable process knows \
+                whether the coordinator is active";
             return Some(why.to_owned());
         }
         let Some(view) = &self.view else {
             return Some(
-                self.lost_majority().unwrap_or_else(|| "it has no coordinator".to_owned()),
+                self.lost_majority().unwrap_or_else(|| "there is no coordinator".to_owned()),
             );
         };
         let View { coordinator, members, .. } = view;
@@ -165,15 +167,19 @@ impl Health {
         }
         let present = members.iter().filter(|node| self.counts(view, *node)).count();
         let needed = members.write_quorum();
-        (present < needed)
-            .then(|| format!("it needs {needed} nodes for a majority, and has {present}"))
+        (present < needed).then(|| {
+            format!(
+                "a quorum requires {needed}, but the coordinator can use only {present}",
+                needed = counted(needed, "node")
+            )
+        })
     }
 
     /// Says so if too few nodes or servers answer to replace a coordinator.
     fn lost_majority(&self) -> Option<String> {
         let gone = |present: usize, all: usize, what: &str| {
             let verb = if present == 1 { "answers" } else { "answer" };
-            format!("the majority is gone: {present} of {all} {what} {verb}")
+            format!("quorum is lost: only {present} of {all} {what} {verb}")
         };
         let nodes = self.found.nodes.iter().filter_map(|report| report.node);
         let all = nodes.clone().count();

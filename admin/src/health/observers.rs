@@ -100,9 +100,16 @@ impl Observer {
         let ObserverReport { problem, heard_ago, .. } = &self.report;
         Some(match self.state {
             ObserverState::Following => return None,
-            ObserverState::CatchingUp => "it has not caught up since it started".to_owned(),
-            ObserverState::Behind => problem.as_deref().unwrap_or("it cannot keep up").to_owned(),
-            ObserverState::Silent => format!("it has not reported for {} s", heard_ago.0 / 1_000),
+            ObserverState::CatchingUp => {
+                "the observer has not caught up since it started".to_owned()
+            }
+            ObserverState::Behind => problem
+                .as_deref()
+                .unwrap_or("the observer cannot keep up with the cluster")
+                .to_owned(),
+            ObserverState::Silent => {
+                format!("the observer has not reported for {} s", heard_ago.0 / 1_000)
+            }
         })
     }
 
@@ -150,7 +157,7 @@ impl Health {
                 (count, names) => format!("{count} observers ({names}, ...) are"),
             };
             let remedy =
-                "the cluster does not depend on observers; `quorate doctor` says what to do";
+                "the cluster does not depend on observers; run `quorate doctor` for suggested fixes";
             Some(Warning { what: format!("{who} {}", state.name()), remedy: remedy.to_owned() })
         })
     }

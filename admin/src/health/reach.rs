@@ -92,9 +92,10 @@ impl Health {
         if names.is_empty() {
             return self.may_see_a_minority().then(|| Warning {
                 what:
-                    "this client sees the cluster through one machine, which may itself be cut off"
+                    "this client reaches the cluster through a single machine, which may itself be \
+                     partitioned from the others"
                         .to_owned(),
-                remedy: "ask through another machine too".to_owned(),
+                remedy: "check the status through another machine too".to_owned(),
             });
         }
         Some(Warning {
@@ -114,11 +115,11 @@ impl Health {
         let coordinator = self.serving_view()?.coordinator;
         if self.is_out_of_reach(coordinator) {
             return Some(format!(
-                "the cluster serves, but this client cannot reach its coordinator, {coordinator}"
+                "the cluster is available, but this client cannot reach its coordinator, {coordinator}"
             ));
         }
         let what = self.reach_warning().filter(|_| self.may_lose() == 0)?.what;
-        Some(format!("the cluster serves, but {what}, so do not stop another machine"))
+        Some(format!("the cluster is available, but {what}, so do not stop another machine"))
     }
 
     /// Whether a node does not answer this client, and is not known to be down.

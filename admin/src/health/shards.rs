@@ -7,6 +7,7 @@ use quorate_protocol::command::Range;
 use quorate_protocol::ids::ShardId;
 use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::shard::ShardMap;
+use quorate_protocol::units::counted;
 use quorate_transport::boxed;
 use serde::Serialize;
 use serde_json::Value as Json;
@@ -85,10 +86,10 @@ impl ShardsHealth {
                     );
                 } else if let Some(why) = shard.outage() {
                     let lost = match shard.ranges.is_empty() {
-                        true => "it has no keys".to_owned(),
+                        true => "it owns no keys".to_owned(),
                         false => format!("its keys are unavailable: {keys}"),
                     };
-                    warn(format!("{id} does not serve ({why}); {lost}"), &see);
+                    warn(format!("{id} is unavailable ({why}); {lost}"), &see);
                 }
                 let health = &shard.health;
                 for why in
@@ -100,20 +101,33 @@ impl ShardsHealth {
             let Some(status) = &shard.status else { continue };
             if status.is_suspended {
                 warn(
-                    format!("{id} has lost data, and serves no key"),
-                    "see `quorate shard resume`",
+                    format!("{id} has lost data and is suspended, so its keys are unavailable"),
+                    "see `quorate shard resume --help` and docs/guides/shards.md",
                 );
             }
             for (home, count) in status.parts.iter().filter(|(home, _)| self.is_down(*home)) {
                 let what = format!(
-                    "{id} keeps keys locked for transactions that wait for {home}, which does not serve ({count} in all)"
+                    "{id} keeps keys locked for {count} waiting for {home}, which is unavailable",
+                    count = counted(count, "transaction")
                 );
-                warn(what, &format!("start {home}: only it knows whether they have committed"));
+                warn(
+                    what,
+                    &format!(
+                        "start {home}: it is the deciding shard, so only it knows whether the \
+                         transactions committed"
+                    ),
+                );
             }
             if let Some((range, to)) = shard.moving().filter(|(_, to)| self.is_down(*to)) {
-                let what =
-                    format!("the move of {range} from {id} waits for {to}, which does not serve");
-                warn(what, &format!("start {to}: keys that are on their way are unavailable"));
+                let what = format!(
+                    "the move of {range} from {id} is waiting for {to}, which is unavailable"
+                );
+                warn(
+                    what,
+                    &format!(
+                        "start {to}: the keys that are being moved are unavailable until then"
+                    ),
+                );
             }
         }
         all
@@ -232,9 +246,11 @@ impl ShardHealth {
     #[must_use]
     pub fn notes(&self) -> Vec<String> {
         let Some(status) = &self.status else { return Vec::new() };
-        let moving = self.moving().map(|(range, to)| format!("moves {range} to {to}"));
-        let parts = status.parts.iter().map(|(home, count)| format!("parts for {home}: {count}"));
-        let failure = status.failure.iter().map(|why| format!("its last move failed: {why}"));
+        let moving = self.moving().map(|(range, to)| format!("moving {range} to {to}"));
+        let parts = status.parts.iter().map(|(home, count)| {
+            format!("{count} waiting for {home}", count = counted(count, "transaction"))
+        });
+        let failure = status.failure.iter().map(|why| format!("the last move failed: {why}"));
         moving.into_iter().chain(parts).chain(failure).collect()
     }
 

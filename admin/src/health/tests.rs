@@ -151,7 +151,7 @@ fn it_does_not_serve_without_a_majority() {
         assert!(health.outage().is_none() || health.degraded().is_none());
         health.outage()
     };
-    let few = Some("it needs 2 nodes for a majority, and has 1".to_owned());
+    let few = Some("a quorum requires 2 nodes, but the coordinator can use only 1".to_owned());
     assert_eq!(outage(|_| {}), None);
     assert_eq!(outage(|all| all[0].suspects = vec![NodeId(3)]), None);
     assert_eq!(outage(|all| all[0].suspects = vec![NodeId(2), NodeId(3)]), few);
@@ -167,8 +167,8 @@ fn a_silent_coordinator_is_blamed_only_while_a_majority_answers() {
         Health::of(health(Some(view(3, 1)), None, nodes.collect()).found)
     };
     assert_eq!(with(&[2, 3]).outage().unwrap(), "the coordinator, n1, does not answer");
-    assert_eq!(with(&[3]).outage().unwrap(), "the majority is gone: 1 of 3 nodes answers");
-    assert!(!with(&[3]).tolerance().contains("may be lost"));
+    assert_eq!(with(&[3]).outage().unwrap(), "quorum is lost: only 1 of 3 nodes answers");
+    assert!(!with(&[3]).tolerance().contains("tolerates"));
 }
 
 #[test]
@@ -200,7 +200,7 @@ fn it_is_degraded_if_it_would_not_survive_another_loss() {
     let mut nodes = roles.map(|(id, role)| node(id, role, None, 9));
     nodes[1].status.as_mut().unwrap().suspects = vec![NodeId(3)];
     let cut = health(Some(view(3, 1)), None, nodes.to_vec());
-    assert!(cut.degraded().unwrap().contains("n2 and n3 do not reach each other"));
+    assert!(cut.degraded().unwrap().contains("n2 and n3 cannot reach each other"));
 
     // Right after `rebuild`, there is one member, and the others copy its data.
     let alone = View { members: [NodeId(1)].into_iter().collect(), ..view(3, 1) };
@@ -304,7 +304,7 @@ fn from_outside_a_silent_node_is_judged_by_what_the_cluster_hears() {
         (
             &[2],
             |it| suspect(it, &[1, 3]),
-            "the majority is gone: 1 of 3 nodes answers; down answers down; 0",
+            "quorum is lost: only 1 of 3 nodes answers; down answers down; 0",
         ),
         (
             &[2],
@@ -330,6 +330,41 @@ fn from_outside_a_silent_node_is_judged_by_what_the_cluster_hears() {
         let mut found = from_outside(answering);
         change(&mut found);
         assert_eq!(judged(found), wanted, "row {row}");
+    }
+}
+
+#[test]
+fn the_tolerance_distinguishes_servers_from_nodes() {
+    // The three nodes are on the hosts m1, m2 and m3. The servers are on the given hosts.
+    let tolerance = |hosts: &[&str]| {
+        let mut found = ClusterStatus { is_outside: false, ..from_outside(&[1, 2, 3]) };
+        let seat = |host| SeatStatus { address: format!("{host}:4747"), heard: true, votes: true };
+        server_of(&mut found).servers = hosts.iter().map(seat).collect();
+        let health = Health::of(found);
+        (health.may_lose(), health.tolerance())
+    };
+    let table: [(&[&str], usize, &str); 5] = [
+        (&["m1", "m2", "m3"], 1, "3 machines; tolerates 1 failure"),
+        (&["m1", "m2", "w"], 1, "3 machines with data and 1 witness; tolerates 1 failure"),
+        (
+            &["m1"],
+            0,
+            "3 machines; tolerates 1 failure, but only of machines that do not vote in the registry",
+        ),
+        (
+            &["s"],
+            0,
+            "3 nodes and 1 server; tolerates 1 node failure; if the server fails, reads and writes \
+             continue, but no new coordinator can be elected",
+        ),
+        (
+            &["s1", "s2", "s3"],
+            1,
+            "3 nodes and 3 servers; tolerates 1 node failure and 1 server failure",
+        ),
+    ];
+    for (hosts, may_lose, text) in table {
+        assert_eq!(tolerance(hosts), (may_lose, text.to_owned()));
     }
 }
 

@@ -22,6 +22,7 @@ use quorate_client::{Error, Key, LeaseId, Revision};
 use quorate_protocol::jump;
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::time::Timestamp;
+use quorate_protocol::units::counted;
 use quorate_transport::boxed;
 
 use crate::backup::{BackupSetup, Ttls, left_out};
@@ -53,8 +54,8 @@ pub async fn jump_past(
     let old = old.max(own.result.revision);
     let revision = jump::by_clock(old, Timestamp(now_ms())).unwrap_or_else(|| {
         progress.message(&format!(
-            "warning: the clock of this machine is wrong, or revision {old} is ahead of it; a second \
-             recovery from the same data may repeat revisions"
+            "warning: this machine's clock is wrong, or revision {old} is ahead of it; a second \
+             recovery from the same data may reuse revision numbers"
         ));
         Revision(old.0.saturating_add(jump::REVISION_GAP))
     });
@@ -115,11 +116,11 @@ impl Restore<'_> {
                 if is_new_cluster && !self.is_dry_run {
                     self.skip_past_backup(reader.as_of().highest()).await?;
                 }
-                let done = format!("as of {} are restored", reader.as_of());
+                let done = ("restored", format!(" as of {}", reader.as_of()));
                 (done, reader.ttls().clone(), reader.into_setup())
             }
             RestoreSource::Plain(_, expiring) => {
-                (format!("are imported{}", left_out(expiring)), Ttls::new(), BackupSetup::default())
+                (("imported", left_out(expiring)), Ttls::new(), BackupSetup::default())
             }
         };
         let has_setup = !found.settings.is_empty() || !found.access.is_empty();
@@ -137,40 +138,49 @@ impl Restore<'_> {
         }
         let mut counts = Counts::default();
         let write = async |puts, done| {
-            let hint = format!("{done} keys are written; go on with {resume} --skip {done}");
+            let hint = format!(
+                "processed {}; to resume, run the command again with {resume} --skip {done}",
+                counted(done, "key")
+            );
             self.restore_batch((puts, &ttls), limits_hold, &hint, &mut counts).await
         };
         RestoreSource::new(opened, file)?
             .write_batches(file, self.skip, all, self.progress, write)
             .await?;
-        self.report(&counts, &done);
+        self.report(&counts, done);
         match setup {
             Some(setup) => setup.finish().await.map_err(|error| {
                 error.hint(format!(
-                    "the keys are restored; for the rest, run it again with {resume} --skip {all}"
+                    "the keys were restored; to restore the users and settings, run the command again \
+                     with {resume} --skip {all}"
                 ))
             })?,
             None if wants_setup => {
-                self.progress.message("it would also restore users and settings");
+                self.progress.message("would also restore users and settings");
             }
             None if has_setup => {
                 self.progress
-                    .message("its users and settings are left out; --all restores those too");
+                    .message(
+                    "users and settings were not restored; add --all to restore them too",
+                );
             }
             None => {}
         }
         Ok(())
     }
 
-    fn report(&self, Counts { written, kept, changed }: &Counts, done: &str) {
+    fn report(&self, Counts { written, kept, changed }: &Counts, (verb, details): (&str, String)) {
         self.progress.message(&match self.is_dry_run {
             true => format!(
-                "would write {written} keys, of which {changed} have another value now; nothing was changed"
+                "would write {written}, overwriting {changed}; nothing was changed",
+                written = counted(written, "key"),
+                changed = counted(changed, "different value")
             ),
-            false => format!("{written} keys {done}"),
+            false => format!("{verb} {written}{details}", written = counted(written, "key")),
         });
         if *kept > 0 {
-            self.progress.message(&format!("{kept} keys exist, and stay as they are"));
+            self.progress
+                .message(&format!("kept {kept} unchanged", kept = counted(kept, "existing key")));
         }
     }
 
@@ -253,8 +263,9 @@ impl Restore<'_> {
         if self.existing == Existing::Refuse && !self.is_empty(range).await? {
             let place = if *range == Range::all() { "" } else { " in that range" };
             return Err(AdminError::refused(format!(
-                "this cluster has keys already{place}, so nothing was written\nadd --merge to overwrite those of \
-                 the same name, or --missing-only to keep them; or use an empty store"
+                "this cluster already has keys{place}, so nothing was written\nadd --merge to \
+                 overwrite keys with the same name, add --missing-only to keep them, or use an empty \
+                 cluster"
             )));
         }
         Ok(())
@@ -263,7 +274,8 @@ impl Restore<'_> {
     async fn skip_past_backup(&self, old: Revision) -> Result<(), Error> {
         match self.skip_past(old).await {
             Err(Error::Refused(Refused::Denied(_))) => self.progress.message(
-                "warning: revisions will be lower than in the backup; only root may raise them",
+                "warning: revisions will be lower than in the backup, because only root can raise the \
+                 revision",
             ),
             outcome => outcome?,
         }
@@ -304,7 +316,7 @@ impl Restore<'_> {
         match committed.result.succeeded {
             true => Ok(()),
             false if has_conditions => Err(AdminError::refused(
-                "a missing key has been written meanwhile, or the lock is lost",
+                "another client created one of the missing keys during the restore, or the lock was lost",
             )
             .hint(resume)),
             false => Err(ErrorKind::LockLost.into()),

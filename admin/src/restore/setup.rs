@@ -80,17 +80,18 @@ impl<'a> Setup<'a> {
             users::change_access(self.client, changes, self.timeout, self.progress).await?;
         }
         if has_users {
-            let switch = if has_switch { "; every client must log in now" } else { "" };
-            self.progress.message(&format!("users and roles are restored{switch}"));
+            let switch = if has_switch { "; every client must now log in" } else { "" };
+            self.progress.message(&format!("restored users and roles{switch}"));
         }
-        settings
-            .map_err(|error| error.hint("not all settings and revoked certificates are restored"))
+        settings.map_err(|error| {
+            error.hint("some settings or certificate revocations were not restored")
+        })
     }
 
     async fn write_settings(&self) -> Result<(), AdminError> {
         if self.wanted.settings.is_empty() {
             self.progress.message(
-                "the backup has no settings, and no revoked certificates of machines or of root",
+                "the backup contains no settings, and no certificate revocations for machines or root",
             );
             return Ok(());
         }

@@ -8,6 +8,7 @@ use std::path::Path;
 
 use quorate_client::Value;
 use quorate_client::router::command::Put;
+use quorate_protocol::units::counted;
 use serde_json::Value as Json;
 
 use super::{BATCH_BYTES, BATCH_KEYS};
@@ -53,7 +54,11 @@ impl RestoreSource {
         while done < all {
             let (puts, count) = self.next_batch(file)?;
             if count == 0 {
-                let why = format!("{} became shorter; {done} keys are written", file.display());
+                let why = format!(
+                    "{} was truncated during the restore, after {done}",
+                    file.display(),
+                    done = counted(done, "key")
+                );
                 return Err(AdminError::refused(why).into());
             }
             write(puts, done).await?;
@@ -95,16 +100,17 @@ impl RestoreSource {
             let mut names = fields.as_object().into_iter().flat_map(|it| it.keys());
             if let Some(name) = names.find(|name| !ITEM_FIELDS.contains(&name.as_str())) {
                 return Err(AdminError::invalid(format!(
-                    "line {} of {} has the field \"{name}\", which an import would ignore; keep only \
-                     the key and the value, as `jq -c '{{key, value}}'` does",
+                    "line {} of {} has the field \"{name}\", which the import would ignore; keep only \
+                     the key and the value, for example with `jq -c '{{key, value}}'`",
                     at + 1,
                     file.display()
                 )));
             }
             let put = put_from_json(&fields).ok_or_else(|| {
                 AdminError::invalid(format!(
-                    "line {} of {} is not like {{\"key\":\"lamp\",\"value\":\"on\"}}; put numbers in \
-                     quotes too, and each key on one line, as `jq -c` does",
+                    "line {} of {} does not have the form {{\"key\":\"lamp\",\"value\":\"on\"}}; \
+                     values must be strings, including numbers, and each key must be on one line, as \
+                     `jq -c` prints it",
                     at + 1,
                     file.display()
                 ))

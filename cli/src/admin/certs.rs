@@ -13,6 +13,7 @@ use quorate_client::router::{ReadOptions, Router};
 use quorate_protocol::access::{AccessChange, Name, Serial};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::time::Timestamp;
+use quorate_protocol::units::counted;
 use quorate_transport::tls::{CERTIFICATE, read_certificate};
 
 use crate::args::{Issue, Renew, Revoke};
@@ -20,8 +21,9 @@ use crate::args::{Issue, Renew, Revoke};
 pub(crate) fn init(directory: &Path) -> Result<Code, Failure> {
     certificates::init(directory)?;
     print_message(&format!(
-        "{} is the authority of a cluster. Anyone with its {AUTHORITY_KEY} can act as any machine: keep \
-         it off the machines. Next: `quorate certs issue`, with the address or host name of each machine",
+        "created a certificate authority in {}. Anyone who has its {AUTHORITY_KEY} can impersonate any \
+         machine, so do not copy that file to the cluster's machines. Next, run `quorate certs issue` \
+         with the host name or address of each machine",
         directory.display()
     ));
     Ok(Code::Done)
@@ -38,7 +40,7 @@ pub(crate) fn issue(args: &Issue) -> Result<Code, Failure> {
             certificates::issue(&args.authority.authority, name, &args.also, holder, args.days)?;
         let directory = directory.display();
         print_message(&format!(
-            "{directory} is for {owner}: use it with --tls. Its serial is {serial}"
+            "issued {directory} for {owner}; use it with --tls. Its serial is {serial}"
         ));
     }
     Ok(Code::Done)
@@ -47,7 +49,11 @@ pub(crate) fn issue(args: &Issue) -> Result<Code, Failure> {
 pub(crate) fn renew(args: &Renew) -> Result<Code, Failure> {
     for directory in &args.directories {
         certificates::renew(&args.authority.authority, directory, args.days)?;
-        print_message(&format!("{} is valid for {} days", directory.display(), args.days));
+        print_message(&format!(
+            "renewed {}; it is valid for {}",
+            directory.display(),
+            counted(args.days, "day")
+        ));
     }
     Ok(Code::Done)
 }
@@ -57,10 +63,13 @@ pub(crate) async fn revoke(args: &Revoke) -> Result<Code, Failure> {
     let timeout = args.operator.timeout;
     let target = ClusterTarget::with_login(&args.operator.connect)?;
     let Some(tls) = &target.credentials.tls else {
-        return Err(Failure::usage("give the certificate of root or of a machine with --tls DIR"));
+        return Err(Failure::usage(
+            "revoking a certificate requires TLS; pass the certificate of root or of a machine with \
+             --tls DIR",
+        ));
     };
-    let own = "that would revoke the certificate that this command uses; issue another one with \
-               `quorate certs issue`, and give that with --tls";
+    let own = "cannot revoke the certificate that this command is using; issue another one with \
+        `quorate certs issue`, and pass it with --tls";
     if let Some(user) = &args.all_of {
         if !user.is_root() && tls.owner().name() == Some(user) {
             return Err(Failure::usage(own));
@@ -69,9 +78,7 @@ pub(crate) async fn revoke(args: &Revoke) -> Result<Code, Failure> {
         warn_if_unknown(&client, user, timeout).await?;
         let change = AccessChange::RevokeAll { user: user.clone(), now: Timestamp(now_ms()) };
         change_access(&client, vec![change], timeout, &Terminal).await?;
-        print_message(&format!(
-            "all certificates that were issued for user {user} so far are revoked"
-        ));
+        print_message(&format!("all certificates issued to user {user} so far are revoked"));
         return Ok(Code::Done);
     }
     let (user, serial) = to_revoke(args)?;
@@ -84,7 +91,8 @@ pub(crate) async fn revoke(args: &Revoke) -> Result<Code, Failure> {
             warn_if_unknown(&client, &user, timeout).await?;
             if args.of.is_some() {
                 print_message(&format!(
-                    "a serial does not name its user: this has no effect unless it is that of {user}"
+                    "note: Quorate cannot tell the owner from a serial number, so this has no effect \
+                     unless the certificate belongs to {user}"
                 ));
             }
             change_access(&client, vec![AccessChange::Revoke { user, serial }], timeout, &Terminal)
@@ -92,14 +100,14 @@ pub(crate) async fn revoke(args: &Revoke) -> Result<Code, Failure> {
         }
         None => revoke_at_servers(&client, serial, timeout, &Terminal).await?,
     }
-    print_message(&format!("certificate {serial} is revoked, with all its renewals"));
+    print_message(&format!("certificate {serial} is revoked, including all its renewals"));
     Ok(Code::Done)
 }
 
 /// A certificate may be revoked before its user is added. More often the name is misspelt.
 async fn warn_if_unknown(client: &Router, user: &Name, timeout: Duration) -> Result<(), Failure> {
     if Access::new(client).user(user, ReadOptions::default().timeout(timeout)).await?.is_none() {
-        print_message(&format!("warning: there is no user {user}; see `quorate user list`"));
+        print_message(&format!("warning: user {user} does not exist; see `quorate user list`"));
     }
     Ok(())
 }
@@ -110,16 +118,16 @@ fn to_revoke(args: &Revoke) -> Result<(Option<Name>, Serial), Failure> {
     if let Some(serial) = given.to_str().and_then(|text| text.parse().ok()) {
         if args.of.is_none() {
             print_message(
-                "this takes it for the certificate of a machine, an observer or root; if it is another user's, \
-                 run it again with --of USER",
+                "note: assuming that this serial number belongs to a machine, an observer or root; if \
+                 it belongs to another user, run the command again with --of USER",
             );
         }
         return Ok((args.of.clone(), serial));
     }
     if !given.exists() {
         return Err(Failure::usage(format!(
-            "{} does not exist; name the directory of a certificate, its {CERTIFICATE}, or its serial of \
-             32 hexadecimal digits",
+            "{} does not exist; specify a certificate's directory, its {CERTIFICATE} file, or its \
+             serial number (32 hexadecimal digits)",
             given.display()
         )));
     }

@@ -12,6 +12,7 @@ use quorate_protocol::metrics::{Metrics, now_ms};
 use quorate_protocol::rpc::kv::{NodeStatus, Refused, Role};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::shard::Site;
+use quorate_protocol::units::counted;
 
 use super::machine_table::WARN_DAYS;
 use super::{observers, upgrade, zones};
@@ -26,8 +27,8 @@ const CLOCK_MS_MAX: u64 = 1_000;
 /// How much of the disk should be free when the log has its maximum size.
 const DISK_FREE_MIN: u64 = 1 << 30;
 
-const MAKE_ROOM: &str =
-    "delete what is not needed, or raise state_bytes_max if every machine has the memory";
+const MAKE_ROOM: &str = "delete keys that you no longer need, or raise state_bytes_max if every \
+    machine has enough memory; see docs/runbooks/store-full.md";
 
 /// The result of one check. A problem has a remedy.
 struct Finding {
@@ -74,8 +75,8 @@ pub(crate) async fn examine(
         }
     }
     let summary = match troubles {
-        0 => "all is well".to_owned(),
-        _ => format!("{troubles} of {} findings need attention", findings.len()),
+        0 => "no problems found".to_owned(),
+        _ => format!("problems found in {troubles} of {}", counted(findings.len(), "check")),
     };
     let code = match health.outage() {
         Some(_) => Code::Unavailable,
@@ -103,7 +104,7 @@ async fn check_machines(
         let waits = health.server().and_then(|server| server.waiting_for.as_deref());
         let waits = waits.map(|what| format!("the cluster is waiting for {what}"));
         let remedy = waits.unwrap_or_else(|| "start the machines that do not answer".to_owned());
-        findings.push(bad(format!("the cluster does not serve: {why}"), &remedy));
+        findings.push(bad(format!("the cluster is unavailable: {why}"), &remedy));
     }
     findings.extend(cluster_findings(health));
     findings.extend(zone_findings(client, health, timeout).await?);
@@ -114,7 +115,7 @@ async fn check_machines(
             "start a majority of the machines"
         };
         findings.push(bad(
-            format!("the settings cannot be read: {why}"),
+            format!("cannot read the settings: {why}"),
             &format!("{remedy}; until then, the checks assume the default settings"),
         ));
         Settings::default()
@@ -142,10 +143,11 @@ async fn check_machines(
     }
     findings.extend(match versions.len() {
         0 | 1 if health.is_of_observers() => None,
-        0 | 1 => Some(good("all nodes that answer run the same version".to_owned())),
+        0 | 1 => Some(good("all reachable nodes run the same version".to_owned())),
         _ => Some(bad(
             format!("nodes run different versions: {}", versions.join(", ")),
-            "upgrade the others: a release works only with the one before it and the one after it",
+            "upgrade the older nodes, because a release is compatible only with the previous and the \
+             next release; see docs/guides/upgrades.md",
         )),
     });
     findings.extend(observer_findings(health));
@@ -161,7 +163,7 @@ async fn check_shards(
     timeout: Duration,
 ) -> Result<Vec<Finding>, Failure> {
     if let Err(why) = &shards.all {
-        let what = format!("the other shards are unknown: {why}");
+        let what = format!("cannot check the other shards: {why}");
         let is_refused = matches!(why, Error::Refused(_));
         return Ok(vec![bad(
             what,
@@ -191,7 +193,8 @@ async fn check_shards(
     }
     let warnings = shards.warnings();
     if warnings.is_empty() && shards.iter().all(|it| it.outage().is_none()) {
-        findings.push(good(format!("all {} shards serve", shards.iter().count())));
+        findings
+            .push(good(format!("all shards are available ({} in total)", shards.iter().count())));
     }
     // The checks of a shard's machines may have found the same.
     for Warning { what, remedy } in warnings {
@@ -210,10 +213,11 @@ fn name_shard(shard: ShardId, findings: Vec<Finding>) -> Vec<Finding> {
 /// Whether each observer follows the cluster, and will after an upgrade.
 fn observer_findings(health: &Health) -> Vec<Finding> {
     let each = health.observers.iter().map(|it| match it.trouble() {
-        None => good(format!("the observer {} follows the cluster", it.name())),
-        Some(why) => {
-            bad(format!("the observer {} does not follow: {why}", it.name()), observers::remedy(it))
-        }
+        None => good(format!("the observer {} is following the cluster", it.name())),
+        Some(why) => bad(
+            format!("the observer {} is not following the cluster: {why}", it.name()),
+            observers::remedy(it),
+        ),
     });
     let outdated = observers::outdated(health, upgrade::newest_known(health).unwrap_or(0));
     each.chain(outdated.map(|what| bad(what, observers::UPGRADE))).collect()
@@ -223,10 +227,11 @@ fn observer_findings(health: &Health) -> Vec<Finding> {
 async fn observer_routes(client: &Router, health: &Health, timeout: Duration) -> Vec<Finding> {
     let mut findings = vec![match &health.found.server {
         Err(NoServer::Unreachable(ConnectError::Unavailable { why })) => {
-            bad(format!("only observers answer: {why}"), "start the others, or check the network")
+            bad(format!("only observers answer: {why}"), "start the cluster's machines, or check the network")
         }
         _ => good(
-            "only observers were asked; to check the machines, give one in --server".to_owned(),
+            "only observers were checked; to check the cluster's machines, specify one of them with \
+             --server".to_owned(),
         ),
     }];
     for observer in health.observers.iter().filter(|it| it.trouble().is_none()) {
@@ -234,12 +239,13 @@ async fn observer_routes(client: &Router, health: &Health, timeout: Duration) ->
         let id = observer.report.observer;
         findings.extend(
             match Access::new(&client).check_login(ReadOptions::default().timeout(timeout)).await {
-                Ok(()) => Some(good(format!("{id}: reaches the coordinator"))),
+                Ok(()) => Some(good(format!("{id}: can reach the coordinator"))),
                 // That needs a login.
                 Err(Error::Refused(_)) => None,
                 Err(why) => Some(bad(
-                    format!("{id}: cannot pass on writes or confirm reads: {why}"),
-                    "let it reach the port of every node, since any of them may coordinate",
+                    format!("{id}: cannot forward writes or confirm reads: {why}"),
+                    "allow the observer to connect to the port of every node, because any node can \
+                     become the coordinator",
                 )),
             },
         );
@@ -250,15 +256,17 @@ async fn observer_routes(client: &Router, health: &Health, timeout: Duration) ->
 /// Whether others can listen in, or do what they should not.
 fn security(target: &ClusterTarget, health: &Health) -> Option<Finding> {
     if target.credentials.tls.is_none() {
-        let remedy = "make certificates with `quorate certs`, and use them with --tls";
+        let remedy = "create certificates with `quorate certs`, and pass them with --tls; see \
+            docs/guides/tls-and-access-control.md";
         return (!is_local(target, health))
             .then(|| bad("connections are not encrypted".to_owned(), remedy));
     }
     Some(match health.newest_state().filter(|_| health.outage().is_none())?.access_is_on {
         true => good("access control is on".to_owned()),
         false => bad(
-            "access control is off: every client with a certificate may do everything".to_owned(),
-            "turn it on with `quorate user add root`, or with `quorate auth enable` if there is a root",
+            "access control is off: every client with a certificate has full access".to_owned(),
+            "enable it with `quorate user add root`, or with `quorate auth enable` if the user root \
+             already exists",
         ),
     })
 }
@@ -270,21 +278,27 @@ fn silence(health: &Health, report: &NodeReport, name: &str, why: &str) -> Findi
     let has_leader = health.server().is_some_and(|server| !server.is_leaderless());
     let Some(node) = report.node else {
         let is_foreign = has_leader && !health.may_lack_route();
-        let remedy = "it is not part of this cluster: remove it from --server";
-        return bad(what, if is_foreign { remedy } else { "start it, or check the network" });
+        let remedy = "this address is not part of the cluster; remove it from --server";
+        return bad(
+            what,
+            if is_foreign { remedy } else { "start the machine, or check the network" },
+        );
     };
     match health.reach(node) {
         Reach::Unreachable => bad(
-            format!("{name} is unreachable from here, but the cluster hears it: {why}"),
+            format!(
+                "{name} is unreachable from this client, but the cluster is in contact with it: {why}"
+            ),
             CHECK_NETWORK,
         ),
         Reach::Answers | Reach::Unknown => bad(what, CHECK_NETWORK),
         Reach::Down if has_leader && health.is_heard(node) == Some(false) => bad(
             what,
-            "start it (on one machine with `quorate up restart`); if it is gone for good, use `quorate \
-             machine replace` or `quorate machine remove`",
+            "start the machine (in a local cluster, with `quorate up restart`); if it is permanently \
+             lost, use `quorate machine replace` or `quorate machine remove`; see \
+             docs/runbooks/machine-down.md",
         ),
-        Reach::Down => bad(what, "start it, or check the network"),
+        Reach::Down => bad(what, "start the machine, or check the network"),
     }
 }
 
@@ -324,29 +338,44 @@ fn has_reported(metrics: &Metrics) -> bool {
 fn servers(health: &Health) -> Finding {
     let start = "start a majority of the machines, or check the network";
     match &health.found.server {
-        Err(why @ NoServer::OnlyNodes) => bad(why.to_string(), "name the servers in --server"),
+        Err(why @ NoServer::OnlyNodes) => {
+            bad(why.to_string(), "specify the addresses of the servers with --server")
+        }
         Err(NoServer::Unreachable(ConnectError::Unavailable { why })) => {
             bad(format!("no server answers: {why}"), start)
         }
         Err(why) => bad(format!("no server answers: {why}"), start),
         Ok((_, server)) if server.is_leaderless() => {
             let waiting = server.waiting_for.as_deref().unwrap_or_default();
-            let what = format!("none of the servers leads; they are waiting for {waiting}");
+            let what = format!("the registry has no leader; the servers are waiting for {waiting}");
             // Silence does not prove a loss: the others may be cut off, or have expired certificates.
-            bad(what, &format!("{start}; for machines that are lost, see docs/runbooks/index.md"))
+            bad(
+                what,
+                &format!(
+                    "{start}; if machines are permanently lost, see docs/runbooks/quorum-lost.md"
+                ),
+            )
         }
         Ok((_, server)) => {
             let silent: Vec<_> = server.servers.iter().filter(|seat| !seat.votes).collect();
             if silent.is_empty() {
-                return good(format!("all {} servers answer", server.servers.len().max(1)));
+                return good(format!(
+                    "all servers answer ({} in total)",
+                    server.servers.len().max(1)
+                ));
             }
             let remedy = match silent.iter().any(|seat| seat.heard) {
-                true => "start them, check the network, or wait until they vote",
-                false => "start them, or replace them with `quorate machine replace`",
+                true => {
+                    "start those servers, check the network, or wait until they have caught up and vote"
+                }
+                false => "start those servers, or replace them with `quorate machine replace`",
             };
             let silent: Vec<_> = silent.iter().map(|seat| seat.address.as_str()).collect();
             bad(
-                format!("servers do not answer, or have no vote yet: {}", silent.join(", ")),
+                format!(
+                    "these servers do not answer, or do not vote in the registry yet: {}",
+                    silent.join(", ")
+                ),
                 remedy,
             )
         }
@@ -358,14 +387,15 @@ fn cluster_findings(health: &Health) -> Vec<Finding> {
     let mut findings = Vec::new();
     if health.outage().is_none() && health.server().is_some() {
         findings.push(match health.degraded() {
-            Some(why) => {
-                bad(why, "start what is missing, check the network, or wait until it has caught up")
-            }
-            None => good(format!("the cluster has {}", health.tolerance())),
+            Some(why) => bad(
+                why,
+                "start the machines that are down, check the network, or wait until they have caught up",
+            ),
+            None => good(format!("cluster size: {}", health.tolerance())),
         });
     }
     findings.extend(health.one_copy_risk().map(|risk| match health.has_one_copy() {
-        true => bad(risk, "start another machine with data"),
+        true => bad(risk, "start another machine that stores data"),
         false => good(risk),
     }));
     findings.extend(health.list_warnings().map(|it| bad(it.what, &it.remedy)));
@@ -399,10 +429,11 @@ async fn zone_findings(
     let unknown = zones::unknown(&server);
     if !unknown.is_empty() {
         let what = format!("the zone of {} is unknown", unknown.join(" and "));
-        findings.push(bad(what, "run every machine with --zone, and name them all in --server"));
+        findings
+            .push(bad(what, "start every machine with --zone, and list all machines in --server"));
     }
     if findings.is_empty() && server.servers.len() >= 3 {
-        findings.push(good("a majority of the seats is left if one zone fails".to_owned()));
+        findings.push(good("the registry keeps its majority if any one zone fails".to_owned()));
     }
     Ok(findings)
 }
@@ -417,14 +448,14 @@ fn node_findings(
     let mut findings = Vec::new();
     if let Some(days) = status.certificate_days().filter(|days| *days < WARN_DAYS) {
         findings.push(bad(
-            format!("{name}: its certificate expires in {days} days"),
+            format!("{name}: the TLS certificate expires in {days}", days = counted(days, "day")),
             "run `quorate certs renew`, and copy the new files to the machine",
         ));
     }
     if !has_reported(metrics) {
         findings.push(bad(
-            format!("{name}: sends no measurements"),
-            "wait until it has joined; if it has, log in with --user root",
+            format!("{name}: reports no metrics"),
+            "wait until the node has joined the cluster; if it already has, log in with --user root",
         ));
         return findings;
     }
@@ -432,42 +463,43 @@ fn node_findings(
     let suspect_ms = settings.suspect_after_ms.0;
     let disk = match sync_ms {
         Some(ms) if ms * 4 > suspect_ms => bad(
-            format!("{name}: 1 of 100 writes to its disk takes {ms} ms or more"),
-            "use a faster disk; or raise suspect_after and activation_timeout with `quorate \
-             settings set`, so that a slow disk is not mistaken for a dead machine",
+            format!("{name}: the disk is slow: p99 write latency is {ms} ms"),
+            "use a faster disk, or raise suspect_after and activation_timeout with `quorate settings \
+             set`, so that a slow disk is not mistaken for a failed machine; see \
+             docs/runbooks/disk-problems.md",
         ),
-        Some(ms) => good(format!("{name}: 99 of 100 writes to its disk take at most {ms} ms")),
-        None => good(format!("{name}: has written nothing since it started")),
+        Some(ms) => good(format!("{name}: p99 disk write latency is {ms} ms")),
+        None => good(format!("{name}: no disk writes since it started")),
     };
     // An observer has no log.
     let has_log = status.role != Role::Observer;
     findings.extend(has_log.then_some(disk));
     if clock_ms > CLOCK_MS_MAX {
         findings.push(bad(
-            format!("{name}: its clock differs from this one by {} s", clock_ms / 1_000),
-            "run a time service such as chrony on every machine",
+            format!("{name}: clock skew of {} s compared with this client", clock_ms / 1_000),
+            "synchronize the clocks of all machines with an NTP service such as chrony",
         ));
     }
     let log_bytes_max = if has_log { settings.log_bytes_max } else { 0 };
     let wanted = log_bytes_max.saturating_sub(status.log_bytes) + DISK_FREE_MIN;
     if metrics.disk_free_bytes < wanted {
         findings.push(bad(
-            format!("{name}: its disk has {} MiB free", metrics.disk_free_bytes >> 20),
-            "make room: the log may grow up to log_bytes_max, and each checkpoint is as large as \
-             the state",
+            format!("{name}: low disk space: {} MiB free", metrics.disk_free_bytes >> 20),
+            "free some disk space: the log can grow to log_bytes_max, and each checkpoint is as large \
+             as the stored data; see docs/runbooks/disk-problems.md",
         ));
     }
     let state_max = metrics.state_bytes_max.min(status.state_bytes_max);
     if status.live_bytes.saturating_mul(10) > state_max.saturating_mul(8) {
         let bytes = status.live_bytes >> 20;
         let max = state_max >> 20;
-        let what = format!("{name}: the state takes {bytes} MiB, and may take {max} MiB");
+        let what = format!("{name}: the stored data uses {bytes} MiB of the {max} MiB limit");
         findings.push(bad(what, MAKE_ROOM));
     }
     if has_log && (status.lost_data || status.needs_copy) {
         findings.push(bad(
-            format!("{name}: lost data, and is catching up"),
-            "wait; if it lasts, look at its log",
+            format!("{name}: lost data, and is catching up from the other nodes"),
+            "wait for the node to catch up; if this persists, check its log",
         ));
     }
     findings
@@ -491,7 +523,7 @@ mod tests {
         let settings = Settings::default();
         let findings = node_findings("n2", &status, &Metrics::default(), u64::MAX, &settings);
         let found: Vec<_> = findings.iter().map(|finding| finding.what.as_str()).collect();
-        assert_eq!(found, ["n2: sends no measurements"]);
+        assert_eq!(found, ["n2: reports no metrics"]);
     }
 
     #[test]

@@ -31,11 +31,12 @@ pub(crate) async fn machine(command: MachineCommand, args: &OperatorArgs) -> Res
         }
     }
     let health = registry.health().await;
-    print_message(&format!("the cluster has {}", health.tolerance()));
+    print_message(&format!("cluster size: {}", health.tolerance()));
     if let Some(server) = health.server() {
         let servers: Vec<_> = server.servers.iter().map(|seat| seat.address.as_str()).collect();
         print_message(&format!(
-            "the seats are {}; update --cluster of each machine for its next start, and --server of the clients",
+            "the registry members are now {}; update --cluster on each machine before its next start, \
+             and --server on the clients",
             servers.join(",")
         ));
     }

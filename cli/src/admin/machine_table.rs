@@ -8,6 +8,7 @@ use quorate_admin::health::{Health, Reach};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::registry::SeatStatus;
+use quorate_protocol::units::counted;
 use quorate_protocol::view::node_beside;
 
 use quorate_cli_common::output::table;
@@ -65,7 +66,7 @@ pub(super) fn rows(health: &Health) -> Vec<Row> {
     }
     for report in unknown {
         if !has_row(&rows, &report.address) {
-            let notes = vec!["given in --server, but does not answer".to_owned()];
+            let notes = vec!["listed in --server, but does not answer".to_owned()];
             rows.push(Row { notes, ..Row::bare(&report.address, "unknown", None) });
         }
     }
@@ -107,7 +108,7 @@ fn node_row(health: &Health, report: &NodeReport) -> Row {
         return Row { state, notes, ..row };
     };
     if seats(health).iter().any(|seat| seat.address == row.address && !seat.votes) {
-        notes.push("its server does not vote yet".to_owned());
+        notes.push("does not vote in the registry yet".to_owned());
     }
     notes.extend(node_notes(health, status));
     let (state, role) = state_and_role(health, report.node, status);
@@ -168,13 +169,16 @@ fn registry_notes(health: &Health, report: &NodeReport) -> Vec<String> {
 fn node_notes(health: &Health, status: &NodeStatus) -> Vec<String> {
     let mut notes = Vec::new();
     if let Some(days) = status.certificate_days().filter(|days| *days < WARN_DAYS) {
-        notes.push(format!("certificate expires in {days} days: `quorate certs renew`"));
+        notes.push(format!(
+            "certificate expires in {days}; run `quorate certs renew`",
+            days = counted(days, "day")
+        ));
     }
     if status.lost_data {
         notes.push("lost acknowledged data".to_owned());
     }
     if status.needs_copy && status.node.is_some() {
-        notes.push("copying the data".to_owned());
+        notes.push("receiving a snapshot".to_owned());
     }
     // Only broken links: a machine that is down has its own line.
     let running = health.found.nodes.iter().filter(|it| it.status.is_ok()).filter_map(|it| it.node);
@@ -244,7 +248,7 @@ mod tests {
             "n3 c:4747 down - -",
             "n5 d:4747 catching up - 1.2.3 replaces n4",
             "- w:4747 up witness -",
-            "- old:4747 unknown - - given in --server, but does not answer",
+            "- old:4747 unknown - - listed in --server, but does not answer",
         ];
         assert_eq!(lines(&["a", "b", "d", "w"], nodes, &["c:4747", "old:4747"]), wanted);
     }

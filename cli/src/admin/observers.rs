@@ -34,14 +34,14 @@ pub(super) fn text(health: &Health) -> String {
 /// The first lines of a status for which only observers answered.
 pub(super) fn summary(health: &Health) -> Vec<String> {
     let verdict = match health.outage() {
-        None => "an observer that follows its cluster",
-        Some(_) => "an observer that does NOT FOLLOW its cluster",
+        None => "this observer is following its cluster",
+        Some(_) => "this observer is NOT FOLLOWING its cluster",
     };
     let view = match &health.view {
         Some(View { coordinator, members, .. }) => {
-            format!("coordinator {coordinator}, members {members}, when it last heard")
+            format!("coordinator {coordinator}, members {members} (as last seen by the observer)")
         }
-        None => "it has not reached one yet".to_owned(),
+        None => "unknown: the observer has not reached its cluster yet".to_owned(),
     };
     vec![format!("status  {verdict}"), format!("cluster {view}")]
 }
@@ -50,11 +50,15 @@ pub(super) fn summary(health: &Health) -> Vec<String> {
 pub(super) fn remedy(observer: &Observer) -> &'static str {
     match observer.state {
         ObserverState::Silent => {
-            "start it, or check its network; if it is gone for good, the cluster forgets it within ten minutes"
+            "start the observer, or check its network; if it was shut down permanently, the cluster \
+             forgets it within ten minutes"
         }
-        ObserverState::CatchingUp => "wait; if it lasts, look at its log",
+        ObserverState::CatchingUp => {
+            "wait for the observer to catch up; if this persists, check its log"
+        }
         ObserverState::Following | ObserverState::Behind => {
-            "look at its log, and check that it reaches the nodes' ports; it still answers weak reads if it has data"
+            "check the observer's log, and that it can reach the ports of the nodes; if it has data, \
+             it continues to serve weak reads"
         }
     }
 }
@@ -64,11 +68,12 @@ pub(super) fn outdated(health: &Health, rules: u32) -> impl Iterator<Item = Stri
     let older = health.observers.iter().filter(move |it| it.report.rules_known < rules);
     older.map(move |it| {
         format!(
-            "the observer {} does not know version {rules} of the rules, and cannot follow a cluster that has it",
+            "the observer {} does not support state machine version {rules}, and cannot follow a \
+             cluster that uses it",
             it.name()
         )
     })
 }
 
 /// What to do about an [`outdated`] observer.
-pub(super) const UPGRADE: &str = "install the new release there; its data stays";
+pub(super) const UPGRADE: &str = "install the new release on the observer; its data is kept";

@@ -18,7 +18,8 @@ pub(crate) async fn quota(command: QuotaCommand, args: &OperatorArgs) -> Result<
             let all = quotas::list(&client, timeout).await.unwrap_or_default();
             if all.iter().any(|it| it.usage.prefix == prefix && it.usage.bytes > size) {
                 print_message(
-                    "warning: these keys exceed the quota already; they stay, but cannot grow",
+                    "warning: the existing keys already exceed this quota; they are kept, but writes \
+                     that increase their size are refused",
                 );
             }
         }

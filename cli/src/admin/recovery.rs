@@ -18,17 +18,19 @@ use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{confirm, print_message};
 
 /// What to do if the disks of most machines are lost, and with them the registry.
-const REBUILD_STEPS: &str = "stop all machines, empty the directory `server` in each \
-    data directory, start them all with the same --cluster list of one, three or five machines that \
-    are there (new, empty ones may be among them), and run `quorate rebuild` with that list in --server";
+const REBUILD_STEPS: &str = "rebuild the registry:\n  1. Stop all machines.\n  2. Empty the `server` \
+    directory in each data directory.\n  3. Start all machines with the same --cluster list of one, \
+    three or five existing machines. The list may include new, empty machines.\n  4. Run `quorate \
+    rebuild` with that list in --server.\nSee docs/runbooks/registry-lost.md";
 
 /// A server without a registry cannot prove which cluster it belongs to, so no relay leads to it.
-const NEEDS_DIRECT_ROUTE: &str = "this client may see only a part of the cluster, through a tunnel or \
-    a load balancer; run this command on one of the machines, with their own addresses in --server";
+const NEEDS_DIRECT_ROUTE: &str = "this client may see only part of the cluster, because it connects \
+    through a tunnel or a load balancer; run this command on one of the machines, and list the \
+    machines' own addresses in --server";
 
 /// What both commands destroy, even if no write is lost.
-const HISTORY_IS_LOST: &str = "The history is LOST too: old values for `undo`, and all changes and events \
-    that a watch, a cursor, a sink or the MQTT broker has not read yet.";
+const HISTORY_IS_LOST: &str = "The history is also LOST: the old values that `undo` needs, and all \
+    changes and events that a watch, a cursor, a sink or the MQTT broker has not read yet.";
 
 /// Gives up the data of the lost majority, and continues with that of one node.
 pub(crate) async fn abandon_data(yes: bool, args: &OperatorArgs) -> Result<Code, Failure> {
@@ -42,17 +44,17 @@ pub(crate) async fn abandon_data(yes: bool, args: &OperatorArgs) -> Result<Code,
     let (_, server) = health.found.server.clone()?;
     if health.outage().is_none() {
         return Err(Failure::refused(
-            "nothing was changed: the cluster is available, so it has a majority and needs no recovery. \
-             To drop a machine that is gone, use `quorate machine remove`",
+            "nothing was changed: the cluster is available, so it has a quorum and needs no recovery. \
+             To remove a lost machine, use `quorate machine remove`",
         ));
     }
     if server.is_leaderless() && health.found.is_outside {
-        return Err(Failure::unavailable("none of the servers leads").hint(NEEDS_DIRECT_ROUTE));
+        return Err(Failure::unavailable("the registry has no leader").hint(NEEDS_DIRECT_ROUTE));
     }
     if server.is_leaderless() {
         return Err(Failure::unavailable(format!(
-            "none of the servers leads: start a majority of the machines. If their disks are lost \
-             for good, {REBUILD_STEPS}"
+            "the registry has no leader; start a majority of the machines. If their disks are \
+             permanently lost, {REBUILD_STEPS}"
         )));
     }
     print_message(&what_is_lost(&server));
@@ -61,11 +63,11 @@ pub(crate) async fn abandon_data(yes: bool, args: &OperatorArgs) -> Result<Code,
     if server.active.is_none() && !waits {
         return Ok(Code::Done);
     }
-    confirm(yes, "Continue without the majority?")?;
+    confirm(yes, "Abandon the data of the lost majority and continue?")?;
     Operator::new(&client)
         .admin(AdminCommand::AbandonData { incarnation: server.incarnation }, timeout)
         .await?;
-    print_message("done; `quorate status` shows which node the cluster continues with");
+    print_message("done; run `quorate status` to see which node the cluster continues with");
     Ok(Code::Done)
 }
 
@@ -80,35 +82,42 @@ pub(crate) async fn rebuild(args: Rebuild) -> Result<Code, Failure> {
     // Ask again: now that all have restarted, none of them coordinates, and their data no longer changes.
     let statuses = node_statuses(&target, machines, timeout).await?;
     let cluster = statuses.iter().find_map(|(_, status)| status.cluster);
-    let cluster = cluster.ok_or_else(|| Failure::usage("these nodes belong to no cluster"))?;
+    let cluster = cluster.ok_or_else(|| {
+        Failure::usage(
+            "none of these nodes belongs to a cluster, so there is no data to rebuild the registry \
+             from; check the addresses",
+        )
+    })?;
     print_message(&format!("cluster {cluster}:"));
     for (address, status) in &statuses {
         let Some((theirs, node)) = status.cluster.zip(status.node) else {
             print_message(&format!(
-                "  the node at {address} is new and empty; data that only its old disk had is lost"
+                "  the node at {address} is new and empty; any data that was stored only on its old disk is lost"
             ));
             continue;
         };
         if theirs != cluster {
             return Err(Failure::usage(format!(
-                "the node at {address} is of cluster {theirs}, and others here are of {cluster}; name \
-                 the machines of one cluster"
+                "the node at {address} belongs to cluster {theirs}, but other nodes belong to cluster \
+                 {cluster}; list only the machines of one cluster"
             )));
         }
         let is_whole = rebuild::holds(status) == status.position;
-        let damaged = if is_whole { "" } else { ", but lost data, so it is not relied on" };
+        let damaged =
+            if is_whole { "" } else { ", but has lost data, so the rebuild does not rely on it" };
         print_message(&format!(
             "  {node} at {address} has a log up to {}{damaged}",
             status.position
         ));
     }
     print_message(
-        "The new registry starts from the node with the most data, and the others copy what they lack. \
-         Writes that only other nodes had, or lost disks, are lost. The old servers must never run \
-         again. Settings return to their defaults. Users, roles and revoked certificates are kept.",
+        "The new registry starts from the node with the most data, and the other nodes copy what they \
+         are missing. Writes that were stored only on unlisted nodes or on lost disks are lost. The \
+         old servers must never run again. Settings are reset to their defaults. Users, roles and \
+         certificate revocations are kept.",
     );
     print_message(HISTORY_IS_LOST);
-    confirm(args.yes, "Make a new registry?")?;
+    confirm(args.yes, "Rebuild the registry?")?;
     // The servers that know of a cluster come last. As soon as none does, a server next to a new, empty node creates an
     // empty registry, unless it has the command by then.
     let knows_cluster = |server: &&String| {
@@ -123,7 +132,7 @@ pub(crate) async fn rebuild(args: Rebuild) -> Result<Code, Failure> {
             .admin(command, timeout)
             .await?;
     }
-    print_message("done; `quorate status` shows when it serves");
+    print_message("done; run `quorate status` to see when the cluster is available");
     Ok(Code::Done)
 }
 
@@ -139,19 +148,19 @@ async fn check_servers(target: &ClusterTarget, timeout: Duration) -> Result<(), 
         })?;
         if !server.is_leaderless() {
             return Err(Failure::usage(format!(
-                "the server at {address} has a registry that works: there is nothing to rebuild"
+                "the server at {address} has a working registry, so there is nothing to rebuild"
             )));
         }
         let all = &server.servers;
         if all.len() > target.addresses.len() && status.is_outside {
-            let why = "a rebuild needs an address for each machine";
+            let why = "a rebuild needs the address of every machine in --server";
             return Err(Failure::usage(why).hint(NEEDS_DIRECT_ROUTE));
         }
         if all.len() > target.addresses.len() || all.iter().any(|it| !it.heard) {
             let all: Vec<_> = all.iter().map(|it| it.address.as_str()).collect();
             return Err(Failure::usage(format!(
-                "the server at {address} waits for {}: all must run and be named in --server. If some \
-                 are gone for good, {REBUILD_STEPS}",
+                "the server at {address} is waiting for {}; all of them must be running and listed in \
+                 --server. If some are permanently lost, {REBUILD_STEPS}",
                 all.join(", ")
             )));
         }
@@ -184,13 +193,14 @@ async fn node_statuses(
         };
         let status = status.map_err(|why| {
             Failure::unavailable(format!(
-                "the node at {address} does not answer ({why}); start it, or name the other machines \
-                 and lose what it alone holds"
+                "the node at {address} does not answer ({why}); start it, or list only the other \
+                 machines and lose any data that only this node has"
             ))
         })?;
         if status.cluster.is_some() && !rebuild::has_restarted(&status) {
             return Err(Failure::usage(format!(
-                "the node at {address} has not restarted since the registry was lost: {REBUILD_STEPS}"
+                "the node at {address} has not been restarted since the registry was lost. Follow all \
+                 steps to {REBUILD_STEPS}"
             )));
         }
         statuses.push((address, status));
@@ -205,10 +215,9 @@ fn what_is_lost(server: &ServerStatus) -> String {
         None => server.nodes.keys().copied().collect(),
     };
     let mut text = format!(
-        "Cluster {}, incarnation {}.\n\
-         One node begins a new incarnation with its own data: of the running nodes, the one with the \
-         most data; if none runs, the next one that starts. All others copy that data, and drop \
-         everything else. The members:\n",
+        "Cluster {}, incarnation {}.\nThe cluster restarts as a new incarnation from the data of one \
+         node: the running node with the most data or, if no node is running, the next node that \
+         starts. All other nodes copy that data and discard their own. The members are:\n",
         server.cluster, server.incarnation
     );
     for node in members.iter() {
@@ -216,16 +225,17 @@ fn what_is_lost(server: &ServerStatus) -> String {
         let lost_data = if known.lost_data { ", damaged" } else { "" };
         let _ = writeln!(
             text,
-            "  {node} at {}{lost_data}, last known to hold everything up to {}",
+            "  {node} at {}{lost_data}, last known to have all entries up to {}",
             known.address, known.floor
         );
     }
     let _ = write!(
         text,
-        "Acknowledged writes that this node lacks are LOST: all writes, if it is new or empty. A \
-         write with an unknown outcome may turn out to be applied.\n{HISTORY_IS_LOST}\n\
-         So start the node with the most data before you go on. If {} of the members can still be \
-         started, start them instead of going on: nothing is lost then.",
+        "Acknowledged writes that the chosen node does not have are LOST; if that node is new or \
+         empty, all writes are lost. A write with an unknown outcome may turn out to have been \
+         applied.\n{HISTORY_IS_LOST}\nStart the node with the most data before you continue. If you \
+         can still start {} of the members, do that instead, and no data is lost. See \
+         docs/runbooks/data-lost.md",
         members.takeover_quorum()
     );
     text

@@ -47,7 +47,7 @@ pub(crate) async fn perform(
         rows.retain(|[name, _]| *name == wanted);
         let [[_, value]] = rows.as_slice() else {
             return Err(Failure::usage(format!(
-                "there is no setting '{wanted}'; `quorate settings` lists them"
+                "unknown setting '{wanted}'; run `quorate settings` to list all settings"
             )));
         };
         text = format!("{value}\n");
@@ -65,7 +65,8 @@ pub(crate) async fn perform(
 async fn check_prefix(client: &Router, wanted: &str, timeout: Duration) -> Result<(), Failure> {
     match fixed_prefix(client, ReadOptions::default().timeout(timeout)).await? {
         Some(fixed) if fixed != wanted.trim() => Err(Failure::usage(format!(
-            "mqtt_prefix is '{fixed}' for good, because devices have used it; another one needs a new cluster"
+            "mqtt_prefix is permanently set to '{fixed}', because devices have already used it; a \
+             different prefix requires a new cluster"
         ))),
         _ => Ok(()),
     }
@@ -76,5 +77,5 @@ async fn check_upgraded(client: &Router, name: &str, timeout: Duration) -> Resul
     if Health::take(client, timeout).await.newest_state().is_some_and(|state| state.rules >= 2) {
         return Ok(());
     }
-    Err(Failure::refused(format!("{name} needs state machine version 2; {}", upgrade::FINISH)))
+    Err(Failure::refused(format!("{name} requires state machine version 2; {}", upgrade::FINISH)))
 }

@@ -9,8 +9,12 @@ pub(super) fn summary(shards: &ShardsHealth) -> Vec<String> {
     let own = shards.own;
     let serving = shards.iter().filter(|it| it.state() == "serving").count();
     let first = match &shards.all {
-        Ok(all) => format!("shards  {serving} of {} serve; these machines are {own}", all.len()),
-        Err(why) => format!("shards  these machines are {own}; the others are unknown: {why}"),
+        Ok(all) => {
+            format!("shards  {serving} of {} available; the machines below are {own}", all.len())
+        }
+        Err(why) => {
+            format!("shards  the machines below are {own}; cannot check the other shards: {why}")
+        }
     };
     let warnings = shards.warnings().into_iter();
     [first]
@@ -25,7 +29,8 @@ pub(super) fn text(shards: &ShardsHealth) -> String {
         return String::new();
     }
     let notes = if shards.iter().any(|it| !it.notes().is_empty()) { "notes" } else { "" };
-    let head = ["shard", "state", "may lose", "keys", "address", "ranges", notes].map(String::from);
+    let head =
+        ["shard", "state", "tolerates", "keys", "address", "ranges", notes].map(String::from);
     format!("\n{}", table(&[head].into_iter().chain(shards.iter().map(row)).collect::<Vec<_>>()))
 }
 
@@ -33,7 +38,7 @@ fn row(shard: &ShardHealth) -> [String; 7] {
     let keys = shard.health.newest_state().map(|state| state.keys.to_string());
     [
         shard.id.0.to_string(),
-        shard.state().to_owned(),
+        shard.state().replace("serving", "available"),
         shard.health.may_lose().to_string(),
         keys.unwrap_or_else(|| "-".to_owned()),
         shard.addresses.first().cloned().unwrap_or_default(),

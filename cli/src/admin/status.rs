@@ -12,6 +12,7 @@ use quorate_client::router::Router;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::metrics::UserCost;
 use quorate_protocol::rpc::kv::DeviceCounts;
+use quorate_protocol::units::counted;
 use quorate_protocol::view::View;
 use serde_json::Value as Json;
 
@@ -28,7 +29,7 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The remedy for an outage while machines are down.
 const RESTART: &str =
-    "start the machines that are down; if they are lost for good, run `quorate doctor`";
+    "start the machines that are down; if they are permanently lost, run `quorate doctor`";
 
 pub(crate) async fn status(args: Status) -> Result<Code, Failure> {
     let target = ClusterTarget::with_login(&args.connect)?;
@@ -128,10 +129,10 @@ fn check_serves(health: &Health) -> Result<(), Failure> {
         return Err(Failure::unavailable(why).hint(CHECK_NETWORK));
     }
     let failure = Failure::unavailable(match health.is_of_observers() {
-        true => format!("the observer does not follow its cluster: {why}"),
-        false => format!("the cluster does not serve: {why}"),
+        true => format!("the observer is not following its cluster: {why}"),
+        false => format!("the cluster is unavailable: {why}"),
     });
-    Err(failure.hint("`quorate doctor` says what to do"))
+    Err(failure.hint("run `quorate doctor` for a diagnosis and suggested fixes"))
 }
 
 /// Whether the cluster serves, and what needs attention.
@@ -139,10 +140,10 @@ fn summary(health: &Health, machines: &[Row]) -> String {
     let down = machines.iter().filter(|machine| machine.is_down()).count();
     let verdict = match (health.outage(), down) {
         (Some(why), _) if health.is_unknown() => format!("unknown: {why}"),
-        (Some(why), _) => format!("NOT SERVING: {why}"),
-        (None, 0) => "serving".to_owned(),
-        (None, 1) => "serving, but 1 machine is down".to_owned(),
-        (None, _) => format!("serving, but {down} machines are down"),
+        (Some(why), _) => format!("UNAVAILABLE: {why}"),
+        (None, 0) => "available".to_owned(),
+        (None, 1) => "available, but 1 machine is down".to_owned(),
+        (None, _) => format!("available, but {down} machines are down"),
     };
     let mut lines = vec![format!("status  {verdict}"), format!("size    {}", health.tolerance())];
     if let Some(devices) = health.devices() {
@@ -180,21 +181,22 @@ fn observer_summary(health: &Health) -> String {
 fn describe_devices(counts: DeviceCounts) -> String {
     let DeviceCounts { online, sessions, log_messages, log_bytes, cut, .. } = counts;
     let waiting = match log_messages {
-        0 => "no message waits".to_owned(),
-        1 => format!("1 message waits ({})", size(log_bytes)),
-        _ => format!("{log_messages} messages wait ({})", size(log_bytes)),
+        0 => "no queued messages".to_owned(),
+
+        _ => format!("{} ({})", counted(log_messages, "queued message"), size(log_bytes)),
     };
-    let lost = if cut > 0 { format!(", {cut} lost so far") } else { String::new() };
+    let lost = if cut > 0 { format!(", {cut} dropped so far") } else { String::new() };
     format!("{online} online, {} offline; {waiting}{lost}", sessions.saturating_sub(online))
 }
 
 fn no_server(why: &NoServer) -> String {
     match why {
         NoServer::Unreachable(ConnectError::Unavailable { why }) => {
-            format!("server  none answers: {why}")
+            format!("server  no server answers: {why}")
         }
         NoServer::OnlyObservers => {
-            "server  none was asked; for the state of the machines, give one in --server".to_owned()
+            "server  not checked; to see the cluster's machines, specify one of them with --server"
+                .to_owned()
         }
         other => format!("server  {other}"),
     }
@@ -209,10 +211,10 @@ fn cluster_details(health: &Health) -> String {
             let others = server.servers.iter().filter(|seat| seat.address != server.address);
             let others = others.map(|seat| match (seat.heard, seat.votes) {
                 (false, _) => format!(", {} (does not answer)", seat.address),
-                (true, false) => format!(", {} (has no vote)", seat.address),
+                (true, false) => format!(", {} (does not vote)", seat.address),
                 (true, true) => format!(", {}", seat.address),
             });
-            let leads = if server.servers.len() > 1 && server.leads { " (leads)" } else { "" };
+            let leads = if server.servers.len() > 1 && server.leads { " (leader)" } else { "" };
             format!("server  {address}{leads}{}", others.collect::<String>())
         }
         Err(why) => no_server(why),
@@ -221,15 +223,18 @@ fn cluster_details(health: &Health) -> String {
         Some(View { epoch, coordinator, members, .. }) => {
             format!("view    epoch {}, coordinator {coordinator}, members {members}", epoch.0)
         }
-        None => "view    none is active".to_owned(),
+        None => "view    no active view".to_owned(),
     });
     if let Some(server) = health.server() {
         lines.extend(server.proposed.as_ref().map(|view| {
-            format!("next    epoch {} under {}, not active yet", view.epoch.0, view.coordinator)
+            format!(
+                "next    epoch {} with coordinator {}, not active yet",
+                view.epoch.0, view.coordinator
+            )
         }));
         if !server.reporters.is_empty() {
             let who = names(&server.reporters);
-            lines.push(format!("reports {who} cannot hear the coordinator"));
+            lines.push(format!("reports {who} cannot reach the coordinator"));
         }
     }
     lines.join("\n") + "\n"
@@ -248,7 +253,7 @@ fn state_details(health: &Health, costliest: &[UserCost]) -> String {
         let users = costliest.iter().map(|UserCost { user, work, bytes }| {
             format!("{user} (work {}%, memory {})", u128::from(*work) * 100 / all, size(*bytes))
         });
-        lines.push(format!("costly  {}", users.collect::<Vec<_>>().join(", ")));
+        lines.push(format!("usage   {}", users.collect::<Vec<_>>().join(", ")));
     }
     lines.join("\n") + "\n"
 }
@@ -313,9 +318,9 @@ mod tests {
             proposed: Some(view(4)),
             ..ServerStatus::default()
         }));
-        assert!(cluster_details(&health).contains("epoch 4 under n1, not active yet"));
+        assert!(cluster_details(&health).contains("epoch 4 with coordinator n1, not active yet"));
         let summary = summary(&health, &machine_table::rows(&health));
-        assert!(summary.starts_with("status  NOT SERVING: the coordinator, n1, does not answer\n"));
+        assert!(summary.starts_with("status  UNAVAILABLE: the coordinator, n1, does not answer\n"));
         assert!(summary.contains(RESTART), "{summary}");
         assert!(!summary.contains("epoch"), "{summary}");
         assert!(check_serves(&health).unwrap_err().is(Code::Unavailable));
@@ -324,6 +329,6 @@ mod tests {
     #[test]
     fn a_silent_server_is_shown_with_the_reason() {
         let health = health_of(Err(ConnectError::Unavailable { why: "nobody listens".to_owned() }));
-        assert!(summary(&health, &[]).contains("server  none answers: nobody listens"));
+        assert!(summary(&health, &[]).contains("server  no server answers: nobody listens"));
     }
 }

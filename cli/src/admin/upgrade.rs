@@ -16,7 +16,7 @@ pub(crate) async fn finish(args: &OperatorArgs) -> Result<Code, Failure> {
     // Only a server that leads knows all nodes.
     if health.found.server.clone()?.1.is_leaderless() {
         return Err(Failure::unavailable(
-            "none of the servers leads: start a majority of the machines",
+            "the registry has no leader; start a majority of the machines",
         ));
     }
     let to = known_to_all(&health)?;
@@ -26,9 +26,10 @@ pub(crate) async fn finish(args: &OperatorArgs) -> Result<Code, Failure> {
         .command(Command::RaiseRules { to }, ChangeOptions::default().timeout(args.timeout))
         .await?;
     print_message(&match had < to {
-        true => format!("the upgrade is finished: the cluster follows version {to} of the rules"),
+        true => format!("the upgrade is finished: the cluster now uses state machine version {to}"),
         false => format!(
-            "nothing to finish: the cluster follows version {to} of the rules, the newest that it knows"
+            "nothing to finish: the cluster already uses state machine version {to}, the newest \
+             version that its nodes support"
         ),
     });
     // The cluster does not wait for observers: it does not even know all of them.
@@ -48,11 +49,12 @@ fn known_to_all(health: &Health) -> Result<u32, Failure> {
             Ok(status) if status.rules_known == newest => continue,
             Ok(_) => format!("{name} runs an older release; upgrade it first"),
             Err(_) if node.node.is_some_and(|id| health.is_heard(id) != Some(false)) => format!(
-                "{name} does not answer this client, and may run an older release; start it, or check the network"
+                "{name} does not answer this client, so it may still run an older release; start it, \
+                 or check the network"
             ),
             Err(_) => format!(
-                "{name} does not answer, and may run an older release; start it first, or take it out \
-                 with `quorate machine remove`"
+                "{name} does not answer, so it may still run an older release; start it first, or \
+                 remove it with `quorate machine remove`"
             ),
         };
         return Err(Failure::refused(why));
@@ -68,12 +70,14 @@ pub(super) fn newest_known(health: &Health) -> Option<u32> {
 pub(crate) fn unfinished(health: &Health) -> Option<String> {
     let rules = health.newest_state()?.rules;
     let known = newest_known(health)?;
-    (0 < rules && rules < known).then(|| format!("the rules are at version {rules} of {known}"))
+    (0 < rules && rules < known).then(|| {
+        format!("the cluster uses state machine version {rules}, but version {known} is available")
+    })
 }
 
 /// What to do about an [`unfinished`] upgrade.
 pub(crate) const FINISH: &str =
-    "once every machine runs the new release, run `quorate upgrade finish`";
+    "after every machine runs the new release, run `quorate upgrade finish`";
 
 #[cfg(test)]
 mod tests {
@@ -129,13 +133,18 @@ mod tests {
         assert_eq!(known_to_all(&health).unwrap(), 2);
         let warnings: Vec<_> = observers::outdated(&health, 2).collect();
         assert_eq!(warnings.len(), 1);
-        assert!(warnings[0].contains("o-00000001 at office does not know version 2"));
+        assert!(
+            warnings[0].contains("o-00000001 at office does not support state machine version 2")
+        );
     }
 
     #[test]
     fn an_upgrade_is_unfinished_from_its_first_node_on() {
         assert_eq!(unfinished(&health_of([Some(1), Some(1), None])), None);
         let found = unfinished(&health_of([Some(1), Some(2), Some(1)]));
-        assert_eq!(found.as_deref(), Some("the rules are at version 1 of 2"));
+        assert_eq!(
+            found.as_deref(),
+            Some("the cluster uses state machine version 1, but version 2 is available")
+        );
     }
 }

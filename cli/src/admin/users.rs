@@ -25,10 +25,11 @@ use quorate_cli_common::output::{
 };
 use quorate_cli_common::password::ask_password;
 
-const MUST_LOG_IN: &str = "every client must log in now: with --user NAME, or a user's certificate";
+const MUST_LOG_IN: &str =
+    "access control is on: every client must now log in with --user NAME or a client certificate";
 
-const IS_OFF: &str = "warning: access control is off, so users and roles limit nobody; turn it on \
-    with `quorate user add root`, or with `quorate auth enable` if there is a root";
+const IS_OFF: &str = "warning: access control is off, so users and roles have no effect; enable it \
+    with `quorate user add root`, or with `quorate auth enable` if the user root already exists";
 
 pub(crate) async fn user(command: UserCommand, args: &OperatorArgs) -> Result<Code, Failure> {
     let target = ClusterTarget::with_login(&args.connect)?;
@@ -48,7 +49,7 @@ pub(crate) async fn user(command: UserCommand, args: &OperatorArgs) -> Result<Co
             users.change(vec![AccessChange::RemoveUser { user, now: Timestamp(now_ms()) }]).await?;
             if keeps_certificates {
                 print_message(
-                    "certificates of root stay valid; end each with `quorate certs revoke`",
+                    "the certificates of root remain valid; revoke each one with `quorate certs revoke`",
                 );
             }
         }
@@ -77,14 +78,14 @@ fn check_tls(target: &ClusterTarget, login: &UserLogin) -> Result<(), Failure> {
     }
     if login.certificate {
         return Err(Failure::usage(format!(
-            "this cluster does not use TLS, so nobody can log in with a certificate; for a password \
-             instead, run `quorate user add {}`",
+            "this cluster does not use TLS, so users cannot log in with a certificate; to use a \
+             password instead, run `quorate user add {}`",
             login.name
         )));
     }
     print_message(
         "warning: this cluster does not use TLS, so anyone on the network can read passwords in \
-         transit, and act as a machine; see `quorate certs`",
+         transit and impersonate a machine; see `quorate certs --help`",
     );
     Ok(())
 }
@@ -103,7 +104,9 @@ pub(crate) async fn role(command: RoleCommand, args: &OperatorArgs) -> Result<Co
         RoleCommand::Remove { role } => users.change(vec![AccessChange::RemoveRole { role }]).await,
         RoleCommand::Allow { role, prefix, read: read_only, write: write_only } => {
             if prefix.is_empty() {
-                print_message("warning: the prefix is empty, so this grants every key");
+                print_message(
+                    "warning: the prefix is empty, so this permission applies to every key",
+                );
             }
             let keys = Range::prefix(&prefix.into());
             let grant = Grant { keys, read: !write_only, write: !read_only };
@@ -133,7 +136,7 @@ pub(crate) async fn auth(command: AuthCommand, args: &OperatorArgs) -> Result<Co
         }
         AuthCommand::Disable => {
             users.change(vec![AccessChange::Switch { on: false }]).await?;
-            print_message("access control is off: every client that can connect may do everything");
+            print_message("access control is off: every client that can connect has full access");
         }
         AuthCommand::Status => print_data(if users.is_on().await? { "on\n" } else { "off\n" })?,
     }
@@ -179,7 +182,7 @@ impl Users {
         let exists = self.exists(&user).await?;
         if exists && is_at_terminal() {
             confirm_at_terminal(&format!(
-                "The user {user} exists. Replace its password, and end its logins?"
+                "The user {user} already exists. Replace the password and end the user's current logins?"
             ))?;
         }
         let password = self.new_password(login).await?;
@@ -192,7 +195,8 @@ impl Users {
         self.change([change].into_iter().chain(switch).collect()).await?;
         if exists {
             print_message(&format!(
-                "user {user} already existed; logins with its old password have ended"
+                "user {user} already existed; the password was replaced, and logins with the old \
+                 password have ended"
             ));
         }
         if !was_on {
@@ -204,12 +208,12 @@ impl Users {
     async fn passwd(&self, login: &UserLogin) -> Result<(), Failure> {
         let user = login.name.clone();
         if !self.exists(&user).await? {
-            let why = format!("there is no user {user}; add it with `quorate user add {user}`");
+            let why = format!("user {user} does not exist; add it with `quorate user add {user}`");
             return Err(Failure::refused(why));
         }
         let password = self.new_password(login).await?;
         self.change(vec![AccessChange::SetPassword { user, password }]).await?;
-        print_message("logins with the old password have ended");
+        print_message("changed the password; logins with the old password have ended");
         Ok(())
     }
 
@@ -227,10 +231,10 @@ impl Users {
         };
         let password = ask_password(&format!("New password for {user}"), "QUORATE_NEW_PASSWORD")?;
         if password.is_empty() {
-            return Err(Failure::usage("the password is empty"));
+            return Err(Failure::usage("the password must not be empty"));
         }
-        if ask_password("Repeat it", "QUORATE_NEW_PASSWORD")? != password {
-            return Err(Failure::usage("the passwords differ, so nothing was changed"));
+        if ask_password("Repeat the password", "QUORATE_NEW_PASSWORD")? != password {
+            return Err(Failure::usage("the passwords do not match, so nothing was changed"));
         }
         Ok(Some(Password {
             salt,
@@ -283,12 +287,12 @@ fn list(users: &[(Name, User)], roles: &[(Name, Role)]) -> String {
     for (name, user) in users {
         let how = login(user);
         let roles: Vec<_> = user.roles.iter().map(Name::as_str).collect();
-        let roles = if name.is_root() { "everything".to_owned() } else { roles.join(", ") };
+        let roles = if name.is_root() { "all permissions".to_owned() } else { roles.join(", ") };
         let _ = writeln!(text, "user {name}: {how}; {roles}");
     }
     for (name, role) in roles {
         if role.grants.is_empty() {
-            let may = if name.is_root() { "everything" } else { "nothing" };
+            let may = if name.is_root() { "all permissions" } else { "no permissions" };
             let _ = writeln!(text, "role {name}: {may}");
         }
         for grant in &role.grants {

@@ -19,11 +19,12 @@ pub(super) fn warnings(server: &ServerStatus) -> Vec<Warning> {
     let needed = held.into_iter().filter(|(_, count)| seats >= 3 && count * 2 >= seats);
     let warning = |((kind, name), count)| Warning {
         what: format!(
-            "{kind} {name} holds {count} of {seats} seats: if it fails, the cluster stops serving"
+            "{kind} {name} has {count} of {seats} registry members: if it fails, the cluster becomes \
+             unavailable"
         ),
         remedy: format!(
-            "spread the machines over three {kind}s with `quorate machine replace`; a witness is \
-             enough for the third"
+            "spread the machines over three {kind}s with `quorate machine replace`; the third {kind} \
+             needs only a witness"
         ),
     };
     needed.map(warning).collect()
@@ -61,8 +62,8 @@ mod tests {
         for zones in ["a", "a b c", "a a b b c", "- - a", "x/a y/a z/a"] {
             assert_eq!(warned(zones), [""; 0], "{zones}");
         }
-        assert_eq!(warned("a - a"), ["zone a holds 2 of 3 seats"]);
-        assert_eq!(warned("a a b c"), ["zone a holds 2 of 4 seats"]);
-        assert_eq!(warned("x/a x/b y/a"), ["provider x holds 2 of 3 seats"]);
+        assert_eq!(warned("a - a"), ["zone a has 2 of 3 registry members"]);
+        assert_eq!(warned("a a b c"), ["zone a has 2 of 4 registry members"]);
+        assert_eq!(warned("x/a x/b y/a"), ["provider x has 2 of 3 registry members"]);
     }
 }

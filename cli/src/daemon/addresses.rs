@@ -4,6 +4,7 @@ use quorate_cli_common::address::server_address;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::print_message;
 use quorate_protocol::rpc::registry::SERVERS_MAX;
+use quorate_protocol::units::counted;
 
 use crate::args::Server;
 
@@ -15,18 +16,28 @@ pub(super) fn seats(cluster: &[String]) -> Result<Vec<String>, Failure> {
     seats.dedup();
     if seats.len() > SERVERS_MAX {
         return Err(Failure::usage(format!(
-            "--cluster names {} machines, and at most {SERVERS_MAX} can have a seat; name three or five. A \
-             further machine needs only some of the others in its list",
+            "--cluster lists {} machines, but the registry can have at most {SERVERS_MAX} members; \
+             list three or five. Additional machines need to list only some of the existing machines",
             seats.len()
         )));
     }
-    if !seats.is_empty() && seats.len().is_multiple_of(2) {
-        print_message(&format!(
-            "warning: --cluster names {} machines, which survive no more losses than one fewer",
-            seats.len()
-        ));
+    if let Some(warning) = even_count_warning(seats.len()) {
+        print_message(&warning);
     }
     Ok(seats)
+}
+
+/// Returns a warning if `--cluster` lists an even number of machines.
+fn even_count_warning(machines: usize) -> Option<String> {
+    if machines == 0 || !machines.is_multiple_of(2) {
+        return None;
+    }
+    Some(format!(
+        "warning: --cluster lists {machines} machines, which tolerate {}, the same as {}; use an odd \
+         number of machines",
+        counted((machines - 1) / 2, "failure"),
+        counted(machines - 1, "machine")
+    ))
 }
 
 /// The address of this server for the others. It must be one of `seats`, unless that is empty.
@@ -44,8 +55,21 @@ pub(super) fn own_seat(
         return Ok(Some(address));
     }
     Err(Failure::usage(format!(
-        "--cluster names {}, and this server is at {address}; name it there, or say with \
-         --advertise which of them it is",
+        "--cluster lists {}, but this server's address is {address}; add that address to the list, or \
+         use --advertise to specify which of the listed addresses belongs to this server",
         seats.join(", ")
     )))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_even_number_of_machines_is_compared_with_the_odd_number_below() {
+        assert_eq!([0, 1, 3].map(even_count_warning), [None, None, None]);
+        let warning = |machines| even_count_warning(machines).unwrap();
+        assert!(warning(2).contains("tolerate 0 failures, the same as 1 machine;"));
+        assert!(warning(4).contains("tolerate 1 failure, the same as 3 machines;"));
+    }
 }

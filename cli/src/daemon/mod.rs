@@ -117,7 +117,7 @@ pub(crate) async fn ready(args: &args::Ready) -> Result<Code, Failure> {
         Ok(None) => print_data("ready\n").map(|()| Code::Done),
         Ok(Some(why)) => Err(Failure::unavailable(format!("not ready: {why}"))),
         Err(error) => Err(Failure::unavailable(format!(
-            "no answer at {address}: {error}; give the same --http and --tls as to the machine"
+            "cannot reach {address}: {error}; use the same --http and --tls options as the machine"
         ))),
     }
 }
@@ -151,8 +151,9 @@ pub(crate) fn warn_existing_cluster(data: &Path) {
     let has = &accepted.state.settings;
     if (&has.key_pattern, &has.value_pattern) != (&wanted.key_pattern, &wanted.value_pattern) {
         print_message(&format!(
-            "warning: --alphanumeric is for new clusters, and this one keeps its patterns; change \
-             them with `quorate settings set key_pattern '{}'`, and value_pattern likewise",
+            "warning: --alphanumeric applies only to new clusters, so this cluster keeps its current \
+             patterns; change them with `quorate settings set key_pattern '{}'`, and the same for \
+             value_pattern",
             wanted.key_pattern
         ));
     }

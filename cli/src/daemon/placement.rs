@@ -15,6 +15,7 @@ use quorate_cli_common::signals::Signals;
 use quorate_client::DEFAULT_PORT;
 use quorate_process::port::is_loopback;
 use quorate_protocol::rpc::registry::SERVERS_MAX;
+use quorate_protocol::units::counted;
 use rustix::process::Signal;
 use tokio::time::timeout;
 
@@ -82,8 +83,9 @@ fn listed(args: &Serve) -> Result<Vec<String>, Failure> {
     // These options suggest that the machine should join others, so it must not found a cluster.
     if !is_loopback(&own) || args.process.advertise.is_some() || args.witness {
         return Err(Failure::usage(
-            "without --cluster, this is a single machine on loopback; to be reached by others, list \
-             the machines in --cluster, even if this is the only one",
+            "without --cluster, this process runs as a single machine on loopback; to make it \
+             reachable from other machines, list the cluster's machines in --cluster, even if this is \
+             the only one",
         ));
     }
     Ok(vec![own])
@@ -131,7 +133,7 @@ fn expand(
 ) -> Result<Vec<String>, Unplaced> {
     let [name] = listed else {
         return Err(Failure::usage(
-            "with --cluster-size, --cluster takes one name for all machines",
+            "with --cluster-size, --cluster must be a single DNS name that resolves to all machines",
         )
         .into());
     };
@@ -140,7 +142,8 @@ fn expand(
     if found.is_empty() || has_wrong_size {
         let count = found.len();
         return Err(Unplaced::Waits(format!(
-            "{name} has {size} addresses, as --cluster-size says; it has {count}"
+            "{name} resolves to {size} (--cluster-size); it currently resolves to {count}",
+            size = counted(size, "address")
         )));
     }
     Ok(if is_new { seats(&found)? } else { found })
@@ -156,8 +159,9 @@ fn find_own(cluster: &[String], is_new: bool, resolve: Resolve<'_>) -> Result<St
         // Each of those machines would found a cluster of its own.
         [(name, addresses)] if is_new && !addresses.iter().all(is_local) => {
             return Err(Failure::usage(format!(
-                "{name} also has addresses of other machines; if it stands for all machines, add \
-                 --cluster-size {}. Otherwise say with --advertise where others reach this one",
+                "{name} also resolves to addresses of other machines; if this name covers all \
+                 machines, add --cluster-size {}. Otherwise, specify this machine's address with \
+                 --advertise",
                 addresses.len()
             ))
             .into());
@@ -166,7 +170,8 @@ fn find_own(cluster: &[String], is_new: bool, resolve: Resolve<'_>) -> Result<St
         _ => {
             let names: Vec<_> = own.iter().map(|(name, _)| name.as_str()).collect();
             let why = format!(
-                "{} are all on this machine; say with --listen which of them this process is",
+                "{} are all addresses of this machine; use --listen to specify which one this process \
+                 should use",
                 names.join(" and ")
             );
             return Err(Failure::usage(why).into());
@@ -182,15 +187,15 @@ fn find_own(cluster: &[String], is_new: bool, resolve: Resolve<'_>) -> Result<St
     };
     if let Some((name, _)) = found.iter().find(may_be_ours) {
         return Err(Unplaced::Waits(format!(
-            "{name} resolves, because it may be this machine; to start without it, say with --advertise \
-             HOST:PORT where others reach this machine"
+            "{name} resolves, because that name may refer to this machine; to start without waiting, \
+             specify this machine's address with --advertise HOST:PORT"
         )));
     }
     let other = other.expect("otherwise it waits");
     let ip = local_ip_towards(*other).map_err(|error| {
         Failure::usage(format!(
-            "none of {} is an address of this machine, and {other} cannot be reached ({error}); say \
-             with --advertise HOST:PORT where others reach this machine",
+            "none of {} is an address of this machine, and {other} is unreachable ({error}); specify \
+             this machine's address with --advertise HOST:PORT",
             cluster.join(", ")
         ))
     })?;
@@ -284,7 +289,9 @@ mod tests {
     #[test]
     fn one_name_for_all_machines_needs_their_number() {
         assert_eq!(own("--cluster all --cluster-size 3"), "127.0.0.1:4747 of 3");
-        assert!(own("--cluster all --cluster-size 5").starts_with("waits until all:4747 has 5"));
+        assert!(
+            own("--cluster all --cluster-size 5").starts_with("waits until all:4747 resolves to 5")
+        );
         assert!(own("--cluster all").contains("add --cluster-size 3"));
     }
 }
