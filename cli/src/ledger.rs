@@ -18,7 +18,8 @@ pub(crate) fn exec(arguments: &[OsString]) -> Failure {
         return Failure::usage(format!("cannot run {}: {error}", program.display()));
     }
     Failure::usage(format!(
-        "the ledger is a separate program, {PROGRAM}, which is neither beside this one nor on the PATH\n\
-         to install it, run `cargo install --locked --path layers/ledger/cli` in the source of Quorate"
+        "cannot find {PROGRAM}, the separate ledger program, next to this program or on the PATH\nto \
+         install it, run `cargo install --locked --path layers/ledger/cli` in the Quorate source \
+         directory"
     ))
 }

@@ -5,6 +5,7 @@ use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use quorate_protocol::record::Key;
+use quorate_protocol::units::counted;
 use quorate_trace_viewer::print::{
     Question, explain, explain_with_background, merge, page, shiviz, slowest_requests,
 };
@@ -25,12 +26,16 @@ pub(crate) fn trace(args: &TraceCommand) -> Result<Code, Failure> {
             let trace = load(dirs)?;
             write_to(out, dirs, |to| shiviz(&trace, to))?;
             let hint = "open it at https://bestchai.bitbucket.io/shiviz/";
-            report(&trace, out, &format!("{} events; {hint}", trace.events().len()))
+            report(&trace, out, &format!("{}; {hint}", counted(trace.events().len(), "event")))
         }
         TraceCommand::View { dirs, out } => {
             let trace = load(dirs)?;
             write_page(&trace, out, dirs)?;
-            report(&trace, out, &format!("{} events; open it in a browser", trace.events().len()))
+            report(
+                &trace,
+                out,
+                &format!("{}; open it in a browser", counted(trace.events().len(), "event")),
+            )
         }
         TraceCommand::Why { dirs, key, limit } => {
             let key = key.as_deref().map(shown_key);
@@ -38,7 +43,8 @@ pub(crate) fn trace(args: &TraceCommand) -> Result<Code, Failure> {
                 let count = slowest_requests(trace, key.as_deref(), *limit, lines)?;
                 if count == 0 {
                     print_message(
-                        "no traced client made such a request; run the client with --trace too",
+                        "no matching request was found in the traces; make sure that the client also \
+                         runs with --trace",
                     );
                 }
                 Ok(count)
@@ -91,9 +97,11 @@ fn write_merged(dirs: &[PathBuf], out: &Path, html: Option<&Path>) -> Result<Cod
         some => format!(" ({some} unfinished)"),
     };
     let what = format!(
-        "{} processes, {} events, {} arrows, {} spans{unfinished}; open it at \
-         https://ui.perfetto.dev or in chrome://tracing",
-        merged.processes, merged.events, merged.arrows, merged.spans
+        "{}, {}, {}, {}{unfinished}; open it at https://ui.perfetto.dev or in chrome://tracing",
+        counted(merged.processes, "process"),
+        counted(merged.events, "event"),
+        counted(merged.arrows, "arrow"),
+        counted(merged.spans, "span")
     );
     report(&trace, out, &what)
 }
@@ -101,7 +109,7 @@ fn write_merged(dirs: &[PathBuf], out: &Path, html: Option<&Path>) -> Result<Cod
 fn load(dirs: &[PathBuf]) -> Result<Trace, Failure> {
     if let Some(missing) = dirs.iter().find(|dir| !dir.exists()) {
         return Err(Failure::usage(format!(
-            "there is no {}; name the directories that processes were given with --trace",
+            "{} does not exist; specify the directories that were passed to --trace",
             missing.display()
         )));
     }
@@ -123,7 +131,10 @@ fn print_findings(trace: &Trace) {
     }
     if findings.len() > FINDINGS_PRINTED_MAX {
         let more = findings.len() - FINDINGS_PRINTED_MAX;
-        print_message(&format!("warning: there are {more} more problems like these"));
+        print_message(&format!(
+            "warning: {more} not shown",
+            more = counted(more, "similar problem")
+        ));
     }
 }
 
@@ -152,7 +163,7 @@ fn write_to<T>(
     let ends_with = |extension: &str| out.to_string_lossy().ends_with(extension);
     if ends_with(".govec") || ends_with(".trace.json") || dirs.iter().any(|dir| dir == out) {
         return Err(Failure::usage(format!(
-            "{} is what a process writes; give another file with --out",
+            "{} could be mistaken for a recorded trace, or overwrite one; choose another file with --out",
             out.display()
         )));
     }
@@ -169,7 +180,7 @@ fn write_to<T>(
     done.map_err(|error| {
         let _ = std::fs::remove_file(&partial);
         Failure::usage(format!(
-            "cannot write {}: {error}; give another file with --out",
+            "cannot write {}: {error}; choose another file with --out",
             out.display()
         ))
     })

@@ -57,8 +57,9 @@ fn dir_of(cluster: LocalCluster) -> Result<PathBuf, Failure> {
 
 fn run(args: &Start) -> Result<Code, Failure> {
     logging::parse_filter(&args.launch.log)?;
-    check_no_ledger(&args.launch.data)
-        .map_err(|failure| failure.hint("for a cluster, name another directory with --data"))?;
+    check_no_ledger(&args.launch.data).map_err(|failure| {
+        failure.hint("to start a cluster, choose another directory with --data")
+    })?;
     let lock = Lock::take(&args.launch.data)?;
     if args.alphanumeric && !args.temporary {
         daemon::warn_existing_cluster(&args.launch.data.join("node-1/server"));
@@ -74,7 +75,7 @@ fn run(args: &Start) -> Result<Code, Failure> {
         let started = tokio::select! {
             started = start(&mut cluster, &mut shards, nodes, args) => started,
             signal = signals.next() => {
-                let why = format!("{} before the cluster served", signals::name(signal));
+                let why = format!("{} before the cluster became available", signals::name(signal));
                 Err(Failure::unavailable(why))
             }
         };
@@ -98,8 +99,10 @@ fn run(args: &Start) -> Result<Code, Failure> {
             return Ok(Code::Done);
         }
         let Launch { request, consistency, .. } = args.launch;
-        let target =
-            ClusterTarget::plain(cluster.runtime.addresses(), "see the logs of the cluster");
+        let target = ClusterTarget::plain(
+            cluster.runtime.addresses(),
+            "check the logs in the cluster's directory",
+        );
         let session = ShellSession { client, target, request, consistency, up: Some(dir.clone()) };
         let reap = || {
             cluster.reap();
@@ -131,7 +134,9 @@ fn plan(args: &Start) -> Result<(Cluster, u32), Failure> {
         true => {
             let scratch = tempfile::Builder::new().prefix(cluster::SCRATCH_PREFIX).tempdir();
             let scratch = scratch.map_err(|error| {
-                Failure::usage(format!("cannot make a temporary directory: {error}; set TMPDIR"))
+                Failure::usage(format!(
+                    "cannot create a temporary directory: {error}; set TMPDIR to a writable directory"
+                ))
             })?;
             // Keep it: the process that stops the cluster removes it, which may be another one.
             Some(scratch.keep())
@@ -155,11 +160,12 @@ fn choose_nodes(
         return Ok(wanted);
     }
     let why = format!(
-        "there are {existing} nodes here, which count towards every majority; {wanted} would be \
-         fewer. Start all of them with --nodes {existing}, or use another directory with --data"
+        "this cluster has {existing} nodes, and all of them count towards its quorum, so it cannot be \
+         started with only {wanted}. Start all of them with --nodes {existing}, or choose another \
+         directory with --data"
     );
     print_message(&why);
-    match ask("Start all of them?")? {
+    match ask("Start all nodes?")? {
         true => Ok(existing),
         false => Err(Failure::usage("nothing was started")),
     }
@@ -209,30 +215,31 @@ fn print_addresses(cluster: &Cluster, status: &ClusterStatus) {
         |at: &str| quorate_client::parse_address(at.trim()).is_ok_and(|at| addresses.contains(&at));
     if !server.is_empty() && !server.split(',').any(is_own) {
         print_message(
-            "warning: QUORATE_SERVER is set, so commands here use that cluster; unset it",
+            "warning: QUORATE_SERVER points to a different cluster, so commands in this terminal will \
+             not use the local one; unset it",
         );
     }
     let ports = status.nodes.iter().filter_map(|node| node.status.as_ref().ok()?.etcd_port);
     let endpoints: Vec<_> = ports.map(|port| format!("127.0.0.1:{port}")).collect();
     print_message(&match endpoints.is_empty() {
         true => format!(
-            "no address for etcd's clients: perhaps port {} is taken by another cluster",
+            "the etcd API is not available: port {} may be in use by another cluster",
             ETCD_PORT
         ),
-        false => format!("for etcd's clients: export ETCDCTL_ENDPOINTS={}", endpoints.join(",")),
+        false => format!("for etcd clients: export ETCDCTL_ENDPOINTS={}", endpoints.join(",")),
     });
     let ports = status.nodes.iter().filter_map(|node| node.status.as_ref().ok()?.mqtt_port);
     let brokers: Vec<_> = ports.map(|port| format!("127.0.0.1:{port}")).collect();
     print_message(&match brokers.is_empty() {
         true => {
-            format!("no address for MQTT clients: perhaps port {} is taken", quorate_mqtt::PORT)
+            format!("MQTT is not available: port {} may be in use", quorate_mqtt::PORT)
         }
         false => format!("for MQTT clients: {}", brokers.join(", ")),
     });
     let urls: Vec<_> =
         cluster.dashboards.values().map(|port| format!("http://127.0.0.1:{port}/v1/")).collect();
     if !urls.is_empty() {
-        print_message(&format!("the HTTP API: {}", urls.join(", ")));
+        print_message(&format!("HTTP API: {}", urls.join(", ")));
     }
     print_message(&describe_dashboards(cluster, status));
 }
@@ -240,9 +247,11 @@ fn print_addresses(cluster: &Cluster, status: &ClusterStatus) {
 fn print_next_step(is_detached: bool, dir: &Path) {
     if is_detached {
         let flag = data_flag(dir);
-        print_message(&format!("it runs in the background; stop it with: quorate down{flag}"));
+        print_message(&format!(
+            "the cluster is running in the background; stop it with: quorate down{flag}"
+        ));
     } else if shell::is_interactive() {
-        print_message("type 'help' for the commands, 'quit' to stop everything");
+        print_message("type 'help' to list the commands, or 'quit' to stop the cluster");
     }
 }
 
@@ -255,9 +264,13 @@ fn describe_dashboards(cluster: &Cluster, status: &ClusterStatus) -> String {
     let ports: Vec<_> = ports.map(u16::to_string).collect();
     match ports.as_slice() {
         [] if cluster.runtime.trace.is_some() => {
-            "no dashboard with --trace: its polls would fill the trace".to_owned()
+            "the dashboard is disabled with --trace, because its polling would fill the trace"
+                .to_owned()
         }
-        [] => format!("no dashboard: port {} and its alternatives are taken", quorate_http::PORT),
+        [] => format!(
+            "the dashboard is not available: port {} and its alternatives are in use",
+            quorate_http::PORT
+        ),
         [port] => format!("dashboard: http://127.0.0.1:{port}/"),
         [port, others @ ..] => {
             format!("dashboard: http://127.0.0.1:{port}/ (other machines: {})", others.join(", "))

@@ -47,8 +47,9 @@ fn note_named_cluster(connect: &ConnectArgs) {
         NAMED_CLUSTER.get_or_init(|| format!("--server {}", servers.join(",")));
     } else if let Ok(option) = std::env::var(OUTER_VARIABLE) {
         print_message(&format!(
-            "warning: this command does not inherit {option}, so it may use another cluster; give it \
-             that option too, or set QUORATE_SERVER or QUORATE_CONTEXT for both"
+            "warning: this command does not inherit {option} from its parent, so it may connect to a \
+             different cluster; pass the same option to this command, or set QUORATE_SERVER or \
+             QUORATE_CONTEXT for both"
         ));
     }
 }
@@ -85,7 +86,8 @@ impl ClusterTarget {
             let addresses = parse_addresses(&cluster.server)?;
             if addresses.is_empty() {
                 return Err(Failure::usage(
-                    "--server, or QUORATE_SERVER, is empty; name an address, or leave it out",
+                    "--server or QUORATE_SERVER is empty; specify an address, or omit it to use the \
+                     default cluster",
                 ));
             }
             (addresses, "check --server or QUORATE_SERVER")
@@ -93,18 +95,18 @@ impl ClusterTarget {
             match RuntimeFile::read(dir)? {
                 Some(runtime) if runtime.is_running() => (
                     runtime.addresses(),
-                    "the cluster of `quorate up` runs, but does not answer; see the logs in its \
-                     directory, or name another with --server ADDR",
+                    "the local cluster of `quorate up` is running but does not answer; check the logs \
+                     in its directory, or select another cluster with --server ADDR",
                 ),
                 None if local::existing_nodes(dir) == 0 => (
                     vec![format!("127.0.0.1:{DEFAULT_PORT}")],
-                    "start a cluster with `quorate up`, or name one with --server ADDR or \
-                     QUORATE_SERVER",
+                    "start a local cluster with `quorate up`, or select a cluster with --server ADDR \
+                     or QUORATE_SERVER",
                 ),
                 _ => {
                     return Err(Failure::unavailable(format!(
-                        "the cluster in {} is stopped; start it with `quorate up{}`, or name \
-                         another with --server ADDR or --context NAME",
+                        "the cluster in {} is stopped; start it with `quorate up{}`, or select another \
+                         cluster with --server ADDR or --context NAME",
                         dir.display(),
                         local::data_flag(dir)
                     )));
@@ -131,8 +133,8 @@ impl ClusterTarget {
             let given = parse_addresses(&connect.cluster.server)?;
             if let Some(other) = given.iter().find(|address| !saved.server.contains(address)) {
                 return Err(Failure::usage(format!(
-                    "--server, or QUORATE_SERVER, has {other}, but --context {name} has only {}; \
-                     leave one out",
+                    "--server or QUORATE_SERVER specifies {other}, but --context {name} contains only \
+                     {}; use only one of the two options",
                     saved.server.join(",")
                 )));
             }
@@ -152,7 +154,7 @@ impl ClusterTarget {
         if via.is_some() {
             target.hint = "check --via";
         } else if context.is_some() {
-            target.hint = "these addresses come from a context; see `quorate context list`";
+            target.hint = "these addresses come from a saved context; see `quorate context list`";
         }
         if let Some(user) = &connect.user {
             let password = ask_password(&format!("Password for {user}"), "QUORATE_PASSWORD")?;
@@ -206,7 +208,8 @@ impl ClusterTarget {
 fn check_meant_for_cluster(connect: &ConnectArgs) -> Result<(), Failure> {
     if std::env::var_os("QUORATE_LEDGER").is_some_and(|file| !file.is_empty()) {
         return Err(Failure::usage(
-            "QUORATE_LEDGER is set, and this command is for a cluster; unset it, or see `quorate ledger --help`",
+            "QUORATE_LEDGER is set, but this command works only with a cluster; unset the variable, or \
+             see `quorate ledger --help`",
         ));
     }
     if !connect.cluster.server.is_empty() || connect.context.is_some() {
@@ -214,7 +217,9 @@ fn check_meant_for_cluster(connect: &ConnectArgs) -> Result<(), Failure> {
     }
     let checked = local::check_no_ledger(&data_dir());
     checked.map_err(|failure| {
-        failure.hint("to reach a cluster from here, name it with --server or --context")
+        failure.hint(
+            "to connect to a cluster from this directory, specify it with --server or --context",
+        )
     })
 }
 

@@ -74,7 +74,7 @@ impl Failure {
         let number = number.and_then(|number| u8::try_from(number).ok()).unwrap_or(1);
         // As in a shell, 126 and 127 mean that it could not be started.
         let code = if matches!(number, 126 | 127) { Code::Usage } else { Code::Refused };
-        Self::Error { code, why: format!("the command ended with {status}"), status: Some(number) }
+        Self::Error { code, why: format!("the command failed with {status}"), status: Some(number) }
     }
 
     /// The command could not be started. A shell uses the same codes.
@@ -123,9 +123,8 @@ impl From<Error> for Failure {
             }
             Error::Conflict { .. } | Error::LockLost => Self::new(Code::Unmet, error),
             Error::Unavailable { .. } => Self::unavailable(error),
-            Error::Unknown { .. } | Error::Expired { .. } => {
-                Self::new(Code::Unknown, error).hint("read the key to see whether it was applied")
-            }
+            Error::Unknown { .. } | Error::Expired { .. } => Self::new(Code::Unknown, error)
+                .hint("read the key to find out whether the change was applied"),
             _ => Self::refused(error),
         }
     }

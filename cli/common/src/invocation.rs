@@ -29,8 +29,8 @@ pub fn main<Command>(
         Err(error) => {
             if error.kind() == ErrorKind::InvalidUtf8 {
                 output::print_message(
-                    "quorate: arguments must be UTF-8; read other values from standard input (-) \
-                     or from a file (@FILE)",
+                    "quorate: arguments must be valid UTF-8; pass binary values on standard input (-) \
+                     or in a file (@FILE)",
                 );
             }
             error.exit()

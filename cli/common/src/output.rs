@@ -146,9 +146,9 @@ pub fn progress(text: &str) {
     }
 }
 
-/// Shows [`progress`] as a bar, followed by "`done` of `all` `what`".
+/// Shows [`progress`] as a bar, followed by "`what`: `done` of `all`".
 pub fn progress_bar(done: u64, all: u64, what: &str) {
-    progress(&format!("{} {done} of {all} {what}", bar(done, all)));
+    progress(&format!("{} {what}: {done} of {all}", bar(done, all)));
 }
 
 fn bar(done: u64, all: u64) -> String {
@@ -165,7 +165,7 @@ pub fn confirm(yes: bool, question: &str) -> Result<(), Failure> {
     if io::stdin().is_terminal() && ask(question)? {
         return Ok(());
     }
-    Err(Failure::usage("nothing was changed; add --yes to do it without being asked"))
+    Err(Failure::usage("nothing was changed; add --yes to proceed without confirmation"))
 }
 
 /// Whether a person can see a question, and answer it.
@@ -183,7 +183,7 @@ pub fn ask(question: &str) -> Result<bool, Failure> {
     print_message(&format!("{question} [y/N]"));
     let mut answer = String::new();
     let read = io::stdin().read_line(&mut answer);
-    read.map_err(|error| Failure::usage(format!("no answer: {error}")))?;
+    read.map_err(|error| Failure::usage(format!("cannot read your answer: {error}")))?;
     Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
 }
 

@@ -16,7 +16,9 @@ pub fn ask_password(prompt: &str, variable: &str) -> Result<String, Failure> {
     }
     let stdin = io::stdin();
     if !stdin.is_terminal() {
-        let why = format!("no terminal to ask for the password; set {variable}");
+        let why = format!(
+            "cannot prompt for the password, because standard input is not a terminal; set {variable}"
+        );
         return Err(Failure::usage(why));
     }
     let found = tcgetattr(&stdin).map_err(Failure::usage)?;

@@ -7,5 +7,5 @@ use super::exit::Failure;
 /// Runs `work` on this thread.
 pub fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(Failure::cannot("start"))?.block_on(work)
+    runtime.map_err(Failure::cannot("start the async runtime"))?.block_on(work)
 }

@@ -87,12 +87,12 @@ fn wait_ready(started: &mut ChildProcess, out: ChildStdout) -> Result<String, St
     match line.recv_timeout(READY_TIMEOUT) {
         Ok(line) if !line.trim().is_empty() => Ok(line.trim().to_owned()),
         Err(mpsc::RecvTimeoutError::Timeout) => {
-            Err(format!("does not listen after {} s", READY_TIMEOUT.as_secs()))
+            Err(format!("did not start listening within {} s", READY_TIMEOUT.as_secs()))
         }
         // It closes its output when it ends.
         Ok(_) | Err(mpsc::RecvTimeoutError::Disconnected) => Err(match started.child.wait() {
-            Ok(status) => format!("ended at once ({status})"),
-            Err(error) => format!("ended at once ({error})"),
+            Ok(status) => format!("exited during startup ({status})"),
+            Err(error) => format!("exited during startup ({error})"),
         }),
     }
 }
@@ -101,7 +101,7 @@ impl ChildProcess {
     /// Returns an error if the process has ended, with the end of its log.
     pub(crate) fn check(&mut self) -> Result<(), Failure> {
         match self.child.try_wait() {
-            Ok(Some(status)) => Err(self.failed(&format!("ended ({status})"))),
+            Ok(Some(status)) => Err(self.failed(&format!("exited ({status})"))),
             _ => Ok(()),
         }
     }
@@ -109,10 +109,10 @@ impl ChildProcess {
     /// An error that names the process, with the end of its log.
     pub(crate) fn failed(&self, why: &str) -> Failure {
         let tail = tail(&self.log);
-        let tail = if tail.is_empty() { "(nothing)".to_owned() } else { tail };
+        let tail = if tail.is_empty() { "(the log is empty)".to_owned() } else { tail };
         let Self { role, slot, .. } = self;
         let log = self.log.display();
-        Failure::unavailable(format!("{role} {slot} {why}; the end of {log}:\n{tail}"))
+        Failure::unavailable(format!("{role} {slot} {why}; last lines of {log}:\n{tail}"))
     }
 }
 

@@ -139,8 +139,8 @@ impl Cluster {
         for mut failure in failed {
             if last.is_none() {
                 failure = failure.hint(
-                    "the cluster starts without it; fix the cause, then run `quorate down` and \
-                     `quorate up`",
+                    "the cluster is starting without this machine; fix the cause, then run `quorate \
+                     down` and `quorate up`",
                 );
             }
             print_message(&failure.to_string());
@@ -183,7 +183,7 @@ impl Cluster {
                 let until = *members_deadline.get_or_insert(Instant::now() + MEMBERS_TIMEOUT);
                 if Instant::now() >= until {
                     print_message(&format!(
-                        "still catching up, no action is needed: {}",
+                        "these nodes are still catching up, and no action is needed: {}",
                         missing.join(" ")
                     ));
                     return Ok(());
@@ -197,7 +197,9 @@ impl Cluster {
                     Err(why) => why.to_string(),
                 };
                 let after = SERVE_TIMEOUT.as_secs();
-                let failure = Failure::unavailable(format!("no service after {after} s: {why}"));
+                let failure = Failure::unavailable(format!(
+                    "the cluster did not become available within {after} s: {why}"
+                ));
                 return Err(self.with_logs(failure));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -218,7 +220,7 @@ impl Cluster {
                 let pid = started.child.id();
                 let id = nodes.iter().find(|node| node.process.pid == pid).and_then(|node| node.id);
                 let name = id.map_or_else(|| format!("node {}", started.slot), |id| id.to_string());
-                print_message(&format!("{name}{of_shard} (process {pid}) ended: {status}"));
+                print_message(&format!("{name}{of_shard} (process {pid}) exited: {status}"));
                 false
             }
             _ => true,
@@ -227,7 +229,7 @@ impl Cluster {
             let Ok(Some(status)) = started.child.try_wait() else { return true };
             let slot = started.slot;
             let pid = started.child.id();
-            print_message(&format!("observer {slot} (process {pid}) ended: {status}"));
+            print_message(&format!("observer {slot} (process {pid}) exited: {status}"));
             false
         });
     }
@@ -323,16 +325,16 @@ impl Cluster {
             }
             if status.is_some() && !self.has_majority() {
                 return Err(Failure::unavailable(format!(
-                    "node {slot} runs again (process {pid}), but has not registered, so it does not \
-                     count yet: too few servers of the registry run. Start more machines with \
-                     `quorate up restart`, and the node will register"
+                    "node {slot} was restarted (process {pid}), but cannot register yet, because fewer \
+                     than a majority of the registry members are running. Start more machines with \
+                     `quorate up restart`; the node then registers automatically"
                 )));
             }
             if Instant::now() >= deadline {
                 let after = REGISTER_TIMEOUT.as_secs();
                 let failure = Failure::unavailable(format!(
-                    "node {slot} runs (process {pid}), but could not register within {after} s; it \
-                     keeps trying"
+                    "node {slot} is running (process {pid}), but could not register within {after} s; \
+                     it will keep trying"
                 ));
                 return Err(self.with_logs(failure));
             }
@@ -353,14 +355,18 @@ impl Cluster {
         self.runtime.nodes.iter().find(|node| node.id == Some(id)).ok_or_else(|| {
             let known = self.runtime.nodes.iter().filter_map(|node| node.id);
             let known: Vec<_> = known.map(|id| id.0.to_string()).collect();
-            Failure::usage(format!("no node {} runs here; there are {}", id.0, known.join(", ")))
+            Failure::usage(format!(
+                "the local cluster has no node {}; its nodes are {}",
+                id.0,
+                known.join(", ")
+            ))
         })
     }
 
     /// Adds the last lines of all logs to an error.
     fn with_logs(&self, failure: Failure) -> Failure {
         let logs = self.started.iter().map(|started| {
-            format!("the end of {}:\n{}", started.log.display(), child::tail(&started.log))
+            format!("last lines of {}:\n{}", started.log.display(), child::tail(&started.log))
         });
         failure.hint(logs.collect::<Vec<_>>().join("\n"))
     }

@@ -66,8 +66,8 @@ async fn coordinator(cluster: &Cluster) -> Result<NodeId, Failure> {
             return Ok(view.coordinator);
         }
         if Instant::now() >= deadline {
-            let failure = Failure::unavailable("the cluster has no working coordinator");
-            return Err(failure.hint("`quorate up restart` starts the machines that are down"));
+            let failure = Failure::unavailable("the cluster has no active coordinator");
+            return Err(failure.hint("start the machines that are down with `quorate up restart`"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -88,7 +88,7 @@ pub async fn restart(dir: &Path, node: impl Into<Option<NodeId>>) -> Result<(), 
         None => cluster.runtime.nodes.iter().filter(|it| !it.process.is_alive()).cloned().collect(),
     };
     if entries.is_empty() && observers.is_empty() {
-        print_message("all machines are running; to restart one, give its number");
+        print_message("all machines are already running; to restart one, specify its number");
         return Ok(());
     }
     // So that no other cluster takes their ports in between.
@@ -104,12 +104,12 @@ pub async fn restart(dir: &Path, node: impl Into<Option<NodeId>>) -> Result<(), 
     for entry in &entries {
         let now = cluster.wait_registered(&client, entry.slot).await?;
         let pid = cluster.entry(now)?.process.pid;
-        print_message(&format!("{now} started again (process {pid}) and is catching up"));
+        print_message(&format!("{now} restarted (process {pid}) and is catching up"));
     }
     cluster.start_observers(&client, observers.clone()).await?;
     let again = cluster.runtime.observers.iter().filter(|it| observers.contains(&it.slot));
     for ObserverEntry { slot, process, .. } in again.filter(|it| it.process.is_alive()) {
-        print_message(&format!("observer {slot} started again (process {})", process.pid));
+        print_message(&format!("observer {slot} restarted (process {})", process.pid));
     }
     Ok(())
 }
@@ -139,7 +139,7 @@ pub async fn restart_all(dir: &Path) -> Result<(), Failure> {
 pub async fn open(dir: &Path) -> Result<(Cluster, File), Failure> {
     let (runtime, lock) = read_locked(dir).await?.ok_or_else(|| {
         Failure::usage(format!(
-            "no cluster runs in {}; start one with `quorate up`, or name its directory with --data",
+            "no cluster is running in {}; start one with `quorate up`, or specify its directory with --data",
             dir.display()
         ))
     })?;
@@ -161,7 +161,9 @@ pub async fn kill_process(process: Process) -> Result<(), Failure> {
     process.signal(Signal::KILL);
     match wait_gone(&[process], KILL_TIMEOUT).await {
         true => Ok(()),
-        false => Err(Failure::unavailable(format!("process {} does not end", process.pid))),
+        false => {
+            Err(Failure::unavailable(format!("process {} did not exit after SIGKILL", process.pid)))
+        }
     }
 }
 
@@ -170,7 +172,7 @@ pub async fn kill_process(process: Process) -> Result<(), Failure> {
 pub async fn down(dir: &Path, up: &str) -> Result<Code, Failure> {
     if !dir.exists() && dir != Path::new(DATA_DEFAULT) {
         return Err(Failure::unavailable(format!(
-            "nothing runs in {}: there is no such directory",
+            "nothing is running in {}: no such directory",
             dir.display()
         )));
     }
@@ -179,7 +181,7 @@ pub async fn down(dir: &Path, up: &str) -> Result<Code, Failure> {
         parent.signal(Signal::TERM);
         if !wait_gone(&[parent], SUPERVISOR_TIMEOUT).await {
             print_message(&format!(
-                "`{up}` (process {}) does not stop; stopping its processes",
+                "`{up}` (process {}) did not stop in time; killing it and stopping its child processes",
                 parent.pid
             ));
             parent.signal(Signal::KILL);
@@ -203,8 +205,8 @@ pub async fn down(dir: &Path, up: &str) -> Result<Code, Failure> {
     stop_processes(&orphans).await;
     print_message(&match runtime.is_none() && orphans.is_empty() {
         true => format!(
-            "nothing runs in {}; run it where you ran `{up}`, or name its directory with \
-             --data",
+            "nothing is running in {}; run this command in the directory where you ran `{up}`, or \
+             specify the data directory with --data",
             dir.display()
         ),
         false => "stopped".to_owned(),
@@ -244,7 +246,7 @@ pub async fn stop_processes(processes: &[Process]) {
     processes.iter().for_each(|process| process.signal(Signal::TERM));
     if !wait_gone(processes, STOP_TIMEOUT).await {
         let seconds = STOP_TIMEOUT.as_secs();
-        print_message(&format!("not all processes stopped within {seconds} s; killing the rest"));
+        print_message(&format!("some processes did not stop within {seconds} s; killing them"));
         processes.iter().for_each(|process| process.signal(Signal::KILL));
         wait_gone(processes, KILL_TIMEOUT).await;
     }

@@ -88,7 +88,7 @@ impl Cluster {
             if Instant::now() >= deadline {
                 let problem = status.and_then(|mut status| status.observers.pop()?.problem);
                 let why = problem.as_deref().unwrap_or("it is still catching up");
-                return Err(format!("observer {slot} does not follow the cluster yet: {why}"));
+                return Err(format!("observer {slot} is not following the cluster yet: {why}"));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -39,7 +39,9 @@ pub fn choose(
         let others = std::iter::repeat_with(random).take(ATTEMPTS_MAX).map(at);
         let found =
             first.chain(others).find(|at| !chosen.values().any(|it| it == at) && is_free(at));
-        let found = found.ok_or_else(|| Failure::unavailable("no two ports are free here"))?;
+        let found = found.ok_or_else(|| {
+            Failure::unavailable("cannot find two consecutive free ports on 127.0.0.1")
+        })?;
         chosen.insert(slot, found);
     }
     if before.is_empty() {
@@ -64,7 +66,7 @@ pub fn for_observer(
     // A machine that is down will want its port back.
     let is_free = |at: &String| !machines.contains(at) && TcpListener::bind(at).is_ok();
     let found = before.into_iter().chain(default).chain(others).find(is_free);
-    found.ok_or_else(|| Failure::unavailable("no port is free here"))
+    found.ok_or_else(|| Failure::unavailable("cannot find a free port on 127.0.0.1"))
 }
 
 /// Chooses one address for each of some machines: the ports from `first` on if all are free, else random ones.
@@ -81,7 +83,7 @@ pub fn one_each(first: u16, machines: u32) -> Result<Vec<String>, Failure> {
             return Ok(chosen.into_iter().collect());
         }
     }
-    Err(Failure::unavailable("too few ports are free here"))
+    Err(Failure::unavailable("cannot find enough free ports on 127.0.0.1"))
 }
 
 fn at(port: u16) -> String {

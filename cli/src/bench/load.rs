@@ -99,7 +99,7 @@ impl Load {
         };
         let client = Client::from(client.clone()).with_timeout(self.plan.timeout);
         let ended = tokio::time::timeout(self.plan.timeout, client.transaction(run)).await;
-        ended.map_err(|_| Error::Unavailable { why: "a transfer took too long".to_owned() })?
+        ended.map_err(|_| Error::Unavailable { why: "the transfer timed out".to_owned() })?
     }
 
     /// Spreads the clients of the benchmark, or the keys, over the connections.

@@ -28,6 +28,7 @@ use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{print_data, print_message, progress};
 use quorate_cli_common::process::raise_open_files;
 use quorate_cli_common::signals::Signals;
+use quorate_protocol::units::counted;
 use report::Report;
 
 /// The prefix of all keys that a benchmark writes.
@@ -57,7 +58,8 @@ pub(crate) async fn bench(plan: Bench) -> Result<Code, Failure> {
             print_data(report.text())?;
             if cfg!(debug_assertions) {
                 print_message(
-                    "this build of quorate is slow: measure one from `cargo build --release`",
+                    "warning: this is a debug build, which is slow; for meaningful results, build with \
+                     `cargo build --release`",
                 );
             }
         }
@@ -70,18 +72,20 @@ pub(crate) async fn bench(plan: Bench) -> Result<Code, Failure> {
 fn check(plan: &Bench) -> Result<(), Failure> {
     if plan.reads.is_some() && !matches!(plan.workload, Workload::Mixed | Workload::Zipf) {
         return Err(Failure::usage(
-            "--reads is for mixed and zipf; leave it out, or say --workload mixed",
+            "--reads applies only to the mixed and zipf workloads; omit it, or add --workload mixed",
         ));
     }
     let allows_batch = plan.workload != Workload::Transfer && plan.batch <= plan.keys;
     if plan.batch > 1 && !allows_batch {
-        return Err(Failure::usage("--batch is for plain writes, and can be at most --keys"));
+        return Err(Failure::usage(
+            "--batch cannot be used with --workload transfer, and must not exceed --keys",
+        ));
     }
     let connections = plan.connections();
     if connections > plan.clients {
         return Err(Failure::usage(format!(
-            "--connections {connections} is more than there are clients to use them; say \
-             --clients {connections} or more, or fewer connections"
+            "--connections {connections} exceeds the number of clients; use --clients {connections} or \
+             more, or fewer connections"
         )));
     }
     Ok(())
@@ -92,7 +96,10 @@ async fn clean(target: &ClusterTarget, timeout: Duration) -> Result<Code, Failur
     let delete = Txn::of([Operation::Delete(Delete::of(Range::prefix(&PREFIX.into())))]);
     let options = ChangeOptions::default().timeout(timeout);
     let committed = target.connect(timeout).await?.txn_with(delete, options).await?;
-    print_message(&format!("deleted {} keys below {PREFIX}", committed.result.deleted()));
+    print_message(&format!(
+        "deleted {} with the prefix {PREFIX}",
+        counted(committed.result.deleted(), "key")
+    ));
     Ok(Code::Done)
 }
 
@@ -120,11 +127,12 @@ async fn prepare(plan: Bench, target: &ClusterTarget) -> Result<Arc<Load>, Failu
 fn explain(error: Error) -> Failure {
     let hint = match &error {
         Error::Refused(refused) if refused.is_permanent() => {
-            "the keys of a bench begin with bench/; it needs a key_pattern and rights that take them, and \
-             no more --value-bytes than it allows"
+            "the benchmark writes keys with the prefix bench/; check that key_pattern and your \
+             permissions allow those keys, and that --value-bytes is within the cluster's limit"
         }
         _ => {
-            "`quorate status` shows whether the cluster serves; a busy one may need a longer --timeout"
+            "check with `quorate status` that the cluster is available; a busy cluster may need a \
+             longer --timeout"
         }
     };
     Failure::from(error).hint(hint)

@@ -13,6 +13,7 @@ use super::PREFIX;
 use crate::args::{Bench, Workload};
 use quorate_cli_common::exit::Code;
 use quorate_cli_common::output::table;
+use quorate_protocol::units::counted;
 
 const QUANTILES: [(&str, f64); 5] =
     [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999), ("p99.99", 0.9999)];
@@ -183,28 +184,33 @@ impl Report {
         let keys = plan.keys;
         let bytes = plan.value_bytes;
         let requests = match plan.workload {
-            Workload::Transfer => format!("{keys} keys"),
-            _ => format!("{reads}% reads, {keys} keys, {bytes}-byte values"),
+            Workload::Transfer => format!("{keys}", keys = counted(keys, "key")),
+            _ => {
+                format!("{reads}% reads, {keys}, {bytes}-byte values", keys = counted(keys, "key"))
+            }
         };
         let mut text = format!(
-            "{:?}: {requests}, {} clients, {} connections, level {:?}\n\
-             measured {:.2?} after a warm-up of {:?}{}\n",
+            "{:?}: {requests}, {}, {}, level {:?}\nmeasured for {:.2?} after a warm-up of {:?}{}\n",
             plan.workload,
-            plan.clients,
-            plan.connections(),
+            counted(plan.clients, "client"),
+            counted(plan.connections(), "connection"),
             plan.consistency.level,
             tally.time(),
             plan.warmup,
-            if *interrupted { ", until it was interrupted" } else { "" },
+            if *interrupted { ", then interrupted" } else { "" },
         );
         text += &match plan.rate {
             None => {
-                "latency counts from sending; each client waits for an answer before it sends again\n"
+                "closed loop: each client waits for a response before its next request; latency is \
+                 measured from sending\n"
                     .to_owned()
             }
-            Some(rate) => format!("latency counts from when a request was due, {rate} a second\n"),
+            Some(rate) => format!(
+                "open loop at {rate} per second; latency is measured from each request's scheduled start\n",
+                rate = counted(rate, "request")
+            ),
         };
-        let head = ["", "answered", "per second"].into_iter();
+        let head = ["", "succeeded", "per second"].into_iter();
         let head = head.chain(QUANTILES.map(|(name, _)| name)).chain(["max", "failed"]);
         let mut rows = vec![head.map(str::to_owned).collect()];
         for (name, counted) in self.kinds() {
@@ -221,20 +227,24 @@ impl Report {
         }
         text += &format!("\n{}\n", table(&rows));
         if let Some(error) = &tally.last_error {
-            text += &format!("the last error: {error}\n");
+            text += &format!("last error: {error}\n");
         }
         if tally.unanswered > 0 {
-            text += &format!("{} requests were given up unanswered\n", tally.unanswered);
+            text += &format!(
+                "stopped waiting for {} without a response\n",
+                counted(tally.unanswered, "request")
+            );
         }
         if self.never_sent() > 0 {
             text += &format!(
-                "THE RATE COULD NOT BE HELD: {} requests were due and never sent, so the true \
-                 latencies are higher. Lower --rate, or raise --clients if the cluster is not the \
-                 bottleneck\n",
-                self.never_sent()
+                "THE REQUESTED RATE WAS NOT REACHED: {} could not be sent, so the real latencies are \
+                 higher. Lower --rate, or raise --clients if the cluster is not the bottleneck\n",
+                counted(self.never_sent(), "scheduled request")
             );
         }
-        text + &format!("the keys stay, below {PREFIX}; `quorate bench --clean` deletes them\n")
+        text + &format!(
+            "the keys under {PREFIX} remain in the store; delete them with `quorate bench --clean`\n"
+        )
     }
 
     pub(crate) fn json(&self) -> Json {
@@ -324,14 +334,14 @@ mod tests {
         let cells: Vec<_> = writes.split_whitespace().collect();
         assert_eq!((cells[1], cells[2], cells[9]), ("100", "100", "1"), "{text}");
         assert!(cells[3].starts_with("50.0") && cells[8].starts_with("100.0"), "{text}");
-        assert!(text.contains("the last error: unavailable: away\n"), "{text}");
+        assert!(text.contains("last error: unavailable: away\n"), "{text}");
     }
 
     #[test]
     fn a_missed_rate_is_reported() {
         assert_eq!(report(&["--rate", "101"]).never_sent(), 0);
         let text = report(&["--rate", "300"]).text();
-        assert!(text.contains("199 requests were due and never sent"), "{text}");
+        assert!(text.contains("199 scheduled requests could not be sent"), "{text}");
     }
 
     #[test]

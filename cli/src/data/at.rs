@@ -25,7 +25,9 @@ pub(super) async fn revision(
         Some(At::Time(when)) => {
             let ms = when.ms(&Zoned::now());
             let ms = ms.ok_or_else(|| {
-                Failure::usage("that time is in the future or before 1970; name a recent one")
+                Failure::usage(
+                    "the time is in the future or before 1970; specify a time in the recent past",
+                )
             })?;
             let parts = ShardListing::all(client, range.clone(), options).await?;
             let [owner] = &parts[..] else { return Err(one_revision(range).into()) };

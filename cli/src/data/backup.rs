@@ -13,6 +13,7 @@ use quorate_cli_common::output::{Terminal, json_line, print_data, print_message,
 use quorate_client::router::command::Range;
 use quorate_client::router::{Level, Router};
 use quorate_client::{Error, Key};
+use quorate_protocol::units::counted;
 use serde::Serialize;
 use serde_json::Value as Json;
 
@@ -33,11 +34,11 @@ pub(crate) async fn backup(
     let Some(keep) = args.keep else { return write(client, args, is_plain).await };
     let directory = args.file.clone();
     if is_plain {
-        return Err(Failure::usage("--keep is for `backup`, not for `export`"));
+        return Err(Failure::usage("--keep works only with `backup`, not with `export`"));
     }
     if !directory.is_dir() {
         return Err(Failure::usage(format!(
-            "{} is not a directory; create it first",
+            "{} is not a directory; with --keep, specify an existing directory",
             directory.display()
         )));
     }
@@ -84,8 +85,10 @@ async fn write(client: &Router, args: args::Backup, is_plain: bool) -> Result<()
     }
     let unread = |error: Error| match consistency.level {
         Level::Weak => Failure::from(error),
-        _ => Failure::from(error)
-            .hint_if(Code::Unavailable, "without a majority, --level weak saves what one node has"),
+        _ => Failure::from(error).hint_if(
+            Code::Unavailable,
+            "if the cluster has lost its quorum, add --level weak to back up the data of one node",
+        ),
     };
     while let Some(lines) = backup.next().await.map_err(unread)? {
         to.write(&lines, backup.keys())?;
@@ -93,20 +96,25 @@ async fn write(client: &Router, args: args::Backup, is_plain: bool) -> Result<()
     to.finish(backup.keys(), &backup.as_of(), backup.expiring())?;
     if consistency.level == Level::Weak && matches!(backup.as_of(), AsOf::Shards(_)) {
         print_message(
-            "warning: at level weak each shard is read at a moment of its own, so a transaction \
-             across shards may be only half in it",
+            "warning: at level weak, each shard is read at a different point in time, so the file may \
+             contain only part of a cross-shard transaction",
         );
     }
     if let Some(ms) = backup.heard_ms_ago().filter(|ms| *ms > WARN_AGE_MS) {
         print_message(&format!(
-            "warning: it may lack the newest writes: its source {}",
+            "warning: the file may be missing the newest writes, because its source {}",
             last_heard(ms)
         ));
     }
     if !is_plain && prefix.is_empty() && !backup.has_settings() {
         print_message(match backup.has_users() {
-            true => "warning: it has users and roles, but no settings: no leader answered",
-            false => "warning: it has no users, roles or settings; for those, log in as root",
+            true => {
+                "warning: the backup contains users and roles, but no settings, because the registry \
+                 leader did not answer"
+            }
+            false => {
+                "warning: the backup contains no users, roles or settings; to include them, log in as root"
+            }
         });
     }
     Ok(())
@@ -128,14 +136,18 @@ pub(crate) fn verify(path: &Path, format: Format) -> Result<Code, Failure> {
     while matches!(source, RestoreSource::Backup(_)) && source.next_key(file)?.is_some() {}
     let RestoreSource::Backup(reader) = source else {
         let why = format!("{} is not a backup, so it has no checksum to verify", file.display());
-        return Err(Failure::usage(why).hint("for a receipt, use `quorate ledger verify`"));
+        return Err(
+            Failure::usage(why).hint("to verify a ledger receipt, use `quorate ledger verify`")
+        );
     };
     let keys = reader.keys();
     let as_of = reader.as_of();
     let file = BytesField::new("file", path.as_os_str().as_encoded_bytes());
     print_data(match format {
         Format::Json => json_line(VerifiedJson { file, keys, as_of: as_of.json() }),
-        Format::Text => format!("complete: {keys} keys as of {as_of}\n"),
+        Format::Text => {
+            format!("complete: {keys} as of {as_of}\n", keys = counted(keys, "key"))
+        }
     })?;
     Ok(Code::Done)
 }

@@ -33,20 +33,23 @@ fn backup(named: &Path, args: &Backup, is_plain: bool) -> Result<(), Failure> {
     let dir = quorate_disk::parent(&path);
     if is_json(&path) {
         return Err(Failure::usage(format!(
-            "{} looks like a backup, not a checkpoint; `quorate restore` takes it as it is",
+            "{} looks like a backup, not a checkpoint; pass it directly to `quorate restore`",
             path.display()
         )));
     }
     let age = path.metadata().and_then(|it| it.modified()).ok().and_then(|at| at.elapsed().ok());
     let mut to = BackupFile::create(&args.file, args.force)?;
     let loaded = load_file(&path, None).map_err(|why| {
-        Failure::refused(why)
-            .hint("if its observer runs, stop that first: it may have replaced the file")
+        Failure::refused(why).hint(
+            "if the observer is running, stop it first, because it may have replaced the file during \
+             the read",
+        )
     })?;
     let store = loaded.ok_or_else(|| {
         let shown = path.display();
         Failure::usage(format!(
-            "there is no {shown}; name the data directory of an observer that has caught up once"
+            "{shown} does not exist; specify the data directory of an observer that has caught up at \
+             least once"
         ))
     })?;
     let read = |get| store.read_weakly(&Txn::of([Operation::Get(get)]));
@@ -83,19 +86,23 @@ fn backup(named: &Path, args: &Backup, is_plain: bool) -> Result<(), Failure> {
     to.finish(writer.key_count(), &as_of, writer.expiring())?;
     if let Some(age) = age {
         let age = time::span(age.as_millis() as u64);
-        print_message(&format!("the checkpoint was written {age} ago, and has no later writes"));
+        print_message(&format!(
+            "the checkpoint was written {age} ago, and does not contain later writes"
+        ));
     }
     if let Some(shard) = shard {
-        print_message(&format!("warning: it has only the keys of {}", shard.id));
+        print_message(&format!("warning: the file contains only the keys of {}", shard.id));
     }
     if has_setup && news.is_none() {
         print_message(
-            "warning: it has users and roles, but no settings: an observer keeps those beside its checkpoint",
+            "warning: the backup contains users and roles, but no settings, because the observer's \
+             settings file was not found next to the checkpoint",
         );
     }
     if dir.join("log").is_dir() {
         print_message(
-            "warning: this is a node's checkpoint, and its log may have many newer writes; see `quorate rebuild`",
+            "warning: this checkpoint belongs to a node, whose log may contain many newer writes; to \
+             recover those too, see `quorate rebuild`",
         );
     }
     Ok(())

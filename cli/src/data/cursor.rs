@@ -80,7 +80,9 @@ pub(crate) async fn watch(
             Stop::Finished => Ok(()),
             Stop::Failed(failure) => Err(failure),
             Stop::Ended => {
-                print_message(&format!("the lease of the cursor {name} ran out; taking it again"));
+                print_message(&format!(
+                    "the lease on the cursor {name} expired; acquiring the cursor again"
+                ));
                 continue;
             }
         };
@@ -103,7 +105,9 @@ async fn take(
     let client = Client::from(client.clone());
     match client.try_cursor(name.as_str(), range.clone().into(), ttl).await {
         Ok(Some(reader)) => return Ok(reader),
-        Ok(None) => print_message(&format!("the cursor {name} has a reader; standing by")),
+        Ok(None) => {
+            print_message(&format!("the cursor {name} is in use by another reader; standing by"))
+        }
         // The next attempt waits out an outage, and returns any other error.
         Err(_) => {}
     }
@@ -222,8 +226,8 @@ impl Watcher<'_> {
 
     fn report_loss(&self, first: Revision, last: Revision) -> Result<(), Failure> {
         print_message(&format!(
-            "warning: the cursor {} has lost revisions {first} to {last}, because the history no longer \
-             has them; see the setting history_bytes",
+            "warning: the cursor {} has lost revisions {first} to {last}, because they were compacted \
+             from the history; to retain more history, raise the setting history_bytes",
             self.name
         ));
         if self.args.exec.is_none() && self.args.common.request.format() == Format::Json {
@@ -272,7 +276,9 @@ async fn remove(
         }
     }
     match (removed, failure) {
-        (Some(_), Some(failure)) => Err(failure.hint("it is removed from the other shards")),
+        (Some(_), Some(failure)) => {
+            Err(failure.hint("the cursor was removed from the other shards"))
+        }
         (None, Some(failure)) => Err(failure),
         (removed, None) => removed.ok_or_else(|| Failure::new(Code::Missing, missing)),
     }
@@ -296,7 +302,7 @@ async fn list(client: &Router, request: RequestArgs) -> Result<(), Failure> {
     }
     let Some((first, _)) = cursors.first() else {
         outcome?;
-        print_message("there are no cursors; `watch --cursor NAME` creates one");
+        print_message("there are no cursors; create one with `quorate watch --cursor NAME`");
         return Ok(());
     };
     let heads = ["CURSOR", "KEYS", "READER", "REVISION", "BEHIND", "HOLDS", "LOST", "OWNER", "SET"];

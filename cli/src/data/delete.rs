@@ -11,6 +11,7 @@ use quorate_client::router::command::{
 };
 use quorate_client::router::{Committed, Listing, ReadOptions, Router, ShardListing};
 use quorate_client::{Error, Key, Revision};
+use quorate_protocol::units::counted;
 use serde::Serialize;
 
 use super::hints;
@@ -67,7 +68,8 @@ pub(super) async fn delete(
     {
         Ok(committed) => committed,
         Err(_) if only_new_keys_fail => {
-            let why = "not done: keys were added while you were asked; run it again";
+            let why = "not done: keys were added while the command was waiting for confirmation; run \
+                it again";
             return Err(Failure::new(Code::Unmet, why));
         }
         Err(unmet) => return Ok(Some(unmet)),
@@ -88,7 +90,10 @@ async fn in_batches(
     let options = ReadOptions::default().timeout(request.timeout);
     loop {
         let stopped = move |failure: Failure| {
-            failure.hint(format!("{} deleted so far; run it again for the rest", counted(count)))
+            failure.hint(format!(
+                "{} deleted so far; run it again to delete the remaining keys",
+                counted(count, "key")
+            ))
         };
         let rest = Range::Span(from.clone(), range.end());
         let get = Get { limit: Some(BATCH_KEYS + 1), keys_only: true, ..Get::of(rest) };
@@ -103,7 +108,7 @@ async fn in_batches(
             Err(unmet) => return Ok(unmet),
         };
         count += deleted(&committed);
-        progress(&format!("{} deleted", counted(count)));
+        progress(&format!("{} deleted", counted(count, "key")));
         let Some(next) = next else { return Ok(prefix_output(&committed, prefix, count)) };
         from = next;
     }
@@ -160,7 +165,7 @@ async fn dry_run(client: &Router, prefix: &str, request: RequestArgs) -> Result<
         count += items.len() as u64;
         print_data(item_lines(&items, true, request.format()))?;
     }
-    print_message(&format!("would delete {}; nothing was changed", counted(count)));
+    print_message(&format!("would delete {}; nothing was changed", counted(count, "key")));
     Ok(())
 }
 
@@ -203,11 +208,7 @@ async fn ask_first(
     };
     let compares = parts?.into_iter().map(has_no_new_key).collect();
     if count > 0 {
-        confirm_at_terminal(&format!("Delete {}?", counted(count)))?;
+        confirm_at_terminal(&format!("Delete {}?", counted(count, "key")))?;
     }
     Ok(if count <= USER_KEYS_MAX as u64 { compares } else { Vec::new() })
-}
-
-pub(super) fn counted(keys: u64) -> String {
-    if keys == 1 { "1 key".to_owned() } else { format!("{keys} keys") }
 }

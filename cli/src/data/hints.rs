@@ -60,7 +60,8 @@ impl DirectoryHint {
         if is_directory || !below.items.is_empty() {
             let directory = quoted(&directory);
             print_message(&format!(
-                "for all keys below it, use `{instead} {directory}`; `ls {directory}` shows one level"
+                "for all keys under this prefix, use `{instead} {directory}`; to list one level, use \
+                 `ls {directory}`"
             ));
         } else {
             print_wildcard(instead, &key);

@@ -82,11 +82,11 @@ pub(crate) async fn read(client: &Router, args: args::Read) -> Result<CommandOut
     let get = Get { at, ..Get::of(range) };
     let txn = Txn::of([Operation::Get(get)]);
     let found = client.query(txn, options).await?;
-    let newest = format!("its data is at revision {}", found.result.revision);
+    let newest = format!("the node's data is at revision {}", found.result.revision);
     let Some(item) = found.result.item() else {
         let json = NoValueJson { key: &key, value: (), revision: () };
         return Ok(CommandOutput::missing(&key, json)
-            .with_origin(origin(&found, &format!("nothing there; {newest}"))));
+            .with_origin(origin(&found, &format!("key not found; {newest}"))));
     };
     let when = time::utc(item.time).map(|_| format!(", written {}", time::local(item.time)));
     let written = format!("revision {}{}", item.modified, when.unwrap_or_default());
@@ -114,8 +114,8 @@ pub(crate) fn fence(holding: &Holding) -> Result<Vec<Compare>, Failure> {
         let parts = line.rsplit_once('@').and_then(|(key, token)| Some((key, token.parse().ok()?)));
         let (key, token) = parts.ok_or_else(|| {
             Failure::usage(format!(
-                "--holding, or QUORATE_HOLDING, is '{line}'; `quorate lock NAME -- COMMAND` sets it \
-                 for its command"
+                "invalid value '{line}' for --holding or QUORATE_HOLDING: expected LOCK@TOKEN, as set \
+                 by `quorate lock NAME -- COMMAND`"
             ))
         })?;
         Ok(held_condition(key.into(), Revision(token)))
@@ -131,7 +131,7 @@ pub(crate) fn unfenced(committed: &Committed) -> Option<(bool, &[OperationResult
     }
 }
 
-pub(crate) const LOCK_LOST: &str = "not done: the lock is lost";
+pub(crate) const LOCK_LOST: &str = "not done: the lock was lost";
 
 #[derive(Serialize)]
 struct UnmetJson<'a> {
@@ -173,7 +173,7 @@ pub(super) async fn change(
     let why = match &found {
         _ if is_lost => LOCK_LOST.to_owned(),
         Some(item) => format!("not done: {key} is at revision {}", item.modified),
-        None => format!("not done: there is no {key}"),
+        None => format!("not done: {key} does not exist"),
     };
     let revision = found.map(|item| item.modified.0);
     let key = BytesField::new("key", key.as_bytes());
@@ -370,7 +370,7 @@ async fn set_lease(
     lease: LeaseId,
 ) -> Result<CommandOutput, Failure> {
     let key = Key::from(name);
-    let note = if lease == LeaseId::NONE { "kept" } else { "will expire" };
+    let note = if lease == LeaseId::NONE { "TTL removed" } else { "TTL set" };
     let put = Put { lease: Some(lease), ..Put::touch(key.clone()) };
     match change(client, request, (&key, holding), Vec::new(), Operation::Put(put)).await {
         Ok(Ok(committed)) => Ok(reply_to(&committed, note, KeyJson { key: name })),

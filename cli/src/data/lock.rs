@@ -98,19 +98,19 @@ async fn take_away(
         Ok(broken) => broken,
         Err(_) => {
             print_message(&format!(
-                "waiting until {what} is released or expires; --wait 0 takes it by force"
+                "waiting until {what} is released or expires; use --wait 0 to release it by force"
             ));
             breaking.await
         }
     };
     let Some(BreakOutcome { holder, is_forced }) = broken? else {
-        return Ok(CommandOutput::unmet(format!("nobody has {what}"), NotHeldJson { by: () }));
+        return Ok(CommandOutput::unmet(format!("no client holds {what}"), NotHeldJson { by: () }));
     };
     let by = escaped(holder.value.as_bytes());
     let token = holder.created.0;
     if is_forced {
         print_message(&format!(
-            "warning: {what} was taken by force; the command of {by} may still run"
+            "warning: {what} was released by force; the command of {by} may still be running"
         ));
     }
     Ok(CommandOutput::done("released", ReleasedJson { by, token, forced: is_forced }))
@@ -146,7 +146,10 @@ async fn hold(
     let Some(mut lock) = taken else {
         return Err(match interrupted {
             true => Failure::unavailable("interrupted"),
-            false => Failure::new(Code::Unmet, format!("not run: another process has {what}")),
+            false => Failure::new(
+                Code::Unmet,
+                format!("the command was not run, because another process holds {what}"),
+            ),
         });
     };
     let mut running = match RunningCommand::start(command, Some(&lock)) {
@@ -162,7 +165,7 @@ async fn hold(
         tokio::select! {
             ended = running.wait() => break ended,
             loss = lock.lost_within(timeout) => {
-                let lost = Failure::unavailable(format!("{what} was lost; the command was ended"));
+                let lost = Failure::unavailable(format!("{what} was lost, so the command was stopped"));
                 match loss {
                     // The next holder may run already.
                     Loss::Gone => running.kill(),
@@ -178,7 +181,7 @@ async fn hold(
         }
     };
     if let Err(error) = lock.unlock().await {
-        print_message(&format!("cannot release {what}, so it expires after --ttl: {error}"));
+        print_message(&format!("cannot release {what}, so it will expire after --ttl: {error}"));
     }
     ended
 }
@@ -205,7 +208,9 @@ pub(crate) fn held_command(parent: u32, command: &[String]) -> Result<Code, Fail
         .map_err(Failure::cannot("run a command"))?;
     // The parent may have died before that call.
     if parent_id() != parent {
-        return Err(Failure::unavailable(format!("{program} was not run: its parent has died")));
+        return Err(Failure::unavailable(format!(
+            "{program} was not run, because its parent process has exited"
+        )));
     }
     Err(Failure::cannot_run(program, &Command::new(program).args(rest).exec()))
 }

@@ -79,7 +79,9 @@ impl Input {
             Data::Restore(args) | Data::Import(args)
                 if args.file.as_deref() == Some(Path::new("-")) && !stdin_is_free =>
             {
-                return Err(Failure::usage("standard input has the commands here; name a file"));
+                return Err(Failure::usage(
+                    "cannot read from standard input, because it is in use for commands; specify a file",
+                ));
             }
             Data::Restore(args) | Data::Import(args) => {
                 input.etcd = from_etcd::EtcdOrigin::take(&args.etcd, stdin_is_free)?;
@@ -154,11 +156,11 @@ async fn explain_outage(client: &Router, failure: Failure) -> Failure {
     let here = RuntimeFile::read(&data_dir()).ok().flatten();
     let remedy = match here {
         Some(here) if here.addresses().contains(&address) => {
-            "\n`quorate up restart` starts the machines that are down"
+            "\nstart the machines that are down with `quorate up restart`"
         }
         _ => "",
     };
-    failure.hint(format!("the cluster waits for {what}{remedy}"))
+    failure.hint(format!("the cluster is waiting for {what}{remedy}"))
 }
 
 async fn run(

@@ -24,8 +24,8 @@ pub(super) fn last_heard(ms: u64) -> String {
         _ if ms == AGE_UNKNOWN.0 => {
             "has not caught up since it started, so the age of its data is unknown".to_owned()
         }
-        ..10_000 => format!("heard from the cluster {ms} ms ago"),
-        _ => format!("heard from the cluster {} ago", time::span(ms)),
+        ..10_000 => format!("was last in contact with the cluster {ms} ms ago"),
+        _ => format!("was last in contact with the cluster {} ago", time::span(ms)),
     }
 }
 
@@ -36,8 +36,8 @@ fn describe(Agreement { agreed, outvoted, members }: &Agreement) -> String {
     let majority = format!("{} agreed ({} of {members} members)", names(agreed), agreed.len());
     match outvoted.len() {
         0 => majority,
-        1 => format!("{majority}; {} had other data and was outvoted", names(outvoted)),
-        _ => format!("{majority}; {} had other data and were outvoted", names(outvoted)),
+        1 => format!("{majority}; {} had different data and was outvoted", names(outvoted)),
+        _ => format!("{majority}; {} had different data and were outvoted", names(outvoted)),
     }
 }
 
@@ -62,7 +62,7 @@ mod tests {
         let agreement = Agreement { agreed: nodes(&[1, 2, 4]), outvoted: nodes(&[3]), members: 5 };
         assert_eq!(
             describe(&agreement),
-            "n1, n2 and n4 agreed (3 of 5 members); n3 had other data and was outvoted"
+            "n1, n2 and n4 agreed (3 of 5 members); n3 had different data and was outvoted"
         );
     }
 }

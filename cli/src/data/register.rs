@@ -87,7 +87,7 @@ impl Registration<'_> {
         };
         if found.item().is_some_and(|item| item.lease == LeaseId::NONE) {
             let why = format!(
-                "{} is a permanent key, and `register` would replace and then delete it; choose \
+                "{} is a permanent key, which `register` would overwrite and later delete; choose \
                  another key, or delete this one first",
                 self.args.key
             );
@@ -112,7 +112,7 @@ impl Registration<'_> {
         let Some(lease) = self.lease.take() else { return };
         if let Err(error) = lease.revoke().await {
             let key = &self.args.key;
-            print_message(&format!("cannot delete {key}, so it expires after --ttl: {error}"));
+            print_message(&format!("cannot delete {key}, so it will expire after --ttl: {error}"));
         }
     }
 
@@ -122,16 +122,18 @@ impl Registration<'_> {
         let Some(command) = check else { return self.keep().await };
         let mut check = Check { command, interval: *interval, next_at: Instant::now() };
         if let Err(why) = check.run().await {
-            print_message(&format!("{key} is not written until the check passes: {why}"));
+            print_message(&format!(
+                "{key} will not be written until the health check passes: {why}"
+            ));
             check.until_it_passes().await;
         }
         loop {
-            print_message(&format!("the check passes; writing {key}"));
+            print_message(&format!("the health check passed; writing {key}"));
             let why = tokio::select! {
                 never = self.keep() => match never {},
                 why = check.until_it_fails() => why,
             };
-            print_message(&format!("the check fails; deleting {key}: {why}"));
+            print_message(&format!("the health check failed; deleting {key}: {why}"));
             self.withdraw().await;
             check.until_it_passes().await;
         }
@@ -200,7 +202,7 @@ impl Check<'_> {
         let mut unfinished = KillOnDrop(Some(running));
         let running = unfinished.0.as_mut().expect("it was just started");
         let Ok(outcome) = timeout(self.interval, running.wait()).await else {
-            return Err(Failure::unavailable("it took longer than --check-interval"));
+            return Err(Failure::unavailable("the check took longer than --check-interval"));
         };
         unfinished.0 = None;
         outcome

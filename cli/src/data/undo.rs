@@ -17,10 +17,11 @@ use quorate_client::router::{Changes, Leases, ReadOptions, Router, ShardListing}
 use quorate_client::shards::core::one_revision;
 use quorate_client::{Error, Key, LeaseId, Revision};
 use quorate_protocol::time::Timestamp;
+use quorate_protocol::units::counted;
 use serde::Serialize;
 
 use super::at;
-use super::delete::counted;
+
 use super::keys::{LOCK_LOST, fence, prefix_range, reply_to};
 use crate::args;
 
@@ -63,7 +64,8 @@ pub(super) async fn undo(
         }
         Some(to) if to <= Revision(1) => {
             return Err(Failure::refused(
-                "nothing was changed: the store was empty then; name a later time, or use `delete`",
+                "nothing was changed: the store was empty at that point; choose a later time or \
+                 revision, or use `delete`",
             ));
         }
         Some(to) => to,
@@ -71,36 +73,40 @@ pub(super) async fn undo(
     };
     let mut differences = differences_since(part, to).await?;
     if differences.is_empty() {
-        let why = format!("nothing to undo: {name} is as it was at revision {to}");
+        let why = format!("nothing to undo: {name} is the same as at revision {to}");
         print_message(&why);
         return Ok(CommandOutput::done(why, UndoneJson { to: to.0, changed: 0, skipped: 0 }));
     }
     let skipped = skip_temporary(client, &mut differences, &range, request.timeout).await?;
     if differences.is_empty() {
         return Err(Failure::refused(format!(
-            "nothing was changed: only temporary keys differ from revision {to}; --to goes further back"
+            "nothing was changed: only temporary keys differ from revision {to}; use --to to go \
+             further back"
         )));
     }
     let txn = transaction(part, &differences, fence(&args.holding)?, to)?;
     print_data(lines(&differences, request.format()))?;
-    let keys = counted(differences.len() as u64);
+    let keys = counted(differences.len(), "key");
     if args.dry_run {
-        print_message(&format!("would put {keys} back to revision {to}"));
+        print_message(&format!("would revert {keys} to revision {to}"));
         let json = UndoneJson { to: to.0, changed: 0, skipped };
         return Ok(CommandOutput::done("nothing was changed", json));
     }
     match (args.yes, may_ask) {
         (true, _) => {}
-        (false, true) => confirm_at_terminal(&format!("Put {keys} back to revision {to}?"))?,
+        (false, true) => confirm_at_terminal(&format!("Revert {keys} to revision {to}?"))?,
         (false, false) => {
-            return Err(Failure::usage("nothing was changed; add --yes to undo this"));
+            return Err(Failure::usage("nothing was changed; add --yes to apply these changes"));
         }
     }
     let committed = super::shards::commit(client, txn, request.timeout).await?;
     if !committed.result.succeeded {
         let or_lock = args.holding.holding.as_ref().map(|_| format!("{LOCK_LOST}, or "));
         let start = or_lock.unwrap_or_else(|| "not done: ".to_owned());
-        return Err(Failure::new(Code::Unmet, format!("{start}{name} has changed meanwhile")));
+        return Err(Failure::new(
+            Code::Unmet,
+            format!("{start}{name} was changed in the meantime"),
+        ));
     }
     Ok(reply_to(&committed, "undone", UndoneJson { to: to.0, changed: differences.len(), skipped }))
 }
@@ -155,13 +161,13 @@ async fn before_last_change(part: &ShardListing, name: &str) -> Result<Revision,
             Err(error) => return Err(error.into()),
         }
     }
-    let why = || format!("nothing to undo: the history has no change of {name}");
+    let why = || format!("nothing to undo: the history contains no change to {name}");
     let LastChange { revision, series_from, .. } =
         last.ok_or_else(|| Failure::new(Code::Missing, why()))?;
     if series_from < revision {
         print_message(&format!(
-            "warning: this is only the last of several quick changes, as an import or `delete --batches` \
-             makes them; to undo them all, add --to {}",
+            "warning: this reverts only the last of several changes made in quick succession, for \
+             example by an import or `delete --batches`; to revert them all, add --to {}",
             series_from.0 - 1
         ));
     }
@@ -194,9 +200,9 @@ async fn skip_temporary(
         let why = if let Some(Item { lease, modified, .. }) = old.as_ref().filter(is_temporary)
             && Leases::of_key(client, key).ends(*lease, timeout).await?.is_none()
         {
-            format!("its old value has expired; `read --at {modified}` shows it")
+            format!("its old value has expired; view it with `read --at {modified}`")
         } else if old.is_none() && now.iter().any(|it| is_temporary(&it)) && !is_one_key(range) {
-            "it is new and temporary, and may belong to a running program".to_owned()
+            "it is a new key with a TTL, and may belong to a running program".to_owned()
         } else {
             continue;
         };
@@ -232,9 +238,10 @@ fn transaction(
     let txn = Txn { compares, ..Txn::of(operations.collect::<Vec<_>>()) };
     if txn.count() > OPERATIONS_MAX || txn.bytes() > COMMAND_BYTES_MAX {
         return Err(Failure::refused(format!(
-            "{} differ, which is too much for one transaction. Undo a longer prefix at a time, or save the \
-             old keys with `export FILE --prefix PREFIX --at {to}`, and load them with `import FILE --merge`",
-            counted(differences.len() as u64)
+            "the changes to {} are too large for one transaction. Undo one longer prefix at a time, or \
+             save the old keys with `export FILE --prefix PREFIX --at {to}` and load them with `import \
+             FILE --merge`",
+            counted(differences.len(), "key")
         )));
     }
     Ok(txn)

@@ -25,7 +25,7 @@ pub(crate) async fn history(client: &Router, args: args::History) -> Result<(), 
     let report_dropped = |oldest: Option<Revision>| {
         if let Some(oldest) = oldest {
             let dropped = command::CommandError::Compacted { oldest };
-            let moved = "; a key's history also begins anew when it moves to another shard";
+            let moved = "; a key's history also restarts when the key moves to another shard";
             print_message(&format!("{dropped}{}", if client.is_sharded() { moved } else { "" }));
         }
     };
@@ -40,7 +40,7 @@ pub(crate) async fn history(client: &Router, args: args::History) -> Result<(), 
         ShardListing::all(client, prefix_range(&prefix.unwrap_or_default()), options).await?;
     for part in &parts {
         if parts.len() > 1 {
-            print_message(&format!("{}, with the revisions of its shard:", part.range));
+            print_message(&format!("{} (revisions are those of its shard):", part.range));
         }
         report_dropped(range_history(part, request).await?);
     }
@@ -73,13 +73,15 @@ async fn range_history(
 pub(super) fn watched_range(args: &args::Watch) -> Range {
     let name = args.key.as_deref().or(args.prefix.as_deref()).unwrap_or_default();
     if name.split('/').any(|level| level == "#" || level == "+") {
-        print_message("# and + are not wildcards here; give --prefix the part before them");
+        print_message("# and + are not wildcards here; pass the part before them to --prefix");
     }
     let Some(key) = &args.key else {
         return prefix_range(args.prefix.as_deref().unwrap_or_default());
     };
     if key.ends_with('/') {
-        print_message(&format!("this watches one key; for all keys below it, use --prefix {key}"));
+        print_message(&format!(
+            "this command watches a single key; to watch all keys under it, use --prefix {key}"
+        ));
     }
     Range::Key(key.as_str().into())
 }
@@ -99,7 +101,7 @@ pub(crate) async fn watch(client: &Router, args: args::Watch) -> Result<(), Fail
         // The nodes would wait for this revision, and skip all changes before it.
         Some(after) if after > newest.0 => {
             let failure = Failure::from(Error::Failed(command::CommandError::Future { newest }));
-            return Err(failure.hint("that revision may be from another cluster"));
+            return Err(failure.hint("the revision in --after may come from a different cluster"));
         }
         // Revision 1 is the empty state, so there are no changes before it.
         Some(after) => Changes::new(client, range, Revision(after.max(1))),

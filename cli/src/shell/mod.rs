@@ -45,13 +45,13 @@ pub(crate) async fn run(args: Run) -> Result<Code, Failure> {
     }
     let [file] = script.as_slice() else {
         return Err(Failure::usage(
-            "give one file, or steps such as R,KEY W,KEY,VALUE D,KEY T,MS, but not both",
+            "specify either one script file, or steps such as R,KEY W,KEY,VALUE D,KEY T,MS, but not both",
         ));
     };
     let script = match file.as_str() {
         "-" => None,
         file => Some(read_file(file).map_err(|failure| match file.contains(',') {
-            true => failure.hint("a step begins with R, W, D or T, as in R,KEY"),
+            true => failure.hint("a step must start with R, W, D or T, as in R,KEY"),
             false => failure,
         })?),
     };

@@ -103,8 +103,9 @@ impl ShellSession {
     fn own_cluster(&self) -> Result<&Path, Failure> {
         self.up.as_deref().ok_or_else(|| {
             Failure::usage(
-                "this shell runs no processes; use `quorate up kill N` and `quorate up restart N` \
-                 where the cluster was started",
+                "this shell did not start the cluster, so it cannot kill or restart machines; run \
+                 `quorate up kill N` or `quorate up restart N` in the directory where the cluster was \
+                 started",
             )
         })
     }

@@ -39,8 +39,8 @@ impl Shards {
         let count = existing.len() as u32 + 1;
         let Some(new) = args.shards.unwrap_or(count).checked_sub(count) else {
             return Err(Failure::usage(format!(
-                "there are {count} shards here, and each may have keys; leave out --shards. To \
-                 have fewer, run `quorate shard remove N`, and delete its directory shard-N"
+                "this cluster has {count} shards, and each may own keys; omit --shards. To reduce the \
+                 number of shards, run `quorate shard remove N`, then delete the directory shard-N"
             )));
         };
         Ok(Self { existing, new, started: Vec::new() })
@@ -65,13 +65,17 @@ impl Shards {
             last = last.max(status.map_or(1, |status| status.map.last.0));
         }
         for number in self.existing.clone().into_iter().chain(last + 1..=last + self.new) {
-            let failed = |failure: Failure| failure.hint(format!("that was shard {number}"));
+            let failed =
+                |failure: Failure| failure.hint(format!("this error occurred in shard {number}"));
             self.start_one(first, number, nodes, args).await.map_err(failed)?;
         }
         for (cluster, client) in &mut self.started {
             cluster.wait_serving(client).await?;
         }
-        let target = ClusterTarget::plain(first.runtime.addresses(), "see the logs of the cluster");
+        let target = ClusterTarget::plain(
+            first.runtime.addresses(),
+            "check the logs in the cluster's directory",
+        );
         update_addresses(&target, first).await?;
         for (cluster, client) in &self.started {
             let status = Operator::new(client).status(ASK_TIMEOUT).await;
@@ -98,7 +102,7 @@ impl Shards {
         let dir = shard_dir(&first.dir, number);
         let scratch = first.runtime.scratch.as_ref().map(|scratch| shard_dir(scratch, number));
         for dir in scratch.iter().chain([&dir]) {
-            let cannot = Failure::cannot(format!("make {}", dir.display()));
+            let cannot = Failure::cannot(format!("create {}", dir.display()));
             std::fs::create_dir_all(dir).map_err(cannot)?;
         }
         let nodes = if args.temporary { nodes } else { nodes.max(existing_nodes(&dir)) };
@@ -137,7 +141,7 @@ impl Shards {
                 _ if map.as_ref().is_some_and(is_removed) => {
                     format!("  removed; after `quorate down`, delete {}", cluster.dir.display())
                 }
-                Some(port) => format!("  for etcd's clients: 127.0.0.1:{port}"),
+                Some(port) => format!("  for etcd clients: 127.0.0.1:{port}"),
                 None => String::new(),
             };
             print_message(&format!("{id}  {}{note}", cluster.runtime.addresses().join(",")));
@@ -147,7 +151,7 @@ impl Shards {
             && map.owners.iter().all(|(_, owner)| owner.shard == ShardId::FIRST)
         {
             print_message(&format!(
-                "shard 1 owns all keys; spread them with `quorate shard move {} --prefix PREFIX` \
+                "shard 1 owns all keys; distribute them with `quorate shard move {} --prefix PREFIX` \
                  or `quorate shard balance`",
                 second.0
             ));
@@ -174,8 +178,8 @@ async fn update_addresses(first: &ClusterTarget, cluster: &Cluster) -> Result<()
     {
         let servers = servers.join(",");
         print_message(&format!(
-            "warning: a shard has new addresses, and the map lacks them ({failure}); run `quorate \
-             shard add {servers}`"
+            "warning: a shard has new addresses, but the shard map could not be updated ({failure}); \
+             run `quorate shard add {servers}`"
         ));
     }
     cluster.save_addresses()

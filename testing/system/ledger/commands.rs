@@ -52,7 +52,7 @@ fn a_local_ledger_holds_against_a_liar_and_keeps_its_data() {
     assert_refused(&run("up"), 2, "`quorate ledger down`");
     ok("restart 3");
     for line in ["write visits 9", "status", "up kill 1", "up restart"] {
-        assert_refused(&run_in(dir, line), 2, "has a ledger");
+        assert_refused(&run_in(dir, line), 2, "contains a ledger");
     }
     assert_eq!(ok("add visits 2"), "2\n");
     let running = pids(dir);
@@ -62,7 +62,7 @@ fn a_local_ledger_holds_against_a_liar_and_keeps_its_data() {
 
     assert!(ok("verify 1.0.receipt").contains(r#""releases/1.0" was set to "sha256:9f86d0""#));
     assert!(stderr(&run("read visits")).contains("start it with `quorate ledger up`"));
-    assert_refused(&run_in(dir, "up"), 2, "has a ledger");
+    assert_refused(&run_in(dir, "up"), 2, "contains a ledger");
 
     let taken = TcpListener::bind(address).unwrap();
     let log = dir.join("up.log");

@@ -62,7 +62,7 @@ async fn the_prefix_is_fixed_by_the_first_device() {
     lamp.publish("lamp", "on", true).await;
     assert_eq!(brokers.fleet.run_ok(&["read", "home/lamp"]).trim(), "on");
     let refused = brokers.fleet.run(&["settings", "set", "mqtt_prefix", "other/"]);
-    assert!(stderr(&refused).contains("'home/' for good"));
+    assert!(stderr(&refused).contains("permanently set to 'home/'"));
 
     // As after a rebuild, which resets the settings.
     let client = quorate_client::Client::connect(&brokers.fleet.addresses).await.unwrap();

@@ -59,8 +59,8 @@ async fn status_and_metrics_show_devices_and_a_log_that_fills() {
         assert!(published < 10_000, "the pattern has no effect");
     }
     let says = |text: &str| fleet.run_ok(&["status"]).contains(text);
-    wait_until("it warns", || says("warning the messages that wait for devices take 87%"));
-    assert!(says(&format!("mqtt    {mqtt}\ndevices 1 online, 1 offline; 1 message waits (")));
+    wait_until("it warns", || says("warning queued messages for MQTT devices use 87%"));
+    assert!(says(&format!("mqtt    {mqtt}\ndevices 1 online, 1 offline; 1 queued message (")));
     assert_eq!(fleet.status()["mqtt"]["addresses"], json!([mqtt]));
     for (name, value) in [
         ("connected_total", 2),
@@ -111,8 +111,8 @@ fn a_cursor_is_warned_of_before_it_loses_changes() {
     };
     let says = |text: &str| fleet.run_ok(&["status"]).contains(text);
     publish(6);
-    wait_until("it warns", || says("warning the cursor archive holds back more than half"));
-    assert!(stdout(&fleet.run(&["doctor"])).contains("!   the cursor archive holds back"));
+    wait_until("it warns", || says("warning the cursor archive retains more than half"));
+    assert!(stdout(&fleet.run(&["doctor"])).contains("!   the cursor archive retains"));
     assert_eq!(metric(&http, "history_bytes_max"), Some(1 << 20));
     assert!(metric(&http, "cursor_history_bytes{cursor=\"archive\"}") > Some(600_000));
     assert_eq!(metric(&http, "cursor_lost{cursor=\"archive\"}"), Some(0));

@@ -41,11 +41,11 @@ fn a_bench_reports_its_results_and_leaves_other_keys_alone() {
     let open = ["--workload", "zipf", "--level", "weak", "--connections", "1", "--rate", "50"];
     let output = run(&cluster, &[&short[..], &open].concat());
     assert_eq!(output.status.code(), Some(0), "{}{}", stdout(&output), stderr(&output));
-    for said in ["when a request was due", "1 connections, level Weak", "--clean"] {
+    for said in ["scheduled start", "1 connection, level Weak", "--clean"] {
         assert!(stdout(&output).contains(said), "{said}: {}", stdout(&output));
     }
     let output = run(&cluster, &["--clean"]);
-    assert_eq!(stderr(&output), "deleted 200 keys below bench/\n");
+    assert_eq!(stderr(&output), "deleted 200 keys with the prefix bench/\n");
     assert_eq!(read(&cluster, "bench/00000007"), None);
 
     let transfer = ["--workload", "transfer", "--keys", "2", "--clients", "1", "-o", "json"];

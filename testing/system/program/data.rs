@@ -104,7 +104,7 @@ fn one_transaction_moves_money_only_if_there_is_enough() {
     assert_eq!(run_ok(dir, &["read", "a"]), "8\n");
     run_ok(dir, &["write", "c", "x"]);
     let (code, _, said) = run(&cluster, &["txn", "add c"]);
-    assert!(code == 3 && said.contains("c holds 'x'"), "{said}");
+    assert!(code == 3 && said.contains("the value of c is 'x'"), "{said}");
     // Only the branch that is taken needs numbers, and sums that are not too large.
     let largest = format!("write c {}", i64::MAX);
     run_ok(dir, &["txn", "if c = x", &largest, "else", "add c"]);
@@ -132,7 +132,7 @@ fn all_keys_are_deleted_only_on_request_and_a_wrong_password_is_refused() {
     // The password of a login never becomes that of a new user.
     let added = login(&["user", "add", "root"], "wrong");
     assert_eq!(added.0, Some(0), "{}", added.1);
-    assert!(added.1.contains("must log in now"), "{}", added.1);
+    assert!(added.1.contains("must now log in"), "{}", added.1);
     let refused = (Some(3), "quorate: refused: wrong user or password\n".to_owned());
     for args in [&["read", "a"][..], &["write", "a", "1"], &["doctor"], &["user", "list"]] {
         assert_eq!(login(&[args, &["--user", "root"]].concat(), "wrong"), refused, "{args:?}");
@@ -338,7 +338,7 @@ fn a_backup_is_verified_and_restored() {
     let other = Detached::start(&["--temporary", "--nodes", "1"]);
     let file = dir.join("all").display().to_string();
     let (code, _, said) = run(&other, &["restore", &file]);
-    assert!(code == 0 && said.starts_with("702 keys as of revision"), "{said}");
+    assert!(code == 0 && said.starts_with("wrote 702 keys as of revision"), "{said}");
     assert_eq!(run_ok(other.dir(), &["list"]), run_ok(dir, &["list"]));
     let (code, _, said) = run(&other, &["restore", &file]);
     assert!(code == 3 && said.contains("--merge"), "{said}");
@@ -381,7 +381,7 @@ fn a_list_as_json_is_imported_and_one_bad_line_writes_nothing() {
     let (code, _, said) = import(&lines, &["--merge"]);
     assert_eq!((code, run_ok(dir, &["list"])), (0, all.clone()), "{said}");
     let (code, _, said) = import(&lines, &["--merge", "--skip", "9"]);
-    assert!(code == 0 && said.starts_with("0 keys are imported"), "{said}");
+    assert!(code == 0 && said.starts_with("imported 0 keys"), "{said}");
 
     let (code, _, said) = run(&cluster, &["verify", "lines"]);
     assert!(code == 2 && said.contains("is not a backup"), "{said}");
@@ -467,7 +467,7 @@ fn backups_go_through_pipes() {
     }
     assert_eq!(run_ok(dir, &["list"]), "");
     let said = stderr(&run_script(dir, &["shell"], "restore -\n"));
-    assert!(said.contains("name a file"), "{said}");
+    assert!(said.contains("specify a file"), "{said}");
 }
 
 #[test]

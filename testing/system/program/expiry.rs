@@ -84,6 +84,6 @@ fn an_expired_machine_is_not_ready_and_doctor_suggests_no_rebuild() {
         let output = fleet.run(&["doctor", "--tls", "quorate-certs/root"]);
         let said = stdout(&output) + &stderr(&output);
         assert!(!said.contains("rebuild"), "{said}");
-        said.contains("none of the servers leads") && said.contains("certs renew")
+        said.contains("the registry has no leader") && said.contains("certs renew")
     });
 }

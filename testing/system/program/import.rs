@@ -184,7 +184,7 @@ fn all_keys_are_copied_or_those_of_a_prefix() {
     assert!(both.old.run(&["put", "empty", ""], b"").status.success());
 
     let output = both.import(&["--prefix", "app/"]);
-    assert_ends(&output, 0, &["1200 keys as of etcd's revision 5", "new revisions"]);
+    assert_ends(&output, 0, &["imported 1200 keys as of etcd revision 5", "new revisions"]);
     assert_eq!(both.new.contents(), both.old.ok("get app/ --prefix").as_bytes());
     // A client that remembers a revision of etcd must read again.
     assert_ends(&both.new.run(&["get", "app0", "--rev", "5"], b""), 1, &["compacted"]);
@@ -213,7 +213,7 @@ fn keys_keep_their_leases() {
     both.old.ok(&format!("put event e --lease {long}"));
     both.old.ok(&format!("put leader l --lease {short}"));
     both.old.ok("put plain p");
-    assert_ends(&both.import(&[]), 0, &["2 of them have a lease", "the first in 600s"]);
+    assert_ends(&both.import(&[]), 0, &["2 keys with a lease", "the first one expires in 600s"]);
     // The leases exist now.
     assert_eq!(result(&both.import(&["--merge", "--json"]))["leased"], 2);
 
@@ -252,7 +252,11 @@ fn a_compaction_during_the_import_leaves_the_cluster_empty() {
         etcd.ok("put z new");
         etcd.ok("compact 3");
     });
-    assert_ends(&output, 3, &["compacted revision 2", "run it again", "nothing was imported"]);
+    assert_ends(
+        &output,
+        3,
+        &["compacted revision 2", "run the import again", "nothing was imported"],
+    );
     assert_eq!(both.new.contents(), b"");
 }
 
@@ -271,7 +275,7 @@ fn refused_keys_are_named_and_left_out_only_on_request() {
 
     both.fleet.run_ok(&["settings", "set", "key_bytes_max", "2KiB"]);
     let output = both.import(&["--skip-refused", "--json"]);
-    assert_ends(&output, 0, &["large: ", "2 refused keys are left out"]);
+    assert_ends(&output, 0, &["large: ", "skipped 2 refused keys"]);
     let found = result(&output);
     assert_eq!(json!([found["keys"], found["refused_keys"][0]["key"]]), json!([2, "large"]));
 }

@@ -65,7 +65,8 @@ fn a_cluster_grows_from_one_machine_to_five_loses_any_two_and_shrinks_again() {
         fleet.start(size - 2, size, &[]);
         fleet.start(size - 1, size, &[]);
         wait_until("the seats are missed", || {
-            stdout(&fleet.run(&["status"])).contains("--cluster names machines without a seat")
+            stdout(&fleet.run(&["status"]))
+                .contains("--cluster lists machines that are not registry members")
         });
         assert!(stdout(&fleet.run(&["doctor"])).contains("quorate machine add"));
         fleet.run_ok(&["machine", "add", &all[size - 2], &all[size - 1]]);
@@ -73,8 +74,11 @@ fn a_cluster_grows_from_one_machine_to_five_loses_any_two_and_shrinks_again() {
         writer.progress();
     }
     let status = stdout(&fleet.run(&["status"]));
-    assert!(status.contains("5 machines, of which any 2 may be lost now"), "{status}");
-    assert!(status.contains(&format!("{} has no other machine in --cluster", all[0])), "{status}");
+    assert!(status.contains("5 machines; tolerates 2 failures"), "{status}");
+    assert!(
+        status.contains(&format!("{} lists no other machine in --cluster", all[0])),
+        "{status}"
+    );
     // With its first list and an empty disk, the founder still finds the others.
     fleet.kill(0);
     writer.progress();
@@ -177,8 +181,8 @@ fn a_witness_holds_a_seat_and_no_data() {
     wait_until("one may be lost", || fleet.status()["may_lose"] == 1);
     assert!(fleet.log(1).contains("--mqtt has no effect"));
     let status = fleet.run_ok(&["status"]);
-    assert!(status.contains("2 with data and 1 with only a seat"), "{status}");
-    assert!(status.contains("writes are on one disk only"), "{status}");
+    assert!(status.contains("2 machines with data and 1 witness"), "{status}");
+    assert!(status.contains("writes are stored on only one disk"), "{status}");
     let witness = status.lines().find(|line| line.contains(&fleet.addresses[1]));
     assert!(witness.is_some_and(|line| line.contains("witness")), "{status}");
     assert!(!fleet.dir().join("data-1/node").exists());
@@ -242,7 +246,7 @@ fn an_upgrade_is_finished_with_all_machines_and_a_weak_backup_needs_only_one() {
     });
     let saved = fleet.run(&["backup", "weak", "--level", "weak"]);
     assert!(saved.status.success(), "{}", stderr(&saved));
-    assert!(fleet.run_ok(&["verify", "weak"]).starts_with("complete: 1 keys"));
+    assert!(fleet.run_ok(&["verify", "weak"]).starts_with("complete: 1 key "));
 }
 
 #[test]
@@ -255,7 +259,8 @@ fn doctor_warns_if_one_zone_holds_a_majority_and_counts_a_witness() {
     let doctor = ["doctor", "--server", &fleet.addresses[1], "--timeout", "1s"];
     wait_until("doctor warns", || {
         let found = stdout(&fleet.run(&doctor));
-        found.contains("!   zone east holds 2 of 3 seats") && !found.contains("the zone of")
+        found.contains("!   zone east has 2 of 3 registry members")
+            && !found.contains("the zone of")
     });
 }
 

@@ -79,7 +79,9 @@ fn a_password_can_be_replaced_in_a_full_store() {
         command
     };
     succeeds(&mut user("add", "ada", "leaked"));
-    assert!(stderr(&user("passwd", "bob", "any").output().unwrap()).contains("no user bob"));
+    assert!(
+        stderr(&user("passwd", "bob", "any").output().unwrap()).contains("user bob does not exist")
+    );
     fleet.run_ok(&["settings", "set", "state_bytes_max", "2MiB"]);
     std::fs::write(fleet.dir().join("value"), vec![b'v'; 512 << 10]).unwrap();
     let mut keys = 0..;
@@ -109,7 +111,7 @@ fn a_service_is_listed_only_while_its_check_passes() {
     register.args(["--check-interval", "1s", "--ttl", "1h", "--", "sleep", "600"]);
     let _service = Process::spawn_logged(&mut register, &log);
     wait_until("the check has run", || {
-        std::fs::read_to_string(&log).unwrap().contains("not written")
+        std::fs::read_to_string(&log).unwrap().contains("will not be written")
     });
     assert!(!is_listed());
     for fault in ["exit 1", "sleep 600"] {
@@ -160,7 +162,7 @@ fn undo_says_that_it_takes_back_only_the_end_of_an_import() {
     std::fs::write(fleet.dir().join("lines"), (0..510).map(line).collect::<String>()).unwrap();
     fleet.run_ok(&["import", "lines", "--merge"]);
     let said = stderr(&fleet.run(&["undo", "--prefix", "a/", "--dry-run"]));
-    assert!(said.contains("to undo them all, add --to 2\n"), "{said}");
+    assert!(said.contains("to revert them all, add --to 2\n"), "{said}");
 }
 
 #[test]

@@ -203,7 +203,7 @@ fn adding_an_existing_user_asks_first() {
     succeeds(fleet.command(&["user", "add", "ada"]).env("QUORATE_NEW_PASSWORD", "old"));
     let add = format!("user add ada --server {}", fleet.addresses[0]);
     let Some(mut terminal) = Terminal::start(fleet.dir(), &add) else { return };
-    terminal.wait_for("The user ada exists.");
+    terminal.wait_for("The user ada already exists.");
     terminal.press("n\r");
     assert_eq!(terminal.wait(), Some(2));
 }
@@ -230,7 +230,7 @@ fn a_new_password_must_be_typed_twice() {
         let Some(mut terminal) = Terminal::start(fleet.dir(), &add) else { return };
         terminal.wait_for("New password for ada:");
         terminal.press("secret\r");
-        terminal.wait_for("Repeat it:");
+        terminal.wait_for("Repeat the password:");
         terminal.press(repeated);
         assert_eq!(terminal.wait(), Some(code));
         assert_eq!(fleet.run_ok(&["user", "list"]).contains("ada"), code == 0);

@@ -31,7 +31,7 @@ fn a_piped_script_runs_and_leaves_nothing() {
     let said = stderr(&output);
     assert!(said.contains("QUORATE_SERVER="), "{said}");
     // The cluster of another test may have the port.
-    let is_taken = said.contains("port 2379 is taken");
+    let is_taken = said.contains("port 2379 may be in use");
     assert_ne!(said.contains("ETCDCTL_ENDPOINTS="), is_taken, "{said}");
     let left: Vec<_> = std::fs::read_dir(dir.path()).unwrap().flatten().collect();
     assert!(left.is_empty(), "{left:?}");
@@ -103,7 +103,7 @@ fn a_detached_cluster_runs_until_down_and_keeps_its_data() {
     // The disk of the test machine may be slow or full.
     let troubles: Vec<_> = found.lines().filter(|line| line.starts_with('!')).collect();
     assert!(troubles.iter().all(|trouble| trouble.contains("its disk")), "{found}");
-    let is_well = (doctor.status.code(), said.as_str()) == (Some(0), "all is well\n");
+    let is_well = (doctor.status.code(), said.as_str()) == (Some(0), "no problems found\n");
     assert_eq!(is_well, troubles.is_empty(), "{found}{said}");
     let set = quorate(dir, &["settings", "set", "heartbeat", "banana"]).output().unwrap();
     assert_eq!(set.status.code(), Some(3), "{}", stderr(&set));
@@ -201,13 +201,13 @@ fn any_machine_may_go_and_status_says_what_is_left() {
     let doctor = quorate(dir, &["doctor", "--timeout", "1s"]).output().unwrap();
     assert_eq!(doctor.status.code(), Some(5), "{}", stderr(&doctor));
     let found = stdout(&doctor);
-    assert!(found.contains("the cluster does not serve"), "{found}");
+    assert!(found.contains("the cluster is unavailable"), "{found}");
     let said = stderr(&quorate(dir, &["status"]).output().unwrap());
-    assert!(said.contains("`quorate doctor` says what to do"), "{said}");
-    assert!(found.contains("settings cannot be read") && found.contains("n1 does not"), "{found}");
+    assert!(said.contains("run `quorate doctor`"), "{said}");
+    assert!(found.contains("cannot read the settings") && found.contains("n1 does not"), "{found}");
     let restart = quorate(dir, &["up", "restart", "3"]).output().unwrap();
     assert_eq!(restart.status.code(), Some(5), "{}", stderr(&restart));
-    assert!(stderr(&restart).contains("has not registered"), "{}", stderr(&restart));
+    assert!(stderr(&restart).contains("cannot register yet"), "{}", stderr(&restart));
     run_ok(dir, &["up", "restart", "1"]);
     wait_until("the cluster serves again", || status(dir).1["serves"] == true);
     assert_eq!(run_ok(dir, &["read", "k"]), "v\n");
@@ -308,9 +308,13 @@ fn up_starts_without_a_damaged_node() {
     let output = run_script(dir, &["up", "--alphanumeric"], "read k\n");
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
     assert_eq!(stdout(&output), "v\n");
-    assert!(stderr(&output).contains("starts without it"), "{}", stderr(&output));
+    assert!(stderr(&output).contains("starting without this machine"), "{}", stderr(&output));
     assert!(!stderr(&output).contains("not register"), "{}", stderr(&output));
-    assert!(stderr(&output).contains("--alphanumeric is for new clusters"), "{}", stderr(&output));
+    assert!(
+        stderr(&output).contains("--alphanumeric applies only to new clusters"),
+        "{}",
+        stderr(&output)
+    );
     assert!(runtime(dir).is_none());
 }
 
@@ -482,7 +486,7 @@ fn a_killed_node_restarts_with_its_id() {
         run_ok(dir, &["up", "kill", node]);
         assert_eq!(run_ok(dir, &["read", "k"]), "v\n");
         let output = quorate(dir, &["up", "restart", node]).output().unwrap();
-        assert!(stderr(&output).contains(&format!("n{node} started again")), "{}", stderr(&output));
+        assert!(stderr(&output).contains(&format!("n{node} restarted")), "{}", stderr(&output));
         wait_for_members(dir, [1, 2, 3]);
     }
     let unknown = quorate(dir, &["up", "kill", "7"]).output().unwrap();

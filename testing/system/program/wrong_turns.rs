@@ -75,7 +75,7 @@ fn a_healthy_cluster_that_advertises_unreachable_addresses_is_not_reported_as_do
             && status["degraded"].is_null()
     });
     let found = stdout(&fleet.run(&["doctor", "--timeout", "1s"]));
-    for advice in ["machine remove", "machine replace", "rebuild", "does not serve"] {
+    for advice in ["machine remove", "machine replace", "rebuild", "cluster is unavailable"] {
         assert!(!found.contains(advice), "{found}");
     }
 }
@@ -137,7 +137,7 @@ fn contexts_users_and_roles_are_listed_truthfully() {
     assert!(!run_ok(dir, &["context", "list"]).contains('*'));
     ends(dir, "context list", 0, "--context c");
     ends(dir, &format!("write k v --context c --server {address}"), 0, "");
-    ends(dir, "read k --context c --server 127.0.0.1:1", 2, "leave one out");
+    ends(dir, "read k --context c --server 127.0.0.1:1", 2, "use only one of the two options");
 
     run_ok(dir, &["role", "allow", "r", "a/", "--read"]);
     let mut add = quorate(dir, &["user", "add", "ada"]);

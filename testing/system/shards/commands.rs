@@ -55,7 +55,7 @@ fn transactions(cluster: &Cluster) {
     assert_eq!(ok(cluster, "add b/x 5"), "5\n");
     let transfer = ["txn", "if a/x >= 60", "add a/x -60", "add b/x 60"];
     cluster.run_ok(&transfer);
-    fails(cluster, &transfer, 6, "a condition does not hold");
+    fails(cluster, &transfer, 6, "a condition of the transaction is false");
     assert_eq!(cluster.run_ok(&["txn", "read a/x", "read b/x"]), "a/x\t40\nb/x\t65\n");
     fails(cluster, &["txn", "if a/x >= 1", "write b/y 1", "else", "write a/y 1"], 3, "else branch");
     fails(cluster, &["txn", "write a/y 1", "write b/y 1", "read b/y"], 3, "what it has written");
@@ -68,8 +68,8 @@ fn conditions_under_a_lock(cluster: &Cluster) {
     cluster.run_ok(&[&held[..], &["write", "b/locked", "1", "--if-absent"]].concat());
     let again = [&held[..], &["write", "b/locked", "2", "--if-absent"]].concat();
     fails(cluster, &again, 6, "b/locked is at revision");
-    fails(cluster, &["write", "b/locked", "3", "--holding", "locks/job/1@2"], 6, "lock is lost");
-    fails(cluster, &["add", "b/locked", "--holding", "locks/job/1@2"], 6, "lock is lost");
+    fails(cluster, &["write", "b/locked", "3", "--holding", "locks/job/1@2"], 6, "lock was lost");
+    fails(cluster, &["add", "b/locked", "--holding", "locks/job/1@2"], 6, "lock was lost");
     assert_eq!(ok(cluster, "read b/locked"), "1\n");
 }
 
@@ -189,9 +189,9 @@ fn a_backup_of_shards_restores_into_any_number_of_them() {
     let head = &json_lines(&std::fs::read_to_string(&file).unwrap())[0];
     assert!(head["revision"].is_null() && head["revisions"]["2"].is_u64(), "{head}");
     let verified = cluster.run_ok(&["verify", &file]);
-    assert_eq!(verified, "complete: 700 keys as of one moment of 2 shards\n");
+    assert_eq!(verified, "complete: 700 keys as of a snapshot across 2 shards\n");
     let weak = cluster.run(&["backup", "-", "--level", "weak"]);
-    assert!(stderr(&weak).contains("may be only half in it"), "{}", stderr(&weak));
+    assert!(stderr(&weak).contains("only part of a cross-shard transaction"), "{}", stderr(&weak));
 
     for shards in [1, 3] {
         let new = Cluster::start(shards, 1);

@@ -276,7 +276,7 @@ fn up_starts_shards_and_keeps_them_over_restarts() {
     let dir = cluster.stop();
     assert!(!is_alive(pid));
     let fewer = quorate(dir.path(), &words("up --detach --shards 1")).output().unwrap();
-    expect(&fewer, 2, "there are 2 shards here");
+    expect(&fewer, 2, "this cluster has 2 shards");
 
     // If its port is taken, the map gets the new one.
     let _taken = TcpListener::bind(&address);

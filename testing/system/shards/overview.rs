@@ -33,9 +33,12 @@ fn a_shard_that_is_down_is_named_with_all_that_waits_for_it() {
     cluster.join(2);
     cluster.move_prefix("b/", 2);
     ok(&cluster, "write b/k v");
-    assert!(ok(&cluster, "status").contains("2 of 2 serve; these machines are shard 1"));
+    assert!(ok(&cluster, "status").contains("2 of 2 available; the machines below are shard 1"));
     let doctor = stdout(&cluster.run(&["doctor"]));
-    for finding in ["ok  shard 2: all 1 servers answer", "ok  all 2 shards serve"] {
+    for finding in [
+        "ok  shard 2: all servers answer (1 in total)",
+        "ok  all shards are available (2 in total)",
+    ] {
         assert!(doctor.contains(finding), "{doctor}");
     }
     assert!(get(&http, "/v1/kv/b/k").ends_with("\r\n\r\nv"));
@@ -47,9 +50,9 @@ fn a_shard_that_is_down_is_named_with_all_that_waits_for_it() {
         cluster.block_on(cluster.operator.send(1, command)).unwrap();
     }
     let warnings = [
-        "shard 2 does not serve (none of its machines answers); its keys are unavailable: b/..b0",
-        "shard 1 keeps keys locked for transactions that wait for shard 2",
-        "the move of c/..c0 from shard 1 waits for shard 2",
+        "shard 2 is unavailable (none of its machines answers); its keys are unavailable: b/..b0",
+        "shard 1 keeps keys locked for 1 transaction waiting for shard 2",
+        "the move of c/..c0 from shard 1 is waiting for shard 2",
     ];
     for command in ["status", "doctor"] {
         let output = cluster.run(&[command]);
@@ -95,7 +98,7 @@ fn users_and_revoked_certificates_reach_every_shard_or_the_command_says_so() {
 
     cluster.fleet(2).run_ok(&["settings", "--tls", root]);
     cluster.fleet_mut(2).kill(0);
-    fails(&cluster, &["role", "allow", "app", "a/"], 0, "shard 2 does not have this change yet");
+    fails(&cluster, &["role", "allow", "app", "a/"], 0, "shard 2 has not received this change yet");
     let revoke = ["certs", "revoke", root, "--timeout", "1s"];
     fails(&cluster, &revoke, 4, "shard 2 may still accept certificate");
 

@@ -71,7 +71,8 @@ fn commands_work_through_one_port_with_tls_users_and_shards() {
             // The speed and the free space of the disk depend on where the test runs.
             let is_problem = |line: &str| line.starts_with('!') && !line.contains("its disk");
             assert!(
-                found.contains("all 2 shards serve") && !found.lines().any(is_problem),
+                found.contains("all shards are available (2 in total)")
+                    && !found.lines().any(is_problem),
                 "{found}"
             );
             let status: Json = serde_json::from_str(&as_root("status --json")).unwrap();
@@ -155,7 +156,7 @@ fn without_a_relay_a_healthy_cluster_gets_no_destructive_advice() {
             let output = outside.run(|| command.output().unwrap());
             let said = stdout(&output) + &stderr(&output);
             let advice =
-                ["majority is gone", "machine remove", "machine replace", "abandon", "rebuild"];
+                ["quorum is lost", "machine remove", "machine replace", "abandon", "rebuild"];
             assert!(!advice.iter().any(|words| said.contains(words)), "{said}");
             assert!(!output.status.success(), "this client can do nothing: {said}");
         }

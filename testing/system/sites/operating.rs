@@ -155,7 +155,7 @@ fn status_doctor_and_metrics_show_an_observer_from_both_sides() {
             && shown["source"] == 1
     });
     expect(&fleet.run(&["status"]), 0, &format!("{id}  {}  following  n1", observer.address));
-    assert!(stdout(&fleet.run(&["doctor"])).contains(&format!("ok  {name} follows")));
+    assert!(stdout(&fleet.run(&["doctor"])).contains(&format!("ok  {name} is following")));
     assert_eq!(metric(&at_machine, "quorate_observer_lag"), Some(0.0));
     assert_frozen_metrics(&get(&at_machine, "/metrics"), "observers");
     // It is no machine, even if it is named with them.
@@ -166,9 +166,12 @@ fn status_doctor_and_metrics_show_an_observer_from_both_sides() {
         [1, 1]
     );
 
-    expect(&observer.run(&["status"]), 0, "an observer that follows its cluster");
+    expect(&observer.run(&["status"]), 0, "this observer is following its cluster");
     let doctor = stdout(&observer.run(&["doctor"]));
-    assert!(doctor.contains("reaches the coordinator") && !doctor.contains("does not"), "{doctor}");
+    assert!(
+        doctor.contains("can reach the coordinator") && !doctor.contains("not following"),
+        "{doctor}"
+    );
     assert!(get(&at_observer, "/readyz").contains(" 200 "));
     assert_eq!(metric(&at_observer, "quorate_serves"), Some(1.0));
     assert_eq!(metric(&at_observer, "quorate_observer_following"), Some(1.0));
@@ -177,13 +180,17 @@ fn status_doctor_and_metrics_show_an_observer_from_both_sides() {
     signal(observer.pid(), "STOP");
     wait_until("it is silent", || fleet.status()["observers"][0]["state"] == "silent");
     expect(&fleet.run(&["status"]), 0, &format!("warning {name} is silent"));
-    expect(&fleet.run(&["doctor"]), 7, &format!("{name} does not follow: it has not reported"));
+    expect(
+        &fleet.run(&["doctor"]),
+        7,
+        &format!("{name} is not following the cluster: the observer has not reported"),
+    );
     assert_eq!(metric(&at_machine, "quorate_observer_following"), Some(0.0));
     fleet.kill(0);
     signal(observer.pid(), "CONT");
     wait_until("it is behind", || observer.run(&["status"]).status.code() == Some(5));
-    expect(&observer.run(&["status"]), 5, "the observer does not follow its cluster");
-    expect(&observer.run(&["doctor"]), 5, &format!("{name} does not follow"));
+    expect(&observer.run(&["status"]), 5, "the observer is not following its cluster");
+    expect(&observer.run(&["doctor"]), 5, &format!("{name} is not following"));
     assert!(get(&at_observer, "/readyz").contains(" 503 "));
     assert!(get(&at_observer, "/healthz").contains(" 200 "));
     assert_eq!(metric(&at_observer, "quorate_observer_following"), Some(0.0));
@@ -202,7 +209,7 @@ fn an_operators_command_says_that_it_needs_a_machine() {
         "settings set one_copy on",
     ] {
         let words: Vec<_> = command.split(' ').collect();
-        expect(&observer.run(&words), 5, "this needs a machine of the cluster");
+        expect(&observer.run(&words), 5, "requires a machine of the cluster");
     }
     assert_eq!(observer.run_ok(&["settings"]), fleet.run_ok(&["settings"]));
 }
@@ -231,7 +238,7 @@ fn an_observer_and_its_checkpoint_give_the_same_backup_as_the_cluster() {
     expect(
         &observer.run(&["backup", "weak.jsonl", "--level", "weak"]),
         0,
-        "1 that expire were left out",
+        "skipped 1 key with a TTL",
     );
     let weak = std::fs::read_to_string(fleet.dir().join("weak.jsonl")).unwrap();
     let is_lasting = |line: &&str| !line.contains("ttl_ms") && !line.contains("crc32c");
@@ -263,7 +270,7 @@ fn an_observer_and_its_checkpoint_give_the_same_backup_as_the_cluster() {
     bytes[5_000] ^= 1;
     std::fs::write(dir.join("flipped"), &bytes).unwrap();
     expect(&fleet.run(&["backup", "none", "--checkpoint", "flipped"]), 3, "is damaged");
-    expect(&fleet.run(&["backup", "none", "--checkpoint", "."]), 2, "there is no ./checkpoint");
+    expect(&fleet.run(&["backup", "none", "--checkpoint", "."]), 2, "./checkpoint does not exist");
     let mut names = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name());
     assert!(!names.any(|name| name.to_string_lossy().starts_with("none")));
 }

@@ -6,6 +6,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use quorate_admin::backup::{AsOf, BadBackup, left_out};
+use quorate_protocol::units::counted;
 
 use crate::exit::Failure;
 use crate::output::{print_message, progress};
@@ -40,7 +41,7 @@ impl<'a> BackupFile<'a> {
             Some((_, file)) => file.write_all(lines),
             None => io::stdout().write_all(lines),
         };
-        progress(&format!("{keys} keys"));
+        progress(&format!("{keys}", keys = counted(keys, "key")));
         written.map_err(|error| self.cannot(&error))
     }
 
@@ -56,7 +57,11 @@ impl<'a> BackupFile<'a> {
             let _ = quorate_disk::sync(quorate_disk::parent(self.path));
         }
         drop(self);
-        print_message(&format!("{keys} keys as of {as_of}{}", left_out(expiring)));
+        print_message(&format!(
+            "wrote {keys} as of {as_of}{}",
+            left_out(expiring),
+            keys = counted(keys, "key")
+        ));
         Ok(())
     }
 
@@ -82,7 +87,10 @@ pub fn open(path: &Path) -> Result<(File, &Path), Failure> {
         let copied = tempfile::tempfile().and_then(|mut to| io::copy(from, &mut to).map(|_| to));
         copied.map_err(|error| {
             let shown = path.display();
-            Failure::usage(format!("cannot copy {shown} to a temporary file: {error}; see TMPDIR"))
+            Failure::usage(format!(
+                "cannot copy {shown} to a temporary file: {error}; set TMPDIR to a writable directory \
+                 with enough space"
+            ))
         })
     };
     if path.as_os_str() == "-" {
@@ -99,9 +107,9 @@ pub fn open(path: &Path) -> Result<(File, &Path), Failure> {
 fn check_replaceable(file: &Path, force: bool) -> Result<(), Failure> {
     let why = match file.metadata() {
         Ok(found) if !found.is_file() => {
-            "is not a regular file; name one, or - for standard output"
+            "is not a regular file; specify a file, or - for standard output"
         }
-        Ok(found) if found.len() > 0 && !force => "exists; add --force to overwrite it",
+        Ok(found) if found.len() > 0 && !force => "already exists; add --force to overwrite it",
         _ => return Ok(()),
     };
     Err(Failure::usage(format!("{} {why}", file.display())))

@@ -23,7 +23,8 @@ use crate::exit::Failure;
 use crate::output::CommandOutput;
 
 /// Why a transaction with numbers was given up at its deadline.
-pub const CONTENDED: &str = "not done: other clients keep changing these keys";
+pub const CONTENDED: &str =
+    "not done: other clients kept changing these keys until the timeout; try again";
 
 /// The parsed lines of a transaction.
 #[derive(Debug, Default)]
@@ -293,10 +294,10 @@ pub fn txn_output(
     }
     let json = TxnJson { held, revision: revision.0, results };
     if !held && statements.otherwise.is_empty() {
-        let why = "not done: a condition does not hold".to_owned();
+        let why = "not done: a condition of the transaction is false".to_owned();
         return CommandOutput::unmet(why, json);
     }
-    let note = if held { "done" } else { "done: else" };
+    let note = if held { "done" } else { "done: ran the else branch" };
     let data = (!lines.is_empty()).then(|| lines.join("\n").into_bytes());
     CommandOutput { data, ..CommandOutput::done(note, json) }
 }
@@ -327,8 +328,8 @@ fn check_line_breaks(line: &str, words: &[String]) -> Result<(), String> {
     let quoted: usize = words.iter().map(|word| word.matches('\n').count()).sum();
     if line.trim_ascii().matches('\n').count() > quoted {
         return Err(
-            "an argument has a line break outside of quotes; quote a value that has one, and \
-            pass several lines as separate arguments, or on standard input with `quorate txn -`"
+            "an argument contains a line break outside quotes; quote values that contain line breaks, \
+             and pass several lines as separate arguments or on standard input with `quorate txn -`"
                 .to_owned(),
         );
     }
@@ -347,8 +348,8 @@ fn parse<'a>(lines: impl Iterator<Item = &'a str>) -> Result<Statements, String>
             ["else"] if !is_else => is_else = true,
             ["if", ..] if is_else || !txn.then.is_empty() => {
                 return Err(format!(
-                    "'{line}' comes too late; conditions come first: they are checked against the \
-                     values before the transaction"
+                    "'{line}' must come before the commands; conditions come first, because they are \
+                     checked against the values from before the transaction"
                 ));
             }
             ["if", key, sign @ ("<" | "<=" | ">" | ">="), than] => {
@@ -406,7 +407,7 @@ fn whole_number(numbers: &Numbers, key: &Key) -> Result<i64, Failure> {
     let Some(Item { value, .. }) = &numbers[key] else { return Ok(0) };
     value.as_str().ok().and_then(|text| text.trim().parse().ok()).ok_or_else(|| {
         let shown: String = value.escaped().to_string().chars().take(40).collect();
-        Failure::refused(format!("{key} holds '{shown}', which is not an integer"))
+        Failure::refused(format!("the value of {key} is '{shown}', which is not an integer"))
     })
 }
 
@@ -414,7 +415,9 @@ fn whole_number(numbers: &Numbers, key: &Key) -> Result<i64, Failure> {
 fn sum(numbers: &Numbers, key: &Key, more: i64) -> Result<i64, Failure> {
     let old = whole_number(numbers, key)?;
     old.checked_add(more).ok_or_else(|| {
-        Failure::refused(format!("{key} holds {old}; with {more} more it would be too large"))
+        Failure::refused(format!(
+            "cannot add {more} to {key}: its value is {old}, and the result would overflow a 64-bit integer"
+        ))
     })
 }
 
@@ -432,7 +435,7 @@ fn check_adds(branch: &Branch) -> Result<(), String> {
         let is_changed = others.footprints().any(|it| it.writes && it.range.contains(key));
         if is_added_twice || is_changed {
             return Err(format!(
-                "{key} has an add, and another line that changes it; combine them into one"
+                "{key} is changed by an `add` and by another line; combine the two lines into one"
             ));
         }
     }
@@ -451,7 +454,7 @@ fn parse_operation(words: &[&str], line: &str) -> Result<Operation, String> {
         }
         ["delete" | "del", "--all"] => Operation::Delete(Delete::of(Range::all())),
         ["delete" | "del", "--prefix"] => {
-            return Err(format!("'{line}' names no prefix; to delete all keys, use --all"));
+            return Err(format!("'{line}' has no prefix; to delete all keys, use --all"));
         }
         ["delete" | "del", key] => Operation::Delete(Delete::of(Range::Key((*key).into()))),
         ["delete" | "del", "--prefix", prefix] => {
@@ -463,9 +466,9 @@ fn parse_operation(words: &[&str], line: &str) -> Result<Operation, String> {
         ["list", prefix] => Operation::Get(Get::of(Range::prefix(&(*prefix).into()))),
         _ => {
             return Err(format!(
-                "'{line}' is none of: write KEY VALUE, add KEY N, delete KEY, delete --prefix P, \
-                 delete --all, publish KEY VALUE, read KEY, list PREFIX, if ..., else. A value \
-                 with spaces needs quotes"
+                "'{line}' is not a valid command; expected write KEY VALUE, add KEY N, delete KEY, \
+                 delete --prefix P, delete --all, publish KEY VALUE, read KEY, list PREFIX, if ..., or \
+                 else. A value with spaces needs quotes"
             ));
         }
     })
@@ -474,9 +477,10 @@ fn parse_operation(words: &[&str], line: &str) -> Result<Operation, String> {
 fn parse_condition(words: &[&str], line: &str) -> Result<Compare, String> {
     let unknown = || {
         format!(
-            "'{line}' is none of: if KEY = VALUE (or !=), if KEY >= N (or >, <, <=), if KEY exists, \
-             if KEY absent, if KEY revision = N (or !=, <, >). Put spaces around the sign: a key \
-             may contain it. A value with spaces needs quotes"
+            "'{line}' is not a valid condition; expected if KEY = VALUE (or !=), if KEY >= N (or >, <, \
+             <=), if KEY exists, if KEY absent, or if KEY revision = N (or !=, <, >). Put spaces \
+             around the operator, because a key may contain the same characters. A value with spaces \
+             needs quotes"
         )
     };
     let relation = |sign: &str| match sign {
@@ -532,7 +536,7 @@ mod tests {
             ("write a b c", "needs quotes"),
             ("if a", "if KEY exists"),
             ("if a ~ b", "if KEY = VALUE"),
-            ("if a>=10", "spaces around the sign"),
+            ("if a>=10", "spaces around the operator"),
             ("if a = b c", "needs quotes"),
             ("if a revision = x", "not a revision"),
             ("write a 'b", "not closed"),
@@ -544,7 +548,7 @@ mod tests {
             ("add a\nadd a", "another line"),
             ("if a = 1\nelse\nif b = 1", "conditions come first"),
             ("add a -3\nif a >= 0", "conditions come first"),
-            ("if a = 1\nread a\nif b = 1", "'if b = 1' comes too late"),
+            ("if a = 1\nread a\nif b = 1", "'if b = 1' must come before"),
         ];
         for (text, hint) in table {
             let why = parse(text.lines()).unwrap_err();

@@ -20,8 +20,8 @@ pub fn take_value(args: &str, stdin_is_free: bool) -> Result<Vec<u8>, Failure> {
     if args == "-" {
         if !stdin_is_free {
             return Err(Failure::usage(
-                "- means standard input, which cannot be read here; write @FILE to read a file, or \
-                 @=- for a dash",
+                "- means standard input, which is already in use here; use @FILE to read a file, or \
+                 @=- for a literal dash",
             ));
         }
         return read_bounded(io::stdin().lock(), "standard input");
@@ -30,8 +30,9 @@ pub fn take_value(args: &str, stdin_is_free: bool) -> Result<Vec<u8>, Failure> {
     match (rest.as_bytes().first(), rest) {
         (Some(b'@'), literal) => Ok(literal.as_bytes().to_vec()),
         (Some(b'='), literal) => Ok(literal.as_bytes()[1..].to_vec()),
-        (_, file) => read_file(file)
-            .map_err(|failure| failure.hint(format!("write @{args} for the text {args} itself"))),
+        (_, file) => read_file(file).map_err(|failure| {
+            failure.hint(format!("to use the literal text {args}, write @{args}"))
+        }),
     }
 }
 
@@ -47,8 +48,8 @@ fn read_bounded(from: impl Read, name: &str) -> Result<Vec<u8>, Failure> {
     match from.take(INPUT_BYTES_MAX + 1).read_to_end(&mut bytes) {
         Err(error) => Err(Failure::usage(format!("cannot read {name}: {error}"))),
         Ok(_) if bytes.len() as u64 > INPUT_BYTES_MAX => Err(Failure::usage(format!(
-            "{name} is too long: a value has up to value_bytes_max bytes (1.5 MiB, unless `quorate \
-                 settings` says otherwise)"
+            "{name} is too long: values are limited by the setting value_bytes_max (1.5 MiB by \
+             default; see `quorate settings`)"
         ))),
         Ok(_) => Ok(bytes),
     }

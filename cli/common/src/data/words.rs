@@ -89,7 +89,7 @@ fn take_quoted(quote: char, text: &str) -> Result<(String, &str), String> {
             false => word.push(letter),
         }
     }
-    Err(format!("a {quote} is not closed"))
+    Err(format!("the opening {quote} is not closed"))
 }
 
 #[cfg(test)]

@@ -28,7 +28,7 @@ pub fn check_no_ledger(dir: &Path) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::usage(format!(
-        "{} has a ledger, and this command is for a cluster; see `quorate ledger --help`",
+        "{} contains a ledger, but this command works only with a cluster; see `quorate ledger --help`",
         dir.display()
     )))
 }

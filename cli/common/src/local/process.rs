@@ -74,7 +74,10 @@ pub async fn lock_file(path: &Path) -> Result<File, Failure> {
     while !quorate_disk::lock(&file).map_err(cannot)? {
         if Instant::now() >= deadline {
             let seconds = LOCK_TIMEOUT.as_secs();
-            let why = format!("another command has not ended within {seconds} s");
+            let why = format!(
+                "another `quorate up` or `quorate down` command did not finish within {seconds} s; \
+                 wait for it, then try again"
+            );
             return Err(Failure::unavailable(why));
         }
         tokio::time::sleep(POLL_INTERVAL).await;

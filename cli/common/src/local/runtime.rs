@@ -100,14 +100,15 @@ impl RuntimeFile {
         };
         let wrong = |why: String| {
             Failure::usage(format!(
-                "{} is not a runtime file of this release ({why}); if no cluster runs there, remove it",
+                "{} is not a valid runtime file for this release ({why}); if no cluster is running in \
+                 that directory, delete the file",
                 path.display()
             ))
         };
         let read: Self = serde_json::from_str(&text).map_err(|error| wrong(error.to_string()))?;
         match read.format {
             FORMAT => Ok(Some(read)),
-            other => Err(wrong(format!("format {other}, not {FORMAT}"))),
+            other => Err(wrong(format!("found format {other}, expected {FORMAT}"))),
         }
     }
 
@@ -157,7 +158,7 @@ impl Lock {
     pub fn take(dir: &Path) -> Result<Self, Failure> {
         let cannot = |error: io::Error| {
             Failure::usage(format!(
-                "cannot use {}: {error}; name another with --data DIR",
+                "cannot use {}: {error}; choose another directory with --data DIR",
                 dir.display()
             ))
         };
@@ -187,8 +188,8 @@ fn in_use(dir: &Path) -> Failure {
     let who = pid.map(|pid| format!(" (process {pid})")).unwrap_or_default();
     let flag = super::data_flag(dir);
     Failure::usage(format!(
-        "a cluster is already running in {}{who}; use it with `quorate shell`, start a machine \
-         that is down with `quorate up restart NUMBER{flag}`, or stop it with `quorate down{flag}`",
+        "a cluster is already running in {}{who}; connect to it with `quorate shell`, start a stopped \
+         machine with `quorate up restart NUMBER{flag}`, or stop the cluster with `quorate down{flag}`",
         dir.display()
     ))
 }

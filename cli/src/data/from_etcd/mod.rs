@@ -24,6 +24,7 @@ use quorate_client::{Key, LeaseId, Revision};
 use quorate_etcd::source::{Certificates, Endpoint, EtcdSource, SourceError, SourceKey};
 use quorate_protocol::settings::Patterns;
 use quorate_protocol::time::Millis;
+use quorate_protocol::units::counted;
 use serde::Serialize;
 
 use self::spool::{Spool, Spooled};
@@ -68,12 +69,15 @@ impl EtcdOrigin {
         let Some(user) = &args.etcd_user else { return Ok(Some(Self { endpoint, login: None })) };
         if user.contains(':') {
             return Err(Failure::usage(format!(
-                "--etcd-user takes only the name; the password is asked for, or taken from \
-                 {PASSWORD_VARIABLE}"
+                "--etcd-user takes only the user name; the password is read from {PASSWORD_VARIABLE} \
+                 or from a prompt"
             )));
         }
         if !stdin_is_free && std::env::var_os(PASSWORD_VARIABLE).is_none() {
-            let why = format!("standard input has the commands here; set {PASSWORD_VARIABLE}");
+            let why = format!(
+                "cannot prompt for the etcd password, because standard input is in use for commands; \
+                 set {PASSWORD_VARIABLE}"
+            );
             return Err(Failure::usage(why));
         }
         let password = ask_password(&format!("Password for {user} at etcd"), PASSWORD_VARIABLE)?;
@@ -82,23 +86,24 @@ impl EtcdOrigin {
 
     /// Says what went wrong with this etcd, and what to do.
     fn explain(&self, error: &SourceError) -> Failure {
-        let why = format!("cannot read the etcd at {}: {error}", self.endpoint);
+        let why = format!("cannot read from etcd at {}: {error}", self.endpoint);
         let failure = match error {
             SourceError::Unreachable(_) | SourceError::Unavailable(_) => Failure::unavailable(why)
-                .hint("check the URL, and that etcd serves; for a slow one, raise --timeout"),
+                .hint("check the URL and that etcd is available; if etcd is slow, raise --timeout"),
             SourceError::NotEtcd(_) => Failure::unavailable(why).hint(
-                "check that it runs, that this is its port for clients, and whether it wants \
+                "check that etcd is running, that this is its client port, and whether it requires \
                  https with --etcd-cacert, --etcd-cert and --etcd-key",
             ),
             SourceError::Tls(_) => Failure::unavailable(why).hint(
-                "check that it serves https, that --etcd-cacert signed its certificate for this \
-                 host, and whether it wants --etcd-cert and --etcd-key",
+                "check that etcd serves https, that --etcd-cacert signed its certificate for this host \
+                 name, and whether it requires --etcd-cert and --etcd-key",
             ),
             SourceError::Compacted { .. } => Failure::refused(why).hint(
-                "run it again; if that happens again, stop what compacts, such as kube-apiserver",
+                "run the import again; if it fails again, stop the program that compacts etcd, such as \
+                 kube-apiserver",
             ),
             _ if error.is_about_login() => Failure::refused(why)
-                .hint("--etcd-user must name a user who may read these keys, with its password"),
+                .hint("specify a user who can read these keys with --etcd-user, and check the password"),
             SourceError::Refused(_) | SourceError::TooLarge => Failure::refused(why),
         };
         failure.hint("nothing was imported")
@@ -141,7 +146,10 @@ impl RefusedKeys {
             print_message(&format!("{key:.KEY_CHARS_MAX$}{cut}: {why}"));
         }
         if self.count > self.named.len() {
-            print_message(&format!("{} more are refused", self.count - self.named.len()));
+            print_message(&format!(
+                "refused {}",
+                counted(self.count - self.named.len(), "more key")
+            ));
         }
     }
 }
@@ -162,8 +170,8 @@ pub(crate) async fn import(
     snapshot.refused.print();
     if snapshot.refused.count > 0 && !args.etcd.skip_refused {
         return Err(Failure::refused(format!(
-            "nothing was imported, because this cluster refuses {} of the keys\nchange a limit with \
-             `quorate settings set`, or add --skip-refused to import the others",
+            "nothing was imported, because this cluster refuses {} of the keys\nraise the limit with \
+             `quorate settings set`, or add --skip-refused to import the other keys",
             snapshot.refused.count
         )));
     }
@@ -212,7 +220,7 @@ async fn read(
 fn check(SourceKey { key, value, .. }: &SourceKey, patterns: &Patterns) -> Result<(), String> {
     if key.is_system() {
         return Err(
-            r"the key is refused: those that begin with \xff\xff belong to the store".to_owned()
+            r"the key is refused: the prefix \xff\xff is reserved for system keys".to_owned()
         );
     }
     patterns.check_key(key).map_err(|why| format!("the key is refused: {why}"))?;
@@ -251,7 +259,10 @@ async fn write(
     let in_ms = |ttl: &Duration| Millis(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
     let ttls = leases.iter().map(|(lease, ttl)| (*lease, in_ms(ttl))).collect();
     while done < all {
-        let resume = format!("{done} of {all} keys are imported; run it again with --merge");
+        let resume = format!(
+            "imported {done} of {all}; to resume, run the command again with --merge",
+            all = counted(all, "key")
+        );
         let batch = first_batch(&spool.keys[done..]);
         let puts: Vec<_> = batch.iter().map(|key| spool.put(*key)).collect::<Result<_, _>>()?;
         let granted = grant_leases(client, (&puts, &ttls), LeasePlacement::InShard, timeout);
@@ -295,21 +306,28 @@ fn report(snapshot: &Snapshot, format: Format) -> Result<(), Failure> {
     let Snapshot { revision, spool, leases, expired, refused } = snapshot;
     let keys = spool.keys.len();
     let leased = spool.keys.iter().filter(|key| key.lease != LeaseId::NONE).count();
-    print_message(&format!("{keys} keys as of etcd's revision {revision} are imported"));
+    print_message(&format!(
+        "imported {keys} as of etcd revision {revision}",
+        keys = counted(keys, "key")
+    ));
     if let Some(shortest) = leases.values().min() {
         print_message(&format!(
-            "{leased} of them have a lease, with its id and its full time as in etcd; they expire \
-             unless it is renewed here, the first in {shortest:?}"
+            "imported {leased} with a lease; each lease keeps its etcd ID and restarts with its full \
+             TTL. Renew the leases on this cluster, or the first one expires in {shortest:?}",
+            leased = counted(leased, "key")
         ));
     }
     if *expired > 0 {
-        print_message(&format!("{expired} keys are left out: their leases ended meanwhile"));
+        print_message(&format!(
+            "skipped {expired} whose lease expired or was revoked during the import",
+            expired = counted(expired, "key")
+        ));
     }
     if refused.count > 0 {
-        print_message(&format!("{} refused keys are left out", refused.count));
+        print_message(&format!("skipped {}", counted(refused.count, "refused key")));
     }
     print_message(
-        "the keys have new revisions here; etcd's history, users and roles are not imported",
+        "the keys have new revisions in this cluster; etcd's history, users and roles were not imported",
     );
     if format == Format::Text {
         return Ok(());

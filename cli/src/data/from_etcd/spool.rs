@@ -60,6 +60,6 @@ impl Spool {
 }
 
 fn unusable(error: io::Error) -> Failure {
-    Failure::cannot("keep the keys in a temporary file")(error)
-        .hint("TMPDIR must name a directory with room for them")
+    Failure::cannot("store the keys in a temporary file")(error)
+        .hint("set TMPDIR to a directory with enough free space")
 }

@@ -167,7 +167,7 @@ fn check_shards(dir: &Path, age: Duration) {
     assert!(users.contains("reader") && users.contains("config/"), "{users}");
     let quota = scene.command("quota set config/ 1MiB").output().unwrap();
     let is_version_1 = scene.run("status --json").contains("\"rules\":1");
-    assert_eq!(stderr(&quota).contains("does not report it"), is_version_1, "{quota:?}");
+    assert_eq!(stderr(&quota).contains("does not report; "), is_version_1, "{quota:?}");
     let mut as_alice = scene.command("list config/ --user alice");
     let as_alice = as_alice.env("QUORATE_PASSWORD", "frozen password").output().unwrap();
     assert!(as_alice.status.success(), "{}", stderr(&as_alice));

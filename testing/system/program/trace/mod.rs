@@ -254,7 +254,7 @@ fn explain_and_why_describe_requests_and_elections() {
 
     let none = quorate(run.dir(), &["trace", "why", "traces/node-1.1.govec"]).output().unwrap();
     assert_eq!(none.status.code(), Some(1), "{}", stderr(&none));
-    assert!(stderr(&none).contains("run the client with --trace"), "{}", stderr(&none));
+    assert!(stderr(&none).contains("the client also runs with --trace"), "{}", stderr(&none));
 
     let args = ["trace", "explain", "traces", "--key", "nobody's"];
     let none = quorate(run.dir(), &args).output().unwrap();
@@ -266,10 +266,10 @@ fn explain_and_why_describe_requests_and_elections() {
 fn trace_commands_report_missing_input_and_bad_output() {
     let run = run();
     for (args, why) in [
-        (&["merge", "nowhere"][..], "there is no nowhere"),
+        (&["merge", "nowhere"][..], "nowhere does not exist"),
         (&["merge", "empty"], "no trace"),
-        (&["view", "traces", "-o", "no/such/dir.html"], "give another file with --out"),
-        (&["merge", "traces", "-o", "traces/a.trace.json"], "is what a process writes"),
+        (&["view", "traces", "-o", "no/such/dir.html"], "choose another file with --out"),
+        (&["merge", "traces", "-o", "traces/a.trace.json"], "mistaken for a recorded trace"),
         (&["explain", "traces"], "--key"),
         (&["explain", "traces", "--key", "k", "--election"], "cannot be used with"),
     ] {
