@@ -2,9 +2,10 @@
 
 use std::ffi::OsString;
 
-use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches};
 
+use super::tips::with_tip;
 use super::{Cli, Command, help};
 use quorate_cli_common::args::Format;
 use quorate_cli_common::invocation::{format_of, options_after_command};
@@ -43,34 +44,57 @@ fn may_be_value(words: &[OsString]) -> bool {
     has_key && ["write", "set", "put", "publish"].iter().any(|name| command == name)
 }
 
-/// Adds a tip to the errors of common mistakes.
-pub(crate) fn with_tip(mut error: clap::Error) -> clap::Error {
-    let usage = error.get(ContextKind::Usage).map(ToString::to_string).unwrap_or_default();
-    let is_of = |names: &[&str]| usage.split(' ').take(3).any(|word| names.contains(&word));
-    let wrong = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
-    let tip = match error.kind() {
-        // In `write k -v`, clap takes -v for a flag.
-        ErrorKind::MissingRequiredArgument if error.to_string().contains("<KEY> <VALUE>\n") => {
-            "for a value that begins with a dash: @=-v"
-        }
-        ErrorKind::MissingRequiredArgument if is_of(&["watch", "history", "delete"]) => {
-            "for all keys with a prefix: --prefix app/"
-        }
-        ErrorKind::UnknownArgument if is_of(&["write", "publish"]) && !wrong.starts_with('-') => {
-            "put a value with spaces in quotes: write greeting 'hello world'"
-        }
-        _ => return error,
-    };
-    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
-    error
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn words(line: &str) -> Vec<OsString> {
         format!("quorate {line}").split_whitespace().map(OsString::from).collect()
+    }
+
+    fn error(line: &str) -> String {
+        parse(&words(line)).expect_err(line).to_string()
+    }
+
+    #[test]
+    fn habits_from_other_tools_get_a_tip() {
+        let table = [
+            ("top", "`quorate status`"),
+            ("member list", "`quorate machine`"),
+            ("KEYS *", "`list PREFIX`"),
+            ("kv get k", "`quorate get KEY`"),
+            ("machine list", "`quorate status`"),
+            ("role add reader", "`quorate role allow ROLE PREFIX`"),
+            ("get --prefix app/", "`list PREFIX`"),
+            ("get -recurse app/", "`list PREFIX`"),
+            ("get a b", "takes one key"),
+            ("--endpoints=a get k", "--server HOST:PORT"),
+            ("set k v EX 10", "--ttl 30s"),
+            ("lock job make", "-- COMMAND"),
+            ("raed k", "'read'"),
+            ("list --limti 1", "'--limit'"),
+        ];
+        for (line, tip) in table {
+            let error = error(line);
+            assert!(error.contains(tip) && !error.contains("as a value"), "{line}: {error}");
+        }
+        assert!(!error("read k --bogus").contains("tip:"));
+    }
+
+    #[test]
+    fn no_typo_leads_to_a_destructive_command() {
+        let table = [
+            ("top", "stop"),
+            ("dwon", "down"),
+            ("delet k", "delete"),
+            ("abandon", "abandon-data"),
+            ("machine remov n1", "remove"),
+            ("backup file --forc", "--force"),
+        ];
+        for (line, destructive) in table {
+            let error = error(line);
+            assert!(!error.contains(destructive), "{line}: {error}");
+        }
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //! either: see `data`.
 
 pub(crate) mod invocation;
+mod tips;
 mod help;
 mod shared;
 mod backup;
@@ -48,6 +49,7 @@ pub(crate) use data::{
 };
 pub(crate) use help::with_shared_heading;
 pub(crate) use shared::{Common, Holding};
+pub(crate) use tips::with_tip;
 pub(crate) use trace::TraceCommand;
 
 const EXIT_CODES: &str = "Exit codes: 0 success, 1 key not found, 2 usage error, 3 request refused, 4 \

@@ -6,8 +6,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use quorate_protocol::ids::NodeId;
 
-use crate::args::invocation::with_tip;
-use crate::args::{Cli, Data, SettingsCommand, with_shared_heading};
+use crate::args::{Cli, Data, SettingsCommand, with_shared_heading, with_tip};
 use quorate_cli_common::args::{Consistency, RequestArgs, Victim, parse_node, parse_sleep};
 use quorate_cli_common::data::words::split_words;
 
@@ -256,6 +255,8 @@ mod tests {
             ("quorate bench", "run `quorate bench`"),
             ("write k hello world", "quotes"),
             ("watch", "--prefix"),
+            ("keys *", "`list PREFIX`"),
+            ("get a/ --prefix", "`list PREFIX`"),
             ("wriet k v", "'write'"),
         ];
         for (line, hint) in table {
