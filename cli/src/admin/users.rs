@@ -110,13 +110,7 @@ pub(crate) async fn role(command: RoleCommand, args: &OperatorArgs) -> Result<Co
             }
             let keys = Range::prefix(&prefix.into());
             let grant = Grant { keys, read: !write_only, write: !read_only };
-            let allow = AccessChange::Allow { role, grant };
-            match users.change(vec![allow.clone()]).await {
-                Err(Error::Failed(CommandError::Access(AccessError::NoRole(role)))) => {
-                    users.change(vec![AccessChange::AddRole { role }, allow]).await
-                }
-                outcome => outcome,
-            }
+            users.allow(role, grant).await
         }
         RoleCommand::Deny { role, prefix } => {
             let keys = Range::prefix(&prefix.into());
@@ -161,6 +155,31 @@ impl Users {
 
     async fn change(&self, changes: Vec<AccessChange>) -> Result<(), Error> {
         change_access(&self.client, changes, self.timeout, &Terminal).await
+    }
+
+    /// Grants a permission, and creates the role if necessary. Warns if the role loses a permission for the same keys.
+    async fn allow(&self, role: Name, grant: Grant) -> Result<(), Error> {
+        let before = Access::new(&self.client).role(&role, self.read_options()).await?;
+        let allow = AccessChange::Allow { role: role.clone(), grant: grant.clone() };
+        match self.change(vec![allow.clone()]).await {
+            Err(Error::Failed(CommandError::Access(AccessError::NoRole(role)))) => {
+                self.change(vec![AccessChange::AddRole { role }, allow]).await?;
+            }
+            outcome => outcome?,
+        }
+        let replaced = before.iter().flat_map(|it| &it.grants).find(|it| it.keys == grant.keys);
+        let lost = match replaced {
+            Some(old) if old.write && !grant.write => "write",
+            Some(old) if old.read && !grant.read => "read",
+            _ => return Ok(()),
+        };
+        print_message(&format!(
+            "warning: role {role} can no longer {lost} the keys with the prefix '{}', because the new \
+             permission replaces the old one; to allow both reading and writing, omit --read and \
+             --write",
+            grant.keys.first()
+        ));
+        Ok(())
     }
 
     /// Only an administrator may read the switch. Others learn it from the status of the nodes, which may lag.

@@ -153,6 +153,22 @@ fn contexts_users_and_roles_are_listed_truthfully() {
 }
 
 #[test]
+fn a_permission_that_replaces_another_says_what_the_role_has_lost() {
+    let cluster = cluster();
+    let table = [
+        ("role allow app a/ --read", ""),
+        ("role allow app a/", ""),
+        ("role allow app b/ --read", ""),
+        ("role allow app a/ --read", "role app can no longer write the keys with the prefix 'a/'"),
+        ("role allow app a/ --read", ""),
+        ("role allow app a/ --write", "role app can no longer read"),
+    ];
+    for (line, warning) in table {
+        ends(cluster.dir(), line, 0, warning);
+    }
+}
+
+#[test]
 fn a_command_waits_for_a_listener_as_long_as_its_timeout_says() {
     let mut fleet = quorate_harness::Fleet::new(1);
     let commands = [&["write", "k", "v"][..], &["run", "read k"], &["settings"], &["upgrade"]];
