@@ -202,8 +202,11 @@ fn history_shows_the_last_change_even_if_it_was_dropped() {
     let gone = format!("revision {revision} is the oldest that is kept");
     wait_until("it was dropped", || run(&cluster, &["history", "lamp"]).2.starts_with(&gone));
     assert_eq!(run_ok(dir, &["history", "lamp"]), whole.split_once('\n').unwrap().1);
-    let (code, _, said) = run(&cluster, &["read", "lamp", "--at", "1h ago"]);
-    assert!(code == 3 && said.contains(&gone), "{said}");
+    for args in [["read", "lamp", "--at", "1h ago"], ["undo", "lamp", "--to", "1h ago"]] {
+        let (code, _, said) = run(&cluster, &args);
+        assert!(code == 3 && said.contains("the history does not reach back to 2"), "{said}");
+        assert!(said.contains("it starts at about 2") && !said.contains("revision"), "{said}");
+    }
 }
 
 #[test]
