@@ -3,9 +3,9 @@
 #
 #   sh install.sh [FILE | URL]
 #
-# Without an argument, it takes the archive for this processor from beside this script, or else from the release that
-# published this script. It checks the archive against the file SHA256SUMS beside it. PREFIX says where to install; the default is
-# /usr/local for root, and ~/.local for other users.
+# Without an argument, the script looks for this architecture's archive in its own directory, and otherwise downloads it
+# from the release that published the script. It verifies the archive against the SHA256SUMS file next to it.
+# PREFIX sets the installation directory; the default is /usr/local for root, and ~/.local for other users.
 set -eu
 
 # deploy/release fills these in.
@@ -26,16 +26,16 @@ fetch() {
         elif command -v wget >/dev/null; then
             wget -q -O "$2" "$1"
         else
-            fail "downloading needs curl or wget; or download the archive yourself, and name that file"
+            fail "downloading needs curl or wget; or download the archive yourself, and pass its path"
         fi
         ;;
     *) cp "$1" "$2" ;;
     esac
 }
 
-# All of it is in a function, so that a script that was only partly downloaded does nothing.
+# Everything is in a function, so that a partly downloaded script does nothing.
 main() {
-    [ "$(uname -s)" = Linux ] || fail "there are archives only for Linux; elsewhere, use the container image"
+    [ "$(uname -s)" = Linux ] || fail "release archives exist only for Linux; on other systems, use the container image"
     name="quorate-$version-linux-$(uname -m).tar.gz"
     if [ "$#" -gt 0 ]; then
         source="$1"
@@ -44,26 +44,26 @@ main() {
     elif [ -n "$release_url" ]; then
         source="$release_url/$name"
     else
-        fail "name the archive: sh install.sh quorate-VERSION-linux-$(uname -m).tar.gz"
+        fail "specify the archive: sh install.sh quorate-VERSION-linux-$(uname -m).tar.gz"
     fi
     prefix="${PREFIX:-$(if [ "$(id -u)" = 0 ]; then echo /usr/local; else echo "$HOME/.local"; fi)}"
     mkdir -p "$prefix/bin" || fail "cannot write to $prefix; run this as root, or set PREFIX"
-    # On the same file system, so that a running program can be replaced in one step.
+    # Unpack on the same file system, so that a running program can be replaced atomically.
     work="$(mktemp -d "$prefix/bin/.quorate.XXXXXX")" || fail "cannot write to $prefix; run this as root, or set PREFIX"
     trap 'rm -rf "$work"' EXIT
 
     fetch "$source" "$work/archive" || fail "cannot get $source"
     sums="$(dirname "$source")/SHA256SUMS"
     if [ -f "$source" ] && [ ! -f "$sums" ]; then
-        echo "warning: there is no $sums, so the archive is not checked" >&2
+        echo "warning: $sums does not exist, so the archive was not verified" >&2
     else
         fetch "$sums" "$work/sums" || fail "cannot get $sums"
         sum="$(sha256sum <"$work/archive" | cut -d' ' -f1)"
         grep -qxF "$sum  $(basename "$source")" "$work/sums" || fail "$source does not match $sums; download both again"
     fi
     mkdir "$work/files"
-    tar -xzof "$work/archive" -C "$work/files" --strip-components=1 || fail "$source is not an archive of Quorate"
-    installed="$("$work/files/bin/quorate" --version)" || fail "its program does not run here; is it for $(uname -m)?"
+    tar -xzof "$work/archive" -C "$work/files" --strip-components=1 || fail "$source is not a Quorate release archive"
+    installed="$("$work/files/bin/quorate" --version)" || fail "the program in the archive does not run on this machine; check that the archive is for $(uname -m)"
 
     mkdir -p "$prefix/share"
     cp -R "$work/files/share/." "$prefix/share/"

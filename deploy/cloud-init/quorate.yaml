@@ -1,5 +1,5 @@
 #cloud-config
-# Prepares one machine of a Quorate cluster, on any cloud. Terraform fills in this file. By hand, replace each variable:
+# Prepares one machine of a Quorate cluster, on any cloud. Terraform fills in this file. To use it manually, replace each variable:
 #
 #   cluster          the addresses of all machines, such as 10.0.0.1,10.0.0.2,10.0.0.3
 #   package_url      where to download the package
@@ -8,14 +8,14 @@
 #
 # These may be empty:
 #
-#   etcd             the address for etcd's clients, such as 0.0.0.0:2379
+#   etcd             the address for etcd clients, such as 0.0.0.0:2379
 #   mqtt             the address for MQTT clients, such as 0.0.0.0:8883
 #   public_address   the address of this machine for clients outside the machines' network
 #   zone             the zone of this machine
 #   data_disk        a disk for the data, by a stable name in /dev/disk/. It is formatted if it is blank
 #
-# There is no private key here, because every process on a machine can read its user data. So Quorate starts only when
-# deploy/install-certificate brings the certificate.
+# This file contains no private key, because every process on a machine can read its user data. Quorate therefore starts
+# only after deploy/install-certificate has installed the certificate.
 #
 # Open the ports 4747 and 4748 to the machines and the clients, and to nobody else.
 write_files:
@@ -34,11 +34,11 @@ write_files:
     permissions: "0755"
     content: |
       #!/bin/sh
-      # Stops at the first error, which a list in runcmd would not. It may be run again.
+      # Unlike a list in runcmd, this script stops at the first error. It is safe to run it again.
       set -eu
       sed -i '/=$/d' /etc/quorate/quorate.env
 
-      # Tries for ten minutes: the network, the disk and dpkg's lock may all come late.
+      # Retries for ten minutes, because the network, the disk and dpkg's lock may not be available yet.
       retry() {
           for _ in $(seq 300); do
               "$@" && return
@@ -51,7 +51,7 @@ write_files:
       disk='${data_disk}'
       if [ -n "$disk" ]; then
           retry test -b "$disk"
-          # 2 means that the disk is blank. Otherwise it may have the data of the machine that this one replaces.
+          # Format the disk only if it is blank (exit code 2). It may hold the data of the machine that this one replaces.
           blkid --probe "$disk" || { [ "$?" = 2 ] && mkfs.ext4 -q "$disk"; }
           # The service depends on this unit, so it never starts with an empty directory in place of the disk.
           printf '[Mount]\nWhat=%s\nWhere=/var/lib/quorate\nType=ext4\n' "$disk" \

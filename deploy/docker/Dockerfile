@@ -8,7 +8,7 @@ COPY --chown=4747:4747 owned/ /
 USER 4747:4747
 WORKDIR /data
 VOLUME /data
-# The registry, the node, HTTP, etcd's API, MQTT.
+# The ports of the registry server, the node, HTTP, the etcd API and MQTT.
 EXPOSE 4747 4748 4780 2379 1883
 ENV PATH=/usr/local/bin \
     TMPDIR=/data \
@@ -18,5 +18,5 @@ ENV PATH=/usr/local/bin \
     QUORATE_HTTP=0.0.0.0:4780
 HEALTHCHECK --interval=5s --timeout=5s --start-period=1m CMD ["quorate", "ready"]
 ENTRYPOINT ["quorate"]
-# Without a command: one machine without TLS, for a trial. Any other command needs --tls or --insecure of its own.
+# The default command runs one machine without TLS, for evaluation. A custom command must pass --tls or --insecure.
 CMD ["serve", "--insecure", "--etcd", "0.0.0.0:2379", "--mqtt", "0.0.0.0:1883"]

@@ -1,10 +1,10 @@
-# A cluster of three containers on one host, for a trial: see docs/guides/docker.md.
+# A cluster of three containers on one host, for evaluation: see docs/guides/docker.md.
 #
 #   deploy/docker/build
 #   docker compose -f deploy/docker/compose.yaml up --detach
 #   curl -X PUT -d hello http://127.0.0.1:4780/v1/kv/greeting
 #
-# It uses no TLS, so the ports are published to this host only.
+# The cluster does not use TLS, so its ports are published only on 127.0.0.1.
 x-machine: &machine
   image: ${QUORATE_IMAGE:-quorate}
   restart: unless-stopped
@@ -15,7 +15,7 @@ x-machine: &machine
   environment:
     QUORATE_CLUSTER: one,two,three
 
-# The ports of each: Quorate's own, HTTP, etcd's API, MQTT.
+# Each machine publishes four ports: the native protocol, HTTP, the etcd API and MQTT.
 services:
   one:
     <<: *machine

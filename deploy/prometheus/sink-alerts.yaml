@@ -8,18 +8,18 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The sink at {{ $labels.instance }} writes nothing to its database."
-          action: "Its log says what it waits for. It loses nothing while the cluster's history has room, or a sibling has the changes."
+          summary: "The sink at {{ $labels.instance }} is not writing to its database."
+          action: "The sink's log gives the reason. No changes are lost while the cluster's history, or a database in --fill-from, still has them."
       - alert: QuorateSinkFallsBehind
         expr: quorate_sink_behind > 100000 and delta(quorate_sink_behind[15m]) > 0
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "The sink at {{ $labels.instance }} is {{ $value | humanize }} revisions behind, and losing ground."
-          action: "Look at the load and the disk of its database."
+          summary: "The sink at {{ $labels.instance }} is {{ $value | humanize }} revisions behind, and falling further behind."
+          action: "Check the load and the disk of the sink's database."
       - alert: QuorateSinkGap
         expr: delta(quorate_sink_gaps[1h]) > 0
         labels: { severity: critical }
         annotations:
           summary: "The database of the sink at {{ $labels.instance }} has lost changes."
-          action: "The table gaps says which. To prevent the next one, add --fill-from or raise the setting history_bytes."
+          action: "The table `gaps` lists the lost revisions. To prevent further gaps, add --fill-from or raise the setting history_bytes."

@@ -1,12 +1,12 @@
 # Variables and outputs for all clouds. The directory of each cloud links to this file.
 
 variable "machines" {
-  description = "How many machines: 1, 3 or 5."
+  description = "The number of machines: 1, 3 or 5."
   type        = number
   default     = 3
   validation {
     condition     = contains([1, 3, 5], var.machines)
-    error_message = "Use 1, 3 or 5 machines. An even number tolerates no more failures than one machine less."
+    error_message = "Use 1, 3 or 5 machines. An even number adds no fault tolerance: four machines tolerate one failure, the same as three."
   }
 }
 
@@ -25,7 +25,7 @@ variable "package_sha256" {
   type        = string
   validation {
     condition     = can(regex("^[0-9a-f]{64}$", var.package_sha256))
-    error_message = "Give the 64 hexadecimal digits that sha256sum prints."
+    error_message = "Use the 64 hexadecimal digits that sha256sum prints."
   }
 }
 
@@ -36,7 +36,7 @@ variable "data_gb" {
 }
 
 variable "etcd_port" {
-  description = "A port for etcd's clients, such as 2379, open to `clients`. By default there is none."
+  description = "A port for etcd clients, such as 2379, open to `clients`. By default there is none."
   type        = number
   default     = null
 }

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: quorate
-description: A replicated, linearizable key-value store with etcd's API, an HTTP API and MQTT
+description: A replicated, linearizable key-value store with an etcd-compatible API, an HTTP API and MQTT
 type: application
 # deploy/release sets both to the version of the program.
 version: 1.0.0

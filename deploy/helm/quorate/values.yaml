@@ -1,8 +1,8 @@
-# docs/guides/docker.md explains these. Set tls.secretName, tls.certManager.enabled or insecure.
+# See docs/guides/kubernetes.md. Set exactly one of tls.secretName, tls.certManager.enabled or insecure.
 
 # The number of machines. Three tolerate one failure, and five tolerate two.
 replicas: 3
-# The chart refuses fewer replicas than before, until this says that `quorate machine remove` has taken out the others.
+# To reduce `replicas`, first run `quorate machine remove` for the last pods, then set this to true.
 machinesRemoved: false
 
 image:
@@ -12,7 +12,7 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# Run without TLS. Every pod that reaches these can then read and change everything.
+# Run without TLS. Every pod that can reach the cluster can then read and change all data.
 insecure: false
 
 tls:
@@ -20,9 +20,9 @@ tls:
   secretName: ""
   certManager:
     enabled: false
-    # An issuer that serves only this cluster, such as {name: my-issuer, kind: Issuer}. By default the chart creates one.
+    # An issuer dedicated to this cluster, such as {name: my-issuer, kind: Issuer}. By default the chart creates one.
     issuerRef: {}
-    # More names for the certificate, such as that of a load balancer.
+    # Additional DNS names for the certificate, such as that of a load balancer.
     dnsNames: []
 
 etcd:
@@ -30,7 +30,7 @@ etcd:
 mqtt:
   enabled: false
 http:
-  # For --http-origin and --http-host. The names of the Service are allowed already.
+  # The allowed CORS origins (--http-origin) and host names (--http-host). The names of the Service are always allowed.
   origins: []
   hosts: []
 
@@ -41,7 +41,7 @@ clusterDomain: cluster.local
 
 persistence:
   size: 8Gi
-  # The default is the cluster's default class.
+  # Empty selects the default storage class.
   storageClass: ""
 
 # All data is in memory, so the memory limit also limits the store.
@@ -49,13 +49,14 @@ resources:
   requests: { cpu: 100m, memory: 1Gi }
   limits: { memory: 1Gi }
 
-# `required` puts each machine on a node of its own. `preferred` also runs on fewer nodes, where one failure can stop the cluster.
+# `required` puts each machine on its own Kubernetes node. `preferred` lets machines share a node, whose failure
+# can then cause an outage.
 antiAffinity: required
 nodeSelector: {}
 tolerations: []
 priorityClassName: ""
 podAnnotations: {}
-# More variables for the machines, such as QUORATE_LOG.
+# Additional environment variables for the machines, such as QUORATE_LOG.
 env: []
 
 # Needs the Prometheus Operator.
@@ -66,11 +67,11 @@ serviceMonitor:
 backup:
   enabled: false
   schedule: "0 * * * *"
-  # The volume must hold one more than this many, each about as large as the data.
+  # The number of backups to keep. The volume needs space for one more; each is about as large as the data.
   keep: 24
   size: 20Gi
   resources:
     requests: { cpu: 100m, memory: 128Mi }
   storageClass: ""
-  # With access control and without TLS, set QUORATE_USER and QUORATE_PASSWORD here, the second from a Secret.
+  # With access control and without TLS, set QUORATE_USER and QUORATE_PASSWORD here. Take the password from a Secret.
   env: []

@@ -63,7 +63,7 @@ resource "aws_subnet" "quorate" {
   count             = var.machines
   vpc_id            = aws_vpc.quorate.id
   cidr_block        = local.subnets[count.index]
-  availability_zone = element(data.aws_availability_zones.all.names, count.index) # Starts again after the last zone.
+  availability_zone = element(data.aws_availability_zones.all.names, count.index) # Wraps around after the last zone.
   lifecycle {
     # The list changes when a zone fails or is added. That would replace machines, and their data with them.
     ignore_changes = [availability_zone]
@@ -132,7 +132,7 @@ resource "aws_eip" "machine" {
   depends_on        = [aws_internet_gateway.quorate]
 }
 
-# It outlives its machine.
+# The data disk is kept when its machine is replaced.
 resource "aws_ebs_volume" "data" {
   count             = var.machines
   availability_zone = aws_subnet.quorate[count.index].availability_zone

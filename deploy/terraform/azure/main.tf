@@ -111,13 +111,13 @@ resource "azurerm_network_interface" "machine" {
   }
 }
 
-# It outlives its machine. Azure encrypts all managed disks.
+# The data disk is kept when its machine is replaced. Azure encrypts all managed disks.
 resource "azurerm_managed_disk" "data" {
   count                = var.machines
   name                 = "quorate-data-${count.index + 1}"
   resource_group_name  = azurerm_resource_group.quorate.name
   location             = azurerm_resource_group.quorate.location
-  zone                 = try(element(var.zones, count.index), null) # Starts again after the last zone.
+  zone                 = try(element(var.zones, count.index), null) # Wraps around after the last zone.
   storage_account_type = "Premium_LRS"
   create_option        = "Empty"
   disk_size_gb         = var.data_gb

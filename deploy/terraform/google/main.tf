@@ -75,11 +75,11 @@ resource "google_compute_address" "machine" {
   name  = "quorate-${count.index + 1}"
 }
 
-# It outlives its machine. Google Cloud encrypts all disks.
+# The data disk is kept when its machine is replaced. Google Cloud encrypts all disks.
 resource "google_compute_disk" "data" {
   count = var.machines
   name  = "quorate-data-${count.index + 1}"
-  zone  = element(var.zones, count.index) # Starts again after the last zone.
+  zone  = element(var.zones, count.index) # Wraps around after the last zone.
   type  = "pd-ssd"
   size  = var.data_gb
   lifecycle {

@@ -13,7 +13,7 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 app.kubernetes.io/component: machine
 {{- end }}
 
-{{/* Each pod's name is directly below this one. */}}
+{{/* The DNS domain of the pods. */}}
 {{- define "quorate.peerDomain" -}}
 {{ include "quorate.name" . }}-peers.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
@@ -22,14 +22,14 @@ app.kubernetes.io/component: machine
 {{ range $at := until (int .Values.replicas) }}{{ if $at }},{{ end }}{{ include "quorate.name" $ }}-{{ $at }}.{{ include "quorate.peerDomain" $ }}{{ end }}
 {{- end }}
 
-{{/* The names of the Service for clients, with commas between them. */}}
+{{/* The names of the Service for clients, separated by commas. */}}
 {{- define "quorate.serviceNames" -}}
 {{ $name := include "quorate.name" . -}}
 {{ $svc := printf "%s.%s.svc" $name .Release.Namespace -}}
 {{ $name }},{{ $name }}.{{ .Release.Namespace }},{{ $svc }},{{ $svc }}.{{ .Values.clusterDomain }}
 {{- end }}
 
-{{/* Empty without TLS. */}}
+{{/* The name of the TLS Secret, or empty without TLS. */}}
 {{- define "quorate.tlsSecret" -}}
 {{ $chosen := compact (list .Values.tls.secretName .Values.tls.certManager.enabled .Values.insecure) -}}
 {{ if ne (len $chosen) 1 -}}
@@ -51,7 +51,7 @@ secret:
 
 {{- define "quorate.pod" -}}
 automountServiceAccountToken: false
-# Otherwise a Service could set variables that Quorate takes for options.
+# Otherwise a Service could set environment variables that Quorate reads as options.
 enableServiceLinks: false
 securityContext:
   runAsNonRoot: true

@@ -1,7 +1,7 @@
 {{- if .Values.tls.certManager.enabled }}
 {{- $name := include "quorate.name" . }}
 {{- if not .Values.tls.certManager.issuerRef }}
-# An authority for this cluster alone: whoever can get a machine's certificate from it can read and change everything.
+# A certificate authority dedicated to this cluster. Anyone who can get a machine certificate from it has full access.
 apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
@@ -44,7 +44,7 @@ spec:
   privateKey: { algorithm: ECDSA, size: 256, rotationPolicy: Always }
   usages: [digital signature, server auth, client auth]
   dnsNames:
-    # This name makes it a machine's certificate.
+    # Quorate recognizes a machine certificate by this name.
     - machine.quorate.internal
     - "*.{{ include "quorate.peerDomain" . }}"
     {{- range concat (include "quorate.serviceNames" . | splitList ",") .Values.tls.certManager.dnsNames }}

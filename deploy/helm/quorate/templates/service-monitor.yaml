@@ -7,7 +7,7 @@ metadata:
 spec:
   # The alerts and the Grafana dashboard expect the job `quorate`.
   jobLabel: app.kubernetes.io/name
-  # This Service also has the machines that are not ready.
+  # This Service also includes the machines that are not ready.
   selector:
     matchLabels:
       {{- include "quorate.labels" . | nindent 6 }}

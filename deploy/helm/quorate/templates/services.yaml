@@ -1,5 +1,5 @@
 {{- $name := include "quorate.name" . }}
-# Gives each machine its name. Machines must find one another before they are ready.
+# The headless Service gives each machine its DNS name. Machines must find one another before they are ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -16,7 +16,7 @@ spec:
     - { name: node, port: 4748 }
     - { name: http, port: 4780 }
 ---
-# For clients.
+# The Service for clients.
 apiVersion: v1
 kind: Service
 metadata:

@@ -3,7 +3,7 @@
 {{- $scheme := $tls | empty | ternary "HTTP" "HTTPS" }}
 {{- $before := dig "spec" "replicas" 0 (lookup "apps/v1" "StatefulSet" .Release.Namespace $name) }}
 {{- if and (gt (int $before) (int .Values.replicas)) (not .Values.machinesRemoved) }}
-{{- fail "fewer replicas can stop the cluster; first run `quorate machine remove` for the last pods, and then set machinesRemoved=true" }}
+{{- fail "reducing replicas can cause an outage; first run `quorate machine remove` for the last pods, and then set machinesRemoved=true" }}
 {{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
@@ -46,7 +46,7 @@ spec:
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
             - { name: QUORATE_CLUSTER, value: {{ include "quorate.machines" . | quote }} }
             - { name: QUORATE_ADVERTISE, value: "$(POD_NAME).{{ include "quorate.peerDomain" . }}" }
-            # Below the root of the volume, which this user does not own.
+            # Use a subdirectory, because this user does not own the root of the volume.
             - { name: QUORATE_DATA, value: /data/quorate }
             - { name: QUORATE_HTTP_HOST, value: {{ prepend .Values.http.hosts (include "quorate.serviceNames" .) | join "," | quote }} }
             {{- with .Values.http.origins }}
@@ -78,7 +78,7 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 300
-          # This one passes during an outage of the cluster, which a restart would not fix.
+          # The liveness probe passes during an outage of the cluster, which a restart would not fix.
           livenessProbe:
             httpGet: { path: /healthz, port: http, scheme: {{ $scheme }} }
             timeoutSeconds: 3
