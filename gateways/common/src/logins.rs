@@ -65,7 +65,7 @@ impl<'a> Logins<'a> {
         let name = name.as_ref().map_or("with an invalid name", Name::as_str);
         audit::refusal(
             &Principal::Stranger,
-            format_args!("turned {from} away: wrong password for user {name}"),
+            format_args!("rejected a login from {from}: wrong password for user {name}"),
         );
         tokio::time::sleep(WRONG_PASSWORD_DELAY).await;
         Ok(None)

@@ -71,7 +71,7 @@ impl Frames {
                 return if self.bytes.is_empty() {
                     Ok(None)
                 } else {
-                    Err(bad_request(&"the body ends within a message"))
+                    Err(bad_request(&"the request body ends in the middle of a message"))
                 };
             }
         }

@@ -132,7 +132,7 @@ pub(crate) async fn move_leader(
         let moved = standing.wait_for(|it| coordinator(it) != Some(view.coordinator));
         drop(timeout(TIMEOUT, moved).await.map_err(|_| errors::timed_out())?);
         if coordinator(&standing.borrow()) != Some(to) {
-            let why = format!("{to} could not take over, so another member did");
+            let why = format!("{to} could not take over, so another member became the coordinator");
             return Err(Status::new(Code::FailedPrecondition, why));
         }
     }
@@ -174,26 +174,26 @@ pub(crate) async fn add(
     _: Arc<Caller>,
     _: pb::MemberAddRequest,
 ) -> Result<pb::MemberAddResponse, Status> {
-    Err(not_needed("a machine that is started joins by itself"))
+    Err(not_needed("not supported: a new machine joins the cluster automatically when it starts"))
 }
 
 pub(crate) async fn update(
     _: Arc<Caller>,
     _: pb::MemberUpdateRequest,
 ) -> Result<pb::MemberUpdateResponse, Status> {
-    Err(not_needed("a machine reports its new address by itself"))
+    Err(not_needed("not supported: a machine reports its new address automatically"))
 }
 
 pub(crate) async fn promote(
     _: Arc<Caller>,
     _: pb::MemberPromoteRequest,
 ) -> Result<pb::MemberPromoteResponse, Status> {
-    Err(not_needed("a machine counts as soon as it has caught up"))
+    Err(not_needed("not supported: a learner is promoted automatically when it has caught up"))
 }
 
 /// The error of a method that a cluster of Quorate does not need.
 fn not_needed(what: &str) -> Status {
-    Status::new(Code::Unimplemented, format!("{what}; see docs/runbooks/index.md of Quorate"))
+    Status::new(Code::Unimplemented, format!("{what}; see Quorate's docs/guides/machines.md"))
 }
 
 /// The only alarm is that of a full store. It ends by itself once there is room again.
@@ -203,7 +203,7 @@ pub(crate) async fn alarm(
 ) -> Result<pb::AlarmResponse, Status> {
     if request.action() == pb::alarm_request::AlarmAction::Activate {
         let why =
-            "an alarm cannot be raised by hand; to stop writes, lower the setting state_bytes_max";
+            "alarms cannot be raised manually; to stop writes, lower the setting state_bytes_max";
         return Err(Status::new(Code::Unimplemented, why));
     }
     let header = caller.plain_header();

@@ -74,12 +74,12 @@ impl Counts {
         }
         scrape.counters(
             "grpc_server_handled_total",
-            "Answered calls, and opened streams.",
+            "Number of completed gRPC calls and opened streams.",
             handled,
         );
         scrape.histograms(
             "grpc_server_handling_seconds",
-            "Calls, until their answer began.",
+            "Time from the start of a gRPC call to the start of its response.",
             times,
         );
     }

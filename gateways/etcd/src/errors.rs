@@ -22,9 +22,13 @@ errors! {
     duplicate_key: InvalidArgument, "etcdserver: duplicate key given in txn request";
     too_many_operations: InvalidArgument, "etcdserver: too many operations in txn request";
     too_large: InvalidArgument, "etcdserver: request is too large";
-    range_too_large: ResourceExhausted, "etcdserver: the range is too large for one response; ask for it in parts, with a limit";
-    sort_too_large: ResourceExhausted, "etcdserver: the range has too many keys to sort or filter; ask for it in parts, by key";
-    answer_too_large: ResourceExhausted, "etcdserver: a transaction or a delete may return 16 MiB and look at 512 MiB; nothing was changed; read the keys with a range of their own";
+    range_too_large: ResourceExhausted, "etcdserver: the range is too large for one response; \
+        read it in pages, with a limit";
+    sort_too_large: ResourceExhausted, "etcdserver: the range has too many keys to sort or \
+        filter; read it in pages, in key order";
+    answer_too_large: ResourceExhausted, "etcdserver: a transaction or a delete may return at \
+        most 16 MiB and scan at most 512 MiB; nothing was changed; read the keys with a separate \
+        range request";
     no_majority: Unavailable, "etcdserver: no leader";
     bad_transferee: FailedPrecondition, "etcdserver: bad leader transferee";
     compacted: OutOfRange, "etcdserver: mvcc: required revision has been compacted";
@@ -39,7 +43,8 @@ errors! {
     bad_token: Unauthenticated, "etcdserver: invalid auth token";
     bad_password: InvalidArgument, "etcdserver: authentication failed, invalid user ID or password";
     auth_off: FailedPrecondition, "etcdserver: authentication is not enabled";
-    empty_password: InvalidArgument, "etcdserver: password is empty; a user without one needs no_password and a certificate";
+    empty_password: InvalidArgument, "etcdserver: password is empty; a user without a password \
+        needs no_password and a certificate";
     user_exists: FailedPrecondition, "etcdserver: user name already exists";
     no_such_user: FailedPrecondition, "etcdserver: user name not found";
     role_exists: FailedPrecondition, "etcdserver: role name already exists";
@@ -50,7 +55,8 @@ errors! {
     not_leader: Unknown, "election: not leader";
     no_leader: Unknown, "election: no leader";
     too_many_requests: ResourceExhausted, "etcdserver: too many requests";
-    unread: Unavailable, "etcdserver: a response was dropped, because this user has too many unread ones; a change may have been made";
+    unread: Unavailable, "etcdserver: a response was dropped, because this user has too many \
+        unread responses; the change may have been applied";
     timed_out: Unavailable, "etcdserver: request timed out";
 }
 

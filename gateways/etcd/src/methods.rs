@@ -128,7 +128,7 @@ async fn route(connection: Arc<Connection>, request: Request<Incoming>) -> HttpR
     }
     if is_grpc {
         let Some((path, _, method)) = METHODS.iter().find(|(grpc, _, _)| *grpc == path) else {
-            let status = Status::new(Code::Unimplemented, format!("there is no {path}"));
+            let status = Status::new(Code::Unimplemented, format!("{path} was not found"));
             return Encoding::Protobuf.error_response(&status);
         };
         let counts = connection.counts.clone();
@@ -157,7 +157,7 @@ async fn route(connection: Arc<Connection>, request: Request<Incoming>) -> HttpR
             let Some((grpc, _, method)) = found else {
                 return json_error_response(&Status::new(
                     Code::NotFound,
-                    format!("there is no {path}"),
+                    format!("{path} was not found"),
                 ));
             };
             // Pages can send these without asking first. `curl -d` sends the type of a form, so that one has to pass.
@@ -194,6 +194,6 @@ async fn metrics(connection: &Connection) -> HttpResponse {
     });
     let name = "etcd_debugging_mvcc_watcher_total";
     let watches = connection.auth.gateway.machine.feed.watches();
-    scrape.gauge(name, "Watches on this port that have caught up.", watches as u64);
+    scrape.gauge(name, "Number of watches on this port that have caught up.", watches as u64);
     text_response(StatusCode::OK, scrape.encode())
 }

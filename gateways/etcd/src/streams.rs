@@ -72,6 +72,6 @@ impl<Resp: Message> Replies<Resp> {
     pub(crate) async fn send_frames(&self, frames: Bytes) -> Result<(), Status> {
         let piece = counted(self.encoding.stream_messages(frames), &self.budget)?;
         let sent = self.sender.send(Ok(piece)).await;
-        sent.map_err(|_| Status::new(Code::Unavailable, "the client is gone"))
+        sent.map_err(|_| Status::new(Code::Unavailable, "the client has disconnected"))
     }
 }

@@ -159,7 +159,7 @@ impl WatchStream {
             return Err(refused("mvcc: duplicate watch ID provided on the WatchStream"));
         }
         let held = self.caller.budget.try_hold(WATCH_BYTES + range.bytes());
-        let held = held.ok_or_else(|| refused("the watches of this user take too much memory"))?;
+        let held = held.ok_or_else(|| refused("this user's watches use too much memory"))?;
         let id = if request.watch_id == 0 { self.free_id() } else { request.watch_id };
         let start =
             (request.start_revision > 0).then(|| Revision(unsigned(request.start_revision)));
@@ -292,7 +292,9 @@ impl WatchStream {
                 bytes += length;
             }
             if bytes > self.replies.message_bytes_max() {
-                let why = "a revision is too large for one response; ask for fragments".to_owned();
+                let why =
+                    "a revision is too large for one response; enable the watch option fragment"
+                        .to_owned();
                 self.subscriber.remove(watch_id);
                 self.end(watch_id, Error::Refused(Refused::Invalid { why }));
                 return Ok(());

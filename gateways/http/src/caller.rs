@@ -103,7 +103,7 @@ impl Connection {
             let (who, until_ms) = found.ok_or_else(|| {
                 audit::refusal(
                     &Principal::Stranger,
-                    format_args!("turned {from} away: invalid token"),
+                    format_args!("rejected a login from {from}: invalid token"),
                 );
                 let why = "the token is invalid or has expired; get a new one with POST /v1/token";
                 Problem::new(Code::Unauthenticated, why)
@@ -189,7 +189,8 @@ pub(crate) async fn admit(
     let login = Connection::of(&head).log_in(&gateway, &head).await?;
     // The other ports of such a cluster take no write without a certificate or a login.
     if gateway.has_tls() && login.who == Principal::Unknown && !head.method.is_safe() {
-        let why = "this cluster uses TLS, so a change needs a login; turn on access control";
+        let why =
+            "this cluster uses TLS, so changes require a login; enable access control, and log in";
         return Err(Problem::new(Code::Forbidden, why));
     }
     let caller = Caller::new(gateway, login).await?;
@@ -328,8 +329,8 @@ async fn run_in_turn<T: Send + 'static>(
 }
 
 fn over_budget() -> Problem {
-    let why = "this user has too many requests and watches open at this machine, or reads their \
-               responses too slowly; close some, and try again";
+    let why = "this user has too many open requests and watches on this machine, or reads the \
+        responses too slowly; close some, and try again";
     Problem::new(Code::TooManyRequests, why)
 }
 

@@ -32,7 +32,7 @@ pub fn parse_origin(text: &str) -> Result<String, &'static str> {
         _ => ("", ""),
     };
     if host.parse::<Authority>().is_err() || host.contains(['*', '@']) {
-        return Err("name each web page's origin in full, such as https://app.example.com");
+        return Err("specify each origin in full, such as https://app.example.com");
     }
     Ok(origin.strip_suffix(default_port).unwrap_or(&origin).to_owned())
 }
@@ -43,7 +43,8 @@ pub fn parse_origin(text: &str) -> Result<String, &'static str> {
 /// If it is not a host name.
 pub fn parse_host(text: &str) -> Result<String, &'static str> {
     let authority = text.trim().parse::<Authority>().ok().filter(|_| !text.contains(['*', '@']));
-    let authority = authority.ok_or("name each host in full, such as quorate.example.com")?;
+    let authority =
+        authority.ok_or("specify each host name in full, such as quorate.example.com")?;
     Ok(authority.host().to_ascii_lowercase())
 }
 
@@ -81,9 +82,11 @@ fn check_page(gateway: &Gateway, request: &Request, is_allowed: bool) -> Result<
     let header = |name| request.headers().get(name).map(|it| it.to_str().unwrap_or_default());
     let host = header(HOST).or(request.uri().authority().map(Authority::as_str));
     if browser::check(host, header(ORIGIN).filter(|_| !is_allowed), false).is_err() {
-        return Err("requests from other web pages are refused; to allow one, start the machine \
-                    with --http-origin"
-            .to_owned());
+        return Err(
+            "cross-origin requests are not allowed; to allow an origin, start the machine with \
+             --http-origin"
+                .to_owned(),
+        );
     }
     // Without TLS, nothing else stops a page that points its own host name at this machine.
     let is_plaintext_write = !gateway.has_tls() && !request.method().is_safe();
@@ -91,9 +94,11 @@ fn check_page(gateway: &Gateway, request: &Request, is_allowed: bool) -> Result<
     let name = host.and_then(|host| parse_host(host).ok());
     let is_known = name.is_some_and(|name| gateway.config.hosts.contains(&name));
     if is_exposed && !is_known && browser::check(host, None, true).is_err() {
-        return Err("this host name could belong to another web page; use localhost or an IP \
-                    address, or start the machine with --http-host NAME"
-            .to_owned());
+        return Err(
+            "this host name is not allowed, to prevent DNS rebinding attacks; use localhost or an \
+             IP address, or start the machine with --http-host NAME"
+                .to_owned(),
+        );
     }
     Ok(())
 }

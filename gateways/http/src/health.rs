@@ -46,8 +46,11 @@ async fn check_ready(gateway: &Gateway) -> Result<(), String> {
     gateway.config.progress.check()?;
     let status = own_status(gateway).await?;
     if status.certificate_valid_s == Some(0) {
-        return Err("its certificate has expired, so no client gets in; run `quorate certs renew`"
-            .to_owned());
+        return Err(
+            "this machine's certificate has expired, so clients cannot connect; run `quorate \
+             certs renew`"
+                .to_owned(),
+        );
     }
     let role = status.role;
     if !matches!(role, Role::Coordinator | Role::Member | Role::Observer) {
@@ -57,7 +60,7 @@ async fn check_ready(gateway: &Gateway) -> Result<(), String> {
     let serving =
         Operator::new(&gateway.client).check_serving(&gateway.config.node, CLUSTER_TIMEOUT).await;
     let who = if role == Role::Observer { "observer" } else { "node" };
-    serving.map_err(|why| format!("the {who} does not serve: {why}"))
+    serving.map_err(|why| format!("the {who} is unavailable: {why}"))
 }
 
 /// Asks `/readyz` at an address. Returns the reason if that machine is not ready.

@@ -1,5 +1,5 @@
-//! Reads the parameters and the body of a request. A parameter that is unknown or repeated is an error, because ignoring
-//! a mistyped condition would change data.
+//! Parses the parameters and the body of a request. An unknown or repeated parameter is an error,
+//! because ignoring a mistyped condition would change data.
 
 use std::time::Duration;
 
@@ -22,19 +22,19 @@ use utoipa::ToSchema;
 use crate::caller::Caller;
 use crate::problem::{Code, Problem};
 
-/// How long the whole body may take to arrive.
+/// The timeout for receiving the whole body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The most keys or changes of one response.
+/// The maximum number of keys or changes in one response.
 const LIMIT_MAX: u32 = 10_000;
 
-/// The longest time to live, as on the command line.
+/// The maximum time to live, the same as on the command line.
 const TIME_MAX: Duration = Duration::from_secs(3_650 * 24 * 3_600);
 
-/// The query parameters. Fields of the type [`Bytes`] also take what is not UTF-8.
+/// The query parameters. Fields of the type [`Bytes`] also accept values that are not UTF-8.
 pub(crate) struct Query<T>(pub(crate) T);
 
-/// The parameters of a path that has none.
+/// The query of a route that accepts no parameters.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct NoParameters {}
@@ -52,7 +52,7 @@ impl<T: DeserializeOwned, S: Sync> FromRequestParts<S> for Query<T> {
                 .map_or_else(|it| it.into_bytes().into(), Json::String);
             if fields.insert(name.clone(), value).is_some() {
                 return Err(Problem::malformed(format!(
-                    "the parameter {name} is repeated; give it once"
+                    "the parameter {name} is repeated; specify it only once"
                 )));
             }
         }
@@ -63,13 +63,14 @@ impl<T: DeserializeOwned, S: Sync> FromRequestParts<S> for Query<T> {
     }
 }
 
-/// The decoded path after its first two segments, such as the key in `/v1/kv/KEY`. `None` if that is empty.
+/// Returns the decoded path after its first two segments, such as the key in `/v1/kv/KEY`, or
+/// `None` if that part is empty.
 pub(crate) fn path_rest(uri: &Uri) -> Option<Bytes> {
     let rest = uri.path().splitn(4, '/').nth(3).filter(|rest| !rest.is_empty())?;
     Some(percent_decode_str(rest).collect())
 }
 
-/// The body, as it is.
+/// The raw request body.
 pub(crate) struct Upload(pub(crate) Bytes);
 
 impl<S: Sync> FromRequest<S> for Upload {
@@ -78,7 +79,8 @@ impl<S: Sync> FromRequest<S> for Upload {
     async fn from_request(request: Request, _: &S) -> Result<Self, Problem> {
         let (head, body) = request.into_parts();
         if [CONTENT_ENCODING, CONTENT_RANGE].iter().any(|name| head.headers.contains_key(name)) {
-            let why = "send the whole body as it is, without Content-Encoding and Content-Range";
+            let why = "Content-Encoding and Content-Range are not supported; send the whole body \
+                 unencoded";
             return Err(Problem::malformed(why).with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE));
         }
         let caller = Caller::of(&head.extensions);
@@ -97,7 +99,7 @@ async fn read_body(mut body: Body, caller: &Caller) -> Result<Bytes, Problem> {
             frame.map_err(|_| Problem::malformed("the body is incomplete; send it again"))?;
         bytes.extend_from_slice(&frame.into_data().unwrap_or_default());
         if bytes.len() > COMMAND_BYTES_MAX {
-            let why = format!("the body has more than {} MiB; split it", COMMAND_BYTES_MAX >> 20);
+            let why = format!("the body is larger than {} MiB; split it", COMMAND_BYTES_MAX >> 20);
             return Err(Problem::new(Code::Invalid, why).with_status(StatusCode::PAYLOAD_TOO_LARGE));
         }
         caller.hold_body(bytes.len())?;
@@ -112,7 +114,8 @@ impl<T: DeserializeOwned + Send + 'static, S: Sync> FromRequest<S> for JsonBody<
     type Rejection = Problem;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Problem> {
-        // A form cannot send this type, and another page's script needs our consent for it.
+        // This prevents cross-site request forgery: an HTML form cannot send this content type, and
+        // a script from another origin needs a CORS preflight for it.
         let kind = request.headers().get(CONTENT_TYPE).and_then(|it| it.to_str().ok());
         let kind = kind.and_then(|kind| kind.split(';').next()).unwrap_or_default();
         if !kind.trim().eq_ignore_ascii_case("application/json") {
@@ -129,7 +132,8 @@ impl<T: DeserializeOwned + Send + 'static, S: Sync> FromRequest<S> for JsonBody<
     }
 }
 
-/// A time with its unit, such as `500ms`, `30s`, `5m`, `1h30m` or `7d`. A bare number is seconds.
+/// A duration with a unit, such as `500ms`, `30s`, `5m`, `1h30m` or `7d`. A number without a unit
+/// means seconds.
 #[derive(Clone, Copy, Deserialize, ToSchema)]
 #[serde(try_from = "String")]
 #[schema(value_type = String, pattern = "^([0-9]+|([0-9]+ *(ms|s|m|h|d))+)$", example = "30s")]
@@ -142,21 +146,23 @@ impl TryFrom<String> for Time {
         let unit = if is_digits(&text) { "s" } else { "" };
         match units::parse(&format!("{text}{unit}"), TIMES).map(Duration::from_millis) {
             Some(time) => Ok(Self(time)),
-            // Out of range, which the request's own check explains.
+            // The duration overflows. The handler's own range check reports the error.
             None if is_too_long(&text, unit) => Ok(Self(Duration::MAX)),
-            None => Err(format!("'{text}' is not a time; write one such as 500ms, 30s or 5m")),
+            None => {
+                Err(format!("'{text}' is not a duration; use a value such as 500ms, 30s or 5m"))
+            }
         }
     }
 }
 
-/// Whether a time is well-formed, apart from the size of its numbers.
+/// Returns whether a duration would be well-formed if its numbers were smaller.
 fn is_too_long(text: &str, unit: &str) -> bool {
     let zeros = text.replace(|letter: char| letter.is_ascii_digit(), "0");
     units::parse(&format!("{zeros}{unit}"), TIMES).is_some()
 }
 
 impl Time {
-    /// This time as the time to live of a lease.
+    /// Validates this duration as the time to live of a lease.
     pub(crate) fn ttl(self) -> Result<Duration, Problem> {
         if self.0.is_zero() || self.0 > TIME_MAX {
             return Err(Problem::new(Code::Invalid, "ttl must be from 1ms to 3650d"));
@@ -174,7 +180,7 @@ fn is_digits(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// A revision. Revisions only rise, and fit into a JavaScript number.
+/// A revision number. Revisions only increase, and fit in a JavaScript number.
 #[derive(Clone, Copy, Deserialize, ToSchema)]
 #[serde(try_from = "String")]
 #[schema(as = Revision, value_type = u64, maximum = 9_007_199_254_740_991_u64)]
@@ -185,13 +191,13 @@ impl TryFrom<String> for RevisionParameter {
 
     fn try_from(text: String) -> Result<Self, String> {
         let revision = number(&text).filter(|it| *it < 1 << 53).map(quorate_client::Revision);
-        revision
-            .map(Self)
-            .ok_or_else(|| format!("'{text}' is not a revision, such as the number in an ETag"))
+        revision.map(Self).ok_or_else(|| {
+            format!("'{text}' is not a revision; use a number, such as the one in an ETag")
+        })
     }
 }
 
-/// The most results of a response.
+/// The maximum number of results in a response.
 #[derive(Clone, Copy, Deserialize, ToSchema)]
 #[serde(try_from = "String")]
 #[schema(minimum = 1, maximum = 10_000)]
@@ -217,7 +223,7 @@ impl TryFrom<String> for Flag {
     fn try_from(text: String) -> Result<Self, String> {
         let flag = text.to_ascii_lowercase().parse();
         flag.map(Self).map_err(|_| {
-            format!("a flag is true or false, as in keys_only=true; it is not '{text}'")
+            format!("'{text}' is not a valid flag; use true or false, as in keys_only=true")
         })
     }
 }

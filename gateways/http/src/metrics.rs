@@ -47,7 +47,7 @@ pub(crate) async fn serve(
     let mut scrape = scrape(client, &config.node, &config.extensions, None, is_administrator).await;
     let responses = gateway.responses.lock().clone().into_iter();
     let responses = responses.map(|(status, count)| (vec![("status", status.to_string())], count));
-    scrape.counters("quorate_http_responses_total", "Responses of the HTTP API.", responses);
+    scrape.counters("quorate_http_responses_total", "Number of HTTP API responses.", responses);
     ([(CONTENT_TYPE, quorate_metrics::CONTENT_TYPE)], scrape.encode())
 }
 
@@ -116,64 +116,54 @@ fn render(
     };
     let server = cluster.server.as_ref().ok().map(|(_, server)| server);
     let view = server.and_then(|server| server.active.as_ref());
-    gauge("up", "Whether the node of this machine answers.", u64::from(node.is_some()));
+    gauge("up", "Whether this machine's node responds.", u64::from(node.is_some()));
     let serves = u64::from(health.outage().is_none());
-    gauge("serves", "Whether the cluster serves, as far as this machine sees.", serves);
+    gauge("serves", "Whether the cluster is available, as seen from this machine.", serves);
     if let Some(view) = view {
-        gauge("epoch", "The epoch of the active view. It rises with every change.", view.epoch.0);
-        gauge("members", "How many members the active view has.", view.members.len() as u64);
+        gauge(
+            "epoch",
+            "The epoch of the active view. It increases whenever the coordinator or the members \
+             change.",
+            view.epoch.0,
+        );
+        gauge("members", "Number of members in the active view.", view.members.len() as u64);
     }
     if let Some(server) = server {
         let silent = server.servers.iter().filter(|seat| !seat.heard).count();
-        gauge("servers_silent", "How many servers of the registry do not answer.", silent as u64);
-        gauge("may_lose", "How many machines may be lost right now.", health.may_lose() as u64);
-        gauge("machines", "How many machines with data the cluster has.", server.size.into());
-        gauge("nodes", "How many nodes are registered.", server.nodes.len() as u64);
+        gauge(
+            "servers_silent",
+            "Number of registry members that are not responding.",
+            silent as u64,
+        );
+        gauge(
+            "may_lose",
+            "Number of machine failures that the cluster currently tolerates.",
+            health.may_lose() as u64,
+        );
+        gauge("machines", "Number of machines in the cluster that store data.", server.size.into());
+        gauge("nodes", "Number of registered nodes.", server.nodes.len() as u64);
     }
     if let Some(node) = node {
-        let is = |role| u64::from(node.role == role);
-        let counts = is(Role::Coordinator) + is(Role::Member);
-        let all = cluster.nodes.iter().filter_map(|report| report.status.as_ref().ok());
-        let newest =
-            all.filter(|it| it.incarnation == node.incarnation).map(|it| it.applied.index.0).max();
-        let lag = newest.unwrap_or_default().saturating_sub(node.applied.index.0);
-        if node.role != Role::Observer {
-            gauge("coordinates", "Whether this node coordinates.", is(Role::Coordinator));
-            gauge("counts", "Whether this node is a member of the active view.", counts);
-            gauge("position", "The last entry of its log.", node.position.index.0);
-            gauge("lag", "How many entries its state is behind the nodes that it reaches.", lag);
-        }
-        gauge("applied", "The last entry in its state.", node.applied.index.0);
-        gauge("checkpoint", "The last entry in its checkpoint.", node.durable_applied.index.0);
-        gauge("revision", "The revision of its state.", node.revision.0);
-        gauge("keys", "How many keys there are.", node.keys);
-        gauge("state_bytes", "About how much memory the state takes.", node.state_bytes);
-        gauge(
-            "live_bytes",
-            "The part of that for keys and leases. It may reach state_bytes_max.",
-            node.live_bytes,
-        );
-        gauge("access_control", "Whether clients need a user.", u64::from(node.access_is_on));
-        gauge("rules", "The version of the rules that its state follows.", node.rules.into());
-        gauge("log_bytes", "How much of the disk the log takes.", node.log_bytes);
-        if let Some(seconds) = node.certificate_valid_s {
-            gauge("certificate_valid_seconds", "Until its certificate expires.", seconds);
-        }
+        render_node(&mut gauge, node, cluster);
     }
     let Some(metrics) = metrics else { return scrape };
     let Metrics { disk_free_bytes, counts, .. } = metrics;
     gauge(
         "state_bytes_max",
-        "How large the state may become before writes are refused.",
+        "Size of the state at which writes are refused.",
         counts.state_bytes_max,
     );
-    gauge("disk_free_bytes", "The free space on the disk of its data.", *disk_free_bytes);
-    gauge("watchers", "How many watches wait at this node.", counts.watchers);
-    gauge("leases", "How many leases there are.", counts.leases);
+    gauge(
+        "disk_free_bytes",
+        "Free space on the disk that holds the data directory.",
+        *disk_free_bytes,
+    );
+    gauge("watchers", "Number of watches waiting on this node.", counts.watchers);
+    gauge("leases", "Number of leases.", counts.leases);
     for (name, help, value) in [
-        ("refused_total", "Requests that were refused.", metrics.refused),
-        ("denied_total", "Requests that the user may not make.", metrics.denied),
-        ("elections_total", "Changes of the coordinator that this node saw.", counts.elections),
+        ("refused_total", "Number of refused requests.", metrics.refused),
+        ("denied_total", "Number of requests denied for lack of permission.", metrics.denied),
+        ("elections_total", "Number of coordinator changes seen by this node.", counts.elections),
     ] {
         scrape.counter(&format!("quorate_{name}"), help, value);
     }
@@ -183,18 +173,79 @@ fn render(
     let requests = counts.requests.iter().map(|(operation, outcome, count)| {
         (vec![("operation", operation.clone()), ("outcome", outcome.clone())], *count)
     });
-    scrape.counters("quorate_requests_total", "Requests that this node answered.", requests);
+    scrape.counters(
+        "quorate_requests_total",
+        "Number of requests answered by this node.",
+        requests,
+    );
     for (name, help, histogram) in [
-        ("read_seconds", "Reads, until they were answered.", &metrics.reads),
-        ("change_seconds", "Changes, until they were answered.", &metrics.changes),
-        ("queue_seconds", "Changes, until they were ordered.", &metrics.queue),
-        ("log_write_seconds", "Writes of the log, synced.", &metrics.log),
-        ("commit_seconds", "Batches, until a majority had them.", &metrics.commit),
-        ("apply_seconds", "Applying committed entries.", &metrics.apply),
+        ("read_seconds", "Latency of reads.", &metrics.reads),
+        ("change_seconds", "Latency of writes.", &metrics.changes),
+        (
+            "queue_seconds",
+            "Time that a write waits until the coordinator orders it.",
+            &metrics.queue,
+        ),
+        ("log_write_seconds", "Time to write to the log and sync it to disk.", &metrics.log),
+        ("commit_seconds", "Time to replicate a batch to a majority.", &metrics.commit),
+        ("apply_seconds", "Time to apply committed entries.", &metrics.apply),
     ] {
         render_histogram(&mut scrape, &format!("quorate_{name}"), help, histogram);
     }
     scrape
+}
+
+/// Reports the role, progress and size of this machine's node.
+fn render_node(
+    gauge: &mut impl FnMut(&str, &str, u64),
+    node: &NodeStatus,
+    cluster: &ClusterStatus,
+) {
+    let is = |role| u64::from(node.role == role);
+    let counts = is(Role::Coordinator) + is(Role::Member);
+    let all = cluster.nodes.iter().filter_map(|report| report.status.as_ref().ok());
+    let newest =
+        all.filter(|it| it.incarnation == node.incarnation).map(|it| it.applied.index.0).max();
+    let lag = newest.unwrap_or_default().saturating_sub(node.applied.index.0);
+    if node.role != Role::Observer {
+        gauge("coordinates", "Whether this node is the coordinator.", is(Role::Coordinator));
+        gauge("counts", "Whether this node is a member of the active view.", counts);
+        gauge("position", "Index of the last entry in this node's log.", node.position.index.0);
+        gauge(
+            "lag",
+            "Number of entries by which this node's state lags behind the nodes that it can \
+                 reach.",
+            lag,
+        );
+    }
+    gauge("applied", "Index of the last entry that this node has applied.", node.applied.index.0);
+    gauge(
+        "checkpoint",
+        "Index of the last entry in this node's checkpoint.",
+        node.durable_applied.index.0,
+    );
+    gauge("revision", "Current revision of this node's state.", node.revision.0);
+    gauge("keys", "Number of keys.", node.keys);
+    gauge(
+        "state_bytes",
+        "Approximate memory used by the state, including history.",
+        node.state_bytes,
+    );
+    gauge(
+        "live_bytes",
+        "Memory used by keys and leases. Writes are refused when it reaches state_bytes_max.",
+        node.live_bytes,
+    );
+    gauge("access_control", "Whether access control is enabled.", u64::from(node.access_is_on));
+    gauge("rules", "The state machine version of this node's state.", node.rules.into());
+    gauge("log_bytes", "Disk space used by the log.", node.log_bytes);
+    if let Some(seconds) = node.certificate_valid_s {
+        gauge(
+            "certificate_valid_seconds",
+            "Time until this machine's certificate expires.",
+            seconds,
+        );
+    }
 }
 
 /// What fills the state, and which users cost most.
@@ -202,18 +253,18 @@ fn render_costs(scrape: &mut Scrape, node: Option<&NodeStatus>, metrics: &Metric
     let parts = node.into_iter().flat_map(|node| node.memory.parts());
     scrape.gauges(
         "quorate_state_part_bytes",
-        "About how much memory each part of the state takes.",
+        "Approximate memory used by each part of the state.",
         parts.map(|(part, bytes)| (vec![("part", part.to_owned())], bytes)),
     );
     let labels = |cost: &UserCost| vec![("user", cost.user.to_string())];
     scrape.counters(
         "quorate_user_work_total",
-        "The work for the five costliest users, as bytes hashed.",
+        "Work done for each of the five most expensive users, measured in bytes hashed.",
         metrics.costliest.iter().map(|cost| (labels(cost), cost.work)),
     );
     scrape.gauges(
         "quorate_user_bytes",
-        "The memory for their leases and stored answers.",
+        "Memory used by the leases and stored responses of the five most expensive users.",
         metrics.costliest.iter().map(|cost| (labels(cost), cost.bytes)),
     );
 }
@@ -222,12 +273,16 @@ fn render_costs(scrape: &mut Scrape, node: Option<&NodeStatus>, metrics: &Metric
 fn render_quotas(scrape: &mut Scrape, quotas: &[QuotaUsage], shows_prefixes: bool) {
     let percents = quotas.iter().filter_map(|it| (it.bytes * 100).checked_div(it.bytes_max));
     let percent = percents.max().unwrap_or(0);
-    scrape.gauge("quorate_quota_used_percent_max", "The usage of the fullest quota.", percent);
+    scrape.gauge(
+        "quorate_quota_used_percent_max",
+        "Usage of the fullest quota, in percent.",
+        percent,
+    );
     let shown = if shows_prefixes { quotas } else { &[] };
     let each = |number: fn(&QuotaUsage) -> u64| {
         shown.iter().map(move |it| (vec![("prefix", it.prefix.clone())], number(it)))
     };
-    let help = "How much of its quota each prefix uses.";
+    let help = "Bytes that each prefix uses of its quota.";
     scrape.gauges("quorate_quota_used_bytes", help, each(|it| it.bytes));
     scrape.gauges("quorate_quota_bytes", "The quota of each prefix.", each(|it| it.bytes_max));
 }

@@ -46,7 +46,10 @@ impl Gauges {
             ("/metrics", _) => (StatusCode::OK, self.render()),
             ("/readyz", Some(why)) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
             ("/healthz" | "/readyz", _) => (StatusCode::OK, "ok\n".to_owned()),
-            _ => (StatusCode::NOT_FOUND, "there is /healthz, /readyz and /metrics\n".to_owned()),
+            _ => (
+                StatusCode::NOT_FOUND,
+                "not found; the paths are /healthz, /readyz and /metrics\n".to_owned(),
+            ),
         };
         let mut response = Response::new(Full::from(text));
         *response.status_mut() = status;

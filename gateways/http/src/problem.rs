@@ -12,19 +12,20 @@ use utoipa::ToSchema;
 
 pub(crate) const CONTENT_TYPE_PROBLEM: &str = "application/problem+json";
 
-/// An error.
+/// An error response (RFC 9457).
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub(crate) struct Problem {
-    /// The name of the HTTP status.
+    /// The reason phrase of the HTTP status.
     title: &'static str,
     status: u16,
-    /// What went wrong, and what to do. The wording may change; programs use `code`.
+    /// A description of the error and how to fix it. The wording may change, so programs should
+    /// check `code` instead.
     detail: String,
     code: Code,
     outcome: Outcome,
 }
 
-/// The kind of an error.
+/// The machine-readable error code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Code {
@@ -76,7 +77,8 @@ impl Problem {
             .with_status(code.status())
     }
 
-    /// A request that does not match the OpenAPI document. One that matches, and is invalid all the same, gets 422.
+    /// The 400 error for a request that does not match the OpenAPI document. A request that matches
+    /// the document but is still invalid gets 422.
     pub(crate) fn malformed(detail: impl Into<String>) -> Self {
         Self::new(Code::Invalid, detail).with_status(StatusCode::BAD_REQUEST)
     }
@@ -104,7 +106,7 @@ impl Problem {
             _ => Self::new(
                 Code::Unauthenticated,
                 format!(
-                    "{why}; log in with a user and its password, a token, or a user's certificate"
+                    "{why}; log in with a user name and password, a token, or a user's certificate"
                 ),
             ),
         }
@@ -131,10 +133,13 @@ impl From<Error> for Problem {
             }
             Error::Failed(CommandError::NoLease { .. }) => Self::new(
                 code,
-                format!("{error}. With shards, name a key of that shard when you create the lease"),
+                format!(
+                    "{error}. In a sharded cluster, create the lease with a key of the shard that \
+                     will use it"
+                ),
             ),
             Error::Failed(CommandError::NoKey { key }) => {
-                Self::new(Code::NotFound, format!("there is no key {key}"))
+                Self::new(Code::NotFound, format!("the key {key} does not exist"))
             }
             _ => Self::new(code, error.to_string()),
         }

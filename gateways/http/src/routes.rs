@@ -40,15 +40,17 @@ pub(crate) fn all(gateway: &Arc<Gateway>, recorder: Arc<Recorder>) -> Router {
 
 async fn wrong_method(method: Method) -> Problem {
     let why = format!(
-        "this path does not take {method}; use a method of the header Allow. A write is a PUT"
+        "this path does not support {method}; use a method listed in the Allow header. To write a \
+         key, use PUT"
     );
     Problem::new(Code::Invalid, why).with_status(StatusCode::METHOD_NOT_ALLOWED)
 }
 
 async fn file(State(gateway): State<Arc<Gateway>>, uri: Uri) -> Response {
     let Some((text, kind)) = page::file(uri.path(), &gateway.config.extensions) else {
-        let why = "there is no such path; a key is at /v1/kv/KEY, a list at /v1/kv?prefix=PREFIX, and \
-                   /v1/openapi.json describes the rest. There is also /, /healthz, /readyz and /metrics";
+        let why = "this path does not exist; use /v1/kv/KEY for a key and /v1/kv?prefix=PREFIX \
+            for a list. /v1/openapi.json describes the whole API. The other paths are /, \
+            /healthz, /readyz and /metrics";
         return Problem::new(Code::Invalid, why).with_status(StatusCode::NOT_FOUND).into_response();
     };
     ([(CONTENT_TYPE, kind), (CONTENT_SECURITY_POLICY, PAGE_POLICY)], text).into_response()

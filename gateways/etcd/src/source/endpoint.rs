@@ -38,7 +38,7 @@ impl Endpoint {
     /// What is wrong with the URL or a file, and how to fix it. It never quotes the URL, which may have a password.
     pub fn new(url: &str, certificates: Option<Certificates<'_>>) -> Result<Self, String> {
         if url.contains('@') {
-            return Err("the URL must not have a user or a password; use --etcd-user".to_owned());
+            return Err("the URL must not contain a user or a password; use --etcd-user".to_owned());
         }
         let malformed = || "--from-etcd takes one URL, such as http://10.0.0.1:2379".to_owned();
         let uri: Uri = url.parse().map_err(|_| malformed())?;
@@ -51,10 +51,13 @@ impl Endpoint {
             (None | Some("http"), None) => None,
             (None | Some("https"), Some(certificates)) => Some(connector(certificates)?),
             (Some("https"), None) => {
-                return Err("https needs --etcd-cacert, the authority of that etcd".to_owned());
+                return Err(
+                    "an https URL needs --etcd-cacert with the CA certificate of the etcd cluster"
+                        .to_owned(),
+                );
             }
             (Some("http"), Some(_)) => {
-                return Err("certificates need a URL that begins with https://".to_owned());
+                return Err("certificates need a URL that starts with https://".to_owned());
             }
             _ => return Err(malformed()),
         };
@@ -79,7 +82,7 @@ impl fmt::Display for Endpoint {
 fn connector(Certificates { authority, client }: Certificates<'_>) -> Result<TlsConnector, String> {
     let mut roots = RootCertStore::empty();
     if roots.add_parsable_certificates(read_certificates(authority)?).0 == 0 {
-        return Err(format!("{} has no usable certificate", authority.display()));
+        return Err(format!("{} contains no usable certificate", authority.display()));
     }
     let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
@@ -112,7 +115,7 @@ fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String
 fn unreadable(file: &Path, what: &str, error: &pem::Error) -> String {
     match error {
         pem::Error::Io(why) => format!("cannot read {}: {why}", file.display()),
-        _ => format!("{} has no {what} in PEM", file.display()),
+        _ => format!("{} contains no {what} in PEM format", file.display()),
     }
 }
 

@@ -12,7 +12,7 @@ pub enum SourceError {
     #[error("TLS failed: {0}")]
     Tls(String),
     /// Something answers, but not in gRPC, or it ends the connection.
-    #[error("it does not answer as etcd does: {0}")]
+    #[error("the endpoint does not respond like etcd: {0}")]
     NotEtcd(String),
     /// It answers that it cannot serve now.
     #[error("{0}")]
@@ -22,7 +22,7 @@ pub enum SourceError {
     Refused(String),
     #[error("a value is too large to be read")]
     TooLarge,
-    #[error("it compacted revision {revision} while that was read")]
+    #[error("etcd compacted revision {revision} while it was being read")]
     Compacted { revision: Revision },
 }
 

@@ -86,7 +86,9 @@ impl Channel {
         check_status(&trailers)?;
         let length = u32::try_from(bytes.len().wrapping_sub(PREFIX_BYTES));
         if !length.is_ok_and(|length| bytes[1..PREFIX_BYTES] == length.to_be_bytes()) {
-            return Err(SourceError::NotEtcd("its answer is not one whole message".to_owned()));
+            return Err(SourceError::NotEtcd(
+                "the response is not one complete message".to_owned(),
+            ));
         }
         Response::decode(bytes.freeze().slice(PREFIX_BYTES..)).map_err(|why| not_etcd(&why))
     }
@@ -113,7 +115,7 @@ fn check_status(trailers: &HeaderMap) -> Result<(), SourceError> {
     let message = format!("{:.MESSAGE_CHARS_MAX$}", text("grpc-message").unwrap_or_default());
     Err(match text("grpc-status") {
         Some("0") => return Ok(()),
-        None => SourceError::NotEtcd("its answer is not gRPC".to_owned()),
+        None => SourceError::NotEtcd("the response is not gRPC".to_owned()),
         // Resource exhausted.
         Some("8") if message.contains("larger than max") => SourceError::TooLarge,
         // Unimplemented.
@@ -125,7 +127,7 @@ fn check_status(trailers: &HeaderMap) -> Result<(), SourceError> {
 }
 
 async fn within<T>(timeout: Duration, work: impl Future<Output = T>) -> Result<T, SourceError> {
-    let late = |_| SourceError::Unreachable(format!("no answer within {timeout:?}"));
+    let late = |_| SourceError::Unreachable(format!("no response within {timeout:?}"));
     tokio::time::timeout(timeout, work).await.map_err(late)
 }
 

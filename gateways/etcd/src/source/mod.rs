@@ -168,7 +168,11 @@ impl Pages<'_> {
         self.from = match keys.last() {
             _ if !page.more => None,
             Some(last) if last.key >= from => Some(last.key.successor()),
-            _ => return Err(SourceError::NotEtcd("its pages do not advance".to_owned())),
+            _ => {
+                return Err(SourceError::NotEtcd(
+                    "paging through the keys makes no progress".to_owned(),
+                ));
+            }
         };
         Ok(Some(keys))
     }

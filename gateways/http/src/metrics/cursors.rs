@@ -10,8 +10,8 @@ use quorate_protocol::rpc::kv::NodeStatus;
 const NAMED_MAX: usize = 32;
 
 pub(crate) fn render(scrape: &mut Scrape, node: &NodeStatus, mut cursors: Vec<CursorInfo>) {
-    scrape.gauge("quorate_cursors", "How many cursors there are.", u64::from(node.cursors.all));
-    let help = "How large the history may become. Then a cursor that is behind loses changes.";
+    scrape.gauge("quorate_cursors", "Number of cursors.", u64::from(node.cursors.all));
+    let help = "Maximum size of the history. At this size, a lagging cursor loses changes.";
     scrape.gauge("quorate_history_bytes_max", help, node.history_bytes_max);
     cursors.sort_by_key(|it| Reverse(it.behind));
     cursors.truncate(NAMED_MAX);
@@ -19,10 +19,14 @@ pub(crate) fn render(scrape: &mut Scrape, node: &NodeStatus, mut cursors: Vec<Cu
         let labels = |it: &CursorInfo| vec![("cursor", it.cursor.name.to_string())];
         scrape.gauges(name, help, cursors.iter().map(|it| (labels(it), value_of(it))));
     };
-    gauge("quorate_cursor_behind", "How many revisions a cursor is behind.", |it| it.behind);
-    gauge("quorate_cursor_history_bytes", "The history that it holds back.", |it| it.history_bytes);
-    gauge("quorate_cursor_held", "Whether a reader holds it.", |it| it.is_held.into());
-    gauge("quorate_cursor_lost", "Whether it has lost changes.", |it| {
+    gauge("quorate_cursor_behind", "Number of revisions by which the cursor lags.", |it| it.behind);
+    gauge(
+        "quorate_cursor_history_bytes",
+        "Size of the history that the cursor keeps from being compacted.",
+        |it| it.history_bytes,
+    );
+    gauge("quorate_cursor_held", "Whether a reader holds the cursor.", |it| it.is_held.into());
+    gauge("quorate_cursor_lost", "Whether the cursor has lost changes.", |it| {
         it.lost_through.is_some().into()
     });
 }

@@ -13,7 +13,7 @@ pub(crate) fn render(
     node: Option<&NodeStatus>,
     metrics: Option<&Metrics>,
 ) {
-    let help = "The version of etcd whose API is served.";
+    let help = "The etcd version whose API Quorate implements.";
     scrape.gauges(
         "etcd_server_version",
         help,
@@ -21,7 +21,7 @@ pub(crate) fn render(
     );
     // Also if the node does not answer: the alert for this needs a zero.
     let has_leader = u64::from(node.is_some_and(has_leader));
-    let help = "Whether this node hears a coordinator that serves.";
+    let help = "Whether this node is in contact with an active coordinator.";
     scrape.gauge("etcd_server_has_leader", help, has_leader);
     if let Some(node) = node {
         render_status(scrape, node);
@@ -38,32 +38,33 @@ fn has_leader(node: &NodeStatus) -> bool {
 fn render_status(scrape: &mut Scrape, node: &NodeStatus) {
     if let Some(id) = node.node {
         let labels = vec![("server_id", format!("{:x}", id.0))];
-        scrape.gauges(
-            "etcd_server_id",
-            "The number of this node, in hexadecimal.",
-            [(labels, 1_u64)],
-        );
+        scrape.gauges("etcd_server_id", "The id of this node, in hexadecimal.", [(labels, 1_u64)]);
     }
     let mut gauge = |name, help, value: u64| scrape.gauge(name, help, value);
     let leads = node.role == Role::Coordinator && has_leader(node);
     let learns = matches!(node.role, Role::Learner | Role::Joining);
-    gauge("etcd_server_is_leader", "Whether this node coordinates and serves.", leads.into());
-    gauge("etcd_server_is_learner", "Whether this node is not a member yet.", learns.into());
+    gauge("etcd_server_is_leader", "Whether this node is the active coordinator.", leads.into());
+    gauge(
+        "etcd_server_is_learner",
+        "Whether this node is a learner, and not yet a member.",
+        learns.into(),
+    );
     gauge(
         "etcd_server_proposals_applied_total",
-        "The index of the last entry in its state.",
+        "Index of the last entry that this node has applied.",
         node.applied.index.0,
     );
     // The alerts compare this size with the quota, so it is what counts against the limit. With the history, which
     // fills free room and gives it back, they would fire on a healthy cluster.
     gauge(
         "etcd_mvcc_db_total_size_in_bytes",
-        "The memory for keys and leases, without the history, which is dropped to make room.",
+        "Memory used by keys and leases. Excludes the history, which is dropped when space is \
+         needed.",
         node.live_bytes,
     );
     gauge(
         "etcd_mvcc_db_total_size_in_use_in_bytes",
-        "The same as the total size: there is nothing to defragment.",
+        "Equal to the total size, because Quorate never needs defragmentation.",
         node.live_bytes,
     );
     gauge(
@@ -71,25 +72,30 @@ fn render_status(scrape: &mut Scrape, node: &NodeStatus) {
         "The total size above which writes are refused: state_bytes_max.",
         node.state_bytes_max,
     );
-    gauge("etcd_debugging_mvcc_keys_total", "How many keys there are.", node.keys);
-    gauge("etcd_debugging_mvcc_current_revision", "The revision of its state.", node.revision.0);
+    gauge("etcd_debugging_mvcc_keys_total", "Number of keys.", node.keys);
+    gauge(
+        "etcd_debugging_mvcc_current_revision",
+        "Current revision of this node's state.",
+        node.revision.0,
+    );
 }
 
 fn render_measurements(scrape: &mut Scrape, metrics: &Metrics) {
     let mut counter = |name, help, value: u64| scrape.counter(name, help, value);
     counter(
         "etcd_server_leader_changes_seen_total",
-        "Changes of the coordinator that this node saw.",
+        "Number of coordinator changes seen by this node.",
         metrics.counts.elections,
     );
     let failed = metrics.counts.requests.iter().filter(|(_, outcome, _)| outcome == "unknown");
     counter(
         "etcd_server_proposals_failed_total",
-        "Changes that this node accepted as coordinator, and did not see committed.",
+        "Number of writes that this node accepted as coordinator but did not see committed.",
         failed.map(|(_, _, count)| count).sum(),
     );
-    let help = "Writes of the log, synced.";
+    let help = "Time to write to the log and sync it to disk.";
     render_histogram(scrape, "etcd_disk_wal_fsync_duration_seconds", help, &metrics.log);
-    let help = "Applying committed entries to the state. That is in memory, not on the disk.";
+    let help =
+        "Time to apply committed entries to the in-memory state. This involves no disk access.";
     render_histogram(scrape, "etcd_disk_backend_commit_duration_seconds", help, &metrics.apply);
 }

@@ -7,7 +7,11 @@ use quorate_metrics::Scrape;
 const NAMED_MAX: usize = 64;
 
 pub(super) fn render(scrape: &mut Scrape, all: &[Observer]) {
-    scrape.gauge("quorate_observers", "How many observers have reported lately.", all.len() as u64);
+    scrape.gauge(
+        "quorate_observers",
+        "Number of observers that have reported recently.",
+        all.len() as u64,
+    );
     let follows = |it: &Observer| it.state == ObserverState::Following;
     let mut named: Vec<_> = all.iter().collect();
     named.sort_by_key(|it| follows(it));
@@ -21,11 +25,17 @@ pub(super) fn render(scrape: &mut Scrape, all: &[Observer]) {
         };
         scrape.gauges(name, help, named.iter().filter_map(|it| Some((labels(it), value_of(it)?))));
     };
-    gauge("quorate_observer_following", "Whether an observer keeps up with the cluster.", &|it| {
-        Some(follows(it).into())
+    gauge(
+        "quorate_observer_following",
+        "Whether the observer is keeping up with the cluster.",
+        &|it| Some(follows(it).into()),
+    );
+    gauge("quorate_observer_lag", "Number of revisions by which the observer lags.", &|it| {
+        Some(it.lag? as f64)
     });
-    gauge("quorate_observer_lag", "How many revisions it lacks.", &|it| Some(it.lag? as f64));
-    gauge("quorate_observer_age_seconds", "How old its data may be, if that is known.", &|it| {
-        Some(it.age()?.0 as f64 / 1e3)
-    });
+    gauge(
+        "quorate_observer_age_seconds",
+        "Upper bound on the age of the observer's data, if known.",
+        &|it| Some(it.age()?.0 as f64 / 1e3),
+    );
 }

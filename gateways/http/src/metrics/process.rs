@@ -26,12 +26,16 @@ pub(super) fn render(scrape: &mut Scrape) {
     let open = fs::read_dir("/proc/self/fd").ok().map(|all| all.count() as f64);
     let open_max = number_after(&read("/proc/self/limits"), "Max open files");
     for (name, help, value) in [
-        ("cpu_seconds_total", "The user and system time of this process.", cpu),
-        ("resident_memory_bytes", "Its resident memory.", bytes("VmRSS:")),
-        ("virtual_memory_bytes", "Its virtual memory.", bytes("VmSize:")),
-        ("open_fds", "How many file descriptors it has open.", open),
-        ("max_fds", "How many file descriptors it may open.", open_max),
-        ("start_time_seconds", "When it started, in seconds since 1970.", started),
+        ("cpu_seconds_total", "User and system CPU time used by this process.", cpu),
+        ("resident_memory_bytes", "Resident memory size of this process.", bytes("VmRSS:")),
+        ("virtual_memory_bytes", "Virtual memory size of this process.", bytes("VmSize:")),
+        ("open_fds", "Number of open file descriptors.", open),
+        ("max_fds", "Maximum number of open file descriptors.", open_max),
+        (
+            "start_time_seconds",
+            "Start time of this process, in seconds since the Unix epoch.",
+            started,
+        ),
     ] {
         if let Some(value) = value {
             scrape.counter_or_gauge(&format!("process_{name}"), help, value);

@@ -8,18 +8,20 @@ pub(crate) fn render(scrape: &mut Scrape, shard: &ShardStatus) {
         scrape.gauge(&format!("quorate_{name}"), help, value);
     };
     let is_moving = shard.order.is_some() || shard.outgoing.is_some();
-    gauge("shard", "The number of this machine's shard.", shard.id.0.into());
-    gauge("shards", "How many shards its map has.", shard.map.shards.len() as u64);
-    gauge("shard_ranges", "How many ranges it owns.", shard.owned.len() as u64);
-    gauge("shard_moving", "Whether it is giving keys to another shard.", is_moving.into());
+    gauge("shard", "The id of this machine's shard.", shard.id.0.into());
+    gauge("shards", "Number of shards in the shard map.", shard.map.shards.len() as u64);
+    gauge("shard_ranges", "Number of key ranges that this shard owns.", shard.owned.len() as u64);
+    gauge("shard_moving", "Whether this shard is moving keys to another shard.", is_moving.into());
     gauge(
         "shard_suspended",
-        "Whether it has lost data, and serves no key.",
+        "Whether this shard is suspended because it lost data.",
         shard.is_suspended.into(),
     );
-    let help = "Committed transactions whose parts in other shards may be unfinished.";
+    let help = "Number of committed cross-shard transactions that other participants may not have \
+         finished.";
     gauge("shard_decisions", help, shard.decisions.into());
-    let help = "Prepared parts of transactions, by the shard that decides them. They hold locks.";
+    let help = "Number of prepared cross-shard transactions that hold locks in this shard, by \
+        deciding shard.";
     let parts = shard
         .parts
         .iter()

@@ -24,9 +24,10 @@ use crate::problem::{Code, Problem};
 
 /// Read the status of the cluster
 ///
-/// The response is what `quorate status --json` prints. It is 200 also during an outage: check `serves`.
+/// The response is the same as the output of `quorate status --json`. The status code is 200 even
+/// during an outage, so check the field `serves`.
 #[utoipa::path(get, path = "/v1/status", tag = "Cluster",
-    responses((status = 200, description = "The status.", body = Object)),
+    responses((status = 200, description = "The status of the cluster.", body = Object)),
 )]
 pub(super) async fn status(caller: Caller, _: Query<NoParameters>) -> Response {
     let _turn = caller.gateway.surveys.acquire().await;
@@ -38,9 +39,10 @@ pub(super) async fn status(caller: Caller, _: Query<NoParameters>) -> Response {
 
 #[derive(Serialize, ToSchema)]
 struct Token {
-    /// For the header `Authorization: Bearer TOKEN`, at any machine.
+    /// The token for the header `Authorization: Bearer TOKEN`. Every machine accepts it.
     token: String,
-    /// A new password ends it earlier.
+    /// The time until the token expires, in milliseconds. Changing the password invalidates it
+    /// earlier.
     remaining_ms: u64,
 }
 
@@ -58,8 +60,12 @@ pub(super) async fn token(
     _: Query<NoParameters>,
     request: Parts,
 ) -> Result<Response, Problem> {
-    let missing =
-        || Problem::new(Code::Unauthenticated, "send a user and a password, as `curl -u` does");
+    let missing = || {
+        Problem::new(
+            Code::Unauthenticated,
+            "send a user name and password with Basic authentication, as `curl -u` does",
+        )
+    };
     let (name, password) = basic(request.headers.get(AUTHORIZATION).ok_or_else(missing)?)?;
     let logins = Logins::new(&gateway.client);
     let from = Connection::of(&request).visitor.address.ip();

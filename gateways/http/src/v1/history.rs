@@ -20,7 +20,7 @@ use crate::problem::{Code, Problem};
 
 const LIMIT_DEFAULT: Limit = Limit(100);
 
-/// The older changes are left out beyond this size.
+/// The maximum size of a response. Older changes are left for the next page.
 const RESPONSE_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Deserialize, IntoParams)]
@@ -30,26 +30,28 @@ pub(super) struct HistoryParameters {
     #[param(ignore)]
     #[param(value_type = Option<String>)]
     key: Option<Bytes>,
-    /// The most changes. The default is 100.
+    /// The maximum number of changes to return. The default is 100.
     limit: Option<Limit>,
-    /// Only the changes before this revision. Pass that of the oldest change so far to get the next page.
+    /// Returns only changes before this revision. To get the next page, pass the revision of the
+    /// oldest change received so far.
     before: Option<RevisionParameter>,
 }
 
 #[derive(Serialize, ToSchema)]
 struct History {
-    /// The newest first. The last write of an existing key is there even if the history no longer has it.
+    /// The changes, newest first. The last write of an existing key is included even if it was
+    /// compacted from the history.
     changes: Vec<Change>,
     /// Whether there is another page.
     more: bool,
-    /// Whether older changes of any key have left the history.
+    /// Whether older changes, of any key, were compacted from the history.
     compacted: bool,
 }
 
 /// Read the past changes of a key
 #[utoipa::path(get, path = "/v1/history/{*key}", tag = "Changes",
     params(("key" = String, Path, description = "The key. It may contain slashes."), HistoryParameters),
-    responses((status = 200, description = "The changes.", body = History)),
+    responses((status = 200, description = "The past changes of the key.", body = History)),
 )]
 pub(super) async fn history(
     caller: Caller,
@@ -85,10 +87,10 @@ pub(super) async fn history(
         .await
 }
 
-/// Read the past changes of a key that does not survive in a path
+/// Read the past changes of a key given as a query parameter
 #[utoipa::path(get, path = "/v1/history", tag = "Changes",
     params(("key" = String, Query, description = "The key, percent-encoded."), HistoryParameters),
-    responses((status = 200, description = "The changes.", body = History)),
+    responses((status = 200, description = "The past changes of the key.", body = History)),
 )]
 pub(super) async fn history_of_named(
     caller: Caller,

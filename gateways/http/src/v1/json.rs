@@ -1,4 +1,4 @@
-//! Keys, values and changes as JSON. Text is text; only bytes that are not UTF-8 are base64.
+//! Keys, values and changes as JSON. Valid UTF-8 is sent as a string, and other bytes as base64.
 
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
@@ -65,11 +65,11 @@ pub(super) struct Item {
     key: KeyFields,
     #[serde(flatten)]
     value: ValueFields,
-    /// The revision of its last write.
+    /// The revision of the key's last write.
     revision: u64,
-    /// The revision that created it.
+    /// The revision at which the key was created.
     created: u64,
-    /// Its lease, if it expires.
+    /// The id of the key's lease, if the key expires.
     #[serde(skip_serializing_if = "Option::is_none")]
     lease: Option<String>,
 }
@@ -99,11 +99,11 @@ pub(super) struct Change {
     #[serde(flatten)]
     value: ValueFields,
     revision: u64,
-    /// The coordinator's time, as in RFC 3339.
+    /// The time of the change by the coordinator's clock, in RFC 3339 format.
     time: Option<String>,
-    /// The user who made it, if that is known.
+    /// The user who made the change, if known.
     user: Option<String>,
-    /// How often the key was written since it was created, including this write.
+    /// The number of writes to the key since it was created, including this one.
     #[serde(skip_serializing_if = "Option::is_none")]
     writes: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -138,7 +138,7 @@ impl From<&KeyChange> for Change {
     }
 }
 
-/// About the size of a change in memory.
+/// Returns the approximate size of a change in memory.
 pub(super) fn size(change: &KeyChange) -> usize {
     size_of::<KeyChange>() + change.key.len() + change.item.as_ref().map_or(0, |it| it.value.len())
 }
@@ -155,7 +155,7 @@ pub(super) struct Applied {
     pub(super) revision: u64,
 }
 
-/// A value, as it is stored.
+/// The raw bytes of a value.
 #[derive(ToSchema)]
 #[schema(value_type = String, format = Binary)]
 #[expect(dead_code, reason = "it only describes a body in the OpenAPI document")]

@@ -35,18 +35,19 @@ pub(super) struct WriteParameters {
     #[param(ignore)]
     #[param(value_type = Option<String>)]
     key: Option<Bytes>,
-    /// Deletes the key after this time.
+    /// Deletes the key after this time to live.
     ttl: Option<Time>,
-    /// Deletes the key when this lease ends.
+    /// Deletes the key when this lease expires or is revoked.
     lease: Option<LeaseName>,
-    /// Lets an existing key keep its lease or time to live. Without any of these three, the key becomes permanent.
+    /// Keeps the lease or time to live of an existing key. Without `ttl`, `lease` or `keep_lease`,
+    /// the key becomes permanent.
     keep_lease: Option<Flag>,
 }
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct DeleteParameters {
-    /// Only for a better error.
+    /// Accepted only so that the error can explain how to delete a prefix.
     prefix: Option<Bytes>,
     key: Option<Bytes>,
 }
@@ -63,8 +64,8 @@ pub(super) struct DeleteParameters {
         (status = 200, description = "The value.", body = RawValue, content_type = "application/octet-stream",
             headers(("ETag" = String, description = "The revision of the key, in quotes."))),
         (status = 304, description = "The key has not changed."),
-        (status = 404, description = "There is no such key."),
-        (status = 410, description = "The history no longer has the revision `at`."),
+        (status = 404, description = "The key does not exist."),
+        (status = 410, description = "The revision `at` was compacted."),
     ),
 )]
 pub(super) async fn read(
@@ -99,15 +100,15 @@ pub(super) async fn read_key(
 
 /// Write a key
 ///
-/// The body is stored as it is, whatever its `Content-Type`.
+/// The body is stored unchanged, regardless of its `Content-Type`.
 #[utoipa::path(put, path = "/v1/kv/{*key}", tag = "Keys",
     params(("key" = String, Path, description = "The key. It may contain slashes."), WriteParameters, IfMatch, IfAbsent),
     request_body(content = Option<RawValue>, content_type = "application/octet-stream"),
     responses(
         (status = 200, description = "The key was written.", body = Applied,
             headers(("ETag" = String, description = "The new revision of the key, in quotes."))),
-        (status = 409, description = "The lease has ended."),
-        (status = 412, description = "A condition does not hold."),
+        (status = 409, description = "The lease has expired or was revoked."),
+        (status = 412, description = "A condition was not met."),
         (status = 413, description = "The value is too large."),
     ),
 )]
@@ -128,25 +129,30 @@ pub(super) async fn write(
         }
         (None, Some(lease), false) => put.lease = Some(lease.id),
         (None, None, true) => put.lease = None,
-        _ => return Err(Problem::new(Code::Invalid, "give only one of ttl, lease and keep_lease")),
+        _ => {
+            return Err(Problem::new(
+                Code::Invalid,
+                "specify only one of ttl, lease and keep_lease",
+            ));
+        }
     }
     let own_lease = put.lease.filter(|_| ttl.is_some());
     let written = apply(&caller.client, &key, compares, Txn::of([Operation::Put(put)])).await;
     if let (Some(lease), Err(problem)) = (own_lease, &written)
         && !matches!(problem.code(), Code::OutcomeUnknown | Code::Unavailable)
     {
-        // The lease has no key. If this fails, it expires by itself.
+        // No key is attached to the lease. If revoking it fails, it expires anyway.
         let _ = Leases::of_key(&caller.client, &key).revoke(lease, ChangeOptions::default()).await;
     }
     let revision = written?.revision;
     Ok((etag(revision), respond(&Applied { revision: revision.0 })).into_response())
 }
 
-/// Write a key that does not survive in a path
+/// Write a key given as a query parameter
 #[utoipa::path(put, path = "/v1/kv", tag = "Keys",
     params(("key" = String, Query, description = "The key, percent-encoded."), WriteParameters, IfMatch, IfAbsent),
     request_body(content = Option<RawValue>, content_type = "application/octet-stream"),
-    responses((status = 200, description = "As for `PUT /v1/kv/{key}`.", body = Applied)),
+    responses((status = 200, description = "The same responses as for `PUT /v1/kv/{key}`.", body = Applied)),
 )]
 pub(super) async fn write_named(
     caller: Caller,
@@ -160,13 +166,13 @@ pub(super) async fn write_named(
 
 /// Delete a key
 ///
-/// A transaction can delete a prefix.
+/// To delete all keys with a prefix, use a transaction.
 #[utoipa::path(delete, path = "/v1/kv/{*key}", tag = "Keys",
     params(("key" = String, Path, description = "The key. It may contain slashes."), IfMatch),
     responses(
         (status = 200, description = "The key was deleted.", body = Applied),
-        (status = 404, description = "There is no such key."),
-        (status = 412, description = "The condition does not hold."),
+        (status = 404, description = "The key does not exist."),
+        (status = 412, description = "The condition was not met."),
     ),
 )]
 pub(super) async fn delete(
@@ -189,10 +195,10 @@ pub(super) async fn delete(
     Ok(respond(&Applied { revision: result.revision.0 }))
 }
 
-/// Delete a key that does not survive in a path
+/// Delete a key given as a query parameter
 #[utoipa::path(delete, path = "/v1/kv", tag = "Keys",
     params(("key" = String, Query, description = "The key, percent-encoded."), IfMatch),
-    responses((status = 200, description = "As for `DELETE /v1/kv/{key}`.", body = Applied)),
+    responses((status = 200, description = "The same responses as for `DELETE /v1/kv/{key}`.", body = Applied)),
 )]
 pub(super) async fn delete_named(
     caller: Caller,
@@ -210,7 +216,8 @@ async fn apply(
     compares: Vec<Compare>,
     mut txn: Txn,
 ) -> Result<TxnResult, Problem> {
-    // Without a condition, the permission to write is enough.
+    // Read the key only if there is a condition, so that an unconditional write needs no read
+    // permission.
     if !compares.is_empty() {
         let current = Get { keys_only: true, ..Get::of(Range::Key(key.clone())) };
         txn.compares = compares;
@@ -226,10 +233,13 @@ async fn apply(
 
 fn no_such_key(key: &Key) -> Problem {
     let hint = match key.as_bytes().ends_with(b"/") {
-        true => "; GET /v1/kv?prefix= lists the keys below it, and POST /v1/txn can delete them",
+        true => {
+            "; GET /v1/kv?prefix= lists the keys with this prefix, and POST /v1/txn can delete \
+             them"
+        }
         false => "",
     };
-    Problem::new(Code::NotFound, format!("there is no key {key}{hint}"))
+    Problem::new(Code::NotFound, format!("the key {key} does not exist{hint}"))
 }
 
 fn condition_failed(current: Option<Revision>) -> Problem {
@@ -244,7 +254,8 @@ fn etag(revision: Revision) -> [(HeaderName, String); 1] {
 #[into_params(parameter_in = Header)]
 #[expect(dead_code, reason = "it only describes a header in the OpenAPI document")]
 struct IfMatch {
-    /// An ETag: the key must still have this revision. `*`: the key must exist.
+    /// With an ETag, the key must still have this revision (compare-and-swap). With `*`, the key
+    /// must exist.
     #[param(
         rename = "If-Match",
         nullable = false,
@@ -257,7 +268,7 @@ struct IfMatch {
 #[into_params(parameter_in = Header)]
 #[expect(dead_code, reason = "it only describes a header in the OpenAPI document")]
 struct IfAbsent {
-    /// `*`: the key must not exist. An ETag: the key must not have this revision.
+    /// With `*`, the key must not exist. With an ETag, the key must not have this revision.
     #[param(
         rename = "If-None-Match",
         nullable = false,
@@ -266,7 +277,7 @@ struct IfAbsent {
     tag: Option<String>,
 }
 
-/// The value of `If-Match` or `If-None-Match`. No tag matches a missing key.
+/// The value of `If-Match` or `If-None-Match`. A missing key matches no tag.
 #[derive(Clone, Copy)]
 enum Tag {
     Any,

@@ -1,4 +1,5 @@
-//! Leases. The gateway never renews one: a lease must end when its client is gone, not when its gateway is.
+//! Leases. The gateway never renews a lease on its own, because a lease must expire when its client
+//! fails, not when its gateway does.
 
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
@@ -19,26 +20,28 @@ use crate::problem::{Code, Problem};
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct NewLease {
-    /// How long the lease lives after each renewal.
+    /// The time to live, counted from each renewal.
     ttl: Time,
-    /// With shards, the lease lives in the shard of this key, and can have only keys of that shard. For the lock NAME,
-    /// give `locks/NAME/`. The default is the first shard.
+    /// In a sharded cluster, the lease is created in the shard that owns this key, and only keys of
+    /// that shard can be attached to it. For the lock NAME, use `locks/NAME/`. The default is the
+    /// first shard.
     key: Option<String>,
 }
 
 #[derive(Serialize, ToSchema)]
 struct Lease {
     id: String,
-    /// The lease lives at least this long after the request was sent.
+    /// The lease stays valid for at least this many milliseconds after the request was sent.
     remaining_ms: u64,
-    /// Its keys that the caller may read. Only `GET` returns them.
+    /// The attached keys that the caller may read. Only `GET` returns them.
     #[serde(skip_serializing_if = "Option::is_none")]
     keys: Option<Vec<KeyFields>>,
 }
 
 /// Create a lease
 ///
-/// Its keys are deleted when it ends. Renew it after about a third of its time.
+/// The keys attached to a lease are deleted when it expires or is revoked. Renew the lease after
+/// about a third of its time to live.
 #[utoipa::path(post, path = "/v1/leases", tag = "Leases and locks",
     request_body = NewLease,
     responses((status = 201, description = "The new lease.", body = Lease)),
@@ -59,15 +62,15 @@ pub(super) async fn new_lease(
     key: Option<Key>,
 ) -> Result<LeaseName, Problem> {
     let ttl = Millis(ttl.ttl()?.as_millis() as u64);
-    // Zero means no lease. The highest bit is zero, for etcd's clients.
+    // The id zero means no lease. The highest bit is cleared, because etcd clients use signed ids.
     let id = LeaseId((getrandom::u64().expect("the system gives out randomness") >> 1).max(1));
     let lease = LeaseName { id, key };
     let grant = Command::Grant { lease: id, ttl, key: lease.key.clone() };
     match home(client, &lease).await?.command(grant, ChangeOptions::default()).await {
         Ok(_) => Ok(lease),
-        // Nobody will learn its id, so such a lease expires without any effect.
+        // Even if the lease was created, nobody learns its id, so it expires without any effect.
         Err(error) if error.kind() == ErrorKind::OutcomeUnknown => {
-            Err(Problem::new(Code::Unavailable, "the cluster has not answered in time; try again"))
+            Err(Problem::new(Code::Unavailable, "the cluster did not respond in time; try again"))
         }
         Err(error) => Err(error.into()),
     }
@@ -78,7 +81,7 @@ pub(super) async fn new_lease(
     params(("id" = LeaseName, Path)),
     responses(
         (status = 200, description = "The lease.", body = Lease),
-        (status = 404, description = "The lease has ended."),
+        (status = 404, description = "The lease has expired or was revoked."),
     ),
 )]
 pub(super) async fn describe(
@@ -102,8 +105,8 @@ pub(super) async fn describe(
 #[utoipa::path(post, path = "/v1/leases/{id}/renew", tag = "Leases and locks",
     params(("id" = LeaseName, Path)),
     responses(
-        (status = 200, description = "The lease has its full time again.", body = Lease),
-        (status = 404, description = "The lease has ended, and its locks are lost."),
+        (status = 200, description = "The lease was renewed for its full time to live.", body = Lease),
+        (status = 404, description = "The lease has expired or was revoked, and its locks were released."),
     ),
 )]
 pub(super) async fn renew(
@@ -120,12 +123,12 @@ pub(super) async fn renew(
     )
 }
 
-/// End a lease
+/// Revoke a lease
 ///
-/// Deletes its keys, and releases its locks.
+/// Deletes the keys attached to the lease, and releases its locks.
 #[utoipa::path(delete, path = "/v1/leases/{id}", tag = "Leases and locks",
     params(("id" = LeaseName, Path)),
-    responses((status = 204, description = "The lease has ended, now or earlier.")),
+    responses((status = 204, description = "The lease was revoked, or no longer existed.")),
 )]
 pub(super) async fn revoke(
     caller: Caller,
@@ -144,7 +147,8 @@ fn lease_of(uri: &Uri) -> Result<LeaseName, Problem> {
     id.into_owned().try_into().map_err(Problem::malformed)
 }
 
-/// The router that reaches a lease. One without a key is in the first shard, whichever machine is asked.
+/// Returns the router for a lease. A lease without a key is in the first shard, whichever machine
+/// receives the request.
 async fn home(client: &Router, lease: &LeaseName) -> Result<Router, Error> {
     if lease.key.is_none() && client.shard_status(DEFAULT_TIMEOUT).await?.is_some() {
         return client.shard(ShardId::FIRST);
@@ -162,6 +166,8 @@ fn report(
 }
 
 fn ended(lease: &LeaseName) -> Problem {
-    let why = format!("the lease {lease} has ended; create another with POST /v1/leases");
+    let why = format!(
+        "the lease {lease} has expired or was revoked; create another with POST /v1/leases"
+    );
     Problem::new(Code::LeaseEnded, why).with_status(StatusCode::NOT_FOUND)
 }

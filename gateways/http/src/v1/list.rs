@@ -1,4 +1,4 @@
-//! Lists the keys with a prefix, in pages that all show one moment.
+//! Lists the keys with a prefix. All pages of a list come from the same snapshot.
 
 use axum::http::HeaderMap;
 use axum::response::Response;
@@ -26,45 +26,48 @@ const PAGE_BYTES: usize = 512 << 10;
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct ListParameters {
-    /// Lists the keys that begin with this. The default is all keys.
+    /// Lists the keys with this prefix. The default is all keys.
     #[param(value_type = Option<String>)]
     prefix: Option<Bytes>,
-    /// Leaves out the keys before this one.
+    /// Starts the list at this key.
     #[param(value_type = Option<String>)]
     from: Option<Bytes>,
-    /// The most keys of this page. The default is 1,000. A page with large values has fewer.
+    /// The maximum number of keys in this page. The default is 1,000. A page with large values has
+    /// fewer keys.
     limit: Option<Limit>,
-    /// Leaves the values out.
+    /// Omits the values.
     keys_only: Option<Flag>,
     /// The field `next` of the previous page.
     page: Option<String>,
     /// Lists the keys as they were at this revision.
     at: Option<RevisionParameter>,
     level: Option<Consistency>,
-    /// Instead of a list, reads this key as `GET /v1/kv/{key}` does. For keys that do not survive in a path.
+    /// Reads this one key instead of a list, like `GET /v1/kv/{key}`. Use it for keys that cannot
+    /// be written in a URL path.
     #[param(value_type = Option<String>)]
     key: Option<Bytes>,
 }
 
-/// A page of keys, in the order of their bytes.
+/// A page of keys, sorted bytewise.
 #[derive(Serialize, ToSchema)]
 struct Page {
     items: Vec<Item>,
-    /// The parameter `page` for the next page; `null` on the last one.
+    /// The value to pass as `page` to get the next page, or `null` on the last page.
     next: Option<String>,
-    /// The moment of this list, for the parameter `after` of a watch with the same prefix.
+    /// The position of this list in the history. Pass it as `after` to a watch with the same prefix
+    /// to receive all later changes.
     position: String,
 }
 
 /// List keys
 ///
-/// All pages show the keys as they were at the first one.
+/// All pages come from the same snapshot, which is taken when the first page is read.
 #[utoipa::path(get, path = "/v1/kv", tag = "Keys",
     params(ListParameters),
     responses(
-        (status = 200, description = "A page; with `key`, the value.",
+        (status = 200, description = "A page of keys, or the value if `key` was given.",
             content((Page = "application/json"), (RawValue = "application/octet-stream"))),
-        (status = 410, description = "The history no longer has the moment of the first page. Begin again."),
+        (status = 410, description = "The revision of the first page was compacted. Start the list again."),
     ),
 )]
 pub(super) async fn list(
@@ -78,7 +81,7 @@ pub(super) async fn list(
         if prefix.or(from).is_some() || limit.is_some() || keys_only.is_some() || page.is_some() {
             return Err(Problem::new(
                 Code::Invalid,
-                "?key= reads one key, and takes only at and level",
+                "?key= reads one key, and can be combined only with at and level",
             ));
         }
         return read_key(client, key.into(), &headers, ReadParameters { at, level }).await;
@@ -91,7 +94,7 @@ pub(super) async fn list(
     let mut position = match page {
         Some(page) => StreamPosition::decode(&page, scope)?,
         None => {
-            // The moment is that of the whole prefix, so that a watch can continue from it.
+            // Take the snapshot of the whole prefix, so that a watch can continue from it.
             let get = Get { limit: Some(0), at: at.map(|it| it.0), ..Get::of(whole.clone()) };
             let mut listing = Listing::new(client, get, options);
             listing.next().await?;

@@ -1,4 +1,4 @@
-//! Locks. They have the same queues as those of `quorate lock`: see [`LockQueue`].
+//! Locks. They share their queues with `quorate lock`: see [`LockQueue`].
 
 use std::time::Duration;
 
@@ -23,18 +23,19 @@ const LOCKS: &[u8] = b"locks/";
 /// Each contender reads the whole queue, so its values must be short.
 const VALUE_BYTES_MAX: usize = 1_024;
 
-/// The longest wait of one request.
+/// The maximum time that one request can wait for a lock.
 const WAIT_MAX: Duration = Duration::from_secs(3_600);
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct LockParameters {
-    /// The caller's lease. The lock is released when it ends, so keep renewing it, also while waiting.
+    /// The caller's lease. The lock is released when the lease expires, so keep renewing it, even
+    /// while waiting for the lock.
     lease: LeaseName,
-    /// How long to wait for the lock, at most 1h. The default is not at all.
+    /// The maximum time to wait for the lock, up to 1h. By default, the request does not wait.
     wait: Option<Time>,
-    /// What others see of the holder, such as its host name.
+    /// A description of the holder that other clients can read, such as its host name.
     value: Option<String>,
 }
 
@@ -51,7 +52,7 @@ struct Lock {
     /// The holder's key. It exists for as long as the lock is held.
     #[serde(flatten)]
     key: KeyFields,
-    /// The fencing token: higher than that of every holder before.
+    /// The fencing token, which is higher than that of every previous holder.
     token: u64,
 }
 
@@ -61,7 +62,7 @@ struct Holder {
     lock: Lock,
     #[serde(flatten)]
     value: ValueFields,
-    /// How many others wait.
+    /// The number of other clients waiting for the lock.
     waiting: usize,
 }
 
@@ -69,7 +70,7 @@ struct Holder {
 #[utoipa::path(get, path = "/v1/locks/{*name}", tag = "Leases and locks",
     params(("name" = String, Path)),
     responses(
-        (status = 200, description = "The holder.", body = Holder),
+        (status = 200, description = "The holder of the lock.", body = Holder),
         (status = 404, description = "Nobody holds the lock."),
     ),
 )]
@@ -87,15 +88,17 @@ pub(super) async fn holder(
     caller.convert_read(first.value.len(), move || respond(&holder)).await
 }
 
-/// Take a lock
+/// Acquire a lock
 ///
-/// Repeating the request with the same lease is safe: it returns the same token, or keeps the place in the queue. That
-/// place also stays if the connection breaks, until the lease ends or the lock is released.
+/// It is safe to repeat the request with the same lease: it returns the same fencing token, or
+/// keeps the caller's place in the queue. If the connection breaks, the caller stays in the queue
+/// until the lease expires or the lock is released.
 #[utoipa::path(post, path = "/v1/locks/{*name}", tag = "Leases and locks",
     params(("name" = String, Path), LockParameters),
     responses(
         (status = 200, description = "The caller holds the lock.", body = Lock),
-        (status = 409, description = "Another client holds the lock, or the lease has ended. The caller is not in the queue."),
+        (status = 409, description = "Another client holds the lock, or the lease has expired or \
+            was revoked. The caller is not in the queue."),
     ),
 )]
 pub(super) async fn lock(
@@ -108,7 +111,10 @@ pub(super) async fn lock(
         return Err(Problem::new(Code::Invalid, "wait must be at most 1h"));
     }
     if value.as_ref().is_some_and(|value| value.len() > VALUE_BYTES_MAX) {
-        return Err(Problem::new(Code::Invalid, format!("value may have {VALUE_BYTES_MAX} bytes")));
+        return Err(Problem::new(
+            Code::Invalid,
+            format!("value can have at most {VALUE_BYTES_MAX} bytes"),
+        ));
     }
     let until = Instant::now() + wait.min(caller.login_time_left());
     let name = queue_name(&uri);
@@ -118,7 +124,8 @@ pub(super) async fn lock(
     let queue = LockQueue::new(&client, &name);
     let outcome = async {
         if !wait.is_zero() {
-            // The verdict is read below, because the queue may change until we have left it.
+            // The final result is read below, because the queue can change until this request has
+            // left it.
             queue.wait_for_turn(&key, token, Some(until)).await?;
         }
         hold_or_leave(&client, &queue, &key, (lease.id, token)).await
@@ -129,14 +136,17 @@ pub(super) async fn lock(
             Code::LockHeld,
             "another client holds this lock; wait for it with ?wait=30s",
         )),
-        Ok(LockState::LeaseEnded) => {
-            Err(Problem::new(Code::LeaseEnded, "the lease has ended; renew it while waiting"))
-        }
+        Ok(LockState::LeaseEnded) => Err(Problem::new(
+            Code::LeaseEnded,
+            "the lease has expired or was revoked; keep renewing the lease while you wait for \
+                 a lock",
+        )),
         Err(error) if error.kind() == ErrorKind::PermissionDenied => Err(error.into()),
         Err(error) => Err(Problem::new(
             Code::OutcomeUnknown,
             format!(
-                "the lease may hold the lock or wait for it; repeat the request, or end the lease: {error}"
+                "the lease may hold the lock or be waiting for it; repeat the request, or revoke \
+                 the lease: {error}"
             ),
         )),
     }
@@ -198,7 +208,7 @@ async fn enqueue(
         Some(item) if item.lease == lease => Ok(item.created),
         Some(_) => Err(Problem::new(
             Code::Invalid,
-            format!("{key} exists without this lease; use another lease"),
+            format!("{key} already exists and is not attached to this lease; use another lease"),
         )),
     }
 }
@@ -209,8 +219,8 @@ enum LockState {
     LeaseEnded,
 }
 
-/// Leaves the queue, unless `key` holds the lock. It leaves only while the key before it exists. So it never takes the
-/// lock from a repeated request that has just got it.
+/// Leaves the queue, unless `key` holds the lock. The deletion is conditional on the preceding key
+/// in the queue, so it never releases a lock that a repeated request has just acquired.
 async fn hold_or_leave(
     client: &Router,
     queue: &LockQueue<'_>,

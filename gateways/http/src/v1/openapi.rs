@@ -13,8 +13,9 @@ use crate::problem::{CONTENT_TYPE_PROBLEM, Problem};
     info(
         title = "Quorate",
         version = "1",
-        description = "The HTTP API of Quorate, a replicated, linearizable key-value store. A login is needed only \
-            if access control is on. A user's TLS client certificate is a login too.",
+        description = "The HTTP API of Quorate, a replicated, linearizable key-value store. \
+            Authentication is required only if access control is enabled. A user can also \
+            authenticate with a TLS client certificate.",
         license(name = "MIT OR Apache-2.0"),
     ),
     components(schemas(Problem, Time, RevisionParameter, Limit, Flag, Consistency, LeaseName))

@@ -14,20 +14,23 @@ use utoipa::ToSchema;
 use crate::input::{number, path_rest};
 use crate::problem::{Code, Problem};
 
-/// The key of a request: in its path, or in its parameter `key`.
+/// Returns the key of a request, from its path or from its parameter `key`.
 pub(super) fn key_of(uri: &Uri, parameter: Option<Bytes>) -> Result<Key, Problem> {
     match (path_rest(uri), parameter) {
         (Some(key), None) | (None, Some(key)) => Ok(key.into()),
-        (Some(_), Some(_)) => {
-            Err(Problem::new(Code::Invalid, "name the key in the path or with ?key=, not both"))
-        }
-        (None, None) => {
-            Err(Problem::new(Code::Invalid, "name a key: add /KEY to the path, or ?key=KEY"))
-        }
+        (Some(_), Some(_)) => Err(Problem::new(
+            Code::Invalid,
+            "specify the key either in the path or with ?key=, not both",
+        )),
+        (None, None) => Err(Problem::new(
+            Code::Invalid,
+            "the key is missing; add /KEY to the path, or use ?key=KEY",
+        )),
     }
 }
 
-/// `majority` and `nearby` are linearizable. `weak` may be stale, and works without a majority.
+/// The consistency level of a read. `majority` and `nearby` are linearizable. `weak` may return
+/// stale data, but works without a majority.
 #[derive(Clone, Copy, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 #[schema(as = Level)]
@@ -45,12 +48,12 @@ pub(super) fn read_options(level: Option<Consistency>) -> ReadOptions {
     })
 }
 
-/// The id of a lease, as `POST /v1/leases` has returned it.
+/// The id of a lease, as returned by `POST /v1/leases`.
 #[derive(Clone, Deserialize)]
 #[serde(try_from = "String")]
 pub(super) struct LeaseName {
     pub(super) id: LeaseId,
-    /// The lease lives in the shard of this key, and otherwise in the first shard.
+    /// A key of the shard that stores the lease. `None` means the first shard.
     pub(super) key: Option<Key>,
 }
 
@@ -58,7 +61,7 @@ impl utoipa::PartialSchema for LeaseName {
     fn schema() -> utoipa::openapi::RefOr<utoipa::openapi::Schema> {
         utoipa::openapi::ObjectBuilder::new()
             .schema_type(utoipa::openapi::Type::String)
-            .description(Some("The id of a lease, as `POST /v1/leases` has returned it."))
+            .description(Some("The id of a lease, as returned by `POST /v1/leases`."))
             .pattern(Some(r"^l[1-9][0-9]{0,18}(\.([A-Za-z0-9_-]{4})*([A-Za-z0-9_-][AQgw]|[A-Za-z0-9_-]{2}[AEIMQUYcgkosw048])?)?$"))
             .into()
     }
@@ -78,9 +81,7 @@ impl TryFrom<String> for LeaseName {
             let digits = id.strip_prefix('l').filter(|digits| !digits.starts_with('0'))?;
             Some(Self { id: LeaseId(number(digits)?), key })
         };
-        parse().ok_or_else(|| {
-            format!("'{text}' is not the id of a lease; get one with POST /v1/leases")
-        })
+        parse().ok_or_else(|| format!("'{text}' is not a lease id; get one with POST /v1/leases"))
     }
 }
 

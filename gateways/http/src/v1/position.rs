@@ -119,7 +119,10 @@ impl StreamPosition {
     pub(super) fn unsharded_revision(&self) -> Result<Revision, Problem> {
         match self.cut.0[..] {
             [(_, ShardId::FIRST, revision)] => Ok(revision),
-            _ => Err(Problem::new(Code::Unavailable, "this machine does not know the shards yet")),
+            _ => Err(Problem::new(
+                Code::Unavailable,
+                "this machine has not loaded the shard map yet",
+            )),
         }
     }
 
@@ -190,8 +193,8 @@ impl StreamPosition {
 
     pub(super) fn decode(text: &str, scope: Scope) -> Result<Self, Problem> {
         let invalid = || {
-            let why = "this position is damaged, or belongs to other keys; pass it unchanged, with the \
-                       parameters of the request that returned it";
+            let why = "this position is malformed, or belongs to other keys; pass it unchanged, \
+                with the parameters of the request that returned it";
             Problem::new(Code::Invalid, why)
         };
         let bytes = text.strip_prefix('p').and_then(|text| BASE64.decode(text).ok());

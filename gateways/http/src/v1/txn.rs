@@ -19,7 +19,8 @@ use crate::caller::Caller;
 use crate::input::{JsonBody, NoParameters, Query};
 use crate::problem::{Code, Problem};
 
-/// If all conditions hold, `then` runs, and otherwise `else`. A key may change only once.
+/// A transaction. If all conditions hold, `then` runs; otherwise `else` runs. A transaction may
+/// change each key only once.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(examples(json!({
@@ -36,16 +37,17 @@ pub(super) struct Transaction {
     otherwise: Vec<Operation>,
 }
 
-/// A key, and exactly one test of it.
+/// A key, and exactly one comparison to apply to it.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct Condition {
     key: Option<String>,
     key_base64: Option<String>,
     exists: Option<bool>,
-    /// The revision of its last write; 0 for a missing key.
+    /// The expected revision of the key's last write, or 0 for a missing key.
     revision: Option<RevisionNumber>,
-    /// The revision that created it. With the `key` and the `token` of a lock: the lock is still held.
+    /// The expected revision at which the key was created. To check that a lock is still held, use
+    /// the lock's `key`, and its `token` here.
     created: Option<RevisionNumber>,
     value: Option<String>,
     value_base64: Option<String>,
@@ -69,14 +71,14 @@ impl TryFrom<f64> for RevisionNumber {
     }
 }
 
-/// Exactly one of these fields.
+/// One operation of a transaction. Set exactly one of the fields.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct Operation {
     read: Option<Keys>,
     write: Option<Write>,
     delete: Option<Keys>,
-    /// An event for watchers, which changes no key.
+    /// Publishes an event to watchers, without changing a key.
     publish: Option<Write>,
 }
 
@@ -104,7 +106,7 @@ struct TransactionResult {
     /// Whether all conditions held.
     held: bool,
     revision: u64,
-    /// One for each operation of the branch that ran.
+    /// One result for each operation of the branch that ran.
     results: Vec<OperationJson>,
 }
 
@@ -120,7 +122,8 @@ enum OperationJson {
 
 /// Run a transaction
 ///
-/// The response is 200 whether or not the conditions held: check `held`. A transaction across shards has no `else`.
+/// The status code is 200 whether or not the conditions held, so check the field `held`. A
+/// cross-shard transaction cannot have an `else` branch.
 #[utoipa::path(post, path = "/v1/txn", tag = "Keys",
     request_body = Transaction,
     responses((status = 200, description = "The transaction ran.", body = TransactionResult)),
@@ -199,7 +202,7 @@ impl Operation {
                 command::Operation::Put(Put { lease: Some(lease), ..Put::of(key, value) })
             }
             (None, None, None, Some(Write { lease: Some(_), .. })) => {
-                return Err(invalid("an event has no lease"));
+                return Err(invalid("an event cannot have a lease"));
             }
             (None, None, None, Some(event)) => {
                 let (key, value) = event.key_and_value()?;
@@ -207,7 +210,8 @@ impl Operation {
             }
             _ => {
                 return Err(invalid(
-                    "an operation is an object with exactly one of read, write, delete and publish",
+                    "an operation must be an object with exactly one of read, write, delete and \
+                     publish",
                 ));
             }
         })
@@ -218,9 +222,10 @@ impl Keys {
     fn range(self) -> Result<Range, Problem> {
         match (optional("key", self.key, self.key_base64)?, self.prefix) {
             (Some(key), None) => Ok(Range::Key(key)),
-            // An empty variable must not delete everything.
+            // Reject an empty prefix, so that an unset variable in a script cannot delete every
+            // key.
             (None, Some(prefix)) if prefix.is_empty() => {
-                Err(invalid("the prefix is empty; name one"))
+                Err(invalid("the prefix must not be empty"))
             }
             (None, Some(prefix)) => Ok(Range::prefix(&prefix.into())),
             _ => Err(invalid("a read or a delete needs either a key or a prefix")),
@@ -237,7 +242,7 @@ impl Write {
     }
 }
 
-/// The field `name`, or the field `name_base64`.
+/// Decodes the field `name`, or the field `name_base64`.
 fn optional<T: From<Vec<u8>>>(
     name: &str,
     text: Option<String>,
@@ -251,7 +256,7 @@ fn optional<T: From<Vec<u8>>>(
             ))
         })?),
         (Some(_), Some(_)) => {
-            return Err(invalid(format!("give {name} or {name}_base64, not both")));
+            return Err(invalid(format!("specify {name} or {name}_base64, not both")));
         }
     };
     Ok(bytes.map(T::from))

@@ -1,4 +1,4 @@
-//! Changes as server-sent events. Each event's id is the [`StreamPosition`] behind it.
+//! Streams changes as server-sent events. The id of each event is the [`StreamPosition`] after it.
 
 use std::convert::Infallible;
 use std::fmt::Write as _;
@@ -23,13 +23,15 @@ use crate::caller::Caller;
 use crate::input::{Flag, Query, is_set, number};
 use crate::problem::{Code, Problem};
 
-/// An idle stream gets a new id this often. That also keeps proxies from closing it.
+/// The interval at which an idle stream gets a new id. This also keeps proxies from closing the
+/// stream.
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A stream ends if no poll is answered for this long, so that its client can try another machine.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long the response waits for an error that a status code can still report.
+/// The time to delay the response headers, so that an early error can still be reported as a status
+/// code.
 const FIRST_POLL_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// The id of the last event of a stream that cannot continue. A client that resumes with it gets 410.
@@ -42,13 +44,14 @@ const RETRY: &str = "retry: 500\n";
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct WatchParameters {
-    /// Watches the keys that begin with this. The default is all keys.
+    /// Watches the keys with this prefix. The default is all keys.
     #[param(value_type = Option<String>)]
     prefix: Option<Bytes>,
     /// Watches only this key.
     #[param(value_type = Option<String>)]
     key: Option<Bytes>,
-    /// Begins after the `position` of a list, the id of an event, or a revision. The default is now.
+    /// Starts after the `position` of a list, the id of an event, or a revision. By default, the
+    /// watch starts at the current revision.
     after: Option<String>,
     /// Also sends published events.
     events: Option<Flag>,
@@ -56,17 +59,19 @@ pub(super) struct WatchParameters {
 
 /// Watch keys
 ///
-/// The first event is `ready`. Then each change is an event without a name, whose data is a `Change`. If the stream
-/// cannot continue, its last event is `end`, whose data is a `Problem`. A client that reconnects to any machine with the
-/// last id misses and repeats nothing.
+/// The first event is `ready`. After that, each change is an unnamed event whose data is a
+/// `Change`. If the stream cannot continue, its last event is `end`, whose data is a `Problem`. A
+/// client that reconnects to any machine with the last event id receives every change exactly once.
 #[utoipa::path(get, path = "/v1/watch", tag = "Changes",
     params(
         WatchParameters,
-        ("Last-Event-ID" = Option<String>, Header, nullable = false, description = "Replaces `after`. Browsers send it when they reconnect."),
+        ("Last-Event-ID" = Option<String>, Header, nullable = false, description = "Overrides \
+            `after`. Browsers send this header when they reconnect."),
     ),
     responses(
         (status = 200, description = "A stream of server-sent events.", content_type = "text/event-stream"),
-        (status = 410, description = "The history no longer has the next changes. List the keys, and watch from there."),
+        (status = 410, description = "The requested changes were compacted. List the keys, then \
+            watch from the `position` of that list."),
     ),
 )]
 pub(super) async fn watch(
@@ -114,13 +119,13 @@ struct Watching {
 }
 
 impl Watching {
-    /// Also returns the first events.
+    /// Starts a watch, and returns it with its first events.
     async fn begin(caller: Caller, parameters: WatchParameters) -> Result<(Self, Bytes), Problem> {
         let WatchParameters { prefix, key, after, events } = parameters;
         let range = match (prefix, key) {
             (prefix, None) => Range::prefix(&prefix.unwrap_or_default().into()),
             (None, Some(key)) => Range::Key(key.into()),
-            _ => return Err(Problem::new(Code::Invalid, "give prefix or key, not both")),
+            _ => return Err(Problem::new(Code::Invalid, "specify prefix or key, not both")),
         };
         let client = caller.begin_waiting();
         let scope =
@@ -128,7 +133,8 @@ impl Watching {
         let position = match after.as_deref() {
             None => start(&client, scope, None).await?,
             Some(GONE) => {
-                let why = "the history no longer has the next changes; list the keys, and watch from there";
+                let why = "the requested changes were compacted; list the keys, then watch from \
+                    the position of that list";
                 return Err(Problem::new(Code::Compacted, why));
             }
             Some(text) => match number(text) {
@@ -152,7 +158,7 @@ impl Watching {
         self.events_of(changes).await
     }
 
-    /// Cancel safe.
+    /// Waits for the next changes. This method is cancel safe.
     async fn poll(&mut self) -> Result<Vec<KeyChange>, Problem> {
         let time_left = self.caller.login_time_left();
         let polled = timeout(STALL_TIMEOUT.min(time_left), self.changes.poll(POLL_TIMEOUT)).await;
@@ -165,13 +171,14 @@ impl Watching {
         let stalled = |_| {
             Problem::new(
                 Code::Unavailable,
-                "this machine cannot follow the cluster; resume at another",
+                "this machine cannot keep up with the cluster, or has lost contact with it; \
+                 resume the watch on another machine",
             )
         };
         Ok(polled.map_err(stalled)??)
     }
 
-    /// The events of the last poll.
+    /// Formats the changes of the last poll as events.
     async fn events_of(&mut self, changes: Vec<KeyChange>) -> Result<String, Problem> {
         let mut position = self.position.clone();
         let cut = self.changes.cut();
@@ -187,7 +194,8 @@ impl Watching {
             }
             position.advance(cut);
             if events.is_empty() {
-                // Without a newer id, the history could overtake a watch that has missed nothing.
+                // Send a newer id even without changes. Otherwise compaction could pass the
+                // client's last id, and a reconnect would fail although nothing was missed.
                 events = format!("id: {}\n\n", position.encode());
             }
             (events, position)
@@ -198,7 +206,7 @@ impl Watching {
     }
 }
 
-/// The position of now, or of a revision.
+/// Returns the position at a revision, or the current position.
 async fn start(
     client: &Router,
     scope: Scope,
@@ -214,8 +222,10 @@ async fn start(
         return Err(one_revision(&scope.range).into());
     };
     if after > *newest {
-        let why =
-            format!("the newest revision is {}; is {} one of another cluster?", newest.0, after.0);
+        let why = format!(
+            "the newest revision is {}; revision {} may belong to another cluster",
+            newest.0, after.0
+        );
         return Err(Problem::new(Code::Invalid, why));
     }
     // Revision 1 is the empty state.
