@@ -45,15 +45,15 @@ impl Lie {
         (
             Self::Equivocate,
             "equivocate",
-            "proposes and votes one way to some, another way to others",
+            "sends conflicting proposals and votes to different machines",
         ),
         (Self::Censor, "censor", "leaves requests out of its blocks"),
         (Self::Forge, "forge", "changes requests, and keeps their signatures"),
         (Self::Replay, "replay", "proposes old requests again"),
-        (Self::Silent, "silent", "never proposes, and never answers"),
-        (Self::FalseAnswers, "false-answers", "answers with values that nobody wrote"),
-        (Self::OldAnswers, "old-answers", "repeats answers that were true once"),
-        (Self::FalseBlocks, "false-blocks", "gives false blocks to those who catch up"),
+        (Self::Silent, "silent", "never proposes, and never responds"),
+        (Self::FalseAnswers, "false-answers", "responds with values that nobody wrote"),
+        (Self::OldAnswers, "old-answers", "responds with outdated results"),
+        (Self::FalseBlocks, "false-blocks", "sends false blocks to machines that are catching up"),
         (Self::Flood, "flood", "sends votes for rounds and heights far ahead"),
     ];
 
@@ -69,7 +69,7 @@ impl FromStr for Lie {
     fn from_str(text: &str) -> Result<Self, String> {
         let found = Self::ALL.iter().find(|(_, name, _)| *name == text).map(|(lie, ..)| *lie);
         found.ok_or_else(|| {
-            format!("the lies are {}", Self::ALL.map(|(_, name, _)| name).join(", "))
+            format!("the available faults are {}", Self::ALL.map(|(_, name, _)| name).join(", "))
         })
     }
 }

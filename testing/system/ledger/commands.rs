@@ -67,7 +67,7 @@ fn a_local_ledger_holds_against_a_liar_and_keeps_its_data() {
     let taken = TcpListener::bind(address).unwrap();
     let log = dir.join("up.log");
     let mut up = Process::spawn_logged(&mut quorate(dir, &["ledger", "up"]), &log);
-    wait_until("it runs", || read_log(&log).contains("until Ctrl-C"));
+    wait_until("it runs", || read_log(&log).contains("until you press Ctrl-C"));
     let said = read_log(&log);
     assert!(said.contains("stop the program that uses it") && !said.contains("--listen"), "{said}");
     assert_eq!(ok("read visits"), "2\n");
@@ -146,12 +146,12 @@ fn a_writer_has_only_its_prefixes_and_its_quota() {
     parties.exits(3, "write a/1 x --identity alice.key", "is not a writer");
     parties.ok(&format!("allow {key} a/ --name alice --quota 64KiB"));
     parties.ok(&format!("allow {key} b/"));
-    parties.exits(0, "writers", "below 'a/', 'b/'");
+    parties.exits(0, "writers", "keys under 'a/', 'b/'");
     parties.ok("write a/1 x --identity alice.key");
     parties.exits(0, "history a/1", "alice");
     parties.exits(3, "write c/1 x --identity alice.key", "may not change");
     parties.exits(3, "delete --all --identity alice.key", "may not change");
-    parties.exits(3, &format!("allow {key} c/ --identity alice.key"), "only the administrator");
+    parties.exits(3, &format!("allow {key} c/ --identity alice.key"), "requires the administrator");
     fs::write(parties.dir().join("large"), [b'x'; 40 << 10]).unwrap();
     parties.ok("write b/1 @large --identity alice.key");
     parties.exits(3, "write b/2 @large --identity alice.key", "quota");
@@ -181,7 +181,7 @@ fn a_machine_is_only_who_has_its_key_and_its_votes() {
     parties.keygen(4);
     parties.serve(4, &[]);
     wait_until("the key is refused", || {
-        stdout(&parties.run("status")).contains("its key is not the one")
+        stdout(&parties.run("status")).contains("key does not match")
     });
     parties.ok("write a 2");
 
@@ -191,7 +191,7 @@ fn a_machine_is_only_who_has_its_key_and_its_votes() {
         fs::read_to_string(&file).unwrap().replace(&parties.address(1), "127.0.0.1:1"),
     )
     .unwrap();
-    parties.exits(2, "read a", "has not signed it");
+    parties.exits(2, "read a", "signature does not match");
 }
 
 #[test]

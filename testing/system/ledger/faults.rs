@@ -53,8 +53,8 @@ fn any_one_machine_may_be_killed_stopped_rolled_back_or_edited() {
     parties.wait_until_well();
     wait_until("the edited block is found", || {
         let _ = fs::remove_file(parties.dir().join("ledger.json.audit"));
-        parties.exits(0, "audit", "every signature, answer and root is right");
-        parties.log(1).contains("its own files are false")
+        parties.exits(0, "audit", "all signatures, results and root hashes are valid");
+        parties.log(1).contains("files are wrong")
     });
     parties.wait_until_well();
     assert!(parties.log(2).contains("the checkpoint is damaged"));
@@ -82,7 +82,7 @@ fn clients_get_only_true_answers_whatever_one_machine_says() {
     parties.exits(7, "audit", "proof against n2");
     let replace = format!("replace 2 {} --force", parties.keygen(5));
     parties.ok(&replace);
-    parties.exits(0, "audit", "is right");
+    parties.exits(0, "audit", "are valid");
 }
 
 #[test]
@@ -93,21 +93,21 @@ fn a_machine_is_replaced_under_load() {
     let load = Load::start(&parties);
     parties.kill(3);
     let replace = format!("replace 3 {}", parties.keygen(5));
-    parties.exits(3, &replace, "the new machine does not answer");
+    parties.exits(3, &replace, "the new machine is not responding");
     parties.serve(5, &[]);
-    wait_until("it follows", || parties.http(5, "/readyz").contains("no seat"));
-    parties.exits(0, &replace, "is file 2");
-    parties.exits(0, &replace, "is file 2");
+    wait_until("it follows", || parties.http(5, "/readyz").contains("not a voting member"));
+    parties.exits(0, &replace, "is now version 2");
+    parties.exits(0, &replace, "is now version 2");
     parties.wait_until_well();
     // The new machine is needed now.
     parties.kill(1);
     load.finish();
 
     parties.ok("write late 1 --receipt late --ledger old.json");
-    parties.exits(0, "verify late --ledger old.json", "names a newer file");
+    parties.exits(0, "verify late --ledger old.json", "refers to a newer ledger file");
     parties.exits(0, "verify early", "valid");
-    parties.exits(0, "update --ledger old.json", "is now file 2");
-    parties.exits(0, "audit --receipt early --receipt late", "is right");
+    parties.exits(0, "update --ledger old.json", "to version 2");
+    parties.exits(0, "audit --receipt early --receipt late", "are valid");
 }
 
 #[test]
@@ -122,10 +122,10 @@ fn with_two_of_four_down_weak_reads_work_and_the_rest_says_why_not() {
     assert_eq!(parties.ok("read a --level weak"), "1\n");
     parties.exits(0, "history a --level weak", "write\ta\t1");
     for line in ["read a --timeout 1500ms", "write a 2 --timeout 1500ms"] {
-        parties.exits(5, line, "2 of 4 machines answer, and this needs 3");
+        parties.exits(5, line, "2 of 4 machines responded, and this request needs 3");
     }
     parties.exits(5, "status", "reads with --level weak still work");
-    wait_until("it is not ready", || parties.http(3, "/readyz").contains("too few machines"));
+    wait_until("it is not ready", || parties.http(3, "/readyz").contains("too few others"));
     parties.signal(2, Signal::CONT);
     parties.ok("write a 3");
     assert!(stdout(&parties.run("history a")).lines().count() == 2);

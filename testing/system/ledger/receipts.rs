@@ -29,9 +29,9 @@ fn a_receipt_says_what_it_proves() {
     let path = parties.dir().join("written");
     fs::write(&path, fs::read_to_string(&path).unwrap().replace("block 1", "block 2")).unwrap();
     parties.exits(3, "verify written", "proves nothing");
-    parties.exits(0, "audit --receipt read", "checked all 4 blocks");
+    parties.exits(0, "audit --receipt read", "checked the whole ledger: 4 blocks");
     parties.ok("write a 3");
-    parties.exits(0, "audit", "checked 1 blocks since the last audit");
+    parties.exits(0, "audit", "checked 1 block since the last audit");
 
     let txn = ["read a", "write a 3", "read a", "--receipt", "both"];
     assert!(parties.command("txn").args(txn).output().unwrap().status.success());
@@ -45,7 +45,7 @@ fn a_receipt_says_what_it_proves() {
     parties.exits(0, "verify unmet", r#"did not hold: "a" = "2""#);
     parties.ok(&format!("allow {}", parties.ok("keygen reader.key").trim()));
     parties.exits(3, "write a 4 --identity reader.key --receipt refused", "may not change");
-    parties.exits(0, "verify refused", "it was refused, and changed nothing");
+    parties.exits(0, "verify refused", "the request was refused, and changed nothing");
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn the_audit_finds_a_ledger_that_goes_back_and_names_who_has_signed_both_sides()
     restart(&mut parties, &|data, old| copy_dir(old, data));
     parties.exits(3, "audit", "they were rolled back");
     (3..=4).for_each(|number| parties.kill(number));
-    parties.exits(5, "audit", "2 of 4 machines answer");
+    parties.exits(5, "audit", "2 of 4 machines responded");
     (3..=4).for_each(|number| parties.serve(number, &[]));
     parties.ok("write owner bob --receipt second");
     parties.ok("write other key");

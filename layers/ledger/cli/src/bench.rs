@@ -53,7 +53,7 @@ struct LatencyJson {
 
 pub(crate) async fn bench(plan: &Bench) -> Result<Code, Failure> {
     if plan.batch > plan.keys {
-        return Err(Failure::usage("--batch can be at most --keys"));
+        return Err(Failure::usage("--batch must not be larger than --keys"));
     }
     let _trace = logging::trace_only("client", &plan.request.tracing);
     let ledger = FoundLedger::require(&plan.request.ledger.which)?.connect()?;
@@ -131,7 +131,7 @@ fn report(plan: &Bench, tally: LedgerMeasurements) -> CommandOutput {
         "{per_second} {kind} per second; p50 {p50} µs, p99 {p99} µs, max {max} µs; {failed} failed"
     );
     if let Some(error) = &last_error {
-        text += &format!("\nthe last error: {error}");
+        text += &format!("\nlast error: {error}");
     }
     let answered = latency_us.len();
     let requests =

@@ -29,7 +29,8 @@ impl FoundLedger {
         };
         if local.is_some() && !path.exists() {
             return Err(Failure::usage(
-                "name the ledger's file with --ledger, or start one here with `quorate ledger up`",
+                "specify the ledger file with --ledger, or start a local ledger with `quorate \
+                 ledger up`",
             ));
         }
         let identity = args.identity.clone().or_else(|| Some(local.as_ref()?.join(LOCAL_IDENTITY)));

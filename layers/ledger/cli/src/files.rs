@@ -18,21 +18,23 @@ pub(crate) fn read_file(path: &Path) -> Result<LedgerFile, Failure> {
     let shown = path.display();
     let text = fs::read_to_string(path).map_err(|error| {
         Failure::usage(format!(
-            "cannot read {shown}: {error}; `quorate ledger init` makes a ledger's file"
+            "cannot read {shown}: {error}; create a ledger file with `quorate ledger init`"
         ))
     })?;
     LedgerFile::from_json(&text)
-        .map_err(|why| Failure::usage(format!("{shown} is not a ledger's file: {why}")))
+        .map_err(|why| Failure::usage(format!("{shown} is not a valid ledger file: {why}")))
 }
 
 pub(crate) fn read_identity(path: &Path) -> Result<SecretKey, Failure> {
     let wrong =
         |why: String| Failure::usage(format!("cannot use the key in {}: {why}", path.display()));
-    let unreadable =
-        |error: io::Error| wrong(format!("{error}; `quorate ledger keygen FILE` makes one"));
+    let unreadable = |error: io::Error| {
+        wrong(format!("{error}; create a key with `quorate ledger keygen FILE`"))
+    };
     let key = SecretKey::from_text(&fs::read_to_string(path).map_err(unreadable)?);
-    let key =
-        key.ok_or_else(|| wrong("it is not a secret key of `quorate ledger keygen`".to_owned()))?;
+    let key = key.ok_or_else(|| {
+        wrong("it is not a secret key created by `quorate ledger keygen`".to_owned())
+    })?;
     match fs::metadata(path).map_err(unreadable)?.permissions().mode() & 0o077 {
         0 => Ok(key),
         _ => Err(wrong("other users can read it; run `chmod 600` on it".to_owned())),
@@ -57,7 +59,7 @@ impl NewFile {
 
     fn with_mode(path: &Path, mode: u32) -> Result<Self, Failure> {
         let wrong = |why| {
-            Failure::usage(format!("cannot write {}: {why}; name another file", path.display()))
+            Failure::usage(format!("cannot write {}: {why}; choose another file", path.display()))
         };
         if path.metadata().is_ok_and(|found| !found.is_file()) {
             return Err(wrong(io::Error::other("it is not a regular file")));
@@ -94,7 +96,7 @@ pub(crate) fn new_receipt(path: &Path) -> Result<NewFile, Failure> {
         path.metadata().is_ok_and(|old| old.len() > 0) && start != RECEIPT_MARK.as_bytes();
     if is_other {
         return Err(Failure::usage(format!(
-            "{} exists, and is not a receipt; name another file",
+            "{} already exists and is not a receipt; choose another file",
             path.display()
         )));
     }

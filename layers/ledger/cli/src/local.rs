@@ -33,7 +33,8 @@ pub(crate) fn ledger_dir(args: LocalDir) -> Result<PathBuf, Failure> {
         return Ok(dir);
     }
     Err(Failure::usage(format!(
-        "{} has no ledger; start one with `quorate ledger up`, or name its directory with --data",
+        "{} contains no ledger; start one with `quorate ledger up`, or specify its directory with \
+         --data",
         dir.display()
     )))
 }
@@ -70,8 +71,9 @@ pub(crate) fn start_machine(
     // The machine's own error would suggest --listen, which cannot help here.
     if let Err(error) = TcpListener::bind(&member.address) {
         return Err(Failure::unavailable(format!(
-            "{seat} cannot listen at {}: {error}; the ledger's file fixes this address, so stop the program \
-             that uses it. If that is another local ledger, run `quorate ledger down` in its directory",
+            "{seat} cannot listen on {}: {error}; the ledger file requires this address, so stop \
+             the program that uses it. If that is another local ledger, run `quorate ledger down` \
+             in its directory",
             member.address
         )));
     }
@@ -103,7 +105,9 @@ pub(crate) async fn restart(dir: &Path, wanted: Option<Seat>) -> Result<Code, Fa
     let file = read_file(&dir.join(LEDGER_FILE))?;
     if let Some(seat) = wanted.filter(|seat| file.member(*seat).is_none()) {
         let count = file.machines();
-        return Err(Failure::usage(format!("there is no {seat}; the machines are 1 to {count}")));
+        return Err(Failure::usage(format!(
+            "{seat} does not exist; the machines are numbered 1 to {count}"
+        )));
     }
     // So that no other cluster takes their ports in between.
     let _port_lock = ports::lock().await;
@@ -123,10 +127,10 @@ pub(crate) async fn restart(dir: &Path, wanted: Option<Seat>) -> Result<Code, Fa
             control::kill_process(process).await?;
         }
         let pid = start_machine(&mut cluster, seat, member)?.pid;
-        print_message(&format!("{seat} started again (process {pid}) and is catching up"));
+        print_message(&format!("{seat} restarted (process {pid}) and is catching up"));
     }
     if !is_any_due {
-        print_message("all machines are running; to restart one, give its number");
+        print_message("all machines are running; to restart one, specify its number");
     }
     Ok(Code::Done)
 }

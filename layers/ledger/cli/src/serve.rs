@@ -25,7 +25,8 @@ pub(crate) fn serve(args: LedgerServe) -> Result<Code, Failure> {
     let member = file.seat_of(&server.key()).and_then(|seat| file.member(seat));
     if file.seat_ever_of(&server.key()).is_none() {
         print_message(
-            "this key is not in the ledger's file; it follows the ledger, and votes once a replacement names it",
+            "this machine's key is not in the ledger file; the machine follows the ledger, and \
+             starts voting once `quorate ledger replace` adds it",
         );
     }
     let address = address(args.listen.as_deref(), member)?;
@@ -42,11 +43,11 @@ pub(crate) fn serve(args: LedgerServe) -> Result<Code, Failure> {
         })?;
     }
     if let Some(lie) = args.lie {
-        tracing::warn!(%lie, "this machine lies on purpose");
+        tracing::warn!(%lie, "this machine simulates a Byzantine fault, because of --lie");
     }
     process.serve("ledger machine", port.bound, |stop| async move {
         server.run(port.into_listener()?, args.lie, stop).await.map_err(|why| {
-            Error::Unavailable(format!("cannot go on with {}: {why}", args.data.display()))
+            Error::Unavailable(format!("cannot continue with {}: {why}", args.data.display()))
         })
     })?;
     Ok(Code::Done)
@@ -62,55 +63,75 @@ fn address(given: Option<&str>, member: Option<&Member>) -> Result<String, Failu
         (Some(given), _) => Ok(with_port(given, port)),
         (None, Some(Member { address, .. })) if is_loopback(address) => Ok(address.clone()),
         _ => Err(Failure::usage(
-            "say where to listen, such as --listen 0.0.0.0; anybody who reaches the port can read all keys",
+            "specify where to listen, such as --listen 0.0.0.0; anybody who can reach the port \
+             can read all keys",
         )),
     }
 }
 
 fn gauges(Report { status, failed_rounds, replays }: &Report) -> Gauges {
     let waits = match status {
-        None => Some("it replays its blocks"),
+        None => Some("the machine is replaying its blocks"),
         Some(status) if status.has_seen_fork => Some("the ledger has forked"),
         Some(status) if status.round.is_none() => {
-            Some("it has no seat, or has lost blocks and is fetching them")
+            Some("the machine is not a voting member, or has lost blocks and is fetching them")
         }
-        Some(status) if status.is_behind => Some("it is catching up"),
+        Some(status) if status.is_behind => Some("the machine is catching up"),
         Some(status) if usize::from(status.hears) + 1 < status.file.strong_quorum() => {
-            Some("it hears too few machines to decide a block")
+            Some("the machine is connected to too few others to decide a block")
         }
-        Some(status) if status.is_stalled => Some("requests wait, and no block is decided"),
+        Some(status) if status.is_stalled => {
+            Some("requests are waiting, but no block is being decided")
+        }
         Some(_) => None,
     };
     let mut values = vec![
         (
             "ready",
-            "Whether it takes part in deciding blocks. If not, /readyz says why.",
+            "Whether this machine takes part in deciding blocks. If not, /readyz gives the reason.",
             u64::from(waits.is_none()),
         ),
-        ("failed_rounds_total", "Rounds that have ended without a block.", *failed_rounds),
-        ("replays_total", "How often it has found its own files false.", *replays),
+        ("failed_rounds_total", "Number of rounds that ended without a block.", *failed_rounds),
+        (
+            "replays_total",
+            "Number of times that this machine found its own files to be wrong.",
+            *replays,
+        ),
     ];
     if let Some(status) = status {
         values.extend([
-            ("height", "Its last block.", status.height.0),
-            ("requests_total", "The requests in all blocks.", status.head.size),
-            ("chain_bytes", "The size of those requests. It never shrinks.", status.chain_bytes),
-            ("revision", "The revision of its keys.", status.revision.0),
-            ("keys", "How many keys there are.", status.keys),
-            ("state_bytes", "The memory of the keys. The limit is 1 GiB.", status.state_bytes),
+            ("height", "Height of this machine's last block.", status.height.0),
+            ("requests_total", "Number of requests in all blocks.", status.head.size),
+            (
+                "chain_bytes",
+                "Total size of the requests in all blocks. It never shrinks.",
+                status.chain_bytes,
+            ),
+            ("revision", "Current revision of the keys.", status.revision.0),
+            ("keys", "Number of keys.", status.keys),
+            ("state_bytes", "Memory used by the keys. The limit is 1 GiB.", status.state_bytes),
             (
                 "round",
-                "Its round of the next block. It grows while none is decided.",
+                "Current consensus round for the next block. It increases while no block is \
+                 decided.",
                 status.round.unwrap_or(0).into(),
             ),
-            ("waiting_requests", "Requests that wait for a block.", status.waiting),
-            ("machines_heard", "The other machines that it hears.", status.hears.into()),
+            ("waiting_requests", "Number of requests waiting for a block.", status.waiting),
+            (
+                "machines_heard",
+                "Number of other machines that this machine is connected to.",
+                status.hears.into(),
+            ),
             (
                 "file_number",
-                "The number of the ledger's file: one more than its replacements.",
+                "Version of the ledger file: the number of replacements plus one.",
                 status.file.number().into(),
             ),
-            ("proven_liars", "The keys against which it has proof.", status.evidence.len() as u64),
+            (
+                "proven_liars",
+                "Number of machine keys with proof of misbehavior.",
+                status.evidence.len() as u64,
+            ),
         ]);
     }
     Gauges { prefix: "quorate_ledger", values, waits }

@@ -15,6 +15,7 @@ use quorate_ledger::format::Status;
 use quorate_ledger::{Ledger, LedgerFile};
 use quorate_local::cluster::{ASK_TIMEOUT, Cluster};
 use quorate_local::{control, ports};
+use quorate_protocol::units::counted;
 use rustix::process::Signal;
 use tokio::time::Instant;
 
@@ -32,8 +33,10 @@ const SERVE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) fn up(args: &LedgerUp) -> Result<Code, Failure> {
     logging::parse_filter(&args.log)?;
     if existing_nodes(&args.data) > 0 {
-        let why =
-            format!("{} has a cluster; name another directory with --data", args.data.display());
+        let why = format!(
+            "{} already contains a cluster; choose another directory with --data",
+            args.data.display()
+        );
         return Err(Failure::usage(why));
     }
     let flag = data_flag(&args.data);
@@ -54,19 +57,22 @@ pub(crate) fn up(args: &LedgerUp) -> Result<Code, Failure> {
         let started = tokio::select! {
             started = start(&mut cluster, args) => started,
             signal = signals.next() => {
-                Err(Failure::unavailable(format!("{} before the ledger served", signals::name(signal))))
+                Err(Failure::unavailable(format!("received {} before the ledger became available", signals::name(signal))))
             }
         };
         let outcome = match started {
             Ok(()) if args.detach => {
                 print_message(&format!(
-                    "it runs in the background; stop it with: quorate ledger down{flag}"
+                    "the ledger is running in the background; stop it with: quorate ledger \
+                     down{flag}"
                 ));
                 return Ok(Code::Done);
             }
             Ok(()) => {
                 lock.close_on_exec();
-                print_message("it runs until Ctrl-C; use it from another terminal");
+                print_message(
+                    "the ledger runs until you press Ctrl-C; use it from another terminal",
+                );
                 supervise(&mut cluster, &mut signals).await;
                 Ok(Code::Done)
             }
@@ -118,8 +124,8 @@ async fn start(cluster: &mut Cluster, args: &LedgerUp) -> Result<(), Failure> {
     }
     if cluster.runtime.lies.len() > file.liars_max() {
         print_message(&format!(
-            "warning: this ledger holds only against {} liar(s)",
-            file.liars_max()
+            "warning: this ledger tolerates only {}",
+            counted(file.liars_max(), "faulty machine")
         ));
     }
     let identity = cluster.dir.join(LOCAL_IDENTITY);
@@ -131,7 +137,7 @@ async fn start(cluster: &mut Cluster, args: &LedgerUp) -> Result<(), Failure> {
     while ledger.survey(ASK_TIMEOUT).await.statuses().filter(is_ready).count() < honest {
         if Instant::now() >= deadline {
             return Err(Failure::unavailable(format!(
-                "the machines do not answer; see the logs in {}",
+                "the machines are not responding; see the logs in {}",
                 cluster.dir.display()
             )));
         }
@@ -144,7 +150,7 @@ async fn start(cluster: &mut Cluster, args: &LedgerUp) -> Result<(), Failure> {
     let file = cluster.dir.join(LEDGER_FILE);
     let identity = identity.display();
     print_message(&format!(
-        "in other directories: export QUORATE_LEDGER={} QUORATE_IDENTITY={identity}",
+        "to use it from other directories: export QUORATE_LEDGER={} QUORATE_IDENTITY={identity}",
         file.display()
     ));
     Ok(())
@@ -157,12 +163,13 @@ fn open_file(cluster: &Cluster, args: &LedgerUp) -> Result<LedgerFile, Failure> 
     let count = existing.as_ref().map_or(wanted.unwrap_or(4), LedgerFile::machines);
     if wanted.is_some_and(|wanted| wanted != count) {
         return Err(Failure::usage(format!(
-            "the ledger here has {count} machines, and that never changes; name another directory with --data"
+            "this ledger has {count} machines, and that number cannot change; choose another \
+             directory with --data"
         )));
     }
     if let Some((seat, _)) = args.lie.iter().find(|(seat, _)| usize::from(seat.0) > count) {
         return Err(Failure::usage(format!(
-            "--lie names {seat}, and the machines are 1 to {count}"
+            "--lie specifies {seat}, but the machines are numbered 1 to {count}"
         )));
     }
     existing.map_or_else(|| local::found(&cluster.dir, count as u32), Ok)

@@ -65,17 +65,19 @@ pub enum CallResult {
 /// Why a call has failed. Only after `Unknown` and `Forgotten` may a change have been applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    #[error("this needs a writer's key; name its file with --identity")]
+    #[error("this request needs a writer's key; specify its file with --identity")]
     NoIdentity,
-    #[error("the key {0} is not a writer; the administrator can run `quorate ledger allow`")]
+    #[error(
+        "the key {0} is not a writer; the administrator can add it with `quorate ledger allow`"
+    )]
     NotWriter(PublicKey),
     #[error(
         "this key has used up its quota; the administrator can raise it with `quorate ledger allow --quota`"
     )]
     OverQuota,
-    #[error("a request to a ledger has at most {} MiB; split it", REQUEST_BYTES_MAX >> 20)]
+    #[error("a ledger request can have at most {} MiB; split it", REQUEST_BYTES_MAX >> 20)]
     TooLarge,
-    #[error("the machines find the request invalid")]
+    #[error("the machines rejected the request as invalid")]
     Invalid,
     /// Only for [`Task::Resend`]. Other calls sign a new request.
     #[error("the writer's permissions changed before the request was applied; sign a new one")]
@@ -84,7 +86,7 @@ pub enum CallError {
     Unavailable(String),
     #[error("{0}")]
     Unknown(String),
-    #[error("the request is in block {0}, but the machines no longer have its answer")]
+    #[error("the request is in block {0}, but the machines no longer have its result")]
     Forgotten(Height),
 }
 
@@ -426,24 +428,30 @@ impl Call {
         let is_ordered = matches!(self.stage, CallStage::Submit(_));
         let mut why = match answering {
             _ if is_ordered => format!(
-                "{answering} of {} machines have answered, and this needs {quorum} that agree; a block needs {}",
+                "{answering} of {} machines responded, and this request needs {quorum} matching \
+                 responses; deciding a block needs {} machines",
                 file.machines(),
                 file.strong_quorum()
             ),
             _ if answering < quorum => {
                 format!(
-                    "{answering} of {} machines answer, and this needs {quorum}",
+                    "{answering} of {} machines responded, and this request needs {quorum}",
                     file.machines()
                 )
             }
-            _ => format!("no {quorum} of the {} machines gave the same answer", file.machines()),
+            _ => format!(
+                "fewer than {quorum} of the {} machines returned the same response",
+                file.machines()
+            ),
         };
         for (seat, failure) in self.tally.failures() {
             why += &format!("\n{seat}: {failure}");
         }
         if self.is_read() && self.cannot_order && answering >= quorum && quorum > file.weak_quorum()
         {
-            why += "\nwhile others write, a strong read may have to be ordered; that takes a writer's key with quota";
+            why += "\n\
+                 during concurrent writes, a strong read may have to be ordered in a block, which \
+                 needs a writer's key with remaining quota";
         } else if !matches!(self.task, Task::Writers)
             && quorum > file.weak_quorum()
             && answering >= file.weak_quorum()

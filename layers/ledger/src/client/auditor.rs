@@ -108,7 +108,8 @@ impl Ledger {
         let why = match answering {
             _ if report.is_broken() => return Ok(report),
             _ if answering < file.strong_quorum() => format!(
-                "{answering} of {} machines answer, and an audit needs {}; see `quorate ledger status`",
+                "{answering} of {} machines responded, and an audit needs {}; see `quorate ledger \
+                 status`",
                 file.machines(),
                 file.strong_quorum()
             ),

@@ -22,12 +22,12 @@ pub enum Error {
     Unreadable(CommandError),
     /// The request may have been applied, or may be applied later. To find out, pass it to
     /// [`Ledger::resend`](super::Ledger::resend). Calling the original method again would sign a second request.
-    #[error("outcome unknown, it may or may not have been applied: {why}")]
+    #[error("outcome unknown, the request may or may not have been applied: {why}")]
     Unknown { request: Request, why: String },
 }
 
 pub(super) const MISMATCH: &str =
-    "the answer does not fit the request; do all machines run this release?";
+    "the response does not match the request; check that all machines run this release";
 
 impl Error {
     /// `request` is the signed request that was in flight when the call ended.

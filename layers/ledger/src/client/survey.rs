@@ -69,10 +69,10 @@ impl LedgerSurvey {
         let vouched: Vec<_> = claims.iter().filter(is_vouched_for).map(|it| it.head).collect();
         for machine in self.machines.iter_mut().filter(|it| it.status.is_ok()) {
             machine.differs = match claims.iter().find(|claim| claim.key == machine.member.key) {
-                None => Some("its signature is false"),
+                None => Some("its signature is invalid"),
                 Some(Claim { head, .. }) => {
                     let is_other = vouched.iter().any(|it| it.size == head.size && it != head);
-                    is_other.then_some("it signs another history")
+                    is_other.then_some("it signs a different history")
                 }
             };
         }
@@ -96,7 +96,7 @@ impl Ledger {
         let ask = async |(seat, member): (Seat, &Member)| {
             let status = match self.shared.links.call(member, Ask::Status, timeout).await {
                 Ok(Reply::Status(status)) => Ok(*status),
-                Ok(_) => Err("it answers, but not with its status".to_owned()),
+                Ok(_) => Err("it responds, but does not return its status".to_owned()),
                 Err(why) => Err(why),
             };
             SurveyedMachine { seat, member: member.clone(), status, differs: None }
@@ -142,7 +142,7 @@ impl Ledger {
             // One whose history no longer reaches so far back answers at its newest revision.
             let is_newer = matches!(answer, Some(Found::Read(revision, _)) if *revision > at);
             if answer.as_ref().is_some_and(|it| it != agreed) && !is_newer {
-                machine.differs.get_or_insert("it answers a read differently");
+                machine.differs.get_or_insert("it returns a different result for a read");
             }
         }
     }

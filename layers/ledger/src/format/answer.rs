@@ -26,27 +26,31 @@ pub enum Outcome {
 pub enum Failure {
     #[error(transparent)]
     Store(CommandError),
-    #[error("the request is malformed, or names an empty key or a system key")]
+    #[error("the request is malformed, or contains an empty key or a system key")]
     Malformed,
-    #[error("a ledger has no leases and no cursors: it trusts no machine's clock")]
+    #[error("a ledger does not support leases or cursors, because it trusts no machine's clock")]
     NeedsClock,
-    #[error("this key may not change {0}; the administrator can run `quorate ledger allow`")]
+    #[error(
+        "this writer may not change {0}; the administrator can grant the permission with `quorate \
+         ledger allow`"
+    )]
     Denied(Range),
-    #[error("only the administrator's key may do that; name it with --identity")]
+    #[error("this request requires the administrator's key; specify it with --identity")]
     NotAdministrator,
-    #[error("the ledger's keys and values have reached their limit; delete some")]
+    #[error("the ledger's keys and values have reached their size limit; delete some keys")]
     Full,
     /// The writer's earlier requests have used up its share of this block.
-    #[error("this key has asked for too much at once; try again")]
+    #[error("this writer has used up its share of the block; try again")]
     Busy,
-    #[error("that key is not a writer; `quorate ledger writers` shows all")]
+    #[error("that key is not a writer; `quorate ledger writers` lists the writers")]
     NoWriter,
     #[error(
-        "a ledger has at most {WRITERS_MAX} writers, each with a name of its own and at most {PREFIXES_MAX} prefixes \
-         of 256 bytes; the administrator's key and the name root are taken"
+        "a ledger can have at most {WRITERS_MAX} writers, each with a unique name and at most \
+         {PREFIXES_MAX} prefixes of up to 256 bytes; the administrator's key and the name root \
+         are reserved"
     )]
     BadWriter,
-    #[error("the replacement does not fit the ledger's newest file; run `quorate ledger update`")]
+    #[error("the replacement is not based on the newest ledger file; run `quorate ledger update`")]
     BadReplacement,
 }
 

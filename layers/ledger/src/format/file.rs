@@ -62,25 +62,26 @@ pub struct LedgerFile {
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FileError {
-    #[error("it has format {0}, and this program knows only {FORMAT}; use a newer release")]
+    #[error(
+        "the file has format {0}, but this program supports only format {FORMAT}; use a newer \
+         release"
+    )]
     Format(u32),
-    #[error("a ledger has 4, 7, 10, 13 or 16 machines, not {0}")]
+    #[error("a ledger must have 4, 7, 10, 13 or 16 machines, not {0}")]
     Count(usize),
     #[error(
         "a name or an address is empty, has control characters, or is longer than {TEXT_BYTES_MAX} bytes"
     )]
     Text,
-    #[error(
-        "the key {0:.16} is used twice, or was retired; each machine needs a new key of its own"
-    )]
+    #[error("the key {0:.16} is used twice, or was retired; each machine needs its own new key")]
     KeyTwice(PublicKey),
     #[error("two machines have the address {0}")]
     AddressTwice(String),
-    #[error("there is no machine {0}")]
+    #[error("machine {0} does not exist")]
     NoSeat(Seat),
-    #[error("the ledger has had {REPLACEMENTS_MAX} replacements, which is the limit")]
+    #[error("the ledger has reached the limit of {REPLACEMENTS_MAX} replacements")]
     TooMany,
-    #[error("the administrator has not signed it as it is; get an unchanged copy")]
+    #[error("the administrator's signature does not match the file; get an unmodified copy")]
     Signature,
     #[error("{0}")]
     Malformed(String),

@@ -44,6 +44,6 @@ impl FromStr for Seat {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let number = text.strip_prefix('n').unwrap_or(text).parse().ok().filter(|it| *it > 0);
-        number.map(Self).ok_or_else(|| "write the number of a machine, such as 2 or n2".to_owned())
+        number.map(Self).ok_or_else(|| "use the number of a machine, such as 2 or n2".to_owned())
     }
 }

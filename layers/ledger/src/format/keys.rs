@@ -105,7 +105,8 @@ impl FromStr for PublicKey {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = "a public key has 64 hexadecimal digits, as `quorate ledger keygen` prints it";
+        let wrong =
+            "a public key must have 64 hexadecimal digits, as printed by `quorate ledger keygen`";
         from_hex(text).map(Self).ok_or_else(|| wrong.to_owned())
     }
 }

@@ -38,21 +38,22 @@ pub struct Receipt {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadReceipt {
-    #[error("it is not a receipt that this release can read, or it was changed")]
+    #[error("the file is not a receipt that this release can read, or it was modified")]
     Malformed,
     #[error(
-        "its line ends were changed; it needs a single LF after each line, so send it as a file"
+        "the receipt's line endings were changed; each line must end with a single LF, so \
+         transfer the receipt as a file"
     )]
     LineEnds,
     #[error("the writer has not signed this request")]
     Request,
-    #[error("the request and its answer are not in the signed history")]
+    #[error("the request and its result are not in the signed history")]
     NotIncluded,
-    #[error("the signature of {0} is false")]
+    #[error("the signature of {0} is invalid")]
     Signature(Seat),
-    #[error("too few machines have signed it to include an honest one")]
+    #[error("too few machines signed the receipt to guarantee that one of them is honest")]
     TooFew,
-    #[error("it is from another ledger")]
+    #[error("the receipt belongs to another ledger")]
     OtherLedger,
 }
 

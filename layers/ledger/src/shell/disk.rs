@@ -50,7 +50,8 @@ pub enum DiskError {
     #[error(transparent)]
     Dir(#[from] DirError),
     #[error(
-        "{0} has no key; make one in an empty directory with `quorate ledger keygen --data DIR`"
+        "{0} contains no key; create one in an empty directory with `quorate ledger keygen --data \
+         DIR`"
     )]
     NoKey(PathBuf),
     #[error(
@@ -58,12 +59,13 @@ pub enum DiskError {
     )]
     BadKey(PathBuf),
     #[error(
-        "{0} belongs to another ledger; give its file with --ledger, or use a new directory and key"
+        "{0} belongs to another ledger; specify that ledger's file with --ledger, or use a new \
+         directory and key"
     )]
     OtherLedger(PathBuf),
     #[error(
-        "{0} is missing or not its own, so this key might vote twice; give the machine a new directory and key, and run \
-         `quorate ledger replace`"
+        "{0} is missing or belongs to another machine, so this key might vote twice; give the \
+         machine a new directory and key, and run `quorate ledger replace`"
     )]
     VotesLost(PathBuf),
 }
@@ -188,7 +190,8 @@ impl Disk {
         if at < self.blocks.end() {
             // A power cut can leave this too. But it may be the only copy of later blocks, so it is not dropped.
             let aside = self.dir.join(format!("{BLOCKS}-from-{}.damaged", self.height.next()));
-            warn!(file = %aside.display(), "a block is incomplete or false; it and all after it are fetched again");
+            warn!(file = %aside.display(), "a stored block is incomplete or invalid; fetching it \
+                and all later blocks again");
             self.blocks.copy_tail(at, &aside)?;
             self.blocks.truncate(at)?;
         }
@@ -196,7 +199,8 @@ impl Disk {
         let log: Vec<(Height, _)> = records::read_all(&mut self.votes, self.votes_start)?;
         if self.votes.end() < length {
             warn!(
-                "the end of its votes is incomplete or damaged; after a crash that is harmless, otherwise replace this machine"
+                "the end of the vote file is incomplete or damaged; this is harmless after a \
+                 crash, but otherwise replace this machine"
             );
         }
         self.voted = log.iter().map(|(height, _)| *height).max().unwrap_or_default();
@@ -220,7 +224,7 @@ impl Disk {
         };
         let found = read();
         if found.is_none() {
-            warn!("the checkpoint is damaged, or does not fit the blocks; replaying all of them");
+            warn!("the checkpoint is damaged, or does not match the blocks; replaying all blocks");
         }
         found
     }

@@ -88,7 +88,7 @@ impl Runner {
         loop {
             let recovered = self.disk.recover(&self.config.file)?;
             let mut machine = Machine::new(self.now(), self.config.clone(), recovered);
-            info!(height = %machine.state().tip().height, "has replayed its blocks");
+            info!(height = %machine.state().tip().height, "finished replaying the blocks");
             let end = self.serve(&mut machine)?;
             if end == LoopExit::Stopped {
                 self.disk.finish_checkpoint();
@@ -97,11 +97,12 @@ impl Runner {
             let height = machine.state().tip().height;
             if end == LoopExit::Diverged && diverged_at.replace(height) == Some(height) {
                 return Err(io::Error::other(format!(
-                    "even after a replay, its answers up to block {height} are not those that the other machines \
-                     vouch for; run the same release as they do, and `quorate ledger audit`"
+                    "even after a replay, this machine's results up to block {height} differ from \
+                     those that the other machines signed; run the same release as they do, and \
+                     run `quorate ledger audit`"
                 )));
             }
-            warn!(%height, "its own files are false; replaying all blocks");
+            warn!(%height, "this machine's files are wrong; replaying all blocks");
             self.calls.clear();
             self.update_report(|report| {
                 report.status = None;
@@ -160,7 +161,9 @@ impl Runner {
     fn publish_status(&self, status: Status) {
         self.update_report(|report| {
             if status.has_seen_fork && !report.status.as_ref().is_some_and(|it| it.has_seen_fork) {
-                error!(height = %status.height, "the ledger has forked, and other machines go on with the other side; keep this directory, and run `quorate ledger audit`");
+                error!(height = %status.height, "the ledger has forked, and other machines are \
+                    continuing on the other branch; keep this directory, and run `quorate ledger \
+                    audit`");
             }
             report.status = Some(status);
         });
@@ -170,11 +173,13 @@ impl Runner {
         let key = self.config.key.public();
         let number = file.number();
         match (file.seat_of(&key), file.seat_ever_of(&key)) {
-            (Some(seat), _) => info!(file = number, %seat, "has a seat"),
+            (Some(seat), _) => {
+                info!(file = number, %seat, "this machine is a voting member of the ledger")
+            }
             (None, Some(_)) => {
                 warn!(file = number, "this machine was replaced; stop it, and destroy its key");
             }
-            (None, None) => info!(file = number, "follows the ledger without a seat"),
+            (None, None) => info!(file = number, "this machine follows the ledger without voting"),
         }
     }
 

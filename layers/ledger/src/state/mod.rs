@@ -137,17 +137,18 @@ pub enum Eligibility {
 pub enum BlockError {
     #[error("it does not have the signatures of enough machines")]
     Uncertified,
-    #[error("it does not follow the block before it")]
+    #[error("it does not link to the previous block")]
     OtherChain,
-    #[error("the answers that it vouches for are not those of the blocks before it")]
+    #[error("its root hash does not match the results of the previous blocks")]
     OtherRoot,
     #[error("it is empty or too large")]
     Size,
     #[error(
-        "it has a request that was applied before, has expired, or is beyond its writer's rights"
+        "it contains a request that was already applied, has expired, or exceeds its writer's \
+         permissions"
     )]
     Request,
-    #[error("it has a request that its writer has not signed")]
+    #[error("it contains a request that its writer has not signed")]
     Forged,
 }
 

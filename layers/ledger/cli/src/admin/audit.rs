@@ -8,6 +8,7 @@ use quorate_ledger::audit::Audit;
 use quorate_ledger::client::{AuditReport, Finding};
 use quorate_ledger::format::{Hash, Height};
 use quorate_ledger::{LedgerFile, PublicKey};
+use quorate_protocol::units::counted;
 use serde::Serialize;
 
 use super::verify;
@@ -35,7 +36,7 @@ pub(super) async fn audit(args: &LedgerAudit) -> Result<CommandOutput, Failure> 
     let earlier = read_state(&path, &found.file)?;
     let next = NewFile::public(&path);
     let next = next.map_err(|it| {
-        it.hint("--audit-state says where the audit remembers how far it has come")
+        it.hint("use --audit-state to choose the file in which the audit saves its progress")
     })?;
     let receipts =
         args.receipt.iter().map(|it| Ok(verify::read(it, &found.file).map_err(Failure::usage)?.0));
@@ -56,32 +57,37 @@ pub(super) async fn audit(args: &LedgerAudit) -> Result<CommandOutput, Failure> 
     let file = ledger.file();
     let height = state.tip().height;
     let requests = state.head().size;
+    let totals = format!("{} with {}", counted(height.0, "block"), counted(requests, "request"));
     let mut lines = vec![match from.0 {
-        0 => format!("checked all {height} blocks, with {requests} requests"),
+        0 => format!("checked the whole ledger: {totals}"),
         _ => format!(
-            "checked {} blocks since the last audit; there are {height}, with {requests} requests",
-            height.0 - from.0
+            "checked {} since the last audit; the ledger has {totals}",
+            counted(height.0 - from.0, "block")
         ),
     }];
     let found: Vec<_> = findings.iter().map(|finding| describe(finding, &file)).collect();
     lines.extend(found.iter().cloned());
     if !findings.iter().any(|it| matches!(it, Finding::LacksReceipt(_))) {
         lines.extend(
-            args.receipt.iter().map(|it| format!("the ledger has what {} says", it.display())),
+            args.receipt
+                .iter()
+                .map(|it| format!("the ledger matches the receipt {}", it.display())),
         );
     }
     let (code, verdict, words) = match (is_broken, findings.is_empty()) {
         (true, _) => (
             Code::Refused,
             "broken",
-            "the ledger is broken; keep the audit's state and all receipts, as they are the proof",
+            "the ledger's integrity is broken; keep the audit's state file and all receipts, \
+             because they are the evidence",
         ),
         (false, false) => (
             Code::Degraded,
             "held",
-            "the ledger has held; replace any present machine that is named here with `quorate ledger replace`",
+            "the ledger is intact; if a machine listed here is still a member, replace it with \
+             `quorate ledger replace`",
         ),
-        (false, true) => (Code::Done, "sound", "every signature, answer and root is right"),
+        (false, true) => (Code::Done, "sound", "all signatures, results and root hashes are valid"),
     };
     lines.push(words.to_owned());
     let liars = findings.iter().filter_map(|finding| match finding {
@@ -105,7 +111,8 @@ pub(super) async fn audit(args: &LedgerAudit) -> Result<CommandOutput, Failure> 
 fn read_state(path: &Path, file: &LedgerFile) -> Result<Option<Audit>, Failure> {
     let wrong = |why: &str| {
         Failure::usage(format!(
-            "cannot use {}: {why}; remove it to start over, or name another with --audit-state",
+            "cannot use {}: {why}; delete it to start over, or choose another file with \
+             --audit-state",
             path.display()
         ))
     };
@@ -117,11 +124,11 @@ fn read_state(path: &Path, file: &LedgerFile) -> Result<Option<Audit>, Failure> 
         bytes.split_first_chunk().filter(|(hash, state)| Hash(**hash) == Hash::of(&[state]));
     let audit = whole
         .and_then(|(_, state)| Audit::load(state))
-        .ok_or_else(|| wrong("it is damaged, or not of an audit"))?;
+        .ok_or_else(|| wrong("it is damaged, or is not an audit state file"))?;
     if audit.state().file().id() == file.id() {
         Ok(Some(audit))
     } else {
-        Err(wrong("it is of another ledger"))
+        Err(wrong("it belongs to another ledger"))
     }
 }
 
@@ -133,23 +140,23 @@ fn describe(finding: &Finding, file: &LedgerFile) -> String {
     };
     match finding {
         Finding::FalseBlock(seat, height) => {
-            format!("{seat} has sent a block {height} that was never decided")
+            format!("{seat} sent a block {height} that was never decided")
         }
         Finding::OtherHistory(key) => {
-            format!("{} has signed a history that these blocks contradict", name(key))
+            format!("{} signed a history that contradicts these blocks", name(key))
         }
         Finding::BothHistories(key) => format!(
-            "proof against {}: it has signed two histories that contradict each other",
+            "proof against {}: it signed two histories that contradict each other",
             name(key)
         ),
         Finding::Evidence(evidence) => {
             format!("proof against {}: it has {evidence}", name(&evidence.key))
         }
         Finding::LacksReceipt(height) => {
-            format!("these blocks do not have what the receipt for block {height} says")
+            format!("these blocks contradict the receipt for block {height}")
         }
         Finding::BrokenBlock(height, validation_error) => {
-            format!("a block {height} was decided, but {validation_error}")
+            format!("block {height} was decided, but {validation_error}")
         }
         Finding::Fork => format!(
             "the ledger has forked: more than {} of its machines have signed two histories",
@@ -157,7 +164,8 @@ fn describe(finding: &Finding, file: &LedgerFile) -> String {
         ),
         Finding::RolledBack(height) => {
             format!(
-                "most machines lack block {height}, which an earlier audit or a receipt has; they were rolled back"
+                "most machines are missing block {height}, which an earlier audit or a receipt \
+                 has seen; they were rolled back"
             )
         }
     }

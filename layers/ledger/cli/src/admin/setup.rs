@@ -6,6 +6,7 @@ use quorate_cli_common::local::LEDGER_FILE;
 use quorate_ledger::format::{Action, Member, Seat};
 use quorate_ledger::shell::make_key;
 use quorate_ledger::{Ledger, LedgerFile, PublicKey, SecretKey};
+use quorate_protocol::units::counted;
 use serde::Serialize;
 
 use super::{SURVEY_TIMEOUT, administer};
@@ -46,12 +47,13 @@ pub(super) fn init(
     let path = options.which.ledger.as_deref().unwrap_or(Path::new(LEDGER_FILE));
     let identity = options.which.identity.as_deref().ok_or_else(|| {
         Failure::usage(
-            "name the administrator's key with --identity; `quorate ledger keygen FILE` makes one",
+            "specify the administrator's key with --identity; create one with `quorate ledger \
+             keygen FILE`",
         )
     })?;
     if path.exists() {
         return Err(Failure::usage(format!(
-            "{} exists; name another file with --ledger",
+            "{} already exists; choose another file with --ledger",
             path.display()
         )));
     }
@@ -59,10 +61,10 @@ pub(super) fn init(
         .map_err(Failure::usage)?;
     NewFile::public(path)?.save(file.to_json())?;
     let note = format!(
-        "wrote {}: {} machines, of which {} may lie",
+        "wrote {}: {} machines, tolerates {}",
         path.display(),
         file.machines(),
-        file.liars_max()
+        counted(file.liars_max(), "faulty machine")
     );
     Ok(describe(&note, &file))
 }
@@ -80,7 +82,9 @@ fn describe(note: &str, file: &LedgerFile) -> CommandOutput {
         FileJson { id: file.id().to_string(), file: file.number(), fingerprint: &fingerprint };
     CommandOutput::done(
         format!(
-            "{note}\nits fingerprint is {fingerprint}; each party should compare that with its copy's"
+            "{note}\n\
+             the file's fingerprint is {fingerprint}; each party should check that its copy has \
+             the same fingerprint"
         ),
         json,
     )
@@ -92,7 +96,8 @@ pub(super) async fn update(options: &LedgerOptions) -> Result<CommandOutput, Fai
     let shown = found.path.display();
     if ledger.survey(SURVEY_TIMEOUT.min(options.timeout)).await.vouched().is_none() {
         let why = format!(
-            "too few machines of {shown} answer; if they were replaced, get a newer file from the administrator"
+            "too few of the machines in {shown} respond; if they were replaced, get a newer \
+             ledger file from the administrator"
         );
         return Err(Failure::unavailable(why));
     }
@@ -101,7 +106,7 @@ pub(super) async fn update(options: &LedgerOptions) -> Result<CommandOutput, Fai
         return Ok(describe(&format!("{shown} is up to date"), &file));
     }
     NewFile::public(&found.path)?.save(file.to_json())?;
-    Ok(describe(&format!("{shown} is now file {}", file.number()), &file))
+    Ok(describe(&format!("updated {shown} to version {}", file.number()), &file))
 }
 
 pub(super) async fn replace(
@@ -124,16 +129,17 @@ pub(super) async fn replace(
         file = file.with(replacement.clone()).map_err(Failure::usage)?;
         if !force {
             let height = survey.vouched().map_or(0, |(height, _)| height.0);
-            check_ready(&file, seat, height)
-                .await
-                .map_err(|it| it.hint("nothing was changed; --force does it anyway"))?;
+            check_ready(&file, seat, height).await.map_err(|it| {
+                it.hint("nothing was changed; use --force to replace the machine anyway")
+            })?;
         }
         let replaced = administer(&ledger, Action::Replace(replacement), options).await;
         replaced.map_err(|it| it.hint("it is safe to repeat this command"))?;
     }
     new_file.save(file.to_json())?;
     let note = format!(
-        "{seat} is now at {}, and {} is file {}\nothers get it with `quorate ledger update`",
+        "{seat} is now at {}, and {} is now version {}\n\
+         other parties can get the new file with `quorate ledger update`",
         member.address,
         found.path.display(),
         file.number()
@@ -147,11 +153,12 @@ async fn check_ready(next: &LedgerFile, seat: Seat, height: u64) -> Result<(), F
     match &survey.machines[usize::from(seat.0) - 1].status {
         Ok(status) if status.height.0.saturating_add(LAG_BLOCKS_MAX) >= height => Ok(()),
         Ok(status) => Err(Failure::refused(format!(
-            "the new machine is at block {} of {height}; wait for it",
+            "the new machine is at block {} of {height}; wait until it has caught up",
             status.height
         ))),
         Err(why) => Err(Failure::refused(format!(
-            "the new machine does not answer: {why}\nstart it first, with `quorate ledger serve` and the present file"
+            "the new machine is not responding: {why}\n\
+             start it first, with `quorate ledger serve` and the current ledger file"
         ))),
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use quorate_ledger::client::{LedgerSurvey, SurveyedMachine};
 use quorate_ledger::format::{Evidence, Height, Status};
 use quorate_ledger::{Ledger, PublicKey};
+use quorate_protocol::units::counted;
 use serde::Serialize;
 
 use quorate_cli_common::args::Format;
@@ -47,33 +48,37 @@ async fn show(ledger: &Ledger, timeout: Duration, format: Format) -> Result<(), 
         let all = file.machines();
         let quorum = file.strong_quorum();
         let few = match (answering < quorum, is_stalled) {
-            (true, _) => format!("{answering} answer"),
-            (false, true) => "requests wait in vain; one that answers may not be voting".to_owned(),
-            (false, false) => "too few hear each other or have caught up".to_owned(),
+            (true, _) => format!("only {answering} responded"),
+            (false, true) => {
+                "requests are not being decided; a machine that responds may not be voting"
+                    .to_owned()
+            }
+            (false, false) => "too few are connected to each other or have caught up".to_owned(),
         };
         return Err(Failure::unavailable(format!(
-            "a block needs {quorum} of the {all} machines, and {few}{weak}"
+            "deciding a block needs {quorum} of the {all} machines, but {few}{weak}"
         )));
     }
     if count(&["forked"]) > 0 {
         return Err(Failure::new(
             Code::Degraded,
-            "a machine says that the ledger has forked; run `quorate ledger audit`",
+            "a machine reports that the ledger has forked; run `quorate ledger audit`",
         ));
     }
     match (lying, faulty >= file.liars_max()) {
         (0, false) => Ok(()),
         (0, true) => Err(Failure::new(
             Code::Degraded,
-            "the ledger serves, but no other machine may fail or lie",
+            "the ledger is available, but tolerates no further faulty machine",
         )),
         _ if lying > file.liars_max() => Err(Failure::new(
             Code::Degraded,
-            "more machines lie than the ledger holds against; run `quorate ledger audit`",
+            "more machines are faulty than the ledger tolerates; run `quorate ledger audit`",
         )),
         _ => Err(Failure::new(
             Code::Degraded,
-            "the ledger outvotes what lies or differs; run `quorate ledger audit`, then `quorate ledger replace`",
+            "the ledger is outvoting a machine that lies or differs; run `quorate ledger audit`, \
+             then `quorate ledger replace`",
         )),
     }
 }
@@ -89,10 +94,11 @@ fn state(
         (_, Some(how), _) => ("differs", how.to_owned()),
         (.., Err(why)) => ("down", why.clone()),
         (.., Ok(status)) if status.has_seen_fork => {
-            ("forked", "it says that the others have another history".to_owned())
+            ("forked", "it reports that the other machines have a different history".to_owned())
         }
         (.., Ok(status)) if status.hears == 0 && status.file.number() < survey.file.number() => {
-            let why = "if it does not catch up, restart it with the present file: it may not know where the others are";
+            let why = "if it does not catch up, restart it with the current ledger file: it may \
+                have outdated addresses of the other machines";
             ("behind", why.to_owned())
         }
         (.., Ok(status))
@@ -103,7 +109,7 @@ fn state(
             ("behind", "it is catching up".to_owned())
         }
         (.., Ok(status)) if usize::from(status.hears) + 1 < survey.file.strong_quorum() => {
-            ("isolated", format!("it hears only {} of the other machines", status.hears))
+            ("isolated", format!("it is connected to only {} of the other machines", status.hears))
         }
         _ => ("ok", String::new()),
     }
@@ -115,22 +121,22 @@ fn to_text(survey: &LedgerSurvey, states: &[(&str, String)], given: u32) -> Stri
     let fingerprint = file.fingerprint();
     let all = file.machines();
     let mut text = format!(
-        "ledger '{name}', file {} ({fingerprint}): {all} machines, of which {} may lie\n",
+        "ledger '{name}', file version {} ({fingerprint}): {all} machines, tolerates {}\n",
         file.number(),
-        file.liars_max()
+        counted(file.liars_max(), "faulty machine")
     );
     if let Some((height, revision)) = survey.vouched() {
         // A figure that `f + 1` machines reach is at most that of an honest one.
         let vouched = |figure: fn(&Status) -> u64| survey.vouched_by(figure).unwrap_or(0);
-        let keys = vouched(|it| it.keys);
+        let keys = counted(vouched(|it| it.keys), "key");
         let state = size(vouched(|it| it.state_bytes));
         let chain = size(vouched(|it| it.chain_bytes));
         text += &format!(
-            "block {height}, revision {revision}; {keys} keys take {state}, and all requests {chain}\n"
+            "block {height}, revision {revision}; {keys} in {state} of memory, {chain} of requests\n"
         );
     }
     if given < file.number() {
-        text += &format!("your file is number {given}; run `quorate ledger update`\n");
+        text += &format!("your ledger file is version {given}; run `quorate ledger update`\n");
     }
     let mut rows = vec![["MACHINE", "ADDRESS", "KEY", "BLOCK", "STATE"].map(str::to_owned)];
     for (SurveyedMachine { seat, member, status, .. }, (word, detail)) in

@@ -9,6 +9,7 @@ use quorate_client::router::command::{
 };
 use quorate_ledger::format::{Action, Outcome, Seat};
 use quorate_ledger::{LedgerFile, PublicKey, Receipt};
+use quorate_protocol::units::counted;
 use serde::Serialize;
 use serde_json::Value as Json;
 
@@ -48,7 +49,12 @@ struct ReceiptJson {
 pub(super) fn verify(path: &Path, options: &LedgerOptions) -> Result<CommandOutput, Failure> {
     let found = FoundLedger::require(&options.which);
     let file = found
-        .map_err(|it| it.hint("a receipt alone proves nothing: anybody can make a ledger"))?
+        .map_err(|it| {
+            it.hint(
+                "a receipt proves nothing without the ledger file, because anybody \
+            can create a ledger",
+            )
+        })?
         .file;
     let (receipt, signers) = read(path, &file)?;
     let is_strong = signers.len() >= file.strong_quorum();
@@ -65,8 +71,9 @@ pub(super) fn verify(path: &Path, options: &LedgerOptions) -> Result<CommandOutp
     let liars = file.liars_max();
     let stands_alone = receipt.stands_alone(&file);
     let mut text = format!(
-        "{}: signed by {} of the {} machines of the ledger '{}', file {} ({})\n\
-         block {} has a request of the key {writer}{role}:\n{}",
+        "{}: signed by {} of the {} machines of the ledger '{}', file version {} ({})\n\
+         block {} contains a request signed by the key {writer}{role}:\n\
+         {}",
         if stands_alone { "valid" } else { "doubtful" },
         names(&signers).join(", "),
         file.machines(),
@@ -78,22 +85,32 @@ pub(super) fn verify(path: &Path, options: &LedgerOptions) -> Result<CommandOutp
     );
     if !retired.is_empty() {
         text += &format!(
-            "Of those, {} signed with a key that has been retired since.\n",
+            "Of those, {} signed with a key that has since been retired.\n",
             retired.join(", ")
         );
     }
     text += &match is_strong {
-        _ if !stands_alone => "If retired keys have leaked, this may be forged. `quorate ledger audit --receipt` finds out.".to_owned(),
+        _ if !stands_alone => {
+            "If retired keys have leaked, this receipt may be forged. Check it with `quorate \
+             ledger audit --receipt`."
+                .to_owned()
+        }
         true => format!(
-            "This holds for good unless more than {liars} of the machines lied. Even then, a second strong receipt that contradicts it names the liars."
+            "This result is final unless more than {liars} of the machines lied. Even then, a \
+             second strong receipt that contradicts this one identifies the machines that lied."
         ),
         false => format!(
-            "This is a weak receipt. It holds for good unless more than {liars} of the machines lied."
+            "This is a weak receipt. The result is final unless more than {liars} of the machines \
+             lied."
         ),
     };
-    text += "\nIt says nothing of the time, or of later changes.";
+    text += "\n\
+         The receipt does not prove when the request was made, or that the keys have not changed \
+         since.";
     if !file.extends(&receipt.file) {
-        text += "\nIt names a newer file than yours, so only the machines in both count; run `quorate ledger update`.";
+        text += "\n\
+             The receipt refers to a newer ledger file than yours, so only the machines in both \
+             files count; run `quorate ledger update`.";
     }
     let json = ReceiptJson {
         valid: stands_alone,
@@ -157,7 +174,7 @@ impl Facts {
             (_, Outcome::Failed(why)) => {
                 self.add(
                     &format!(
-                        "it was refused, and changed nothing: {}",
+                        "the request was refused, and changed nothing: {}",
                         why.to_string().escape_debug()
                     ),
                     Fact::Failed { why: why.to_string() },
@@ -170,14 +187,17 @@ impl Facts {
             }
             (Action::Txn(_), Outcome::Done) => {}
             (Action::Allow(key, _), _) => {
-                self.add(&format!("it set the rights of {key}"), Fact::Allowed { writer: key });
+                self.add(
+                    &format!("the request set the permissions of {key}"),
+                    Fact::Allowed { writer: key },
+                );
             }
             (Action::Revoke(key), _) => {
-                self.add(&format!("it revoked {key}"), Fact::Revoked { writer: key });
+                self.add(&format!("the request revoked {key}"), Fact::Revoked { writer: key });
             }
             (Action::Replace(it), _) => {
                 self.add(
-                    &format!("it replaced {}", it.seat),
+                    &format!("the request replaced {}", it.seat),
                     Fact::Replaced { machine: it.seat.to_string() },
                 );
             }
@@ -216,8 +236,10 @@ impl Facts {
                 (Operation::Delete(delete), OperationResult::Delete { count, .. }) => {
                     let range = keys(&delete.range);
                     let revision = self.revision;
-                    let line =
-                        format!("at revision {revision}, it deleted {count} key(s): {range}");
+                    let line = format!(
+                        "at revision {revision}, the request deleted {}: {range}",
+                        counted(count, "key")
+                    );
                     self.add(&line, Fact::Deleted { revision, range, count: *count });
                 }
                 (Operation::Get(get), OperationResult::Get(got)) => self.read(get, got),
@@ -229,7 +251,7 @@ impl Facts {
 
     fn read(&mut self, get: &Get, got: &GetResult) {
         let Some(at) = get.at.map(|at| at.0).or(self.read_at) else {
-            let line = format!("it read {} between its own changes", keys(&get.range));
+            let line = format!("the request read {} between its own changes", keys(&get.range));
             return self.add(&line, Fact::ReadBetweenChanges { range: keys(&get.range) });
         };
         for item in &got.items {
@@ -245,7 +267,8 @@ impl Facts {
             range => {
                 let range = keys(range);
                 let count = got.items.len();
-                let line = format!("at revision {at}, a list of {range} had {count} key(s)");
+                let line =
+                    format!("at revision {at}, a list of {range} had {}", counted(count, "key"));
                 self.add(&line, Fact::Listed { revision: at, range, count });
             }
         }
@@ -302,10 +325,10 @@ fn keys(range: &Range) -> String {
     match range {
         Range::Key(_) => first,
         _ if *range == Range::all() => "every key".to_owned(),
-        _ if *range == Range::prefix(range.first()) => format!("every key below {first}"),
+        _ if *range == Range::prefix(range.first()) => format!("every key with the prefix {first}"),
         Range::Span(_, None) => format!("every key from {first} on"),
         Range::Span(_, Some(end)) => {
-            format!("every key from {first} to before {}", quoted(end.as_bytes()))
+            format!("every key from {first} up to, but excluding, {}", quoted(end.as_bytes()))
         }
     }
 }

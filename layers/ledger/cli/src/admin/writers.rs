@@ -22,12 +22,16 @@ pub(super) async fn allow(
     let ledger = FoundLedger::require(&options.which)?.connect()?;
     let writers = ledger.writers(options.timeout).await.map_err(failure)?;
     if key == *ledger.file().administrator() {
-        return Err(Failure::refused("that is the administrator's key, which has all rights"));
+        return Err(Failure::refused(
+            "that is the administrator's key, which already has all permissions",
+        ));
     }
     if let Some((other, _)) =
         writers.iter().find(|(its, it)| *its != key && Some(&it.rights.name) == name.as_ref())
     {
-        return Err(Failure::refused(format!("the key {other:.16} has that name; choose another")));
+        return Err(Failure::refused(format!(
+            "the key {other:.16} already has that name; choose another name"
+        )));
     }
     let old = writers.into_iter().find(|(its, _)| *its == key);
     let mut rights = old.map(|(_, writer)| writer.rights).unwrap_or_else(|| Rights {
@@ -42,7 +46,7 @@ pub(super) async fn allow(
     rights.prefixes.dedup();
     if rights.prefixes.len() > PREFIXES_MAX {
         return Err(Failure::usage(format!(
-            "a writer has at most {PREFIXES_MAX} prefixes; use shorter ones"
+            "a writer can have at most {PREFIXES_MAX} prefixes; use fewer, shorter prefixes"
         )));
     }
     administer(&ledger, Action::Allow(key, rights.clone()), options).await?;
@@ -160,6 +164,6 @@ fn list_prefixes(rights: &Rights) -> String {
     match rights.prefixes.first() {
         None => "nothing".to_owned(),
         Some(first) if first.is_empty() => "all keys".to_owned(),
-        Some(_) => format!("below {}", shown.join(", ")),
+        Some(_) => format!("keys under {}", shown.join(", ")),
     }
 }

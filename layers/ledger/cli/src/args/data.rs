@@ -1,4 +1,4 @@
-//! The commands on keys.
+//! The commands that read and write keys.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,7 +18,7 @@ pub(crate) enum DataCommand {
     #[command(alias = "get")]
     Read {
         key: String,
-        /// As of this revision
+        /// Read the key as it was at this revision
         #[arg(long, value_name = "REVISION", value_parser = parse_revision)]
         at: Option<u64>,
         /// Print the exact bytes of the value, without a final newline
@@ -31,10 +31,11 @@ pub(crate) enum DataCommand {
     #[command(aliases = ["put", "set"])]
     Write {
         key: String,
-        /// The value. `-` reads standard input, `@FILE` a file. `@=TEXT` is TEXT, whatever it begins with
+        /// The value. `-` reads standard input, and `@FILE` reads a file. `@=TEXT` is the literal
+        /// TEXT, even if it starts with `@` or `-`
         #[arg(allow_hyphen_values = true)]
         value: String,
-        /// Only if there is no such key
+        /// Write only if the key does not exist
         #[arg(long, conflicts_with_all = ["if_revision", "if_value"])]
         if_absent: bool,
         #[command(flatten)]
@@ -47,10 +48,10 @@ pub(crate) enum DataCommand {
     Delete {
         #[arg(required_unless_present_any = ["prefix", "all"], conflicts_with_all = ["prefix", "all"])]
         key: Option<String>,
-        /// All keys with this prefix
+        /// Delete all keys with this prefix
         #[arg(long, value_parser = parse_delete_prefix, conflicts_with_all = ["if_revision", "if_value"])]
         prefix: Option<String>,
-        /// All keys
+        /// Delete all keys
         #[arg(long, conflicts_with_all = ["prefix", "if_revision", "if_value"])]
         all: bool,
         #[command(flatten)]
@@ -60,13 +61,14 @@ pub(crate) enum DataCommand {
     },
     /// List keys and their values, in key order
     List(List),
-    /// Read and change several keys atomically. The lines are those of `quorate txn --help`, without --ttl
+    /// Read and change several keys atomically. The syntax is that of `quorate txn --help`, without
+    /// --ttl
     Txn {
-        /// The lines, or `-` to take them from standard input
+        /// The lines of the transaction, or `-` to read them from standard input
         #[arg(required_unless_present = "file", conflicts_with = "file", value_name = "LINE")]
         #[arg(allow_negative_numbers = true)]
         lines: Vec<String>,
-        /// A file with the lines
+        /// Read the transaction from this file
         #[arg(long)]
         file: Option<String>,
         #[command(flatten)]
@@ -77,13 +79,13 @@ pub(crate) enum DataCommand {
     Add {
         /// The key; a missing key counts as 0
         key: String,
-        /// How much to add; may be negative
+        /// The amount to add; may be negative
         #[arg(allow_negative_numbers = true, default_value = "1", value_parser = parse_number::<i64>)]
         number: i64,
         #[command(flatten)]
         request: ProvableRequest,
     },
-    /// Print the past changes of a key or a prefix: the revision, by whom, and what
+    /// Print the past changes of a key or a prefix, each with its revision and writer
     History {
         #[command(flatten)]
         keys: Keys,
@@ -92,9 +94,9 @@ pub(crate) enum DataCommand {
     },
     /// Print changes as they happen
     Watch(Watch),
-    /// Write the keys as lines of JSON, for `import` here or at a cluster
+    /// Export the keys as JSON lines, which `import` can load into a ledger or a cluster
     Export {
-        /// Where to write; `-` is standard output
+        /// The output file; `-` is standard output
         file: PathBuf,
         /// Overwrite the file if it exists
         #[arg(long)]
@@ -109,7 +111,7 @@ pub(crate) enum DataCommand {
     Import {
         /// The file; `-` is standard input
         file: PathBuf,
-        /// Write into a ledger that has keys already, and overwrite those of the same name
+        /// Import into a ledger that already has keys, and overwrite keys with the same name
         #[arg(long)]
         merge: bool,
         /// Skip this many keys, to resume after an interruption
@@ -121,7 +123,7 @@ pub(crate) enum DataCommand {
 }
 
 impl DataCommand {
-    /// The options of its requests, and the file for its receipt.
+    /// Returns the command's request options, and the file for its receipt.
     pub(crate) fn request(&self) -> (&Request, Option<&PathBuf>) {
         match self {
             Self::Read { request, .. }
@@ -140,7 +142,8 @@ impl DataCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct Request {
-    /// A `weak` read may be stale. A `weak` change is committed permanently, but a read may not see it yet
+    /// The consistency level. A `weak` read may be stale. A `weak` change is committed permanently,
+    /// but a read may not see it yet
     #[arg(long, env = "QUORATE_LEVEL", default_value = "strong", value_parser = level_parser())]
     level: Strength,
     #[command(flatten)]
@@ -161,7 +164,7 @@ impl Request {
 
 #[derive(Debug, Args)]
 pub(crate) struct ProvableRequest {
-    /// Save the machines' signed answer in this file, for `quorate ledger verify`
+    /// Save the machines' signed response in this file, for `quorate ledger verify`
     #[arg(long, value_name = "FILE")]
     receipt: Option<PathBuf>,
     #[command(flatten)]
@@ -192,16 +195,16 @@ pub(crate) struct List {
     /// Only keys with this prefix
     #[arg(default_value = "")]
     pub(crate) prefix: String,
-    /// Only the keys, without values
+    /// Print only the keys, without values
     #[arg(long)]
     pub(crate) keys: bool,
-    /// At most this many
+    /// Print at most this many keys
     #[arg(long, value_name = "N", value_parser = parse_number::<u32>)]
     pub(crate) limit: Option<u32>,
-    /// In reverse order
+    /// List the keys in reverse order
     #[arg(long)]
     pub(crate) reverse: bool,
-    /// As of this revision
+    /// List the keys as they were at this revision
     #[arg(long, value_name = "REVISION", value_parser = parse_revision)]
     pub(crate) at: Option<u64>,
     #[command(flatten)]
@@ -227,7 +230,7 @@ pub(crate) struct Watch {
 
 #[derive(Debug, Args)]
 pub(crate) struct Bench {
-    /// Which requests to send
+    /// The kind of requests to send
     #[arg(long, default_value = "write")]
     pub(crate) workload: Workload,
     /// Size of each value, in bytes
@@ -236,7 +239,7 @@ pub(crate) struct Bench {
     /// Number of keys
     #[arg(long, value_name = "N", default_value = "20000", value_parser = value_parser!(u32).range(1..=10_000_000))]
     pub(crate) keys: u32,
-    /// Write this many keys under one signature, and count each
+    /// Write this many keys in each signed request. Each key counts as one write
     #[arg(long, value_name = "N", default_value = "1", value_parser = value_parser!(u32).range(1..=1_000))]
     pub(crate) batch: u32,
     /// Number of clients; each has one request in flight

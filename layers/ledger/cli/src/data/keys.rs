@@ -141,7 +141,7 @@ fn unmet(key: &str, result: &TxnResult) -> CommandOutput {
     let revision = result.item().map(|item| item.modified.0);
     let why = match revision {
         Some(revision) => format!("not done: {key} is at revision {revision}"),
-        None => format!("not done: there is no {key}"),
+        None => format!("not done: {key} does not exist"),
     };
     CommandOutput::unmet(why, UnmetJson { key, done: false, revision })
 }
@@ -152,7 +152,7 @@ pub(super) async fn txn(
 ) -> Result<CommandOutput, Failure> {
     if statements.has_ttl() {
         return Err(Failure::refused(
-            "a ledger has no keys that expire: it trusts no machine's clock",
+            "a ledger does not support expiring keys, because it trusts no machine's clock",
         ));
     }
     let (result, _) = commit(session, statements).await?;

@@ -14,6 +14,7 @@ use quorate_client::Revision;
 use quorate_client::router::command::{CommandError, Get, Operation, Range, Txn, TxnResult};
 use quorate_ledger::Error;
 use quorate_ledger::client::Changes;
+use quorate_protocol::units::counted;
 
 use super::session::CommandSession;
 use crate::args::{Keys, List, Watch};
@@ -146,20 +147,21 @@ pub(super) async fn import(
     while let Some(put) = checked.next_key(name)? {
         if put.lease != Some(LeaseId::NONE) {
             return Err(Failure::refused(
-                "this backup has keys that expire, and a ledger has none; use `quorate export` instead",
+                "this backup contains expiring keys, which a ledger does not support; use \
+                 `quorate export` instead",
             ));
         }
         all += 1;
     }
     if !merge && first(session, Range::all()).await?.item().is_some() {
         return Err(Failure::refused(
-            "this ledger has keys already, so nothing was written\nadd --merge to overwrite those of \
-             the same name and keep the others",
+            "this ledger already has keys, so nothing was written\n\
+             add --merge to overwrite keys with the same name and keep the others",
         ));
     }
     let write = async |puts: Vec<_>, done| {
         let txn = Txn::of(puts.into_iter().map(Operation::Put).collect::<Vec<_>>());
-        let resume = format!("{done} keys are written; continue with --merge --skip {done}");
+        let resume = format!("wrote {}; continue with --merge --skip {done}", counted(done, "key"));
         let outcome = session.ledger.txn(txn, session.options).await;
         outcome.map(drop).map_err(|error| failure(error).hint(resume))
     };
@@ -168,6 +170,6 @@ pub(super) async fn import(
     progress("");
     written?;
     let expiring = if let RestoreSource::Plain(_, expiring) = checked { expiring } else { 0 };
-    print_message(&format!("{all} keys are imported{}", left_out(expiring)));
+    print_message(&format!("imported {}{}", counted(all, "key"), left_out(expiring)));
     Ok(())
 }

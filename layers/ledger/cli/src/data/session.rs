@@ -50,7 +50,7 @@ impl CommandSession {
 
     /// Saves the receipt of a request that has succeeded, if `--receipt` was given.
     pub(super) fn save(&mut self, receipt: &Receipt) -> Result<(), Failure> {
-        self.write_receipt(receipt).map_err(|it| it.hint("the request itself was done"))
+        self.write_receipt(receipt).map_err(|it| it.hint("the request itself was applied"))
     }
 
     fn write_receipt(&mut self, receipt: &Receipt) -> Result<(), Failure> {
@@ -60,7 +60,8 @@ impl CommandSession {
     pub(super) fn warn_of_false_answers(&self) {
         for seat in self.ledger.take_differed() {
             print_message(&format!(
-                "warning: {seat} gave a false answer, and was outvoted; see `quorate ledger status`"
+                "warning: {seat} returned a false response and was outvoted; see `quorate ledger \
+                 status`"
             ));
         }
     }
