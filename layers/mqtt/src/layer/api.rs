@@ -63,7 +63,8 @@ struct MessagesJson {
 pub(super) async fn messages(client: &Router, parameters: &Json) -> Result<Json, Error> {
     let filter = parameters["filter"].as_str().unwrap_or("#");
     if !topic::is_filter(filter) {
-        let why = "this is not a topic filter; try one such as home/+/state or home/#".to_owned();
+        let why =
+            "this is not a valid topic filter; use one such as home/+/state or home/#".to_owned();
         return Err(Error::Refused(Refused::Invalid { why }));
     }
     // Every viewer may know it.

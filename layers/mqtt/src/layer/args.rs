@@ -5,21 +5,23 @@ use quorate_protocol::access::Name;
 
 #[derive(Debug, Subcommand)]
 pub enum DeviceCommand {
-    /// Add a user for a device, with the topics NAME/#. Prints its password, once, and the gateways
+    /// Add a user for a device, with access to the topics NAME/#. Prints the password (only this
+    /// once) and the gateway addresses
     Add(NewDevice),
-    /// Show all devices and sessions: which are online, at which machine, since when, and what waits for them
+    /// List all devices and sessions, with their connection status, machine and queued messages
     List,
-    /// Give a device a new password, and print it. Its connections end, and its sessions stay
+    /// Generate and print a new password for a device. This closes its connections, but keeps its
+    /// sessions
     Password {
-        /// The device
+        /// The name of the device
         name: Name,
     },
-    /// Remove a device's user and sessions. Its retained messages stay
+    /// Remove a device's user and sessions. Its retained messages are kept
     Remove {
-        /// The device
+        /// The name of the device
         name: Name,
     },
-    /// Remove one session that is offline, with its subscriptions, its will, and the messages that wait for it
+    /// Remove an offline session, with its subscriptions, will and queued messages
     Forget {
         /// The client id, as `quorate device list` shows it
         client_id: String,
@@ -31,22 +33,27 @@ pub enum DeviceCommand {
 
 #[derive(Debug, Args)]
 pub struct NewDevice {
-    /// The name of its user, and the first level of its topics
+    /// The device's user name, which is also the first level of its topics
     pub(crate) name: Name,
-    /// It may also subscribe to the topics that begin with this; '' is every topic. Can be repeated
+    /// Also allow the device to subscribe to topics with this prefix; '' means every topic. May be
+    /// repeated
     #[arg(long, value_name = "PREFIX", value_parser = parse_prefix)]
     pub(crate) read: Vec<String>,
-    /// It may also publish to the topics that begin with this, such as homeassistant/. Can be repeated
+    /// Also allow the device to publish to topics with this prefix, such as homeassistant/. May be
+    /// repeated
     #[arg(long, value_name = "PREFIX", value_parser = parse_prefix)]
     pub(crate) write: Vec<String>,
-    /// Both --read and --write
+    /// The same as both --read and --write
     #[arg(long, value_name = "PREFIX", value_parser = parse_prefix)]
     pub(crate) allow: Vec<String>,
 }
 
 fn parse_prefix(text: &str) -> Result<String, &'static str> {
     if crate::core::topic::has_wildcard(text) {
-        return Err("rights go by prefix, without + and #; for the topics a/#, write a/");
+        return Err(
+            "permissions apply to prefixes, without the wildcards + and #; for the topics a/#, \
+             use a/",
+        );
     }
     Ok(text.to_owned())
 }

@@ -35,8 +35,8 @@ const SHARED_ROLE: &str = "mqtt-device";
 /// The role of one device is this, and its name.
 const OWN_ROLE_PREFIX: &str = "device-";
 
-const IS_OFF: &str = "warning: access control is off, so this device may use every topic, and so \
-    may a client without a password; turn it on with `quorate user add root`";
+const IS_OFF: &str = "warning: access control is off, so this device, and any client without a \
+    password, can use every topic; enable access control with `quorate user add root`";
 
 /// Runs `quorate device`.
 pub fn device(
@@ -97,9 +97,10 @@ impl Admin {
         if let Some((_, user)) = users.iter().find(|(it, _)| it == name) {
             return Err(Failure::refused(match is_device(user) {
                 true => format!(
-                    "the device {name} exists; for a new password, run `quorate device password {name}`"
+                    "the device {name} already exists; for a new password, run `quorate device \
+                     password {name}`"
                 ),
-                false => format!("there is a user {name} already; choose another name"),
+                false => format!("a user named {name} already exists; choose another name"),
             }));
         }
         let is_on = Access::new(&self.client).is_on(self.read_options()).await?;
@@ -127,7 +128,10 @@ impl Admin {
         if !more.is_empty() {
             let role = own_role(name).ok_or_else(|| {
                 let bytes_max = NAME_BYTES_MAX - OWN_ROLE_PREFIX.len();
-                Failure::usage(format!("with further topics, a name has at most {bytes_max} bytes"))
+                Failure::usage(format!(
+                    "the name of a device with additional topics can have at most {bytes_max} \
+                     bytes"
+                ))
             })?;
             changes.extend(new_role(&role, &more));
             changes.push(give(role));
@@ -143,10 +147,12 @@ impl Admin {
         self.print_new(name, &text, &topics(&grants, &prefix, name), &gateways)?;
         for silent in status.nodes.iter().filter(|node| node.status.is_err()) {
             let address = &silent.address;
-            print_message(&format!("warning: {address} does not answer, so it is not in the list"));
+            print_message(&format!("warning: {address} is not responding, so it is not listed"));
         }
         if gateways.is_empty() {
-            print_message("warning: no machine is a gateway; start each with --mqtt ADDR");
+            print_message(
+                "warning: no machine runs an MQTT gateway; start each machine with --mqtt ADDR",
+            );
         }
         if !is_on {
             print_message(IS_OFF);
@@ -217,9 +223,9 @@ impl Admin {
         }
         self.change_access(changes).await?;
         let deleted = self.delete_if(Txn::default(), sessions).await;
-        deleted
-            .map(drop)
-            .map_err(|it| it.hint("the user is removed; run this again for its sessions"))
+        deleted.map(drop).map_err(|it| {
+            it.hint("the user was removed; run this command again to remove its sessions")
+        })
     }
 
     async fn forget(&self, client_id: &str, user: Option<&Name>) -> Result<(), Failure> {
@@ -227,14 +233,19 @@ impl Admin {
         let keys = id.keys_from(&SessionPart::Online);
         if !self.has_any(keys.clone()).await? {
             let whose = user.map_or("without a user".to_owned(), |user| format!("of {user}"));
-            let failure = Failure::new(Code::Missing, format!("no session {client_id} {whose}"));
-            return Err(failure.hint("see `quorate device list`, and name its user with --of USER"));
+            let failure =
+                Failure::new(Code::Missing, format!("there is no session {client_id} {whose}"));
+            return Err(failure
+                .hint("see `quorate device list`, and specify the session's user with --of USER"));
         }
         let compares = vec![records::unchanged(id.key(&SessionPart::Online), Revision(0))];
         if self.delete_if(Txn { compares, ..Txn::default() }, keys).await? {
             return Ok(());
         }
-        Err(Failure::new(Code::Unmet, format!("{client_id} is online, so its session was kept")))
+        Err(Failure::new(
+            Code::Unmet,
+            format!("{client_id} is online, so its session was not removed"),
+        ))
     }
 
     async fn list(&self) -> Result<(), Failure> {
@@ -251,7 +262,7 @@ impl Admin {
             return print_data(all.iter().map(|it| format!("{}\n", it.json())).collect::<String>());
         }
         if all.is_empty() {
-            print_message("no device is known; add one with `quorate device add NAME`");
+            print_message("there are no devices; add one with `quorate device add NAME`");
             return Ok(());
         }
         let status = Operator::new(&self.client).status(STATUS_TIMEOUT).await;
@@ -263,8 +274,9 @@ impl Admin {
         print_data(table(&rows))?;
         if all.iter().any(|device| device.may_have_lost) {
             print_message(
-                "warning: the message log was cut; raise mqtt_log_bytes or mqtt_log_keep, or \
-                 remove dead sessions with `quorate device forget`",
+                "warning: the message log was truncated, so offline sessions may have lost \
+                 messages; raise mqtt_log_bytes or mqtt_log_keep, or remove unused sessions with \
+                 `quorate device forget`",
             );
         }
         Ok(())
@@ -312,14 +324,16 @@ fn is_device(user: &User) -> bool {
 fn check_is_device(name: &Name, user: Option<&User>) -> Result<(), Failure> {
     match user {
         Some(user) if is_device(user) => Ok(()),
-        Some(_) => Err(Failure::refused(format!("{name} is not a device; see `quorate user`"))),
-        None => Err(Failure::new(Code::Missing, format!("there is no device {name}"))),
+        Some(_) => {
+            Err(Failure::refused(format!("{name} is a user, not a device; see `quorate user`")))
+        }
+        None => Err(Failure::new(Code::Missing, format!("device {name} does not exist"))),
     }
 }
 
 /// A generated password, and what the cluster stores of it.
 fn new_password(status: &ClusterStatus, user: &Name) -> Result<(String, Password), Failure> {
-    let salt = status.cluster.ok_or_else(|| Failure::unavailable("no machine answers"))?;
+    let salt = status.cluster.ok_or_else(|| Failure::unavailable("no machine is responding"))?;
     let mut random = [0; 16];
     getrandom::fill(&mut random).map_err(Failure::cannot("get random numbers"))?;
     let text = password::generate(u128::from_le_bytes(random));
@@ -380,7 +394,7 @@ fn row(device: &Device, machines: &BTreeMap<NodeId, &str>, now: Timestamp) -> [S
         count => format!("{count} ({} bytes)", device.waiting_bytes),
     };
     if device.may_have_lost {
-        waiting += ", may have lost some";
+        waiting += ", some may be lost";
     }
     [
         or_dash(device.id.user().map(str::to_owned)),

@@ -8,12 +8,16 @@ use crate::shell::Monitor;
 pub(super) fn render(scrape: &mut Scrape, monitor: &Monitor) {
     let (counts, gauges) = monitor.measure();
     for (name, help, value) in [
-        ("connected", "Connections that were accepted.", counts.connected),
-        ("refused", "Connections that were refused.", counts.refused),
-        ("malformed", "Connections that ended because of a bad packet.", counts.malformed),
-        ("published", "Messages from devices that were committed.", counts.published),
-        ("delivered", "Messages that were sent to devices.", counts.delivered),
-        ("wills", "Wills that were published.", counts.wills),
+        ("connected", "Number of accepted MQTT connections.", counts.connected),
+        ("refused", "Number of refused MQTT connections.", counts.refused),
+        (
+            "malformed",
+            "Number of connections closed because of an invalid packet.",
+            counts.malformed,
+        ),
+        ("published", "Number of messages received from devices and committed.", counts.published),
+        ("delivered", "Number of messages sent to devices.", counts.delivered),
+        ("wills", "Number of will messages published.", counts.wills),
     ] {
         scrape.counter(&format!("quorate_mqtt_{name}_total"), help, value);
     }
@@ -21,10 +25,11 @@ pub(super) fn render(scrape: &mut Scrape, monitor: &Monitor) {
         Dropped::ALL.map(|why| (vec![("reason", why.name().to_owned())], counts.dropped(why)));
     scrape.counters(
         "quorate_mqtt_dropped_total",
-        "Messages that were dropped, by reason.",
+        "Number of dropped messages, by reason.",
         dropped,
     );
-    let help = "Whether the gateway runs. It begins with the first device of the cluster.";
+    let help = "Whether the MQTT gateway is running. It starts when the first device connects to \
+        the cluster.";
     scrape.gauge("quorate_mqtt_up", help, u64::from(gauges.is_some()));
     if let Some(gauges) = gauges {
         render_gauges(scrape, gauges);
@@ -33,24 +38,44 @@ pub(super) fn render(scrape: &mut Scrape, monitor: &Monitor) {
 
 fn render_gauges(scrape: &mut Scrape, it: Gauges) {
     for (name, help, value) in [
-        ("connections", "The devices at this gateway.", it.connections as u64),
+        ("connections", "Number of devices connected to this gateway.", it.connections as u64),
         (
             "queued_bytes",
-            "The messages that wait for them, outside the log.",
+            "Number of messages queued for connected devices, excluding the message log.",
             it.queued_bytes as u64,
         ),
-        ("router", "Whether this gateway is the router.", it.is_router.into()),
-        ("sessions", "The sessions of all gateways, online or not.", it.sessions as u64),
-        ("unrouted", "Messages that wait for the router.", it.unrouted as u64),
-        ("log_messages", "Messages in the log. They wait for sessions.", it.log_messages as u64),
+        (
+            "router",
+            "Whether this gateway is the router, which writes the message log and publishes wills.",
+            it.is_router.into(),
+        ),
+        ("sessions", "Number of sessions on all gateways, online or offline.", it.sessions as u64),
+        ("unrouted", "Number of messages waiting for the router.", it.unrouted as u64),
+        (
+            "log_messages",
+            "Number of messages in the message log, waiting for delivery to persistent sessions.",
+            it.log_messages as u64,
+        ),
         ("log_bytes", "The size of the message log.", it.log_bytes as u64),
-        ("log_bytes_max", "The size at which the log loses its oldest messages.", it.log_bytes_max),
+        (
+            "log_bytes_max",
+            "Size at which the message log drops its oldest messages.",
+            it.log_bytes_max,
+        ),
     ] {
         scrape.gauge(&format!("quorate_mqtt_{name}"), help, value);
     }
     for (name, help, value) in [
-        ("log_cut", "Messages that the log lost while a session needed them.", it.cut),
-        ("gaps", "How often history was dropped before a router had read it.", it.gaps),
+        (
+            "log_cut",
+            "Number of messages dropped from the message log before a session received them.",
+            it.cut,
+        ),
+        (
+            "gaps",
+            "Number of times that history was compacted before the router had read it.",
+            it.gaps,
+        ),
     ] {
         scrape.counter(&format!("quorate_mqtt_{name}_total"), help, value);
     }

@@ -23,16 +23,18 @@ pub use self::command::device;
 use crate::shell::{Listener, Monitor, serve};
 use crate::{PORT, TLS_PORT};
 
-/// The most connections of one port.
+/// The maximum number of connections per port.
 const CONNECTIONS_MAX: usize = 32_768;
 
 /// The MQTT layer. Without an address, it opens no port, and only shows the cluster's devices in the dashboard.
 #[derive(Clone, Debug, Default, Args)]
 pub struct Mqtt {
-    /// Be an MQTT broker here, such as 127.0.0.1:1883, also over WebSocket. With TLS, other machines reach it by TLS
+    /// Run an MQTT broker on this address, such as 127.0.0.1:1883. The port also accepts WebSocket.
+    /// With --tls, it uses TLS unless the address is a loopback address
     #[arg(long, env = "QUORATE_MQTT", value_name = "ADDR")]
     pub mqtt: Option<String>,
-    /// With TLS: a second MQTT port without it, for devices that have none. They need a password, and send it in the clear
+    /// With --tls, open a second MQTT port for devices that do not support TLS. They must log in
+    /// with a password, which is sent unencrypted
     #[arg(long, env = "QUORATE_MQTT_PLAIN", value_name = "ADDR", requires = "mqtt")]
     pub mqtt_plain: Option<String>,
 }
@@ -41,7 +43,8 @@ impl Layer for Mqtt {
     fn start(self: Box<Self>, assembly: &mut Assembly<'_>) -> Result<(), Error> {
         let monitor = self.start_gateway(assembly)?;
         if let Some(gateway) = monitor.clone() {
-            // The gateway needs the node to send its devices away.
+            // The gateway stops before the node, because it needs the node to disconnect its
+            // devices cleanly.
             assembly.before_stop(async move { gateway.leave().await });
         }
         assembly.extend_http(Dashboard { monitor });
@@ -59,23 +62,24 @@ impl Mqtt {
         let address = with_port(address, if tls.is_some() { TLS_PORT } else { PORT });
         let Some(first) = process.open_gateway_port(&address, "--mqtt")? else { return Ok(None) };
         let with_tls = if tls.is_some() { ", with TLS" } else { "" };
-        process.say(&format!("MQTT clients reach it at {address}{with_tls}"));
+        process.say(&format!("MQTT clients can connect to {address}{with_tls}"));
         let number = first.bound.port();
         assembly.node.add_status_hook(move |status| status.mqtt_port = Some(number));
         let mut ports = vec![(first, tls, false)];
         if let Some(address) = &self.mqtt_plain {
             if process.tls().is_none() {
                 return Err(Error::config(
-                    "--mqtt-plain is for a machine with --tls; without that, --mqtt is plain",
+                    "--mqtt-plain requires --tls; without --tls, the --mqtt port is already \
+                     unencrypted",
                 ));
             }
             let address = with_port(address, PORT);
             ports.push((Port::open(&address, "--mqtt-plain")?, None, true));
             process.say(&format!(
-                "MQTT clients with a password also reach it at {address}, without TLS"
+                "MQTT clients with a password can also connect to {address}, without TLS"
             ));
         }
-        // The node, the relay and the other ports need their files, too.
+        // Leave file descriptors for the node, the relay and the other ports.
         let files = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize);
         let of_relay = 2 * quorate_transport::relaying::connections_max(files);
         let spare = files.saturating_sub(4_096 + of_relay).max(files / 4);

@@ -28,7 +28,7 @@ pub(super) async fn log_in(
         if peer == Principal::Stranger {
             audit::refusal(
                 &peer,
-                format_args!("turned {from} away: an MQTT client has not logged in"),
+                format_args!("rejected a connection from {from}: the MQTT client did not log in"),
             );
             return Err(Reason::NotAuthorized);
         }

@@ -147,8 +147,8 @@ async fn wait_for_prefix(gateway: &Gateway) {
         if Instant::now() >= log_at {
             log_at = Instant::now() + ELSEWHERE_LOG_INTERVAL;
             tracing::error!(
-                "MQTT clients are refused: a gateway serves its own shard, and {why}. Connect them to \
-                 the shard that has {prefix}, or give this one another mqtt_prefix"
+                "refusing MQTT clients: a gateway serves only its own shard, and {why}. Connect \
+                 them to the shard that owns {prefix}, or give this shard another mqtt_prefix"
             );
         }
         sleep(PAUSE).await;
@@ -171,8 +171,8 @@ async fn wait_for_router(gateway: &Gateway) {
         }
         if warn_at.take_if(|at| Instant::now() >= *at).is_some() {
             tracing::error!(
-                "MQTT clients are refused: an observer needs the gateway of a machine, and none \
-                 runs; start the machines with --mqtt too"
+                "refusing MQTT clients: an observer needs an MQTT gateway on a machine of the \
+                 cluster, and none is running; start the machines with --mqtt too"
             );
         }
         sleep(PAUSE).await;
@@ -193,7 +193,7 @@ async fn miss_router(gateway: &Gateway) {
 /// Returns why it has ended.
 async fn run(gateway: &Gateway, lease: &mut Lease, standing: &mut Receiver<Standing>) -> String {
     let Standing { node, settings, .. } = standing.borrow_and_update().clone();
-    let Some(node) = node else { return "its node has no id".to_owned() };
+    let Some(node) = node else { return "the gateway's node has not registered".to_owned() };
     let lease_id = lease.id();
     let serve = async {
         let mut listing =
@@ -214,8 +214,8 @@ async fn run(gateway: &Gateway, lease: &mut Lease, standing: &mut Receiver<Stand
     tokio::select! {
         ended = serve => ended.map_or_else(|error| error.to_string(), str::to_owned),
         never = report(gateway) => match never {},
-        () = miss_router(gateway), if node.is_observer() => "no machine has a gateway".to_owned(),
-        () = lease.ended() => "its lease may have ended".to_owned(),
+        () = miss_router(gateway), if node.is_observer() => "no machine runs an MQTT gateway".to_owned(),
+        () = lease.ended() => "the gateway's lease may have expired".to_owned(),
         why = follow_standing(gateway, standing) => why.to_owned(),
     }
 }
@@ -242,7 +242,7 @@ async fn feed(
                 let is_idle = changes.is_empty();
                 give_in_slices(gateway, changes, up_to.revision, access_changed).await;
                 if gateway.lock().broker.as_ref().is_some_and(|it| it.mirror().is_outdated()) {
-                    return Ok("another gateway has chosen another mqtt_prefix");
+                    return Ok("another gateway uses a different mqtt_prefix");
                 }
                 after = up_to;
                 if is_idle {
@@ -296,7 +296,7 @@ async fn follow_standing(gateway: &Gateway, standing: &mut Receiver<Standing>) -
         gateway.input(Input::Limits(limits_of(&settings)));
         wait_for(standing, |it| !it.is_current || it.settings.version != settings.version).await;
         if timeout(BEHIND_MAX, wait_for(standing, |it| it.is_current)).await.is_err() {
-            return "its node hears no coordinator, or is behind";
+            return "the gateway's node has no contact with a coordinator, or is lagging";
         }
     }
 }

@@ -8,6 +8,7 @@ use quorate_client::router::{Credentials, Router, ShardId};
 use quorate_protocol::rpc::kv::NodeStatus;
 use quorate_protocol::rpc::registry::AdminCommand;
 use quorate_protocol::shard::{ADDRESSES_MAX, Site};
+use quorate_protocol::units::counted;
 use quorate_transport::boxed;
 use serde::Serialize;
 
@@ -17,9 +18,9 @@ use quorate_cli_common::connect::{ClusterTarget, STATUS_TIMEOUT};
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::CommandOutput;
 
-const UNREACHABLE: &str = "start the new shard with `quorate serve`, with a --cluster list of its \
-    own. Behind a tunnel, forward one of its ports too. With TLS, its certificates must come from the \
-    authority of this cluster";
+const UNREACHABLE: &str = "start the new shard with `quorate serve` and its own --cluster list. \
+    If you connect through a tunnel, also forward one of the new shard's ports. With TLS, its \
+    certificates must come from this cluster's certificate authority";
 
 /// An empty state may have one record, the version of the rules. Two records take more than this.
 const VERSION_RECORD_BYTES_MAX: u64 = 400;
@@ -47,7 +48,7 @@ pub(super) async fn add(
     let (id, is_new, note) = match enter(target, addresses, timeout).await? {
         Entered::Added(id) => {
             let note = format!(
-                "added {id}, which owns no keys yet; give it some with `quorate shard move {} \
+                "added {id}, which owns no keys yet; move keys to it with `quorate shard move {} \
                  --prefix PREFIX` or `quorate shard balance`",
                 id.0
             );
@@ -56,7 +57,7 @@ pub(super) async fn add(
         Entered::Updated(id) => (id, false, format!("updated the addresses of {id}")),
         Entered::Known(id) => {
             return Err(Failure::refused(format!(
-                "this cluster is {id} already; see `quorate shard list`"
+                "that cluster is already {id}; see `quorate shard list`"
             )));
         }
     };
@@ -90,7 +91,10 @@ pub async fn enter(
             return Ok(Entered::Updated(*id));
         }
         None if new.cluster == own.cluster => {
-            return Err(Failure::refused("these machines are the cluster itself").hint(UNREACHABLE));
+            return Err(Failure::refused(
+                "these machines belong to the cluster that you are connected to",
+            )
+            .hint(UNREACHABLE));
         }
         None => {}
     }
@@ -112,7 +116,7 @@ pub async fn enter(
     let Answer::Shard(ShardAnswer::Added(id)) =
         shards.first().send(ShardCommand::Add { own, new }).await?
     else {
-        return Err(Failure::new(Code::Unknown, "the answer does not fit the request"));
+        return Err(Failure::new(Code::Unknown, "the response does not match the request"));
     };
     wait_joined(target, id, timeout).await?;
     Ok(Entered::Added(id))
@@ -130,8 +134,8 @@ async fn coordinator_status(candidate: &Shard) -> Result<NodeStatus, Failure> {
 fn check_empty(node: &NodeStatus) -> Result<(), Failure> {
     let version_bytes = if node.rules > 1 { VERSION_RECORD_BYTES_MAX } else { 0 };
     let why = match node.shard {
-        Some(id) => format!("is {id} of another map, or was removed from this one"),
-        None if node.keys > 0 => format!("is not empty: it has {} keys", node.keys),
+        Some(id) => format!("is {id} of another sharded cluster, or was removed from this one"),
+        None if node.keys > 0 => format!("is not empty: it has {}", counted(node.keys, "key")),
         None if node.memory.leases > 0 => "is not empty: it has leases".to_owned(),
         None if node.memory.keys > version_bytes => {
             "is not empty: it has users, roles, cursors or devices".to_owned()
@@ -139,8 +143,8 @@ fn check_empty(node: &NodeStatus) -> Result<(), Failure> {
         None => return Ok(()),
     };
     Err(Failure::refused(format!("that cluster {why}")).hint(
-        "a new shard starts with empty data directories; bring keys along with `quorate export` \
-         and `import`",
+        "a new shard must start with empty data directories; copy existing keys with `quorate \
+         export` and `quorate import`",
     ))
 }
 
@@ -174,9 +178,9 @@ async fn wait_joined(
         return Err(Failure::new(
             Code::Unknown,
             format!(
-                "{id} is in the map, but has not joined yet. Shard 1 keeps trying, and its log says \
-                 why it fails: its machines must reach those of {id}. To give up, run `quorate \
-                 shard remove {}`",
+                "{id} is in the shard map, but has not joined yet. Shard 1 keeps trying, and logs \
+                 why it fails; its machines must be able to reach those of {id}. To give up, run \
+                 `quorate shard remove {}`",
                 id.0
             ),
         ));

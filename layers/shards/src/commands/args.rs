@@ -17,54 +17,55 @@ pub enum ShardCommand {
     /// Show each shard with its ranges, keys, bytes and load
     #[command(alias = "ls")]
     List,
-    /// Make an empty cluster a shard, or update the addresses of a shard
+    /// Add an empty cluster as a shard, or update the addresses of a shard
     ///
-    /// First start it with `quorate serve`, with a --cluster list of its own and certificates of the same authority. It
-    /// owns no keys until you move some there.
+    /// First start the new cluster with `quorate serve`, with its own --cluster list and with
+    /// certificates from the same certificate authority. The shard owns no keys until you move some
+    /// to it.
     #[command(after_help = "Example:\n  quorate shard add 10.0.0.4,10.0.0.5,10.0.0.6")]
     Add {
-        /// Its machines, as in its --cluster list
+        /// The addresses of the shard's machines, as in its --cluster list
         #[arg(value_name = "ADDR,...", value_delimiter = ',', required = true)]
         addresses: Vec<String>,
     },
-    /// Move a range of keys to a shard, while they are in use
+    /// Move a range of keys to a shard, without downtime
     ///
-    /// Keys that are written in the range later go there too. Ctrl-C stops the move after the slice under way, and the
-    /// same command continues it.
+    /// Keys that are later written in the range also go to that shard. Keys move in slices. Ctrl-C
+    /// stops the move after the current slice, and repeating the command continues it.
     #[command(
         after_help = "Examples:\n  quorate shard move 2 --prefix orders/\n  quorate shard move 3 --from users/m --to users/t"
     )]
     Move {
-        /// The shard that gets them
+        /// The target shard
         #[arg(value_parser = parse_id)]
         shard: ShardId,
         #[command(flatten)]
         keys: MovedKeys,
     },
-    /// Stop moves after the slice under way. What has moved stays where it is
+    /// Stop moves after the current slice. Keys that have already moved stay on the new shard
     Cancel {
-        /// Only the moves from or to this shard
+        /// Stop only the moves from or to this shard
         #[arg(value_parser = parse_id)]
         shard: Option<ShardId>,
     },
-    /// Print the moves that would even out the shards, and carry them out if you agree
+    /// Print a plan of moves that balances the shards, and run it after confirmation
     #[command(
         after_help = "Examples:\n  quorate shard balance\n  quorate shard balance --by load --yes"
     )]
     Balance {
-        /// What to even out
+        /// The measure to balance
         #[arg(long, env = "QUORATE_BY", value_name = "WHAT", default_value = "size")]
         by: Measure,
-        /// Carry out the plan without asking
+        /// Run the plan without asking for confirmation
         #[arg(long)]
         yes: bool,
     },
-    /// Move all keys off a shard, and take it out of the map
+    /// Move all keys off a shard, and remove it from the shard map
     Remove {
-        /// Its number
+        /// The number of the shard
         #[arg(value_parser = parse_id)]
         shard: ShardId,
-        /// The shard that gets its keys [default: the one with the most room]
+        /// The shard that receives the keys [default: the shard with the most free space]
         #[arg(long, value_name = "SHARD", value_parser = parse_id)]
         into: Option<ShardId>,
     },
@@ -73,18 +74,20 @@ pub enum ShardCommand {
         /// The key; it need not exist
         key: String,
     },
-    /// Let a shard serve again after it has lost data
+    /// Make a shard available again after it has lost data
     ///
-    /// After `abandon-data` or `rebuild`, a shard may have forgotten a move, so it serves no key. This gives it the
-    /// ranges that no other shard owns. All other shards must answer.
+    /// After `abandon-data` or `rebuild`, a shard may have lost the record of a move, so it refuses
+    /// all requests for keys. This command assigns it the ranges that no other shard owns. All
+    /// other shards must be available.
     #[command(
         after_help = "Examples:\n  quorate shard resume 2\n  quorate shard resume 4 --replaces 2"
     )]
     Resume {
-        /// Its number
+        /// The number of the shard
         #[arg(value_parser = parse_id)]
         shard: ShardId,
-        /// A shard that is gone for good, with all its disks. It leaves the map, and its keys are lost
+        /// A shard that is permanently lost, with all its disks. It is removed from the shard map,
+        /// and its keys are lost
         #[arg(long, value_name = "SHARD", value_parser = parse_id)]
         replaces: Option<ShardId>,
         /// Do not ask for confirmation
@@ -96,27 +99,27 @@ pub enum ShardCommand {
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
 pub struct MovedKeys {
-    /// The keys with this prefix
+    /// Move the keys with this prefix
     #[arg(long, conflicts_with_all = ["from", "to"])]
     pub prefix: Option<String>,
-    /// The keys from this one on
+    /// The first key of the range (inclusive)
     #[arg(long, value_name = "KEY")]
     pub from: Option<String>,
-    /// The keys before this one
+    /// The end of the range (exclusive)
     #[arg(long, value_name = "KEY")]
     pub to: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Measure {
-    /// The memory that the keys take
+    /// The memory used by the keys
     Size,
-    /// Requests per second, assuming that all keys of a shard get as many
+    /// Requests per second, assuming that they are spread evenly over the keys of a shard
     Load,
 }
 
 /// Parses the number of a shard.
 pub fn parse_id(text: &str) -> Result<ShardId, &'static str> {
     let number = text.parse().ok().filter(|number| *number > 0);
-    number.map(ShardId).ok_or("write the number of a shard, such as 2")
+    number.map(ShardId).ok_or("use the number of a shard, such as 2")
 }

@@ -66,7 +66,7 @@ pub(super) async fn balance(
     survey.reports.values().try_for_each(Report::expect_ready)?;
     if let Some(busy) = survey.reports.values().find(|it| it.moving().is_some()) {
         return Err(Failure::refused(format!(
-            "{} is moving keys; wait for that, or run `quorate shard cancel`",
+            "{} is moving keys; wait for the move to finish, or run `quorate shard cancel`",
             busy.status.id
         )));
     }
@@ -81,7 +81,7 @@ pub(super) async fn balance(
     let is_agreed = match (steps.is_empty(), yes) {
         (true, _) => false,
         (false, true) => true,
-        (false, false) => may_ask && ask("Carry it out?")?,
+        (false, false) => may_ask && ask("Run this plan?")?,
     };
     if is_agreed {
         for PlannedMove { range, to, .. } in &steps {
@@ -90,9 +90,9 @@ pub(super) async fn balance(
         }
     }
     let note = match (steps.is_empty(), is_agreed) {
-        (true, _) => "nothing to move: the shards are about even",
+        (true, _) => "nothing to move: the shards are balanced",
         (false, true) => "done",
-        (false, false) => "nothing was moved; add --yes to carry out the plan",
+        (false, false) => "nothing was moved; add --yes to run the plan",
     };
     let step_json = |PlannedMove { from, to, range, size }: &PlannedMove| {
         let range = ranges::json(range);

@@ -103,10 +103,13 @@ impl<'a> Row<'a> {
                 notes.push(format!("{id} is moving {} to {to}", ranges::show(range)));
             }
             if let Some(why) = &report.status.failure {
-                notes.push(format!("{id} gave up its last move: {why}"));
+                notes.push(format!("{id} aborted its last move: {why}"));
             }
             if report.status.is_retired {
-                notes.push(format!("{id} is half removed; run `quorate shard remove {}`", id.0));
+                notes.push(format!(
+                    "{id} is only partly removed; run `quorate shard remove {}`",
+                    id.0
+                ));
             }
         }
         Self { shard, report, load, ranges, notes }

@@ -59,7 +59,7 @@ async fn read_pages(
         let txn = Txn::of([Operation::Get(get.clone())]);
         let mut found = reader.query(txn, ReadOptions::default().level(Level::Weak)).await?;
         let Some(OperationResult::Get(page)) = found.result.results.pop() else {
-            return Err(Failure::unavailable("the answer does not fit the request"));
+            return Err(Failure::unavailable("the response does not match the request"));
         };
         match (each(&page), page.next) {
             (ControlFlow::Continue(()), Some(next)) => {

@@ -3,6 +3,7 @@
 use futures::future::{join_all, try_join_all};
 use quorate_client::router::command::{Range, ShardCommand, ShardError};
 use quorate_client::router::{Cursors, ShardId};
+use quorate_protocol::units::counted;
 use rustix::process::Signal;
 use serde::Serialize;
 use serde_json::Value as Json;
@@ -42,8 +43,7 @@ pub(super) async fn move_command(
 }
 
 pub(super) fn describe(range: &Range, to: ShardId, keys: u64) -> String {
-    let plural = if keys == 1 { "" } else { "s" };
-    format!("{to} owns {}; {keys} key{plural} moved", ranges::show(range))
+    format!("{to} owns {}; {} moved", ranges::show(range), counted(keys, "key"))
 }
 
 /// Moves a range, and returns how many keys that were. Ctrl-C cancels it.
@@ -51,7 +51,7 @@ pub(super) async fn carry_out(shards: &Shards, range: &Range, to: ShardId) -> Re
     let mut interrupts = Signals::listen(&[Signal::INT])?;
     let mut planned = tokio::select! {
         planned = Move::check(shards, range, to) => planned?,
-        _ = interrupts.next() => return Err(Failure::unavailable("interrupted before the move began")),
+        _ = interrupts.next() => return Err(Failure::unavailable("interrupted before the move started")),
     };
     planned.begin().await?;
     let followed = tokio::select! {
@@ -65,15 +65,16 @@ pub(super) async fn carry_out(shards: &Shards, range: &Range, to: ShardId) -> Re
         shards.wait_for_map(|map| map.split(range).iter().all(|(_, owner)| *owner == to)).await;
         return Ok(keys);
     }
-    print_message("stopping after the slice under way");
+    print_message("stopping after the current slice of keys");
     tokio::select! {
         stopped = planned.stop() => stopped?,
         _ = interrupts.next() => {
-            return Err(Failure::new(Code::Unknown, "the move may go on; see `quorate shard list`"));
+            return Err(Failure::new(Code::Unknown, "the move may still be running; see `quorate shard list`"));
         }
     }
     Err(Failure::unavailable(
-        "interrupted; what has moved stays, and the same command moves the rest",
+        "interrupted; the keys that have moved stay on the new shard, and the same command moves \
+         the remaining keys",
     ))
 }
 
@@ -128,7 +129,8 @@ impl<'a> Move<'a> {
         match order.or(slice) {
             None => Ok(()),
             Some((other, its_target)) => Err(Failure::refused(format!(
-                "{} is moving {} to {its_target}; wait for that, or run `quorate shard cancel {}`",
+                "{} is moving {} to {its_target}; wait for the move to finish, or run `quorate \
+                 shard cancel {}`",
                 status.id,
                 ranges::show(other),
                 status.id.0
@@ -155,7 +157,10 @@ impl<'a> Move<'a> {
     /// Waits until the sources are done. Returns how many keys have arrived.
     async fn follow(&mut self) -> Result<u64, Failure> {
         let still_running = |failure: Failure| {
-            failure.hint("the move goes on when it is back; repeat this command to follow it")
+            failure.hint(
+                "the move continues when the shard is available again; repeat this command to \
+                 follow its progress",
+            )
         };
         let (range, to) = self.order.clone();
         let mut arrived = 0;
@@ -184,8 +189,8 @@ impl<'a> Move<'a> {
             }
             let failure = sources.iter().find_map(|it| it.status.failure.as_deref());
             return Err(Failure::refused(format!(
-                "the move has stopped after {arrived} keys: {}\nnot moved: {}; the same command \
-                 continues",
+                "the move stopped after {}: {}\nnot moved: {}; repeat the command to continue",
+                counted(arrived, "key"),
                 failure.unwrap_or("it was cancelled"),
                 ranges::show_all(&self.left)
             )));
@@ -207,7 +212,7 @@ fn check_owners(survey: &mut ShardReports, range: &Range) -> Result<(), Failure>
     survey.expect_all()?;
     survey.reports.values().try_for_each(Report::expect_ready)?;
     Err(Failure::unavailable(format!(
-        "no shard owns {} now; try again, and see `quorate shard list`",
+        "no shard currently owns {}; try again, and see `quorate shard list`",
         ranges::show_all(&missing)
     )))
 }
@@ -243,8 +248,8 @@ pub(super) fn expect_capacity(target: &Report, bytes: u64) -> Result<(), Failure
         return Ok(());
     }
     Err(Failure::refused(format!(
-        "{} has no room: the keys take {}, and it has {} free; move fewer keys, add a shard, or \
-         raise its setting state_bytes_max",
+        "{} does not have enough space: the keys need {}, and it has {} free; move fewer keys, \
+         add a shard, or raise its setting state_bytes_max",
         target.status.id,
         size(bytes),
         size(target.room())
@@ -261,7 +266,7 @@ async fn stop(
     let report = shard.wait_for(|it| it.moving().is_none()).await?;
     if let Some((range, to)) = report.moving() {
         print_message(&format!(
-            "{} has left {}, and is not available until {to} takes it",
+            "{} has left {}, and is unavailable until {to} accepts it",
             ranges::show(range),
             shard.id
         ));

@@ -28,19 +28,22 @@ pub(super) async fn remove(
         return Err(Failure::refused(ShardError::FirstStays));
     }
     if into == Some(id) {
-        return Err(Failure::usage("--into must name another shard"));
+        return Err(Failure::usage("--into must specify a different shard"));
     }
     let mut survey = shards.survey().await;
     survey.expect(ShardId::FIRST)?;
     survey.expect(id).map_err(|failure| {
-        let hint =
-            format!("if it is gone for good, see `quorate shard resume --replaces {}`", id.0);
+        let hint = format!(
+            "if the shard is permanently lost, see `quorate shard resume --replaces {}`",
+            id.0
+        );
         failure.hint_if(Code::Unavailable, hint)
     })?;
     for (source, report) in &survey.reports {
         if report.moving().is_some_and(|(_, to)| *to == id) {
             return Err(Failure::refused(format!(
-                "{source} is moving keys to {id}; wait for that, or run `quorate shard cancel {}`",
+                "{source} is moving keys to {id}; wait for the move to finish, or run `quorate \
+                 shard cancel {}`",
                 id.0
             )));
         }

@@ -43,24 +43,29 @@ pub(super) async fn resume(
     if let Some(gone) = gone {
         shards.get(gone)?;
         if gone == id || gone == ShardId::FIRST {
-            return Err(Failure::usage("--replaces must name another shard, and not the first"));
+            return Err(Failure::usage(
+                "--replaces must specify a different shard, and cannot be the first shard",
+            ));
         }
     }
     let plan = make_plan(shards, id, gone).await?;
     let json = ResumedJson { shard: id.0, ranges: ranges::json_all(&plan.owned) };
     let is_needed = plan.is_suspended || plan.owned != plan.had;
     if !is_needed && gone.is_none() {
-        return Ok(CommandOutput::done(format!("{id} serves; there is nothing to resume"), json));
+        return Ok(CommandOutput::done(
+            format!("{id} is available; there is nothing to resume"),
+            json,
+        ));
     }
     if is_needed && !plan.is_suspended && !plan.had.is_empty() {
         return Err(needs_new_shard(id));
     }
     print_message(&plan.describe(id, gone));
-    confirm(yes, "Go on?")?;
+    confirm(yes, "Continue?")?;
     // Two equal looks also rule out a move between the answers of two shards.
     if make_plan(shards, id, gone).await? != plan {
         return Err(Failure::refused(
-            "keys have moved meanwhile, so nothing was changed; try again",
+            "keys have moved in the meantime, so nothing was changed; try again",
         ));
     }
     if is_needed {
@@ -77,7 +82,7 @@ pub(super) async fn resume(
     }
     let is_ours = |(_, owner): &(Range, ShardId)| *owner == id;
     shards.wait_for_map(|map| plan.owned.iter().all(|it| map.split(it).iter().all(is_ours))).await;
-    Ok(CommandOutput::done(format!("{id} serves {}", ranges::show_all(&plan.owned)), json))
+    Ok(CommandOutput::done(format!("{id} now owns {}", ranges::show_all(&plan.owned)), json))
 }
 
 /// Puts back into the map the shards that the first one has forgotten, and another one knows. Otherwise it would take their
@@ -90,7 +95,9 @@ pub(super) async fn recall_shards(shards: &Shards) -> Result<(), Failure> {
         return Ok(());
     }
     let mut survey = shards.survey().await;
-    survey.expect_all().map_err(|it| it.hint("every other shard must say what it owns"))?;
+    survey.expect_all().map_err(|it| {
+        it.hint("all other shards must be available to report which ranges they own")
+    })?;
     let maps = survey.reports.values().map(|it| &it.status.map);
     let fullest = maps.max_by_key(|map| (map.last, map.version)).unwrap_or(&own.map);
     for id in (own.map.last.0..fullest.last.0).map(|before| ShardId(before).next()) {
@@ -101,7 +108,9 @@ pub(super) async fn recall_shards(shards: &Shards) -> Result<(), Failure> {
         first.send(ShardCommand::Add { own: own.map.shards[&own.id].clone(), new }).await?;
         match known {
             Some(_) => {
-                print_message(&format!("shard 1 had forgotten {id}; it is in the map again"));
+                print_message(&format!(
+                    "{id} was missing from the shard map of shard 1, and has been added again"
+                ));
             }
             None => drop(first.send(ShardCommand::Remove { shard: id }).await?),
         }
@@ -111,8 +120,8 @@ pub(super) async fn recall_shards(shards: &Shards) -> Result<(), Failure> {
 
 fn needs_new_shard(id: ShardId) -> Failure {
     Failure::refused(format!(
-        "{id} has had keys, and only a new shard can take ranges that nobody owns; add one with \
-         `quorate shard add`, and resume that"
+        "{id} has owned keys before, and only a new shard can take over ranges that have no \
+         owner; add a shard with `quorate shard add`, and resume that shard"
     ))
 }
 
@@ -121,8 +130,8 @@ async fn make_plan(shards: &Shards, id: ShardId, gone: Option<ShardId>) -> Resul
     let own = &survey.reports[&id];
     if !own.has_joined() {
         return Err(Failure::unavailable(format!(
-            "{id} is empty, and has not joined again; shard 1 tries that every 30 s, so repeat this \
-             command"
+            "{id} is empty, and has not rejoined yet; shard 1 retries every 30 s, so repeat this \
+             command later"
         )));
     }
     let mut taken = Vec::new();
@@ -151,12 +160,14 @@ async fn wait_quiet(
         let mut survey = shards.survey().await;
         if let Some(gone) = gone.filter(|gone| survey.silent.remove(gone).is_none()) {
             return Err(Failure::refused(format!(
-                "{gone} still runs; take it out with `quorate shard remove {}`",
+                "{gone} is still running; remove it with `quorate shard remove {}`",
                 gone.0
             )));
         }
         survey.expect(id)?;
-        survey.expect_all().map_err(|it| it.hint("every other shard must say what it owns"))?;
+        survey.expect_all().map_err(|it| {
+            it.hint("all other shards must be available to report which ranges they own")
+        })?;
         let is_moving = |report: &&Report| {
             // A suspended shard does nothing about its order, but delivers its slice.
             let order = report.status.order.as_ref().filter(|_| !report.status.is_suspended);
@@ -168,7 +179,8 @@ async fn wait_quiet(
         };
         if Instant::now() >= deadline {
             return Err(Failure::refused(format!(
-                "{source} is moving keys; wait for that, or run `quorate shard cancel`"
+                "{source} is moving keys; wait for the move to finish, or run `quorate shard \
+                 cancel`"
             )));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -188,23 +200,27 @@ impl Plan {
             let empty = ranges::show_all(&empty);
             let _ = writeln!(
                 text,
-                "It has no keys of {empty}: they are LOST, unless a backup has them."
+                "It has no data for {empty}: these keys are LOST, unless a backup contains them."
             );
         }
         if !dropped.is_empty() {
             let dropped = ranges::show_all(&dropped);
-            let _ =
-                writeln!(text, "It drops its old copy of {dropped}, which other shards own now.");
+            let _ = writeln!(
+                text,
+                "It will delete its old copy of {dropped}, which other shards now own."
+            );
         }
         if let Some(gone) = gone {
             let _ = writeln!(
                 text,
-                "{gone} leaves the map, and keys on their way to it are LOST. Its machines must \
-                 never run again: they would serve the same keys."
+                "{gone} will be removed from the shard map, and keys that were being moved to it \
+                 are LOST. Its machines must never run again, because they would serve the same \
+                 keys."
             );
         }
-        text + "A transaction across shards may be only half there, if its part or its decision was \
-                lost. Watches of these ranges end, and their locks may have a second holder."
+        text + "A cross-shard transaction may be only partly applied, if its prepared writes or \
+            its commit decision were lost. Watches of these ranges will end, and locks in them \
+            may have a second holder."
     }
 }
 
@@ -221,7 +237,7 @@ mod tests {
             is_suspended: true,
         };
         let text = plan.describe(ShardId(2), None);
-        assert!(text.contains("no keys of a/*: they are LOST"), "{text}");
+        assert!(text.contains("no data for a/*: these keys are LOST"), "{text}");
         assert!(text.contains("old copy of c/*, which"), "{text}");
     }
 }

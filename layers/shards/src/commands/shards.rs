@@ -112,7 +112,7 @@ impl Shards {
         self.expect_sharded()?;
         self.all.get(&id).ok_or_else(|| {
             let known: Vec<_> = self.all.keys().map(|id| id.0.to_string()).collect();
-            Failure::refused(format!("there is no {id}; the shards are {}", known.join(", ")))
+            Failure::refused(format!("{id} does not exist; the shards are {}", known.join(", ")))
         })
     }
 
@@ -186,7 +186,7 @@ impl Shard {
         let node = health.found.nodes.iter().find(|it| it.node.is_some() && it.node == coordinator);
         match (health.outage(), node) {
             (None, Some(node)) => self.ask(node.address.clone()).await,
-            (why, _) => Err(self.down(why.as_deref().unwrap_or("no coordinator answers"))),
+            (why, _) => Err(self.down(why.as_deref().unwrap_or("no coordinator is responding"))),
         }
     }
 
@@ -194,7 +194,7 @@ impl Shard {
         let node = Operator::new(&self.client).status_of(&address, STATUS_TIMEOUT).await;
         let node = node.map_err(|why| self.down(why))?;
         if self.cluster.is_some_and(|cluster| node.cluster != Some(cluster)) {
-            return Err(self.down("another cluster runs at its addresses"));
+            return Err(self.down("another cluster is running at its addresses"));
         }
         if node.role != Role::Coordinator {
             return Err(self.down("its coordinator is changing"));
@@ -216,7 +216,7 @@ impl Shard {
     }
 
     fn down(&self, why: impl std::fmt::Display) -> Failure {
-        Failure::unavailable(format!("{} does not serve: {why}", self.id))
+        Failure::unavailable(format!("{} is unavailable: {why}", self.id))
     }
 
     /// Tries until the time is up, so it outlasts a failover.
@@ -286,7 +286,8 @@ impl Report {
         }
         if !self.has_joined() {
             return Err(Failure::refused(format!(
-                "{id} has not joined yet; check that the machines of shard 1 reach its machines"
+                "{id} has not joined yet; check that the machines of shard 1 can reach its \
+                 machines"
             )));
         }
         Ok(())

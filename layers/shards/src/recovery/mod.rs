@@ -12,6 +12,8 @@ pub use task::Recovery;
 
 /// The error for an answer of the wrong kind.
 fn mismatch() -> quorate_client::Error {
-    let why = "the answer does not fit the request; do both ends run the same release?".to_owned();
+    let why =
+        "the response does not match the request; check that all shards run compatible releases"
+            .to_owned();
     quorate_client::Error::Unavailable { why }
 }

@@ -102,7 +102,7 @@ impl Host for OwnShard {
     fn note_failure(&self, job: &'static str, error: &Error) {
         if self.logged_at.get().is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             self.logged_at.set(Some(Instant::now()));
-            tracing::warn!(%error, "cannot {job} yet; trying on");
+            tracing::warn!(%error, "cannot {job} yet; retrying");
         }
     }
 

@@ -71,8 +71,8 @@ impl Cursor {
                 what: what @ Forbidden::ForeignCursor { .. },
             }))) => {
                 return Err(Fault::Fatal(Error::Refused(format!(
-                    "user {user} may not {what}; start the sink as the user that it had before, or \
-                     let root run `quorate cursor remove {}`",
+                    "user {user} may not {what}; start the sink as the same user as before, or \
+                     ask root to run `quorate cursor remove {}`",
                     self.name
                 ))));
             }
@@ -80,8 +80,8 @@ impl Cursor {
             Err(ClientError::Failed(CommandError::Future { .. })) => return Err(Fault::Overtaken),
             Err(error @ ClientError::Refused(Refused::Denied(_))) => {
                 return Err(Fault::Fatal(Error::Refused(format!(
-                    "{error}; a sink holds its cursor with a lease, so its user must be allowed to write \
-                     some key"
+                    "{error}; a sink holds its cursor with a lease, so its user needs permission \
+                     to write at least one key"
                 ))));
             }
             // Another sink moves it. An outage shows in the sink's reads.
@@ -90,7 +90,7 @@ impl Cursor {
             | Err(ClientError::Unavailable { .. } | ClientError::Unknown { .. }) => {}
             Err(error) if !self.has_warned => {
                 self.has_warned = true;
-                tracing::warn!(cursor = %self.name, %error, "cannot set the cursor; going on without it");
+                tracing::warn!(cursor = %self.name, %error, "cannot update the cursor; continuing without it");
             }
             Err(_) => {}
         }

@@ -39,7 +39,8 @@ impl Stored {
         let version: i32 = client.query_one("SELECT version FROM sink", &[]).await?.try_get(0)?;
         if version != VERSION {
             return Err(Fault::Mismatch(format!(
-                "its tables have version {version}, and this release knows {VERSION}; upgrade the sink"
+                "its tables have schema version {version}, but this release supports version \
+                 {VERSION}; upgrade the sink"
             )));
         }
         let sql =
@@ -57,8 +58,8 @@ impl Stored {
     pub(crate) fn check_prefix(&self, prefix: &Key) -> Result<(), Fault> {
         if self.prefix != *prefix {
             return Err(Fault::Mismatch(format!(
-                "it has the history of the prefix '{}', not of '{prefix}'; check --prefix, or use \
-                 another database or schema",
+                "it stores the history of the prefix '{}', not of '{prefix}'; check --prefix, or \
+                 use another database or schema",
                 self.prefix
             )));
         }
@@ -75,7 +76,8 @@ pub(crate) async fn create(
     let encoding: String = client.query_one("SHOW server_encoding", &[]).await?.try_get(0)?;
     if encoding != "UTF8" {
         return Err(Fault::Mismatch(format!(
-            "its encoding is {encoding}, which cannot hold all text; create it with ENCODING 'UTF8'"
+            "its encoding is {encoding}, which cannot represent all text; create the database \
+             with ENCODING 'UTF8'"
         )));
     }
     let transaction = client.transaction().await?;

@@ -49,7 +49,7 @@ impl From<tokio_postgres::Error> for Fault {
         let with_hint = |hint: &str| format!("{message}; {hint}");
         match code.code().get(..2) {
             _ if *code == SqlState::DISK_FULL => Self::DiskFull(with_hint(
-                "make room on the database's disk, or limit the history with --keep",
+                "free some space on the database's disk, or limit the history with --keep",
             )),
             _ if *code == SqlState::INSUFFICIENT_PRIVILEGE => Self::DatabaseRefuses(with_hint(
                 "the sink's role must be allowed to create its tables, and to read and write them",
@@ -58,7 +58,7 @@ impl From<tokio_postgres::Error> for Fault {
                 Self::DatabaseRefuses(with_hint(PASSWORD_HINT))
             }
             _ if *code == SqlState::DUPLICATE_TABLE => {
-                Self::DatabaseRefuses(with_hint("give the sink a database or a schema of its own"))
+                Self::DatabaseRefuses(with_hint("give the sink its own database or schema"))
             }
             _ if *code == SqlState::INVALID_SCHEMA_NAME => Self::DatabaseRefuses(with_hint(
                 "the schema in the search path is missing, or the sink's role may not use it; run \
@@ -75,9 +75,10 @@ impl From<tokio_postgres::Error> for Fault {
     }
 }
 
-const PASSWORD_HINT: &str = "the password comes from PGPASSWORD, else from PGPASSFILE or ~/.pgpass";
+const PASSWORD_HINT: &str =
+    "set the password in PGPASSWORD, or in the file PGPASSFILE or ~/.pgpass";
 
-const TLS_HINT: &str = "name the server's certificate authority with ?sslrootcert=FILE in the URL, or \
+const TLS_HINT: &str = "specify the server's CA certificate with ?sslrootcert=FILE in the URL, or \
     choose another ?sslmode=";
 
 fn without_answer(error: &tokio_postgres::Error) -> Fault {
@@ -94,7 +95,7 @@ fn without_answer(error: &tokio_postgres::Error) -> Fault {
     } else if io_error.is_some() || error.is_closed() {
         Fault::DatabaseAway(why)
     } else if why.contains("password missing") {
-        Fault::DatabaseRefuses(format!("it asks for a password; {PASSWORD_HINT}"))
+        Fault::DatabaseRefuses(format!("the database requires a password; {PASSWORD_HINT}"))
     } else {
         Fault::DatabaseRefuses(why)
     }

@@ -33,16 +33,37 @@ impl Metrics {
         vec![
             (
                 "up",
-                "Whether it works. If not, its log says what it waits for.",
+                "Whether the sink is working. If not, its log gives the reason.",
                 self.up.load(Relaxed),
             ),
-            ("revision", "The database has the changes up to this revision.", revision),
-            ("behind", "How many revisions the cluster is ahead, counting all keys.", behind),
-            ("gaps", "How often the database has lost changes.", self.gaps.load(Relaxed)),
-            ("changes_total", "Changes written from the cluster.", self.written.load(Relaxed)),
-            ("filled_total", "Changes copied from siblings.", self.filled.load(Relaxed)),
-            ("pruned_total", "Changes deleted because of --keep.", self.pruned.load(Relaxed)),
-            ("errors_total", "Attempts that failed.", self.errors.load(Relaxed)),
+            ("revision", "The revision up to which the database has the changes.", revision),
+            (
+                "behind",
+                "Number of revisions by which the database lags behind the cluster, counting all \
+                 keys.",
+                behind,
+            ),
+            (
+                "gaps",
+                "Number of gaps in which the database has lost changes.",
+                self.gaps.load(Relaxed),
+            ),
+            (
+                "changes_total",
+                "Number of changes written from the cluster.",
+                self.written.load(Relaxed),
+            ),
+            (
+                "filled_total",
+                "Number of changes copied from the databases in --fill-from.",
+                self.filled.load(Relaxed),
+            ),
+            (
+                "pruned_total",
+                "Number of changes deleted because of --keep.",
+                self.pruned.load(Relaxed),
+            ),
+            ("errors_total", "Number of failed attempts.", self.errors.load(Relaxed)),
         ]
     }
 }

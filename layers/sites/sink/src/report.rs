@@ -39,7 +39,7 @@ impl Report {
         match fault {
             Fault::Raced if !self.has_seen_other_sink => {
                 self.has_seen_other_sink = true;
-                return info!("another sink writes to this database too; that does no harm");
+                return info!("another sink also writes to this database; this is harmless");
             }
             Fault::Raced | Fault::Overtaken | Fault::Mismatch(_) | Fault::Fatal(_) => return,
             _ => {}
@@ -58,7 +58,10 @@ impl Report {
                 "waiting to fill a gap from {why}; to accept the gap, start without this --fill-from"
             ),
             Fault::DatabaseRefuses(why) | Fault::DiskFull(why) => {
-                error!("the database refuses: {why}. The sink tries again, and skips nothing");
+                error!(
+                    "the database returned an error: {why}. The sink will retry, and skips no \
+                     changes"
+                );
             }
             Fault::Raced | Fault::Overtaken | Fault::Mismatch(_) | Fault::Fatal(_) => {}
         }
@@ -72,7 +75,7 @@ impl Report {
         if !self.logged.is_empty() {
             self.logged.clear();
             self.shown = (Instant::now(), written);
-            info!("going on");
+            info!("resumed");
         }
         if revision >= goal {
             if !self.is_caught_up {

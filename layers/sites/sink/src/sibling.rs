@@ -76,7 +76,8 @@ impl<'a> Sibling<'a> {
         // The transaction ends with the connection.
         client.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY").await?;
         let Some(stored) = Stored::read(client).await? else {
-            tracing::warn!(sibling = %target, "it has no tables of a sink, or this role cannot see them");
+            tracing::warn!(sibling = %target, "the --fill-from database has no sink tables, or \
+                this role cannot see them");
             return Ok(None);
         };
         stored.check_prefix(&ours.prefix)?;
@@ -85,14 +86,17 @@ impl<'a> Sibling<'a> {
             return Ok(None);
         }
         if !has_comparable_positions(&stored, ours, source)? {
-            tracing::warn!(sibling = %target, "it cannot help: it has not had the same --adopt-cluster");
+            tracing::warn!(sibling = %target, "cannot fill gaps from this database: its sink was \
+                not started with the same --adopt-cluster");
             return Ok(None);
         }
         if stored.position <= ours.position {
             let has_begun = stored.position != SinkPosition::START;
             let may_follow = has_begun && source.has_history_of(stored.position);
             if may_follow && client.query_one(IS_ACTIVE, &[]).await?.try_get(0)? {
-                return Err(Fault::DatabaseAway("its sink has not come that far yet".to_owned()));
+                return Err(Fault::DatabaseAway(
+                    "its sink has not reached that revision yet".to_owned(),
+                ));
             }
             return Ok(None);
         }
@@ -177,9 +181,9 @@ fn has_comparable_positions(
     } else {
         let (old, new) = (theirs.cluster, source.cluster);
         Err(Fault::Mismatch(format!(
-            "it has the history of cluster {old}, and this is cluster {new}; if this one has replaced \
-             it, first start that database's own sink with --adopt-cluster {new}. Otherwise leave \
-             out this --fill-from"
+            "it stores the history of cluster {old}, but this is cluster {new}; if this cluster \
+             has replaced the old one, first start that database's own sink with --adopt-cluster \
+             {new}. Otherwise remove this --fill-from"
         )))
     }
 }

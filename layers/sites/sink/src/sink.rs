@@ -149,7 +149,8 @@ impl Sink {
             if let Some(why) = &mismatch {
                 if self.config.adopt != Some(source.cluster) {
                     return Err(Fault::Mismatch(format!(
-                        "{why}, go on with --adopt-cluster {}, which keeps all rows and records a gap",
+                        "{why}, continue with --adopt-cluster {}, which keeps all rows and \
+                         records a gap",
                         source.cluster
                     )));
                 }
@@ -171,21 +172,21 @@ impl Sink {
         tail: Tail,
         source: &SourceCluster,
     ) -> Result<Option<String>, Fault> {
-        const ROLLED_BACK: &str = "if the cluster was put back to an older state";
+        const ROLLED_BACK: &str = "if the cluster was rolled back to an older state";
         let position = stored.position;
         let range = self.range();
         if stored.cluster != source.cluster {
             return Ok(Some(format!(
-                "it has the history of cluster {}, and this is cluster {}; check --server. If this \
-                 cluster has replaced the other, as after `quorate restore`",
+                "it stores the history of cluster {}, but this is cluster {}; check --server. If \
+                 this cluster has replaced the old one, for example after `quorate restore`",
                 stored.cluster, source.cluster
             )));
         }
         let newest = source.position(source.newest);
         if position > newest {
             return Ok(Some(format!(
-                "it is at revision {} of history {}, and the cluster only at revision {} of history {}; \
-                 {ROLLED_BACK}",
+                "it is at revision {} of history {}, but the cluster is only at revision {} of \
+                 history {}; {ROLLED_BACK}",
                 position.revision, position.history, newest.revision, newest.history
             )));
         }
@@ -197,7 +198,7 @@ impl Sink {
             return Err(Fault::Overtaken);
         }
         Ok(Some(format!(
-            "its last changes up to revision {} are not those of the cluster; {ROLLED_BACK}",
+            "its last changes up to revision {} differ from those of the cluster; {ROLLED_BACK}",
             position.revision
         )))
     }
@@ -266,7 +267,7 @@ impl Sink {
         if after == SinkPosition::START {
             info!(
                 revision = revision.0,
-                "the history begins here; the cluster has no earlier changes"
+                "the history starts here; the cluster has no earlier changes"
             );
         } else {
             warn!(

@@ -61,8 +61,8 @@ pub(crate) async fn owner(cluster: &Router, prefix: &Key) -> Result<Router, Faul
     match &ShardListing::all(cluster, Range::prefix(prefix), read_options()).await?[..] {
         [only] => Ok(only.client.clone()),
         _ => Err(Fault::Fatal(SinkError::Config(format!(
-            "the keys of --prefix '{prefix}' are in several shards, and a sink follows one; see `quorate \
-             shard list`, and move the prefix to one shard, or run a sink for each part"
+            "the keys of --prefix '{prefix}' span several shards, but a sink follows only one; \
+             move the prefix to one shard, or run one sink per shard (see `quorate shard list`)"
         )))),
     }
 }

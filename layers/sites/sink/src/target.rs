@@ -68,9 +68,9 @@ impl FromStr for DatabaseTarget {
 
 impl DatabaseTarget {
     fn parse(url: &str) -> Result<Self, String> {
-        const FORM: &str = "write it as postgres://USER@HOST:PORT/DATABASE";
+        const FORM: &str = "use the form postgres://USER@HOST:PORT/DATABASE";
         if !url.starts_with("postgres://") && !url.starts_with("postgresql://") {
-            return Err(format!("this is not the URL of a database; {FORM}"));
+            return Err(format!("this is not a database URL; {FORM}"));
         }
         let (rest, parameters) = TlsParameters::take(url);
         let mut config: Config = rest.parse().map_err(|error| {
@@ -80,10 +80,12 @@ impl DatabaseTarget {
         // A `?` in a password hides it from the parser.
         let login = url.rsplit_once('@').and_then(|(start, _)| start.split_once("://"));
         if config.get_password().is_some() || login.is_some_and(|(_, login)| login.contains(':')) {
-            return Err("the URL has a password, which every user of this machine can see in the \
-                        list of processes; put it into PGPASSWORD, or into the file that PGPASSFILE \
-                        names"
-                .to_owned());
+            return Err(
+                "the URL contains a password, which every user of this machine can see in the \
+                 process list; put the password in PGPASSWORD, or in the file specified by \
+                 PGPASSFILE"
+                    .to_owned(),
+            );
         }
         if config.get_hosts().is_empty() {
             config.host_path(DEFAULT_SOCKETS);
@@ -91,11 +93,15 @@ impl DatabaseTarget {
         let (host, is_local) = match config.get_hosts() {
             [Host::Tcp(host)] => (host.clone(), is_loopback(host)),
             [Host::Unix(_)] => ("localhost".to_owned(), true),
-            _ => return Err("the URL has several hosts; a sink has one database".to_owned()),
+            _ => {
+                return Err(
+                    "the URL has several hosts, but a sink writes to only one database".to_owned()
+                );
+            }
         };
         let user = config.get_user().map(str::to_owned);
         let user = user.or_else(|| variable("PGUSER")).or_else(|| variable("USER"));
-        let user = user.ok_or_else(|| format!("the URL names no user; {FORM}"))?;
+        let user = user.ok_or_else(|| format!("the URL has no user name; {FORM}"))?;
         let (mode, tls) = parameters.resolve(is_local)?;
         config.user(&user).ssl_mode(mode);
         if config.get_application_name().is_none() {
@@ -135,7 +141,7 @@ impl DatabaseTarget {
             Ok(Connection { client, task })
         };
         let limit = config.get_connect_timeout().copied().unwrap_or(CONNECT_TIMEOUT);
-        let late = |_| Err(Fault::DatabaseAway(format!("no answer within {limit:?}")));
+        let late = |_| Err(Fault::DatabaseAway(format!("no response within {limit:?}")));
         tokio::time::timeout(limit, connecting).await.unwrap_or_else(late)
     }
 }
@@ -201,7 +207,7 @@ impl TlsParameters {
         let identity = match (certificate, self.key.or_else(|| variable("PGSSLKEY"))) {
             (Some(certificate), Some(key)) => Some((certificate, key)),
             (None, None) => None,
-            _ => return Err("give both sslcert and sslkey, or neither".to_owned()),
+            _ => return Err("specify both sslcert and sslkey, or neither".to_owned()),
         };
         Ok((mode, TlsOptions { check, roots, identity }))
     }

@@ -17,7 +17,7 @@ impl DatabaseTimeout {
         match tokio::time::timeout(self.0, step).await {
             Ok(answer) => answer.map_err(Into::into),
             Err(_) => Err(Fault::DatabaseAway(format!(
-                "no answer within {:?}; if it is only slow, raise --database-timeout",
+                "no response within {:?}; if the database is just slow, raise --database-timeout",
                 self.0
             ))),
         }

@@ -42,16 +42,17 @@ pub(crate) struct TlsOptions {
 impl TlsOptions {
     /// Reads the files.
     pub(crate) fn load(&self) -> Result<ClientConfig, String> {
-        let trusted = match (self.check, self.roots.as_deref()) {
-            (Check::Nothing, _) => Vec::new(),
-            (_, Some(file)) => certificates(file)?,
-            (_, None) => {
-                let file = SYSTEM_ROOTS.into_iter().find(|file| Path::new(file).exists());
-                certificates(
-                    file.ok_or("this system trusts no authorities; add ?sslrootcert=FILE")?,
-                )?
-            }
-        };
+        let trusted =
+            match (self.check, self.roots.as_deref()) {
+                (Check::Nothing, _) => Vec::new(),
+                (_, Some(file)) => certificates(file)?,
+                (_, None) => {
+                    let file = SYSTEM_ROOTS.into_iter().find(|file| Path::new(file).exists());
+                    certificates(file.ok_or(
+                        "this system has no trusted CA certificates; add ?sslrootcert=FILE",
+                    )?)?
+                }
+            };
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted.iter().cloned());
         #[expect(deprecated, reason = "the replacement needs a C library of its own")]
@@ -76,7 +77,7 @@ impl TlsOptions {
 
 fn certificates(file: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     match CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
-        Ok(all) if all.is_empty() => Err(format!("{file} has no certificate in PEM format")),
+        Ok(all) if all.is_empty() => Err(format!("{file} contains no certificate in PEM format")),
         Ok(all) => Ok(all),
         Err(error) => Err(format!("cannot read {file}: {error}")),
     }

@@ -44,12 +44,16 @@ pub enum OpenError {
     #[error("cannot read a spool in {dir}: {error}; check --dir")]
     Unreadable { dir: PathBuf, error: io::Error },
     #[error(
-        "the spool in {0} is damaged, or from a newer release; use that release, or another --dir"
+        "the spool in {0} is damaged, or was written by a newer release; use that release, or \
+         another --dir"
     )]
     UnknownFormat(PathBuf),
     #[error("another spool is using {0}; stop it, or give this one its own --dir")]
     InUse(PathBuf),
-    #[error("{dir} is the spool of {found}; give that key, or another --dir for {wanted}")]
+    #[error(
+        "{dir} is the spool for the key {found}; specify that key, or use another --dir for \
+         {wanted}"
+    )]
     OtherKey { dir: PathBuf, found: String, wanted: String },
     #[error(transparent)]
     Directory(DirError),
@@ -87,8 +91,8 @@ pub fn claim(dir: &Path, key: &str) -> Result<(Identity, File), OpenError> {
 }
 
 fn create(dir: &Path, key: &str) -> io::Result<()> {
-    let id =
-        getrandom::u64().map_err(|error| io::Error::other(format!("no random id: {error}")))?;
+    let id = getrandom::u64()
+        .map_err(|error| io::Error::other(format!("cannot generate a random id: {error}")))?;
     let new = Identity { format: FORMAT, id: format!("{id:016x}"), key: key.to_owned() };
     quorate_disk::replace(dir, OWNER.file, &serde_json::to_vec(&new)?)
 }

@@ -148,7 +148,7 @@ impl Queue {
                 }
             }
             keep_damaged(&self.dir, &self.segments[0], self.done.offset);
-            self.drop_oldest("the disk has damaged them")?;
+            self.drop_oldest("they are damaged on disk")?;
         }
         Ok(Vec::new())
     }
@@ -181,7 +181,7 @@ impl Queue {
         }
         let next = SegmentPosition::first(self.segments[1].before);
         let (from, to) = (self.done.mark.number + 1, next.mark.number);
-        (self.warn)(&format!("lines {from} to {to} are dropped: {why}"));
+        (self.warn)(&format!("dropped lines {from} to {to}: {why}"));
         self.left_out += next.mark.number - self.done.mark.number;
         self.advance(next)
     }
@@ -190,7 +190,7 @@ impl Queue {
     pub fn leave_out(&mut self, why: &str) {
         self.left_out += 1;
         if self.left_out.is_power_of_two() {
-            (self.warn)(&format!("{why} (left out so far: {})", self.left_out));
+            (self.warn)(&format!("{why} (lines skipped so far: {})", self.left_out));
         }
     }
 
@@ -228,7 +228,7 @@ fn recover(dir: &Path, newest: &mut Segment, warn: fn(&str)) -> io::Result<Mark>
     if end.offset < newest.bytes {
         keep_damaged(dir, newest, end.offset);
         warn(&format!(
-            "{} bytes after line {} are incomplete or damaged, and are cut off",
+            "discarded {} bytes after line {} that were incomplete or damaged",
             newest.bytes - end.offset,
             end.mark.number
         ));

@@ -209,16 +209,16 @@ async fn work(host: &impl Host, me: ShardId, job: Job) -> JobResult {
         }
         Job::Forget(attempts) => {
             let sent = host.send(me, ShardCommand::Forget { attempts }).await;
-            ("forget transactions", sent.map(|_| JobResult::Nothing))
+            ("clean up finished transactions", sent.map(|_| JobResult::Nothing))
         }
         Job::Move(map) => ("move a range", move_range(host, me, &map).await),
         Job::Claim(claim) => {
             let sent = host.send(ShardId::FIRST, claim).await;
             host.sleep(PAUSE).await;
-            ("change the map", sent.map(|_| JobResult::Nothing))
+            ("change the shard map", sent.map(|_| JobResult::Nothing))
         }
         Job::Sync(shard, map, users_after) => {
-            ("copy the map", sync(host, shard, map, users_after).await)
+            ("copy the shard map", sync(host, shard, map, users_after).await)
         }
     };
     match outcome {
@@ -311,7 +311,7 @@ async fn move_range(host: &impl Host, me: ShardId, map: &ShardMap) -> Result<Job
                         continue;
                     }
                     Err(error) if is_permanent(&error) => {
-                        cancel(plan.number, format!("{} refuses: {error}", plan.to))
+                        cancel(plan.number, format!("{} refused the keys: {error}", plan.to))
                     }
                     Err(error) => return Err(error),
                 }

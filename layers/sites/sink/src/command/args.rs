@@ -13,54 +13,56 @@ const EXAMPLES: &str = "Examples:
   quorate sink postgres postgres://sink@localhost/history --prefix mqtt/ --time-field time --keep 90d \\
       --fill-from 'postgres://reader@db.other.example/history?sslrootcert=ca.pem'
 
-The password comes from PGPASSWORD, else from the file PGPASSFILE or ~/.pgpass. It is refused in a URL.
-A database on another machine must have TLS and a valid certificate, unless the URL has another sslmode.";
+The password is read from PGPASSWORD, or else from the file PGPASSFILE or ~/.pgpass. The URL must not contain it.
+A database on another machine must use TLS with a valid certificate, unless the URL sets another sslmode.";
 
 #[derive(Debug, Subcommand)]
 pub enum SinkCommand {
-    /// Keep every change and event of a prefix in PostgreSQL, exactly once
+    /// Copy every change and event under a prefix into PostgreSQL, exactly once
     ///
-    /// Creates the tables `changes`, `current`, `gaps` and `sink`, and the view `readings`. Runs until it is stopped,
-    /// and waits while the database or the cluster is away.
+    /// Creates the tables `changes`, `current`, `gaps` and `sink`, and the view `readings`. Runs
+    /// until it is stopped, and waits while the database or the cluster is unavailable.
     #[command(after_help = EXAMPLES)]
     Postgres(PostgresSink),
 }
 
 #[derive(Debug, Args)]
 pub struct PostgresSink {
-    // The URLs are parsed later, because an error of clap would repeat a password.
+    // The URLs are parsed later, because clap's error message would print a password in them.
     /// The database, such as postgres://sink@localhost/history
     #[arg(env = "QUORATE_DATABASE", hide_env_values = true)]
     pub(crate) url: String,
-    /// The keys to follow; '' is all of them
+    /// The prefix of the keys to copy; '' means all keys
     #[arg(long)]
     pub(crate) prefix: String,
-    /// The database of another sink with this prefix, for changes that the cluster no longer has. May be repeated
+    /// The database of another sink with the same prefix, from which to copy changes that the
+    /// cluster has compacted. May be repeated
     #[arg(long, env = "QUORATE_FILL_FROM", hide_env_values = true, value_name = "URL")]
     #[arg(value_delimiter = ' ')]
     pub(crate) fill_from: Vec<String>,
-    /// Take the device's time from this field of a JSON value: a date with an offset, or seconds, milliseconds,
-    /// microseconds or nanoseconds since 1970 [default: the time that `quorate spool` sends]
+    /// Read the device's timestamp from this field of a JSON value: a date with a UTC offset, or
+    /// seconds, milliseconds, microseconds or nanoseconds since 1970 [default: the timestamp that
+    /// `quorate spool` sends]
     #[arg(long, env = "QUORATE_TIME_FIELD", value_name = "NAME")]
     pub(crate) time_field: Option<String>,
     /// Delete changes that are older than this, such as 90d [default: keep all]
     #[arg(long, env = "QUORATE_KEEP", value_name = "TIME", value_parser = parse_keep)]
     pub(crate) keep: Option<Duration>,
-    /// Go on with the cluster of this id, although it does not continue the database's history, as after a restore. Keeps
-    /// all rows, and records a gap
+    /// Continue with the cluster that has this id, even though its history differs from the
+    /// database's, as after a restore. Keeps all rows, and records a gap
     #[arg(long, env = "QUORATE_ADOPT_CLUSTER", value_name = "ID")]
     pub(crate) adopt_cluster: Option<ClusterId>,
-    /// Connect again if a database does not answer within this time
+    /// Reconnect if a database does not respond within this time
     #[arg(long, env = "QUORATE_DATABASE_TIMEOUT", value_name = "TIME", default_value = "2m")]
     #[arg(value_parser = parse_duration)]
     pub(crate) database_timeout: Duration,
     /// Stop once the database has caught up
     #[arg(long, env = "QUORATE_ONCE", value_parser = FalseyValueParser::new())]
     pub(crate) once: bool,
-    /// Serve health checks and metrics for Prometheus here, such as 127.0.0.1:4745
+    /// Serve health checks and Prometheus metrics on this address, such as 127.0.0.1:4745
     #[arg(long, env = "QUORATE_HTTP", value_name = "ADDR")]
     pub(crate) http: Option<String>,
-    /// What to log on standard error: error, warn, info, debug, trace, or a tracing filter
+    /// The log level for standard error: error, warn, info, debug, trace, or a tracing filter
     #[arg(long, env = "QUORATE_LOG", value_name = "LEVEL", default_value = "info")]
     pub(crate) log: String,
     /// The format of the log
@@ -70,10 +72,11 @@ pub struct PostgresSink {
     pub(crate) connect: ConnectArgs,
 }
 
-/// Elsewhere a bare number is seconds. Here that mistake would delete the history.
+/// Parses `--keep`, which requires a unit. Other options read a bare number as seconds, but here
+/// that mistake would delete the history.
 fn parse_keep(text: &str) -> Result<Duration, String> {
     if text.ends_with(|last: char| last.is_ascii_digit()) {
-        return Err("it needs a unit, such as 90d for days or 12h for hours".to_owned());
+        return Err("the duration needs a unit, such as 90d for days or 12h for hours".to_owned());
     }
     parse_duration(text)
 }

@@ -60,8 +60,8 @@ fn serve_metrics(process: &Process, address: &str, sink: &Sink) -> Result<(), Fa
         prefix: "quorate_sink",
         values: metrics.values(),
         waits: match progress.check() {
-            Err(_) => Some("the sink makes no progress"),
-            Ok(()) => (!metrics.is_up()).then_some("the sink waits; see its log"),
+            Err(_) => Some("the sink is not making progress"),
+            Ok(()) => (!metrics.is_up()).then_some("the sink is waiting; its log gives the reason"),
         },
     };
     Ok(process.spawn("http", move || async move {

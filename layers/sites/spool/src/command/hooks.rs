@@ -57,7 +57,9 @@ impl Hooks {
         let _ = timeout(self.grace, self.wait()).await;
         // A command that hangs must not keep the device from its safe state.
         if let Some((child, option)) = &self.running {
-            print_message(&format!("warning: the command of {option} still runs, and is killed"));
+            print_message(&format!(
+                "warning: killing the {option} command, which is still running"
+            ));
             let _ = kill_process_group(Pid::from_child(child), Signal::KILL);
             let _ = timeout(self.grace, self.wait()).await;
             self.running = None;
@@ -68,7 +70,7 @@ impl Hooks {
         if self.is_online.replace(is_online) == Some(is_online) {
             return;
         }
-        print_message(if is_online { "online" } else { "offline; lines wait on the disk" });
+        print_message(if is_online { "online" } else { "offline; lines are buffered on disk" });
         let (command, option) = match is_online {
             true => (self.on_online.clone(), "--on-online"),
             false => (self.on_offline.clone(), "--on-offline"),
@@ -93,7 +95,7 @@ impl Hooks {
             match child.try_wait() {
                 Ok(None) => sleep(POLL).await,
                 Ok(Some(status)) if !status.success() => {
-                    print_message(&format!("warning: the command of {option} ended with {status}"));
+                    print_message(&format!("warning: the {option} command ended with {status}"));
                     self.running = None;
                 }
                 _ => self.running = None,

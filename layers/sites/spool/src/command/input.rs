@@ -32,7 +32,7 @@ pub(super) fn read(mut from: impl Read, to: &Shared, when_full: WhenFull) -> Res
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let found = if length == 0 { splitter.end() } else { splitter.split(&buffer[..length]) };
         for _ in found.iter().filter(|line| line.is_none()) {
-            to.lock().leave_out("a line is longer than 1 MiB, and is dropped");
+            to.lock().leave_out("dropped a line that is longer than 1 MiB");
         }
         let lines: Vec<_> = found.into_iter().flatten().collect();
         writer.write(&lines, now.as_micros() as u64).map_err(disk_failure(&to.dir))?;
@@ -70,7 +70,8 @@ impl Writer<'_> {
         }
         if queue.is_full() && !mem::replace(&mut self.is_full, true) {
             print_message(
-                "warning: the spool is full, and reads only as fast as it publishes; see --bytes-max and --when-full",
+                "warning: the spool is full, and reads input only as fast as it can publish; see \
+                 --bytes-max and --when-full",
             );
         }
         Ok(())
@@ -80,7 +81,8 @@ impl Writer<'_> {
         let was_behind = mem::replace(&mut self.is_clock_behind, behind_us > CLOCK_BEHIND_US_MAX);
         if self.is_clock_behind && !was_behind {
             print_message(&format!(
-                "warning: the clock is {} behind the last line; until it catches up, lines are one microsecond apart",
+                "warning: the clock is {} behind the timestamp of the last line; until it catches \
+                 up, lines get timestamps one microsecond apart",
                 span(behind_us / 1_000)
             ));
         }

@@ -57,7 +57,7 @@ async fn run(args: Spool) -> Result<Code, Failure> {
     let position_key = args.position_key.clone().unwrap_or_else(|| format!("{key}.spool"));
     if key.is_empty() || position_key.is_empty() || position_key == key {
         return Err(Failure::usage(
-            "KEY and --position-key must be two different keys, and not empty",
+            "KEY and --position-key must be different, and must not be empty",
         ));
     }
     let cluster = ClusterTarget::with_login(&args.connect)?;
@@ -119,7 +119,7 @@ impl SpoolRun {
         std::thread::spawn(move || sender.send(input::read(std::io::stdin(), &shared, when_full)));
         // What is durable is still published. On a full disk, that makes room for the next start.
         if let Err(failure) = ended.await.expect("the input's thread does not panic") {
-            print_message(&format!("warning: no more lines are read: {failure}"));
+            print_message(&format!("warning: stopped reading input: {failure}"));
             self.input_failure.set(Some(failure));
         }
         self.has_input_ended.set(true);
@@ -132,8 +132,8 @@ impl SpoolRun {
             None => cluster.connect(REASON_TIMEOUT).await.err().map(|why| why.to_string()),
         };
         match reason {
-            Some(why) => Failure::unavailable(format!("--wait is over: {why}")),
-            None => Failure::unavailable("--wait is over"),
+            Some(why) => Failure::unavailable(format!("--wait timed out: {why}")),
+            None => Failure::unavailable("--wait timed out"),
         }
     }
 
@@ -191,7 +191,8 @@ impl SpoolRun {
     fn conclude(&self, ended: Result<(), Failure>) -> Result<Code, Failure> {
         let queue = self.shared.lock();
         let dir = self.shared.dir.display();
-        let left = format!("lines that wait in {dir} for the next start: {}", queue.waiting());
+        let left =
+            format!("unpublished lines kept in {dir} for the next start: {}", queue.waiting());
         if let Some(failure) = self.input_failure.take().or(ended.err()) {
             return Err(failure.hint(left));
         }
@@ -200,9 +201,9 @@ impl SpoolRun {
         }
         match queue.left_out() {
             count if count == 0 || self.is_stopping.get() => Ok(Code::Done),
-            count => {
-                Err(Failure::refused(format!("lines left out: {count}; all others are published")))
-            }
+            count => Err(Failure::refused(format!(
+                "lines skipped: {count}; all other lines were published"
+            ))),
         }
     }
 }

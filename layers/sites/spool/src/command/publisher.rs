@@ -177,8 +177,11 @@ impl Publisher {
             return Ok(());
         };
         let file = self.shared.dir.join(REFUSED);
-        let why =
-            format!("line {} is refused, and kept in {}: {why}", place.mark.number, file.display());
+        let why = format!(
+            "the cluster refused line {}, which was saved in {}: {why}",
+            place.mark.number,
+            file.display()
+        );
         let counted = self.shared.with(move |queue| {
             queue.leave_out(&why);
             Ok(())
@@ -281,8 +284,9 @@ impl Publisher {
         let done = done.await?.ok_or_else(|| self.conflict("a copy of this spool's directory"))?;
         if number < done && std::mem::replace(&mut self.warned_at, done) != done {
             print_message(&format!(
-                "warning: {} does not cover lines {} to {done}. They were dropped, or published before that key was \
-                 deleted or the cluster was replaced. The spool goes on after them",
+                "warning: {} has no record of lines {} to {done}. They were dropped, or were \
+                 published before that key was deleted or the cluster was replaced. The spool \
+                 continues with the next line",
                 self.position_key,
                 number + 1
             ));
@@ -293,8 +297,8 @@ impl Publisher {
     fn conflict(&self, writer: &str) -> PublishError {
         let key = &self.position_key;
         PublishError::NeedsOperator(format!(
-            "{writer} has written {key}; if that is gone for good, run `quorate delete {key}`, or else give this \
-             spool its own --position-key"
+            "{writer} has written {key}; if that writer has stopped permanently, run `quorate \
+             delete {key}`; otherwise give this spool its own --position-key"
         ))
     }
 }
