@@ -253,11 +253,12 @@ fn check(
         {
             patterns.check_key_size(key).map_err(|why| invalid(format!("invalid key: {why}")))?;
         }
-        Command::Barrier(_) => return Err(invalid("only a coordinator opens an epoch")),
+        Command::Barrier(_) => return Err(invalid("only a coordinator can open an epoch")),
         Command::RaiseRules { to } if *to > replica.rules_known => {
             let known = replica.rules_known;
             return Err(invalid(format!(
-                "the coordinator knows the rules up to version {known}; upgrade it first"
+                "the coordinator supports state machine versions only up to {known}; upgrade it \
+                 first"
             )));
         }
         _ => {}
@@ -286,8 +287,8 @@ fn check_lease_share(author: &Author, store: &Store, state_bytes_max: u64) -> Re
     let held = store.limited_lease_bytes(&author.who);
     if held.is_some_and(|bytes| bytes > state_bytes_max / LEASE_SHARE) {
         return Err(invalid(format!(
-            "the leases of this user take 1/{LEASE_SHARE} of state_bytes_max, which is the limit; \
-             revoke some, or share one among many keys"
+            "this user's leases have reached their memory limit of 1/{LEASE_SHARE} of \
+             state_bytes_max; revoke some, or attach many keys to one lease"
         )));
     }
     Ok(())
@@ -318,7 +319,7 @@ pub(super) fn check_txn(txn: &Txn, patterns: &Patterns) -> Result<(), Refused> {
         // Only setting a cursor reads. An operator may remove one of these.
         if footprint.reads && footprint.cursor.is_some_and(CursorName::is_reserved) {
             return Err(invalid(
-                "cursors that begin with 'quorate.' are reserved; choose another name",
+                "cursor names that start with 'quorate.' are reserved; choose another name",
             ));
         }
         check_operation(&footprint, patterns)?;

@@ -15,7 +15,7 @@ pub(crate) fn start_http(
 ) -> Result<(), Error> {
     let process = assembly.process;
     let Some(port) = process.open_gateway_port(address, "--http")? else { return Ok(()) };
-    process.say(&format!("the dashboard is at {address}, and the HTTP API below /v1"));
+    process.say(&format!("the dashboard is at {address}, and the HTTP API is under /v1"));
     // The operator has chosen the names of the machines too.
     hosts.extend(assembly.servers.iter().filter_map(|at| quorate_http::parse_host(at).ok()));
     let config = quorate_http::Config {
@@ -40,7 +40,7 @@ pub(crate) fn start_etcd(
 ) -> Result<(), Error> {
     let process = assembly.process;
     let Some(port) = process.open_gateway_port(address, "--etcd")? else { return Ok(()) };
-    process.say(&format!("etcd's clients reach it at {address}"));
+    process.say(&format!("etcd clients can connect to {address}"));
     let node = assembly.node.clone();
     let number = port.bound.port();
     node.add_status_hook(move |status| status.etcd_port = Some(number));

@@ -120,8 +120,10 @@ impl Machine {
         // Open both ports before the server may create a cluster.
         let node_port = Port::open(&node_listen, "--listen")?;
         let (server, server_ended) = ServerThread::start(&process, &config, port)?;
-        process
-            .say(&format!("quorate serves at {address}, with the node at {}", placement.address));
+        process.say(&format!(
+            "quorate is listening on {address}, with the node on {}",
+            placement.address
+        ));
         let say = process.messenger();
         let stop_with_server = Box::new(move |stop| -> Stop {
             // Spawned, so that it still handles signals if the server ends first.
@@ -129,7 +131,7 @@ impl Machine {
             Box::pin(async move {
                 tokio::select! {
                     _ = stop => {}
-                    _ = server_ended => say("stopping: the server ended"),
+                    _ = server_ended => say("stopping: the server has exited"),
                 }
             })
         });
@@ -143,7 +145,9 @@ impl Machine {
 /// The address of the node that belongs to a server.
 fn next_port(address: &str) -> Result<String, Error> {
     node_beside(address).ok_or_else(|| {
-        Error::Config(format!("{address}: the node needs the port after it; take a lower one"))
+        Error::Config(format!(
+            "{address}: the node uses the next higher port, so choose a lower port"
+        ))
     })
 }
 
@@ -153,8 +157,8 @@ fn check_witness(config: &quorate_server::Config, data: &Path) -> Result<(), Err
         return Ok(());
     }
     Err(Error::Config(format!(
-        "{} has the data of a node, and a witness keeps none; start it without --witness, or run \
-         `quorate machine remove {}` and empty the directory first",
+        "{} contains a node's data, but a witness stores no data; start without --witness, or \
+         first run `quorate machine remove {}` and empty the directory",
         data.display(),
         config.address
     )))
@@ -165,7 +169,8 @@ pub fn check_ports(servers: &[String]) -> Result<(), Error> {
     for server in servers {
         if let Some(node) = node_beside(server).filter(|node| servers.contains(node)) {
             return Err(Error::Config(format!(
-                "the node of {server} needs {node}, which is also in the list; leave a gap"
+                "the node of {server} uses the next port, {node}, which is also in the list; \
+                 leave a gap between the ports"
             )));
         }
     }

@@ -81,7 +81,8 @@ impl Node {
         let mut resolved = listen.to_socket_addrs().into_iter().flatten();
         if address.is_none() && resolved.any(|at| at.ip().is_unspecified()) {
             return Err(Error::Config(format!(
-                "others cannot connect to {listen}; give their address for it with --advertise HOST:PORT"
+                "other machines cannot connect to {listen}; specify an address that they can \
+                 reach with --advertise HOST:PORT"
             )));
         }
         let address_of = |bound: SocketAddr| {

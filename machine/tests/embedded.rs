@@ -94,7 +94,7 @@ async fn readyz_fails_while_a_thread_makes_no_progress() {
 
     let (release, released) = mpsc::channel();
     hang.send(released).unwrap();
-    wait_for_readyz(&http, "the hanging thread makes no progress").await;
+    wait_for_readyz(&http, "the hanging thread is not making progress").await;
     drop(release);
     wait_for_readyz(&http, "200 OK").await;
     machine.stop().unwrap();

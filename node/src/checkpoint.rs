@@ -58,7 +58,7 @@ pub fn load_file(path: &Path, disk_id: Option<DiskId>) -> Result<Option<Store>, 
     let damaged = |why: &str| OpenError::Damaged(format!("{name} is damaged: {why}"));
     let mut head = Vec::new();
     (&file).take(HEADER_BYTES as u64).read_to_end(&mut head).map_err(failed)?;
-    let head = head.first_chunk().ok_or_else(|| damaged("it is cut short"))?;
+    let head = head.first_chunk().ok_or_else(|| damaged("it is truncated"))?;
     let found = owner(head).ok_or_else(|| damaged("its header is damaged"))?;
     check_disk(&name, found, disk_id.unwrap_or(found))?;
     let mut loading = Loading::default();

@@ -17,7 +17,7 @@ pub enum Error {
     #[error("{0}")]
     Unavailable(String),
     /// A supervised thread has ended.
-    #[error("{0}; restart this process, and report the bug with its log")]
+    #[error("{0}; restart this process, and report the bug with the log attached")]
     Fault(#[from] Fault),
     /// The parent process no longer waits for the listening address.
     #[error("standard output is closed")]

@@ -122,14 +122,16 @@ type Layers = Box<dyn Layer<Registry> + Send + Sync>;
 fn start_trace(asked: &Trace, name: &str, identity: ProcessIdentity) -> (Option<Layers>, Guard) {
     let Some(dir) = &asked.dir else { return Default::default() };
     if cfg!(not(feature = "trace")) {
-        print_message("warning: this quorate was built without traces; there will be none");
+        print_message(
+            "warning: this quorate was built without tracing support, so no trace will be recorded",
+        );
         return Default::default();
     }
     let name = file_name(asked.name.as_deref().unwrap_or(name));
     match open_trace(dir, &name, identity) {
         Ok((layers, guard)) => (Some(layers), guard),
         Err(error) => {
-            print_message(&format!("warning: there will be no trace: {error}"));
+            print_message(&format!("warning: no trace will be recorded: {error}"));
             Default::default()
         }
     }
@@ -178,7 +180,7 @@ pub fn parse_filter(level: &str) -> Result<EnvFilter, Error> {
     };
     EnvFilter::try_new(&filter).map_err(|error| {
         Error::Config(format!(
-            "--log {level}: {error}; write error, warn, info, debug, trace, or a tracing filter \
+            "--log {level}: {error}; use error, warn, info, debug, trace, or a tracing filter \
              such as info,quorate_node=debug"
         ))
     })

@@ -27,7 +27,7 @@ impl Port {
         };
         open().map_err(|error: io::Error| {
             Error::Config(format!(
-                "cannot listen at {address}: {error}; give another address with {flag} HOST:PORT"
+                "cannot listen on {address}: {error}; choose another address with {flag} HOST:PORT"
             ))
         })
     }

@@ -161,7 +161,7 @@ impl Process {
         role: impl FnOnce(Stop) -> Work,
     ) -> Result<(), Error> {
         let stop = self.enter(|| self.stop())?;
-        self.say(&format!("quorate {name} listens at {bound}"));
+        self.say(&format!("quorate {name} is listening on {bound}"));
         self.report_ready(bound)?;
         self.run(async { role(stop).await })?
     }

@@ -27,8 +27,8 @@ impl Exposure {
             return Ok(Self::Insecure);
         }
         Err(Error::Config(format!(
-            "{listen} can be reached from other machines, and nothing protects it: give certificates \
-             with --tls DIR (see `quorate certs`), or add --insecure if the network is private"
+            "{listen} is reachable from other machines, but TLS is not enabled; use --tls DIR \
+             (see `quorate certs`), or add --insecure if the network is private"
         )))
     }
 
@@ -36,7 +36,7 @@ impl Exposure {
         if matches!(self, Self::Insecure) {
             tracing::warn!(
                 listen,
-                "not secure: anyone who can connect may read and change everything"
+                "not secure: anyone who can connect can read and change all data"
             );
         }
     }
@@ -52,8 +52,9 @@ pub(crate) fn load_tls(options: &Options, owner: &Principal) -> Result<Option<Ar
             _ => ("machine", ""),
         };
         return Err(Error::Config(format!(
-            "{} has no {kind} certificate; make one with `quorate certs issue{flag} NAME`. One from \
-             another authority needs the DNS name {kind}.quorate.internal",
+            "{} contains no {kind} certificate; create one with `quorate certs issue{flag} NAME`. \
+             A certificate from your own certificate authority needs the DNS name \
+             {kind}.quorate.internal",
             directory.display()
         )));
     }

@@ -43,18 +43,18 @@ pub(crate) fn on_signal(child: Child) -> Result<Stop, Error> {
         let _alive = alive;
         let why = tokio::select! {
             signal = signals.next() => signals::name(signal),
-            _ = parent_gone => "the parent is gone",
+            _ = parent_gone => "the parent process has exited",
         };
         print_message(&format!("stopping: {why}"));
         notify("STOPPING=1");
         tokio::spawn(async move {
             let why = tokio::select! {
-                signal = signals.next() => format!("{} again", signals::name(signal)),
+                signal = signals.next() => format!("received {} again", signals::name(signal)),
                 () = tokio::time::sleep(STOP_TIMEOUT) => {
-                    format!("the stop took over {} s", STOP_TIMEOUT.as_secs())
+                    format!("the shutdown took longer than {} s", STOP_TIMEOUT.as_secs())
                 }
             };
-            print_message(&format!("ending at once: {why}"));
+            print_message(&format!("exiting immediately: {why}"));
             std::process::exit(EXIT_UNAVAILABLE);
         });
     }))

@@ -83,7 +83,7 @@ impl Supervisor {
         let sender = self.sender.clone();
         let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
             let fault = match catch_unwind(AssertUnwindSafe(run)) {
-                Ok(Ok(())) => Fault::Failed { name, error: "it ended early".into() },
+                Ok(Ok(())) => Fault::Failed { name, error: "it exited unexpectedly".into() },
                 Ok(Err(error)) => Fault::Failed { name, error },
                 Err(_) => Fault::Panicked { name },
             };

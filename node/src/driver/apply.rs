@@ -66,8 +66,9 @@ impl Driver {
         let known = self.rules_known;
         (rules > known).then(|| {
             Output::Fail(format!(
-                "the data follows version {rules} of the rules, and this program knows {known}; the upgrade \
-                 was finished, so install the newer release"
+                "the data uses state machine version {rules}, but this program supports only up \
+                 to version {known}; the cluster's upgrade was finished, so install the newer \
+                 release"
             ))
         })
     }
@@ -185,7 +186,7 @@ impl Driver {
         }
         let Some(batch) = batch.filter(|batch| first_frame(batch, after).is_some()) else {
             return self.out.push(Output::Fail(format!(
-                "the log does not hold what follows {after}; start the node again"
+                "the log is missing the entries after {after}; restart the node"
             )));
         };
         self.applying.read = batch;

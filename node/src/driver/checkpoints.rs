@@ -88,18 +88,23 @@ impl Driver {
             CheckpointReply::Done { at, copied: None } => {
                 if let Some((snapshot, _)) = self.checkpoints.saving.take() {
                     self.close(snapshot);
-                    tracing::info!(%at, "a checkpoint is on disk");
+                    tracing::info!(%at, "saved a checkpoint");
                     self.work.push_back(QueuedEvent::Node(Event::Checkpointed(at)));
                 }
             }
             CheckpointReply::Failed(why) if self.copies.is_copying() => {
-                tracing::warn!(why, "the copy cannot be used; the coordinator orders another");
+                tracing::warn!(
+                    why,
+                    "the received snapshot cannot be used; the coordinator will order another \
+                     transfer"
+                );
                 self.copy_saved(None);
             }
             CheckpointReply::Failed(why) => {
                 tracing::error!(
                     why,
-                    "no checkpoint could be made; the log grows until there is room"
+                    "cannot write a checkpoint; the log keeps growing until there is disk space \
+                     for one"
                 );
                 self.give_up_checkpoint();
             }

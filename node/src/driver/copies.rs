@@ -253,7 +253,7 @@ impl Driver {
         let copying = self.copies.copying.as_mut().filter(|copying| copying.number == number);
         let Some(copying) = copying else { return };
         let Some(Response::Bulk(answer)) = answer else {
-            return self.abort_copy("its source does not answer");
+            return self.abort_copy("the source node is not responding");
         };
         match answer {
             BulkResponse::Open(Ok(opened)) if copying.session == 0 => {
@@ -269,7 +269,7 @@ impl Driver {
             BulkResponse::Open(Err(error)) | BulkResponse::Page(Err(error)) => {
                 self.abort_copy(&error.to_string());
             }
-            _ => self.abort_copy("its source gives a wrong answer"),
+            _ => self.abort_copy("the source node sent an invalid response"),
         }
     }
 
@@ -291,7 +291,10 @@ impl Driver {
     /// Aborts the incoming copy, unless all of it has arrived.
     pub(super) fn abort_copy(&mut self, why: &str) {
         if let Some(copying) = self.copies.copying.as_ref().filter(|copying| !copying.is_complete) {
-            tracing::warn!(why, "the state copy is given up; the coordinator orders another");
+            tracing::warn!(
+                why,
+                "aborted the snapshot transfer; the coordinator will order another"
+            );
             let session = copying.session;
             self.ask_source(BulkRequest::Close { session }, CallPurpose::Nothing);
             self.copies.copying = None;

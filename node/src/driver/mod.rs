@@ -239,7 +239,7 @@ impl Driver {
         loop {
             if self.store.as_ref().is_some_and(Store::is_damaged) {
                 self.drop_store();
-                let why = "something in memory does not match its hash".to_owned();
+                let why = "a record in memory does not match its hash".to_owned();
                 self.out.push(Output::Reopen(why));
                 self.reopens = true;
             }

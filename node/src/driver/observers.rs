@@ -99,7 +99,9 @@ impl Driver {
         let (cluster, node) = identity.ok_or(Refused::Behind)?;
         let known = &mut self.observers.known;
         if !report.observer.is_observer() {
-            return Err(Refused::Invalid { why: format!("{} is no observer", report.observer) });
+            return Err(Refused::Invalid {
+                why: format!("{} is not an observer", report.observer),
+            });
         }
         if known.len() >= OBSERVERS_MAX && !known.contains_key(&report.observer) {
             let silent = known.iter().filter(|(_, it)| it.waiting.is_none());

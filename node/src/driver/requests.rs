@@ -41,8 +41,9 @@ impl Driver {
                     Ok(frames) => frames,
                     Err(error) if is_own => {
                         return self.out.push(Output::Fail(format!(
-                            "a batch that was encoded here is damaged ({error}): this machine's \
-                             memory may be faulty; test it, then start the node again"
+                            "a batch that this node encoded is damaged ({error}), so this \
+                             machine's memory may be faulty; test the memory, then restart the \
+                             node"
                         )));
                     }
                     // Nothing of a damaged batch is used; the sender asks again.

@@ -43,7 +43,7 @@ impl Driver {
             Ok(_) => {
                 return self.answer_recovery_task(
                     call,
-                    Err(Refused::Invalid { why: "only for machines".to_owned() }),
+                    Err(Refused::Invalid { why: "only machines may send this request".to_owned() }),
                 );
             }
             Err(refused) => return self.answer_recovery_task(call, Err(refused)),

@@ -296,7 +296,7 @@ impl<F: Files> DiskLog<F> {
     }
 
     fn check_usable(&self) -> io::Result<()> {
-        let why = "the log failed earlier and takes no more calls; restart the node";
+        let why = "the log failed earlier and accepts no more operations; restart the node";
         if self.failed { Err(io::Error::other(why)) } else { Ok(()) }
     }
 
@@ -394,7 +394,9 @@ impl<F: Files> DiskLog<F> {
 
 /// Only a forged file can bring a log to its last number.
 fn no_number_left() -> io::Error {
-    io::Error::other("there is no number left for more data; start in an empty directory")
+    io::Error::other(
+        "the log has run out of sequence numbers; start the node with an empty directory",
+    )
 }
 
 /// Adds the name of the file to an error.

@@ -83,7 +83,7 @@ impl RealFiles {
         quorate_disk::sync(quorate_disk::parent(path))?;
         let directory = fs::File::open(path)?;
         if !quorate_disk::lock(&directory)? {
-            return Err(io::Error::other("another process uses it; stop that one first"));
+            return Err(io::Error::other("another process is using it; stop that process first"));
         }
         Ok(Self { path: path.to_owned(), directory })
     }

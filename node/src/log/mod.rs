@@ -143,10 +143,10 @@ pub enum LogOp<Batch = Bytes> {
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// They were dropped.
-    #[error("the log starts after {0}; older entries need a state copy")]
+    #[error("the log starts after {0}; older entries need a snapshot transfer")]
     Dropped(EntryId),
     /// An entry was damaged since it was written. Nothing of it was returned.
-    #[error("entry {index} is damaged: byte {offset} of {file}; copy it from a peer")]
+    #[error("entry {index} is damaged at byte {offset} of {file}; it must be copied from a peer")]
     Damaged {
         /// The entry.
         index: Index,

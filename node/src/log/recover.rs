@@ -129,11 +129,12 @@ pub(super) fn recover<F: Files>(
         // oldest segments.
         Some(oldest) if epochs.base() > meta.durable_applied => {
             let file = FileName::Segment(oldest.number).to_string();
-            let what = format!("the log's end is damaged, or a file older than {file} is missing");
+            let what =
+                format!("the end of the log is damaged, or a file older than {file} is missing");
             Some(Corruption { file, offset: 0, what })
         }
         None if begun && numbers.is_empty() => {
-            let what = "the log is gone: every file of it is missing".to_owned();
+            let what = "all log files are missing".to_owned();
             Some(Corruption { file: FileName::Segment(1).to_string(), offset: 0, what })
         }
         _ => None,
@@ -170,12 +171,12 @@ fn open_segment<F: Files>(
         Err(Corruption { file: name.clone(), offset, what: format!("{name} is damaged: {what}") })
     };
     let header = match SegmentHeader::decode(&header, &name)? {
-        None => rot(0, "its header".to_owned()),
+        None => rot(0, "its header is invalid".to_owned()),
         Some(header) => {
             check_disk(&name, header.disk_id, disk_id)?;
             if header.number != number {
                 let written = FileName::Segment(header.number);
-                let why = format!("{name} was written as {written}; give it that name back");
+                let why = format!("{name} was originally named {written}; rename it back");
                 return Err(OpenError::Foreign(why));
             }
             if header.bytes == bytes {
@@ -209,8 +210,8 @@ fn check_start(
         _ => return Ok(()),
     };
     Err(OpenError::Foreign(format!(
-        "{} is missing; put it back, or start the node in an empty directory: \
-         it then joins as a new node",
+        "{} is missing; restore it, or start the node with an empty directory to join as a new \
+         node",
         FileName::Segment(missing)
     )))
 }
@@ -227,8 +228,8 @@ impl<File: LogFile> RecoveredLog<File> {
         let name = FileName::Segment(segment.number).to_string();
         let broken = |offset: usize, rule: BrokenRule| {
             OpenError::Foreign(format!(
-                "{name} holds what does not belong there, at byte {offset} ({rule}); \
-                 put the disk's own files back, or start the node in an empty directory"
+                "{name} has invalid contents at byte {offset} (violated rule: {rule}); restore \
+                 this node's original files, or start the node with an empty directory"
             ))
         };
         let state = &mut self.index.state;
@@ -236,7 +237,7 @@ impl<File: LogFile> RecoveredLog<File> {
             self.sequence = header.sequence;
             state.epochs = EpochIndex::empty(header.last);
         } else if header.sequence != self.sequence || header.last != state.epochs.last() {
-            return Err(broken(0, "a segment goes on where the one before it ends"));
+            return Err(broken(0, "a segment must start where the previous one ends"));
         }
         state.meta = header.meta;
         state.check().map_err(|rule| broken(0, rule))?;
@@ -244,7 +245,7 @@ impl<File: LogFile> RecoveredLog<File> {
         let failed = |source| io_error(&name, source);
         let bytes = usize::try_from(segment.bytes).map_err(io::Error::other).map_err(failed)?;
         if bytes < segment::HEADER_BYTES {
-            return Err(broken(0, "a segment has a whole header"));
+            return Err(broken(0, "a segment must have a complete header"));
         }
         let mut content = vec![0; bytes];
         segment.file.read_at(0, &mut content).map_err(failed)?;
@@ -286,7 +287,7 @@ impl<File: LogFile> RecoveredLog<File> {
         at: usize,
     ) -> Result<(), BrokenRule> {
         let mut at = at as u64 + header.batches_at();
-        for op in &header.ops(group).ok_or("a group consists of ops")? {
+        for op in &header.ops(group).ok_or("a group must consist of valid operations")? {
             if let LogOp::Append { prev, .. } = op
                 && prev.index < self.index.state.epochs.base().index
             {
@@ -296,7 +297,7 @@ impl<File: LogFile> RecoveredLog<File> {
             }
             self.index.apply(op, segment, &mut at)?;
         }
-        self.sequence = self.sequence.checked_add(1).ok_or("sequence numbers do not wrap")?;
+        self.sequence = self.sequence.checked_add(1).ok_or("sequence numbers must not wrap")?;
         Ok(())
     }
 }
@@ -307,8 +308,8 @@ pub(crate) fn check_disk(file: &str, found: DiskId, expected: DiskId) -> Result<
         return Ok(());
     }
     Err(OpenError::Foreign(format!(
-        "{file} belongs to disk {found}, and this is disk {expected}; \
-         put the disk's own files back, or start the node in an empty directory"
+        "{file} belongs to disk {found}, but this is disk {expected}; restore this node's \
+         original files, or start the node with an empty directory"
     )))
 }
 

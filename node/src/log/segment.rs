@@ -79,8 +79,8 @@ impl SegmentHeader {
         }
         if format != FORMAT {
             return Err(OpenError::Foreign(format!(
-                "{file} is of log format {format}, and this program knows format {FORMAT} only; \
-                 run the version of quorate that wrote it"
+                "{file} has log format {format}, but this program supports only format {FORMAT}; \
+                 run the release that wrote it"
             )));
         }
         Ok(exact::decode(&whole[BODY_AT..]))

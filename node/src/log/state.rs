@@ -25,7 +25,7 @@ impl LogState {
     pub(crate) fn apply(&mut self, op: &LogOp) -> Result<(), BrokenRule> {
         match op {
             LogOp::Promise(promise) => {
-                ensure(self.meta.promised.admits(promise), "a promise is never taken back")?;
+                ensure(self.meta.promised.admits(promise), "a promise must not be withdrawn")?;
                 self.meta.promised = *promise;
             }
             LogOp::Append { prev, batch, last } => self.append(*prev, batch, *last)?,
@@ -34,7 +34,10 @@ impl LogState {
                 self.meta.durable_applied = *base;
             }
             LogOp::DurableApplied(applied) => {
-                ensure(*applied >= self.meta.durable_applied, "durable applied never falls")?;
+                ensure(
+                    *applied >= self.meta.durable_applied,
+                    "the durable applied index must not decrease",
+                )?;
                 self.meta.durable_applied = *applied;
                 self.check()?;
             }
@@ -42,7 +45,7 @@ impl LogState {
             LogOp::Incarnation(incarnation) => {
                 ensure(
                     *incarnation > self.meta.incarnation,
-                    "a new incarnation is higher than the old",
+                    "a new incarnation must be higher than the old one",
                 )?;
                 self.meta.incarnation = *incarnation;
             }
@@ -56,16 +59,16 @@ impl LogState {
         let applied = self.meta.durable_applied;
         let last = self.epochs.last();
         let within = applied <= last && applied.index <= last.index;
-        ensure(within, "what is applied is in the log or below it")
+        ensure(within, "an applied entry must not be beyond the end of the log")
     }
 
     fn append(&mut self, prev: EntryId, batch: &[u8], last: EntryId) -> Result<(), BrokenRule> {
-        ensure(self.epochs.holds(prev), "an append follows an entry that the log holds")?;
+        ensure(self.epochs.holds(prev), "an append must follow an entry in the log")?;
         ensure(
             prev.index >= self.meta.durable_applied.index,
-            "what is durably applied is never cut off",
+            "a durably applied entry must not be truncated",
         )?;
-        ensure(batch.is_empty() == (last == prev), "an append says where it ends")?;
+        ensure(batch.is_empty() == (last == prev), "an append must specify its last entry")?;
         self.epochs.cut_after(prev.index);
         if batch.is_empty() {
             return Ok(());
@@ -76,7 +79,7 @@ impl LogState {
         // Epochs never fall, so everything in between is of this epoch too. Each entry has a frame.
         let count = last.index.0.saturating_sub(prev.index.0);
         let frames_max = (batch.len() / FRAME_HEADER_BYTES) as u64;
-        ensure((1..=frames_max).contains(&count), "an append says where it ends")?;
+        ensure((1..=frames_max).contains(&count), "an append must specify its last entry")?;
         self.epochs.extend(last);
         Ok(())
     }
@@ -86,15 +89,16 @@ impl LogState {
         let mut rest = batch;
         while !rest.is_empty() {
             let length = frame::length(rest).filter(|length| *length <= rest.len());
-            let (this, behind) = rest.split_at(length.ok_or("a batch consists of frames")?);
-            let entry_id = frame::entry_id(this).ok_or("a frame holds an entry")?;
+            let (this, behind) =
+                rest.split_at(length.ok_or("a batch must consist of valid frames")?);
+            let entry_id = frame::entry_id(this).ok_or("a frame must contain an entry")?;
             let before = self.epochs.last();
             let follows = entry_id.index.follows(before.index) && entry_id.epoch >= before.epoch;
-            ensure(follows, "entries follow one another")?;
+            ensure(follows, "entries must be consecutive")?;
             self.epochs.extend(entry_id);
             rest = behind;
         }
-        ensure(self.epochs.last() == last, "an append says where it ends")
+        ensure(self.epochs.last() == last, "an append must specify its last entry")
     }
 }
 
@@ -160,15 +164,18 @@ mod tests {
             last: EntryId::new(1, 1),
         };
         let table: &[(&[LogOp], &str)] = &[
-            (&[promise(2, 1), promise(1, 1)], "never taken back"),
-            (&[promise(2, 1), promise(2, 3)], "never taken back"),
-            (&[append((1, 1), &[(1, 2)])], "the log holds"),
-            (&[entries.clone(), applied.clone(), cut], "never cut off"),
-            (std::slice::from_ref(&applied), "in the log or below"),
-            (&[entries, applied.clone(), LogOp::DurableApplied(EntryId::new(1, 1))], "never falls"),
+            (&[promise(2, 1), promise(1, 1)], "not be withdrawn"),
+            (&[promise(2, 1), promise(2, 3)], "not be withdrawn"),
+            (&[append((1, 1), &[(1, 2)])], "an entry in the log"),
+            (&[entries.clone(), applied.clone(), cut], "not be truncated"),
+            (std::slice::from_ref(&applied), "beyond the end of the log"),
+            (
+                &[entries, applied.clone(), LogOp::DurableApplied(EntryId::new(1, 1))],
+                "not decrease",
+            ),
             (&[LogOp::Incarnation(Incarnation(0))], "higher than the old"),
-            (&[wrong_end], "where it ends"),
-            (&[garbage], "consists of frames"),
+            (&[wrong_end], "its last entry"),
+            (&[garbage], "consist of valid frames"),
         ];
         for (ops, rule) in table {
             let broken = state(ops).unwrap_err();

@@ -161,7 +161,7 @@ impl Driver {
                 }
             }
             (CheckpointReply::Failed(why), Some(writing)) => {
-                let why = format!("no checkpoint can be written ({why}); check the disk");
+                let why = format!("cannot write a checkpoint ({why}); check the disk");
                 if self.checkpoints.failure.is_none() {
                     tracing::error!(why);
                 }
@@ -212,10 +212,14 @@ impl Driver {
                 self.step(CheckpointStep::Copied(parts));
             }
             (Ok(SourceResponse::Open(Err(why)) | SourceResponse::Page(Err(why))), _) => {
-                self.fail(Problem::Transient(format!("it needs a copy of the state: {why}")));
+                self.fail(Problem::Transient(format!(
+                    "the observer needs a snapshot transfer: {why}"
+                )));
             }
             (Ok(_), _) => {
-                self.fail(Problem::Transient("its source gives a wrong answer".to_owned()));
+                self.fail(Problem::Transient(
+                    "the source node sent an invalid response".to_owned(),
+                ));
             }
             (Err(failed), _) => self.fail(failed.into()),
         }
@@ -227,12 +231,14 @@ impl Driver {
         let has_state = self.age().is_some() && ours.applied != EntryId::ZERO;
         let must_keep = theirs.has_newer_history_than(&ours) && has_state;
         let problem = if !self.may_copy(theirs) {
-            Some(Problem::Transient("its source lags behind it".to_owned()))
+            Some(Problem::Transient("the source node is behind this observer".to_owned()))
         } else if theirs.rules > self.rules_known {
             Some(Problem::Permanent(unknown_state_machine_version(theirs.rules, self.rules_known)))
         } else if must_keep && self.checkpoints.saved != ours.applied {
             self.checkpoints.is_wanted = true;
-            Some(Problem::Transient("it saves its state before it copies a new history".to_owned()))
+            Some(Problem::Transient(
+                "the observer is saving its state before it copies a new history".to_owned(),
+            ))
         } else {
             None
         };
@@ -243,7 +249,7 @@ impl Driver {
         if let Some(CheckpointWrite::Own(snapshot, ..)) = self.checkpoints.writing.take() {
             self.store.close_snapshot(snapshot);
         }
-        tracing::info!(snapshot = %theirs.applied, "copying a state");
+        tracing::info!(snapshot = %theirs.applied, "copying a state: the snapshot transfer has started");
         let snapshot = theirs.applied;
         let progress = CopyProgress::Paging;
         let copy = IncomingCopy { session, snapshot, must_keep, page: 0, progress };
@@ -287,7 +293,7 @@ impl Driver {
         Reader { store: None, ..self.reader() }.state_changed();
         self.store = store;
         self.following.applied_at = self.now;
-        tracing::info!(revision = %self.store.revision(), "the state is copied");
+        tracing::info!(revision = %self.store.revision(), "the state is copied: the snapshot transfer has finished");
         self.state_changed();
         self.ask_for_entries();
     }

@@ -39,13 +39,14 @@ const BATCH_BYTES_MAX: u32 = 4 << 20;
 /// How many different errors are logged in one outage.
 const LOGGED_MAX: usize = 16;
 
-const OLDER_HISTORY: &str = "the cluster lacks changes that this observer has seen, so its disks were probably rolled \
-    back; the data here stays. Save it with `quorate backup --level weak`, then start the observer on an empty directory";
+const OLDER_HISTORY: &str = "the cluster is missing changes that this observer has seen, so the \
+    cluster's disks were probably rolled back; the observer keeps its data. Save it with \
+    `quorate backup --level weak`, then start the observer with an empty directory";
 
 pub(super) fn unknown_state_machine_version(rules: u32, known: u32) -> String {
     format!(
-        "the data follows version {rules} of the rules, and this program knows {known}; install the newer \
-         release for this observer. Its data stays"
+        "the data uses state machine version {rules}, but this program supports only up to \
+         version {known}; install the newer release for this observer, which keeps its data"
     )
 }
 
@@ -252,7 +253,7 @@ impl Driver {
             Problem::Transient(why) => {
                 if is_behind && logged.is_empty() {
                     logged.insert(why.clone());
-                    tracing::warn!(why, "no source is current; trying on");
+                    tracing::warn!(why, "no source node is up to date; retrying");
                 }
             }
         }
@@ -268,14 +269,17 @@ impl Driver {
             Ok(SourceResponse::CheckIn(Ok(news))) => *news,
             // The answer may be behind a long one. The call for entries has a timeout of its own.
             _ if !is_first => return,
-            Ok(_) => return self.fail(Problem::Transient("its source is not ready".to_owned())),
+            Ok(_) => {
+                return self.fail(Problem::Transient("the source node is not ready".to_owned()));
+            }
             Err(failed) => return self.fail(failed.into()),
         };
         source.node = Some(news.node);
         if let Some(ours) = self.cluster().filter(|ours| *ours != news.cluster) {
             return self.fail(Problem::Permanent(format!(
-                "the data here is of cluster {ours}, and cluster {} answers; give the address of the \
-                 first, or start the observer on an empty directory",
+                "this observer's data belongs to cluster {ours}, but it reached cluster {}; use \
+                 the address of the original cluster, or start the observer with an empty \
+                 directory",
                 news.cluster
             )));
         }
@@ -348,7 +352,9 @@ impl Driver {
         self.following.adapt(self.now, &answer);
         let Followed { offer, source, age, waited } = match answer {
             Ok(SourceResponse::Follow(Ok(followed))) => followed,
-            Ok(_) => return self.fail(Problem::Transient("its source is not ready".to_owned())),
+            Ok(_) => {
+                return self.fail(Problem::Transient("the source node is not ready".to_owned()));
+            }
             Err(failed) => return self.fail(failed.into()),
         };
         self.following.heard_at = Some(self.now);
@@ -359,7 +365,10 @@ impl Driver {
         let problem = match offer {
             Offer::Entries(batch) if batch.is_empty() && !is_current => {
                 self.note_age(aged.filter(|_| source.applied == ours.applied));
-                Problem::Transient("its source hears no coordinator that has a majority".to_owned())
+                Problem::Transient(
+                    "the source node has no contact with a coordinator that has a majority"
+                        .to_owned(),
+                )
             }
             Offer::Entries(batch) => match self.take_entries(&batch) {
                 Ok(()) => {
@@ -373,14 +382,14 @@ impl Driver {
                 Problem::Permanent(OLDER_HISTORY.to_owned())
             }
             Offer::Differs if !source.has_newer_history_than(&ours) => {
-                Problem::Transient("its source has an outdated history".to_owned())
+                Problem::Transient("the source node has an outdated history".to_owned())
             }
             _ if self.may_copy(&source) => return self.open_copy(),
             // It was complete well after we had our last entry, and lacks that.
             _ if is_current && self.following.was_idle_for(self.source_age_max().times(3)) => {
                 Problem::Permanent(OLDER_HISTORY.to_owned())
             }
-            _ => Problem::Transient("its source lags behind it".to_owned()),
+            _ => Problem::Transient("the source node is behind this observer".to_owned()),
         };
         self.fail(problem);
     }
@@ -451,7 +460,7 @@ impl Driver {
             // So that `quorate status` shows it at once.
             self.following.check_in_soon();
             let source = self.following.source.as_ref().map(|source| source.address.as_str());
-            tracing::info!(revision = %self.store.revision(), source, "has caught up");
+            tracing::info!(revision = %self.store.revision(), source, "caught up with the cluster");
         }
     }
 }

@@ -148,7 +148,7 @@ impl Driver {
             Input::Tick => self.tick(),
         }
         if self.store.is_damaged() {
-            self.out.push(Output::Reopen("something in memory does not match its hash".to_owned()));
+            self.out.push(Output::Reopen("a record in memory does not match its hash".to_owned()));
         }
     }
 

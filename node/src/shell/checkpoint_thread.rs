@@ -62,16 +62,16 @@ pub(super) fn run<D>(
             CheckpointStep::Keep => checkpoint::keep(dir).map(|kept| {
                 tracing::warn!(
                     ?kept,
-                    "the cluster has begun a new history; the last state of the old one is kept, and \
-                     `quorate backup --checkpoint` makes a backup of it"
+                    "the cluster has started a new history; the last state of the old history was \
+                     kept, and `quorate backup --checkpoint` can turn it into a backup"
                 );
                 CheckpointReply::More
             }),
             CheckpointStep::Discard => {
                 if let Err(error) = checkpoint::set_aside(dir) {
                     inbox.put(Input::Failed(Error::Failed(format!(
-                        "a damaged checkpoint cannot be set aside ({error}); delete it, then start \
-                         the node again"
+                        "cannot move a damaged checkpoint aside ({error}); delete it, then \
+                         restart the node"
                     ))));
                 }
                 continue;

@@ -289,7 +289,7 @@ fn audited(request: &KvRequest) -> Option<String> {
             }
             Some(parts.join("; "))
         }
-        Command::RaiseRules { to } => Some(format!("raise the rules to version {to}")),
+        Command::RaiseRules { to } => Some(format!("raise the state machine version to {to}")),
         _ => None,
     }
 }

@@ -30,8 +30,8 @@ pub enum DirectoryError {
     Dir(#[from] DirError),
     /// Its identity cannot be read.
     #[error(
-        "{file} cannot be used: {why}. Only if it is damaged, give the node an empty directory, \
-         and it joins as a new one"
+        "cannot use {file}: {why}. If the file is damaged, and only then, start the node with an \
+         empty directory to join as a new node"
     )]
     Unreadable { file: PathBuf, why: String },
 }

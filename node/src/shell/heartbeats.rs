@@ -116,8 +116,12 @@ impl SharedBeats {
         let beat = own.beat.clone().filter(|_| is_alive);
         drop(own);
         match (changed, is_alive) {
-            (true, false) => tracing::warn!(?silent_for, "the core hangs; no more heartbeats"),
-            (true, true) => tracing::warn!("the core runs again, and so do heartbeats"),
+            (true, false) => {
+                tracing::warn!(?silent_for, "the node's main loop is stalled; pausing heartbeats")
+            }
+            (true, true) => {
+                tracing::warn!("the node's main loop is running again; resuming heartbeats")
+            }
             (false, _) => {}
         }
         beat

@@ -25,16 +25,16 @@ pub fn print(disk_id: DiskId, identity: Option<(ClusterId, NodeId)>) -> String {
 /// Reads the text of the file, or says what is wrong with it.
 pub fn parse(text: &str) -> Result<(DiskId, Option<(ClusterId, NodeId)>), String> {
     let line = text.trim_end_matches('\n');
-    let (rest, checksum) = line.rsplit_once(' ').ok_or("it is empty or cut short")?;
+    let (rest, checksum) = line.rsplit_once(' ').ok_or("it is empty or truncated")?;
     match rest.split(' ').next() {
         Some(FORMAT) => {}
         Some(other) if other.starts_with("quorate-node-") => {
             return Err(format!(
-                "it is of format {other}, and this release knows {FORMAT}; run the release that \
+                "it has format {other}, but this release supports {FORMAT}; run the release that \
                  wrote it"
             ));
         }
-        _ => return Err(format!("it does not begin with {FORMAT}")),
+        _ => return Err(format!("it does not start with {FORMAT}")),
     }
     if checksum != format!("{:08x}", crc32c::crc32c(rest.as_bytes())) {
         return Err("its checksum is wrong".to_owned());
@@ -52,7 +52,7 @@ pub fn parse(text: &str) -> Result<(DiskId, Option<(ClusterId, NodeId)>), String
         )),
     };
     if print(disk_id, identity).trim_end_matches('\n') != line {
-        return Err("its numbers are not written as a node writes them".to_owned());
+        return Err("its numbers are not in the expected format".to_owned());
     }
     Ok((disk_id, identity))
 }

@@ -80,7 +80,7 @@ impl<D> Drop for Sentinel<D> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.inbox.put(Input::Failed(Error::Failed(format!(
-                "{} panicked; report what it printed, and start the node again",
+                "{} panicked; report the panic message as a bug, and restart the node",
                 self.of
             ))));
         }

@@ -54,7 +54,8 @@ pub(super) fn run(mut log: DiskLog<impl Files>, jobs: &Jobs<LogJob>, inbox: &Inb
             Ok(persisted) => persisted,
             Err(why) => {
                 return inbox.put(Input::Failed(Error::Failed(format!(
-                    "the log cannot be written: {why}; free the disk or replace it, then start the node again"
+                    "the log cannot be written: {why}; free some disk space or replace the disk, \
+                     then restart the node"
                 ))));
             }
         };

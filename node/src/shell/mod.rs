@@ -130,7 +130,7 @@ pub enum Error {
     Failed(String),
     /// Its log or its memory is damaged. [`run`] never returns this: it opens the files again, which cuts off what is
     /// lost.
-    #[error("damaged: {0}")]
+    #[error("damaged data: {0}")]
     Damaged(String),
     /// The system refuses something it needs.
     #[error("cannot start a thread: {0}")]
@@ -185,7 +185,7 @@ impl Process for Node {
 
     const OWNER: DirectoryOwner = NODE;
     const SERVICES: &[Service] = Service::OF_NODE;
-    const AFTER_DAMAGE: &str = "damaged; the files are opened anew, without what is lost";
+    const AFTER_DAMAGE: &str = "found damaged data; reopening the data files without it";
 
     async fn open(config: &Config, directory: DataDirectory, inbox: Inbox) -> Result<Self, Error> {
         let cluster = &config.cluster;
@@ -411,7 +411,7 @@ impl Node {
             }
             (Some(PendingCall::Bulk(to)), Response::Bulk(response)) => to.send(response),
             (Some(PendingCall::Source(to)), Response::Source(response)) => to.send(response),
-            (_, response) => tracing::error!(?response, "an answer without a call"),
+            (_, response) => tracing::error!(?response, "a response has no matching call"),
         }
     }
 
@@ -513,7 +513,8 @@ impl Node {
         let inbox = self.shell.inbox.clone();
         tokio::spawn(essential("a call for a state copy", async move {
             let answer = link.call(request, LONG_CALL_TIMEOUT).await;
-            let answer = answer.inspect_err(|error| tracing::warn!(%error, "a copy call failed"));
+            let answer = answer
+                .inspect_err(|error| tracing::warn!(%error, "a snapshot transfer call failed"));
             let answer = answer.ok().map(Response::Bulk);
             inbox.drive(driver::Input::Answered { then, answer });
         }));
@@ -558,8 +559,8 @@ impl Node {
             tracing::error!(
                 takes_mib,
                 has_mib,
-                "the state takes more memory than this machine has for it; move the node to a larger \
-                 one, or delete data"
+                "the state needs more memory than this machine can provide; move the node to a \
+                 larger machine, or delete data"
             );
         }
         self.is_short_of_memory = is_short;

@@ -122,14 +122,14 @@ impl Process for Observer {
 
     const OWNER: DirectoryOwner = OBSERVER;
     const SERVICES: &[Service] = Service::OF_OBSERVER;
-    const AFTER_DAMAGE: &str = "damaged; it begins again at its checkpoint";
+    const AFTER_DAMAGE: &str = "found damaged data; reloading the last checkpoint";
 
     async fn open(
         config: &Config,
         directory: DataDirectory,
         inbox: Inbox<observer::Input>,
     ) -> Result<Self, Error> {
-        let outlook = "the observer has no data until its cluster answers";
+        let outlook = "the observer has no data until it reaches its cluster";
         let store = open::load_checkpoint(&directory, outlook)?;
         let news = directory.identity.map(|(cluster, _)| News { cluster, ..directory.news() });
         if let Some(news) = &news {
@@ -302,7 +302,7 @@ impl Observer {
         self.shell.config.cluster.apply_settings(&news.settings);
         // It only helps after a restart, so a full disk need not stop the observer.
         if let Err(error) = self.shell.directory.save_news(news) {
-            tracing::warn!(%error, "the nodes and settings cannot be saved");
+            tracing::warn!(%error, "cannot save the list of nodes and the settings");
         }
         self.note_news();
     }
@@ -356,7 +356,7 @@ impl Observer {
                         Ok(nodes.values().map(|known| known.for_clients().to_owned()).collect())
                     }
                     Ok(_) => Err(CallFailed::NotSent(format!(
-                        "the server at {address} knows no node yet"
+                        "the server at {address} has no registered nodes yet"
                     ))),
                     Err(CallError::Rejected(ConnectError::NotServed { .. })) => Ok(vec![address]),
                     Err(error) => Err(failure(&error)),
@@ -376,7 +376,7 @@ impl Observer {
 }
 
 fn failure(error: &CallError) -> CallFailed {
-    let why = error.to_string().replace("; the request may or may not have been done", "");
+    let why = error.to_string().replace("; the request may or may not have been applied", "");
     match error {
         CallError::Rejected(_) => CallFailed::Rejected(why),
         error if error.is_undelivered() => CallFailed::NotSent(why),

@@ -45,7 +45,7 @@ pub(super) fn load_checkpoint(
         Err(error @ OpenError::Damaged { .. }) => {
             let failed = |source| OpenFailed::Write { dir: dir.to_owned(), source };
             let kept = checkpoint::set_aside(dir).map_err(failed)?;
-            tracing::error!(%error, ?kept, "the checkpoint was set aside; {outlook}");
+            tracing::error!(%error, ?kept, "moved the damaged checkpoint aside; {outlook}");
             Ok(Store::new())
         }
         Err(error) => Err(error.into()),
@@ -57,7 +57,8 @@ pub(super) fn open(directory: DataDirectory, log_segment_bytes: u64) -> Result<O
     let disk_id = directory.disk_id;
     let identity = directory.identity;
     let failed = |source| OpenFailed::Write { dir: directory.path().to_owned(), source };
-    let state = load_checkpoint(&directory, "the log or a peer has it all")?;
+    let state =
+        load_checkpoint(&directory, "the data will be recovered from the log or from a peer")?;
     let files = RealFiles::create(&directory.log()).map_err(failed)?;
     let options = DiskOptions {
         disk_id,
@@ -67,13 +68,17 @@ pub(super) fn open(directory: DataDirectory, log_segment_bytes: u64) -> Result<O
     };
     let (mut log, report) = DiskLog::open(files, options)?;
     if report.torn_bytes > 0 {
-        tracing::warn!(bytes = report.torn_bytes, "the end of an unfinished write was cut off");
+        tracing::warn!(
+            bytes = report.torn_bytes,
+            "discarded an incomplete write at the end of the log"
+        );
     }
     if let Some(rot) = &report.rot {
         tracing::error!(
             %rot,
             kept = ?report.set_aside,
-            "the log lost acknowledged data; this node is marked and copies it from its peers"
+            "the log lost acknowledged data; this node counts in no quorum until it has copied \
+             the data from its peers"
         );
     }
     let found = checkpoint::reconcile_log(&mut log, &state).map_err(failed)?;
@@ -82,7 +87,8 @@ pub(super) fn open(directory: DataDirectory, log_segment_bytes: u64) -> Result<O
         checkpoint = %applied,
         log_end = %log.epochs().last(),
         needs_copy,
-        "opened; entries after the checkpoint are applied once the coordinator confirms them"
+        "opened the data directory; entries after the checkpoint are applied once the coordinator \
+         confirms them"
     );
     Ok(Opened { directory, log, state, found })
 }

@@ -63,7 +63,7 @@ impl Servers {
             }
             Err(error) => Err(error.unwrap_or_else(|| CallError::Lost {
                 address: "the registry".to_owned(),
-                why: "no server leads".to_owned(),
+                why: "the registry has no leader".to_owned(),
             })),
         }
     }
@@ -81,7 +81,7 @@ impl Servers {
             match self.ask(request.clone()).await {
                 Ok(answer) => {
                     if let Some(error) = answer.error() {
-                        tracing::debug!(%error, "the server refuses a request");
+                        tracing::debug!(%error, "the server refused a request");
                     }
                     return Some(answer);
                 }
@@ -125,7 +125,7 @@ impl Servers {
             };
             let error = error.to_string();
             if last_error.as_ref() != Some(&error) {
-                tracing::warn!(%error, "cannot register yet; trying again");
+                tracing::warn!(%error, "cannot register yet; retrying");
                 last_error = Some(error);
             }
             tokio::time::sleep(wait).await;
@@ -152,7 +152,7 @@ fn link(address: &str, cluster: &KnownCluster) -> RegistryLink {
 #[derive(Debug, thiserror::Error)]
 pub enum RegisterFailed {
     /// The server refuses.
-    #[error("the server refuses this node: {0}")]
+    #[error("the server refused this node: {0}")]
     Refused(RegistryError),
     /// What listens there is not the server of this cluster.
     #[error("cannot register: {0}")]

@@ -58,8 +58,8 @@ impl Probe for Timeline {
             self.has_warned_of_clock = true;
             tracing::warn!(
                 revision = %store.revision(),
-                "after the recovery, the revision did not jump to the time; check the coordinator's \
-                 clock, or another recovery may repeat revisions"
+                "the revision did not jump ahead to the current time after the recovery; check \
+                 the coordinator's clock, or another recovery may reuse revisions"
             );
         }
     }
@@ -71,7 +71,7 @@ impl Probe for Timeline {
         if let Event::Copied(outcome) = event {
             self.copy = None;
             if let Some(done) = outcome {
-                tracing::info!(snapshot = %done.snapshot, "the state is copied");
+                tracing::info!(snapshot = %done.snapshot, "the state is copied: the snapshot transfer has finished");
             }
         }
     }
@@ -80,11 +80,13 @@ impl Probe for Timeline {
         match effect {
             Effect::Copy(order) => {
                 let from = order.source;
-                tracing::info!(%from, "copying a state");
+                tracing::info!(%from, "copying a state: the snapshot transfer has started");
                 self.copy = Some(tracing::info_span!(parent: None, "state copy", %from));
             }
             Effect::DiscardState => {
-                tracing::error!("the state is damaged; it is discarded and copied from a peer");
+                tracing::error!(
+                    "the state is damaged; discarding it and copying a snapshot from a peer"
+                );
             }
             Effect::Appointed(appointment) => {
                 let view = &appointment.view;
@@ -133,7 +135,8 @@ impl Probe for Timeline {
                 self.answered(*call);
             }
             CoordinatorEffect::CopyFrom { to, order } if order.differs => {
-                tracing::error!(node = %to, "its state differs from the majority's; it is replaced");
+                tracing::error!(node = %to, "its state differs from the majority's; replacing \
+                    this node's state with a snapshot");
             }
             CoordinatorEffect::AskServer(RegistryRequest::ProposeMembers { proposal }) => {
                 tracing::info!(members = %proposal.members, "proposing other members");

@@ -231,7 +231,7 @@ fn a_log_that_is_gone_is_marked_from_its_first_byte_on() {
     let disk = TornDisk::default();
     let begun = DiskOptions { begun: true, ..OPTIONS };
     let (log, report) = DiskLog::open(disk.files(), begun).unwrap();
-    assert_eq!(report.rot.unwrap().what, "the log is gone: every file of it is missing");
+    assert_eq!(report.rot.unwrap().what, "all log files are missing");
     assert!(log.meta().lost_data);
     drop(log);
     // The mark is in the header of its first segment.

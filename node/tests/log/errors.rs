@@ -44,13 +44,13 @@ fn foreign_files_are_refused() {
     let disk = closed.disk();
     assert!(disk.remove(&name(2)));
     disk.put(&name(9), &second);
-    refused(&disk, DISK_ID, "log-000000000009.seg was written as log-000000000002.seg");
+    refused(&disk, DISK_ID, "log-000000000009.seg was originally named log-000000000002.seg");
 
     second[8] = 99;
     seal_header(&mut second);
     let disk = closed.disk();
     disk.put(&name(2), &second);
-    refused(&disk, DISK_ID, "log-000000000002.seg is of log format 99");
+    refused(&disk, DISK_ID, "log-000000000002.seg has log format 99");
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn a_file_of_another_log_is_noticed() {
     // It may count as broken or as rot, but it must be noticed.
     match DiskLog::open(disk.files(), OPTIONS) {
         Ok((_, report)) => assert!(report.rot.is_some()),
-        Err(error) => assert!(error.to_string().contains("does not belong there"), "{error}"),
+        Err(error) => assert!(error.to_string().contains("has invalid contents"), "{error}"),
     }
 }
 
@@ -95,7 +95,7 @@ fn another_segment_length_is_taken_up() {
 }
 
 #[test]
-#[should_panic(expected = "in the log or below it")]
+#[should_panic(expected = "beyond the end of the log")]
 fn a_write_that_breaks_a_rule_panics() {
     let (mut log, _) = open(&TornDisk::default());
     let _ = log.write(&[LogOp::DurableApplied(EntryId::new(1, 1))]);

@@ -59,7 +59,10 @@ fn more_is_applied_than_the_log_has() {
     let last = EntryId::new(2, 5);
     for applied in [EntryId::new(8, 2), EntryId::new(2, 6), EntryId::new(1, 9)] {
         let meta = Meta { durable_applied: applied, ..Meta::default() };
-        breaks(&segment(1, meta, last, &[]), "what is applied is in the log or below it");
+        breaks(
+            &segment(1, meta, last, &[]),
+            "an applied entry must not be beyond the end of the log",
+        );
     }
 }
 
@@ -68,7 +71,7 @@ fn an_append_of_more_entries_than_bytes() {
     for last in [EntryId::new(0, 2), EntryId::new(0, 1 << 40), EntryId::new(0, u64::MAX)] {
         let (items, batch) = append(EntryId::ZERO, last, &[0; 8]);
         let segment = segment(1, Meta::default(), EntryId::ZERO, &group(1, &items, &batch));
-        breaks(&segment, "an append says where it ends");
+        breaks(&segment, "an append must specify its last entry");
     }
 }
 
@@ -79,25 +82,26 @@ fn an_entry_after_the_highest_index() {
     let batch = [&u32::try_from(body.len()).unwrap().to_le_bytes()[..], &[0; 4], &body].concat();
     let (items, batch) = append(prev, EntryId::new(2, 0), &batch);
     let segment = segment(1, Meta::default(), prev, &group(1, &items, &batch));
-    breaks(&segment, "entries follow one another");
+    breaks(&segment, "entries must be consecutive");
 }
 
 #[test]
 fn the_highest_sequence_number() {
     let mark = group(u64::MAX, &[4, 1], &[]);
     let last = segment(u64::MAX, Meta::default(), EntryId::ZERO, &mark);
-    breaks(&last, "sequence numbers do not wrap");
+    breaks(&last, "sequence numbers must not wrap");
     // A log that has not used it yet opens, but refuses to use it.
     let disk = TornDisk::default();
     disk.put(FIRST, &segment(u64::MAX, Meta::default(), EntryId::ZERO, &[]));
     let (mut log, _) = open(&disk);
     let error = log.write(&[LogOp::Mark(true)]).unwrap_err();
-    assert!(error.to_string().contains("no number left"), "{error}");
+    assert!(error.to_string().contains("run out of sequence numbers"), "{error}");
 }
 
 #[test]
 fn the_highest_file_number() {
-    for (kind, why) in [("new", "no number left"), ("spare", "is missing"), ("lost", "is missing")]
+    for (kind, why) in
+        [("new", "run out of sequence numbers"), ("spare", "is missing"), ("lost", "is missing")]
     {
         let disk = TornDisk::default();
         disk.put(&format!("{kind}-{}.seg", u64::MAX), &[0; 8192]);
@@ -112,7 +116,7 @@ fn a_file_shorter_than_a_header() {
     assert_eq!(file[25..27], [0x80, 0x40], "its length, 8192");
     file[26] = 1;
     seal_header(&mut file);
-    breaks(&file[..128], "a segment has a whole header");
+    breaks(&file[..128], "a segment must have a complete header");
 }
 
 #[test]

@@ -59,8 +59,8 @@ impl Core {
         if !using.is_empty() && using.len() >= others.len() {
             let using: Members = using.into_iter().map(|(node, _)| *node).collect();
             let why = format!(
-                "the cluster cannot do without {using}, which have this certificate; give them new ones from \
-                 `quorate certs issue`, and restart them one by one first"
+                "the cluster needs {using}, which use this certificate; first issue new \
+                 certificates with `quorate certs issue`, and restart those machines one at a time"
             );
             return Err(RegistryError::BadCommand { why });
         }
@@ -72,7 +72,7 @@ impl Core {
         let active = self.state.active.as_ref().filter(|view| view.coordinator == node);
         let Some(epoch) = active.map(|view| view.epoch) else { return Ok(()) };
         if self.state.members().len() == 1 {
-            let why = format!("{node} is the only member: nobody can take over");
+            let why = format!("{node} is the only member, so no other node can take over");
             return Err(RegistryError::BadCommand { why });
         }
         self.resign(&Resignation { epoch, node, leaving: true })?;
@@ -112,12 +112,14 @@ impl Core {
         let staying: Members = directory.iter().filter(stays).map(|(node, _)| *node).collect();
         let live = staying.filter(|node| self.is_in_contact(node) && !directory[&node].lost_data);
         let why = if !nodes.is_empty() && staying.is_empty() {
-            format!("{nodes} is the last machine with data; add another one first")
+            format!("{nodes} is the last machine with data; add another machine first")
         } else if nodes.iter().any(|node| self.is_in_contact(node))
             && live.len() * 2 <= staying.len()
         {
             let away = staying.filter(|node| !live.contains(node));
-            format!("without {nodes} too few machines would run; start or remove {away} first")
+            format!(
+                "without {nodes}, too few machines would be running; start or remove {away} first"
+            )
         } else {
             return Ok(());
         };

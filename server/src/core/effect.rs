@@ -36,23 +36,24 @@ pub enum Effect {
 pub enum StopReason {
     /// Two servers of a new registry were started with different lists of servers.
     #[error(
-        "this server was given the list {0}, and another one {1}; give all servers the same list"
+        "this server was started with the server list {0}, but another server with {1}; start all \
+         servers with the same list"
     )]
     OtherSeats(String, String),
     /// This server has founded a cluster at an address that belongs to another one.
     #[error(
-        "this machine is a cluster of its own, but cluster {0} has a server at this address. If this \
-         machine has lost its disk, empty its data directory, and start it with all machines in \
-         --cluster; what was written to it meanwhile is lost. If it has left that cluster, run \
-         `quorate machine remove` there"
+        "this machine runs its own cluster, but cluster {0} expects one of its servers at this \
+         address. If this machine has lost its disk, empty its data directory and start it with \
+         all machines in --cluster; anything written to it in the meantime will be lost. If it \
+         has left that cluster, run `quorate machine remove` on that cluster"
     )]
     SecondCluster(ClusterId),
     /// A process knows an epoch, an incarnation or a node id that this state never issued. The state was
     /// lost or restored from an old copy, so the server could issue an epoch or a node id twice.
-    #[error("heard of {0}: {LOST}")]
+    #[error("another process reported {0}: {LOST}")]
     LostState(String),
 }
 
 const LOST: &str = "the server's state was lost or restored from an old copy. Restore the newest \
-                    copy. If there is none, `quorate rebuild` makes a new registry from the nodes: \
-                    see docs/runbooks/index.md";
+    copy. If there is none, `quorate rebuild` creates a new registry from the nodes: see \
+    docs/runbooks/registry-lost.md";

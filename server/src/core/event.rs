@@ -52,7 +52,7 @@ impl fmt::Display for Silence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::NoListener => "refuses connections",
-            Self::Timeout => "does not answer",
+            Self::Timeout => "is not responding",
         })
     }
 }

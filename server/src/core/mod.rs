@@ -290,7 +290,7 @@ impl Core {
         if met <= newest {
             return Ok(());
         }
-        self.stop(format!("epoch {met}, but the newest issued here is {newest}"));
+        self.stop(format!("epoch {met}, but the newest epoch that this server issued is {newest}"));
         Err(RegistryError::LostState { epoch: met })
     }
 
@@ -301,7 +301,10 @@ impl Core {
         if incarnation <= newest {
             return Ok(());
         }
-        self.stop(format!("incarnation {incarnation}, but the newest here is {newest}"));
+        self.stop(format!(
+            "incarnation {incarnation}, but the newest incarnation that this server knows is \
+             {newest}"
+        ));
         Err(RegistryError::LostState { epoch })
     }
 

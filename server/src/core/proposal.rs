@@ -65,12 +65,17 @@ impl Core {
         let why = if let Some(node) = unregistered {
             return Err(RegistryError::UnknownNode { node });
         } else if !members.contains(coordinator) {
-            format!("{members} lacks {coordinator}, which proposes it; to leave, resign")
+            format!(
+                "the proposed members {members} do not include the coordinator, {coordinator}; a \
+                 coordinator must resign to leave"
+            )
         } else if members.len() > MEMBERS_MAX {
             format!("{} members are too many; the limit is {MEMBERS_MAX}", members.len())
         } else if !self.state.copies().allows(members) {
             let needed = self.state.copies().needed(members);
-            format!("{members} are too few: a write must be on {needed} machines")
+            format!(
+                "the members {members} are too few: a write must be stored on {needed} machines"
+            )
         } else if members == old {
             format!("{members} are already the members")
         } else {

@@ -56,8 +56,9 @@ impl Core {
             let members = &view.members;
             let needed = copies.needed(&view.members);
             let why = format!(
-                "without one_copy a write must be on {needed} machines, and the members are {members}; \
-                 start the other machines first, or remove them with `quorate machine remove`"
+                "without one_copy, a write must be stored on {needed} machines, but the members \
+                 are {members}; start the other machines first, or remove them with `quorate \
+                 machine remove`"
             );
             return Err(RegistryError::BadSetting { why });
         }

@@ -85,8 +85,8 @@ impl Core {
         }
         Err(RegistryError::BadProposal {
             why: format!(
-                "{address} works only on its own machine, but the servers are on others: {}; set \
-                 --advertise to an address that they can reach",
+                "{address} is reachable only from its own machine, but the servers run on other \
+                 machines: {}; set --advertise to an address that they can reach",
                 servers.iter().cloned().collect::<Vec<_>>().join(", ")
             ),
         })
@@ -108,7 +108,9 @@ impl Core {
         self.check_data(epoch, identity.incarnation)?;
         let next = self.state.next_node;
         if node >= next {
-            self.stop(format!("node {node}, but the next id to be issued here is {next}"));
+            self.stop(format!(
+                "node {node}, but the next id that this server would issue is {next}"
+            ));
             return Err(RegistryError::LostState { epoch });
         }
         let Some(known) = self.state.directory.get(&node) else {
@@ -132,8 +134,8 @@ impl Core {
         if self.state.directory.len() >= NODES_MAX && !self.remove_replaced() {
             return Err(RegistryError::BadProposal {
                 why: format!(
-                    "{NODES_MAX} nodes are registered, which is the limit; start the node \
-                     on the directory of one of those that are not running"
+                    "the limit of {NODES_MAX} registered nodes has been reached; start this node \
+                     with the data directory of a node that is not running"
                 ),
             });
         }
@@ -311,7 +313,8 @@ pub(super) fn check_address(address: &str) -> Result<(), RegistryError> {
             let shown: String = address.chars().take(80).collect();
             Err(RegistryError::BadProposal {
                 why: format!(
-                    "'{}' is not an address that others can use; advertise one of the form HOST:PORT",
+                    "'{}' is not an address that other machines can connect to; advertise one of \
+                     the form HOST:PORT",
                     shown.escape_debug()
                 ),
             })

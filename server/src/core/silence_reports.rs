@@ -37,9 +37,9 @@ impl Core {
             self.state.directory.get(&reporter).is_some_and(|known| known.lost_data);
         if reporter == active.coordinator || has_lost_data {
             let why = if reporter == active.coordinator {
-                "a coordinator does not report itself; it resigns".to_owned()
+                "a coordinator cannot report itself as failed; it must resign".to_owned()
             } else {
-                format!("{reporter} lost acknowledged data and counts in no quorum")
+                format!("{reporter} lost acknowledged data, so it counts in no quorum")
             };
             return Err(RegistryError::BadProposal { why });
         }

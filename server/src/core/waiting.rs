@@ -10,7 +10,7 @@ use super::survey::Fitness;
 
 /// The operator's last resort.
 const ABANDON: &str =
-    "`quorate abandon-data` says what may be lost, and continues with the data of one node";
+    "`quorate abandon-data` shows what may be lost, and continues with the data of one node";
 
 impl Core {
     /// Whether all `members` are silent, although a live coordinator would have reported them twice by now.
@@ -29,7 +29,7 @@ impl Core {
         if let Some(proposed) = &self.state.proposed {
             let view = &proposed.view;
             let known = self.activation.as_ref().is_some_and(|it| it.accepted);
-            let what = if known { "start serving" } else { "accept its appointment" };
+            let what = if known { "take over" } else { "accept its appointment" };
             let members = names(&view.members);
             return Some(format!("{} to {what} as coordinator of {members}", view.coordinator));
         }
@@ -52,11 +52,11 @@ impl Core {
         if election.cause == Cause::Start {
             let who =
                 if copies > 1 { format!("{copies} live nodes") } else { "a live node".to_owned() };
-            return format!("{who} to start afresh: {answers}");
+            return format!("{who} to start a new history: {answers}");
         }
         let needed = members.takeover_quorum();
         let in_all = if copies > needed {
-            format!(", and from {copies} nodes in all")
+            format!(", and from {copies} nodes in total")
         } else {
             String::new()
         };
@@ -75,7 +75,7 @@ impl Core {
             members.filter(counts).len() >= needed && machines.filter(counts).len() >= copies;
         let way_out = if has_enough { String::new() } else { Self::way_out(&machines, is_there) };
         let voters = some_of(needed, &members);
-        format!("an election, which needs answers from {voters}{in_all}: {answers}{way_out}")
+        format!("an election, which needs responses from {voters}{in_all}: {answers}{way_out}")
     }
 
     /// Which members must return, if too few of the active view are in contact.
@@ -121,7 +121,7 @@ impl Core {
         let away: Members = members.iter().filter(|node| !is_there(*node)).collect();
         let away = if away.is_empty() { members } else { &away };
         let away = names(away);
-        format!("; restart {away}: the data is on disk; if that is impossible, {ABANDON}")
+        format!("; restart {away}: the data is still on disk; if that is impossible, {ABANDON}")
     }
 }
 
@@ -144,13 +144,13 @@ fn some_of(count: usize, nodes: &Members) -> String {
 
 fn describe(fitness: Option<Fitness>) -> String {
     match fitness {
-        None => "is being asked".to_owned(),
+        None => "has not responded yet".to_owned(),
         Some(Fitness::Fit) => "answers".to_owned(),
         Some(Fitness::Leaving) => "is stopping".to_owned(),
         Some(Fitness::LostData) => "lost acknowledged data".to_owned(),
         Some(Fitness::Outdated) => "has data of an older incarnation".to_owned(),
         Some(Fitness::Unready) => "is not ready".to_owned(),
-        Some(Fitness::Replaced) => "is gone: another disk answers there".to_owned(),
+        Some(Fitness::Replaced) => "was replaced by a node with another disk".to_owned(),
         Some(Fitness::Silent(silence)) => silence.to_string(),
     }
 }

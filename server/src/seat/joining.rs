@@ -188,17 +188,18 @@ impl Seat {
                 let mut seats = state.seats.iter().filter(|(_, at)| *at == old);
                 if servers.contains(new) {
                     Err(format!(
-                        "{new} already has a seat; remove {old} with `quorate machine remove`"
+                        "{new} is already a registry member; remove {old} with `quorate machine \
+                         remove`"
                     ))
                 } else if seats.any(|(it, _)| *it == self.disk_id() || self.confirmed_lately(*it)) {
-                    Err(format!("{old} is alive: stop it first"))
+                    Err(format!("{old} is still running; stop it first"))
                 } else {
                     self.check_removal(old, &state.seats)
                 }
             }
             AdminCommand::ReplaceServer { old, new } if !servers.contains(new) => {
                 let servers = servers.iter().cloned().collect::<Vec<_>>().join(", ");
-                Err(format!("{old} has no seat; the machines with one are {servers}"))
+                Err(format!("{old} is not a registry member; the registry members are {servers}"))
             }
             _ => Ok(SeatChange::Possible),
         }
@@ -206,7 +207,7 @@ impl Seat {
 
     fn check_addition(&self, address: &String, servers: usize) -> Result<SeatChange, String> {
         if servers >= SERVERS_MAX {
-            return Err(format!("{SERVERS_MAX} machines have a seat, which is the limit"));
+            return Err(format!("the registry has reached its limit of {SERVERS_MAX} members"));
         }
         let applicants = self.applicants();
         if applicants.contains(address) {
@@ -214,11 +215,11 @@ impl Seat {
         }
         let others = match applicants.is_empty() {
             true => String::new(),
-            false => format!("; these ask for one: {}", applicants.join(", ")),
+            false => format!("; these servers are waiting to join: {}", applicants.join(", ")),
         };
         Err(format!(
-            "no server at {address} asks for a seat; start `quorate serve` there first, with an empty \
-             directory and a machine of this cluster in --cluster{others}"
+            "no server at {address} is waiting to join the registry; first start `quorate serve` \
+             there, with an empty directory and a machine of this cluster in --cluster{others}"
         ))
     }
 
@@ -226,10 +227,11 @@ impl Seat {
         let mut seats = seats.clone();
         seats.retain(|_, at| at != server);
         if seats.is_empty() {
-            Err(format!("{server} has the last seat; add another machine first"))
+            Err(format!("{server} is the last registry member; add another machine first"))
         } else if !self.is_majority_there(&seats, None) {
             Err(format!(
-                "without {server} too few servers would answer; start or remove the silent ones first"
+                "without {server}, too few registry members would be reachable; first start or \
+                 remove the ones that are not responding"
             ))
         } else if seats.contains_key(&self.disk_id()) {
             Ok(SeatChange::Possible)

@@ -75,20 +75,22 @@ impl Seat {
         let silent: Vec<_> = silent.collect();
         match &self.start.record.accepted {
             None if self.start.node_cluster.is_some() => {
-                "the servers of this cluster. If their disks are \
-                 lost, `quorate rebuild` makes a new registry from the nodes"
+                "the servers of this cluster. If their disks are lost, `quorate rebuild` creates \
+                 a new registry from the nodes"
                     .to_owned()
             }
-            None if silent.is_empty() => "the servers to make a registry; if other machines have \
-                 data of a cluster, that takes `quorate rebuild`"
-                .to_owned(),
+            None if silent.is_empty() => {
+                "the servers to create a registry; if other machines already have data of a \
+                 cluster, run `quorate rebuild`"
+                    .to_owned()
+            }
             None => format!(
-                "all servers, which the first start needs; no answer from {}",
+                "all servers, because the first start needs every one; no response from {}",
                 silent.join(", ")
             ),
             Some(_) if silent.is_empty() => "the servers to elect a leader".to_owned(),
             Some(_) => format!(
-                "a majority of the {} servers; no answer from {}",
+                "a majority of the {} servers; no response from {}",
                 servers.len(),
                 silent.join(", ")
             ),

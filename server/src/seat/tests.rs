@@ -424,7 +424,7 @@ fn seats_grow_from_one_to_five_and_back_also_without_the_leader() {
         let remove = AdminCommand::RemoveMachine { server, nodes: Default::default() };
         let first = world.admin(remove.clone());
         if left == 0 {
-            assert!(first.unwrap_err().to_string().contains("the last seat"));
+            assert!(first.unwrap_err().to_string().contains("the last registry member"));
             return;
         }
         assert!(matches!(first, Err(RegistryError::NotLeading { .. })), "it steps aside");

@@ -101,13 +101,13 @@ pub enum Error {
     #[error(transparent)]
     StateFile(#[from] StateFileError),
     /// The disk thread ended, so no decision can be made durable.
-    #[error("the disk thread panicked; report what it printed, and start the server again")]
+    #[error("the disk thread panicked; report the panic message as a bug, and restart the server")]
     DiskThread,
     /// The core stopped by itself.
-    #[error("the server stops: {0}")]
+    #[error("the server stopped: {0}")]
     Stopped(StopReason),
     /// The system failed to provide a thread.
-    #[error("cannot start a thread: {0}; this is the system's fault, try again")]
+    #[error("cannot start a thread: {0}; check the system's resource limits, and try again")]
     Thread(std::io::Error),
 }
 
@@ -249,7 +249,7 @@ async fn run(
                 }
                 Ok(accepted) => { connections.spawn(serve(accepted, inbox.clone())); }
                 Err(why) => {
-                    debug!(%why, "turned away");
+                    debug!(%why, "rejected a connection");
                     if let Some(cluster) = why.called_by {
                         shell.step(Event::CalledBy(cluster));
                     }
@@ -368,7 +368,9 @@ impl Shell {
         {
             audit::refusal(
                 who,
-                format_args!("denied a call to the registry: {who} lacks the authority {needed:?}"),
+                format_args!(
+                    "denied a call to the registry: {who} lacks the permission {needed:?}"
+                ),
             );
             let for_machines = needed == Authority::Machine;
             return responder
@@ -441,10 +443,12 @@ impl Shell {
         let before = std::mem::replace(&mut self.logged, now);
         match (before, now) {
             _ if before == now => return,
-            (Logged::Follows, _) => info!("this server leads"),
-            (_, Logged::Follows) => info!("this server no longer leads"),
+            (Logged::Follows, _) => info!("this server leads: it is now the registry leader"),
+            (_, Logged::Follows) => {
+                info!("this server no longer leads: it is not the registry leader any more")
+            }
             (Logged::Leads(_), Logged::LeadsWithoutView) => {
-                warn!("no view: the operator abandoned the data");
+                warn!("no view: the operator ran abandon-data");
             }
             _ => {}
         }

@@ -165,7 +165,7 @@ mod tests {
             let (nodes, mut heard) = nodes();
             nodes.survey(SurveyId(1), NodeId(3), (DiskId(1), address.clone()), TEST_TIMEOUT);
             let rejection = listener.accept().await.unwrap_err();
-            assert!(rejection.to_string().contains("looks for the node"), "{rejection}");
+            assert!(rejection.to_string().contains("expected the node"), "{rejection}");
             assert_eq!(answer(&mut heard).await.map(|survey| survey.disk_id), Ok(DiskId(2)));
         }
     }

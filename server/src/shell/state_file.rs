@@ -41,7 +41,9 @@ pub enum StateFileError {
     Dir(#[from] DirError),
     /// The state file is damaged.
     #[error(
-        "{} is damaged ({why}). If the other servers still form a majority, empty the directory, and this server joins them again; otherwise `quorate rebuild` makes a new registry from the nodes: see docs/runbooks/index.md",
+        "{} is damaged ({why}). If the other servers still form a majority, empty the directory, \
+         and this server rejoins them; otherwise `quorate rebuild` creates a new registry from \
+         the nodes: see docs/runbooks/registry-lost.md",
         .file.display()
     )]
     Damaged {
@@ -52,7 +54,9 @@ pub enum StateFileError {
     },
     /// The state file has a format that this program does not know.
     #[error(
-        "{} is of format {found}, this program knows up to {PROTOCOL_VERSION}; run the release that wrote it. To move the data to this one, make a backup with that release, and restore it into a new cluster",
+        "{} has format {found}, but this program supports only up to format {PROTOCOL_VERSION}; \
+         run the release that wrote it. To move the data to this release, take a backup with that \
+         release, and restore it into a new cluster",
         .file.display()
     )]
     OtherVersion {
@@ -154,7 +158,7 @@ pub fn decode(path: &Path, bytes: &[u8]) -> Result<Record, StateFileError> {
     };
     let (magic, numbers) = header.split_at(MAGIC.len());
     if magic != MAGIC {
-        return Err(damaged("it does not begin as a server's state does"));
+        return Err(damaged("it does not start with the header of a server state file"));
     }
     let number = |at: usize| {
         let bytes = numbers[at * 4..at * 4 + 4].try_into().expect("the header has three numbers");

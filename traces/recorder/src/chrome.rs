@@ -253,19 +253,21 @@ impl Supervisor {
             {
                 drops_reported = true;
                 self.report(
-                    "spans are left out of the trace: they come faster than they are written",
+                    "dropping spans from the trace: they arrive faster than they can be written",
                 );
             }
             if !failure_reported && self.has_failed() {
                 failure_reported = true;
-                self.report("the span file cannot be written any more; the process goes on");
+                self.report(
+                    "cannot write to the span file any more; the process continues without it",
+                );
             }
         }
         let Self { guard, shared, header, options, .. } = self;
         drop(guard);
         let left_out = shared.left_out.load(Ordering::Relaxed);
         if drops_reported && let Some(report) = &options.on_error {
-            report(&format!("{}: {left_out} spans were left out of the trace", header.host));
+            report(&format!("{}: spans dropped from the trace: {left_out}", header.host));
         }
     }
 

@@ -24,7 +24,10 @@ pub struct Stamp {
 
 /// A clock that cannot be sent, because it does not count the send event.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the clock of a message counts no event of its sender {host}; tick it before sending")]
+#[error(
+    "the vector clock of a message has no event of its sender {host}; tick the clock before \
+     sending"
+)]
 pub struct NoSendEvent {
     /// The sender.
     pub host: Host,

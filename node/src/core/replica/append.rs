@@ -144,8 +144,9 @@ impl Replica {
             .filter_map(|theirs| Some((self.log.epochs.id_at(theirs.index)?, theirs)))
             .find(|(ours, theirs)| ours != theirs)?;
         Some(format!(
-            "the coordinator sends entry {theirs}, but {ours} is applied here: this data is of \
-             another incarnation; move the data directory away, and the node joins as a new one"
+            "the coordinator sent entry {theirs}, but this node has applied {ours}, so its data \
+             belongs to another incarnation of the cluster; move the data directory away to join \
+             as a new node"
         ))
     }
 

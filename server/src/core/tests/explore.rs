@@ -92,7 +92,10 @@ fn no_order_of_events_breaks_a_promise() {
                 println!("{line}");
             }
             let output = goldenscript::generate(&mut runner, &format!("{line}\n---\n")).unwrap();
-            assert!(!output.contains("stop: heard"), "nothing was lost: {output}");
+            assert!(
+                !output.contains("stop: another process reported"),
+                "nothing was lost: {output}"
+            );
             activated.extend(runner.durable.active.as_ref().map(|view| (seed, view.epoch)));
         }
     }

@@ -96,8 +96,8 @@ fn a_full_queue_leaves_out_whole_spans_and_counts_them() {
     let count = |phase: &str| entries.iter().filter(|entry| entry["ph"] == phase).count() as u64;
     assert_eq!((count("b"), count("e")), (10, 10));
     let reports = reports.lock();
-    assert!(reports[0].starts_with("n.1: spans are left out"), "{reports:?}");
-    assert_eq!(reports[1], "n.1: 40 spans were left out of the trace");
+    assert!(reports[0].starts_with("n.1: dropping spans"), "{reports:?}");
+    assert_eq!(reports[1], "n.1: spans dropped from the trace: 40");
 }
 
 #[test]

@@ -364,7 +364,10 @@ impl Shared {
             && !self.stopped.swap(true, Ordering::Relaxed)
             && let Some(report) = &self.on_error
         {
-            report(&format!("the trace of {} ends here: {error}; the process goes on", self.host));
+            report(&format!(
+                "stopped recording the trace of {}: {error}; the process continues",
+                self.host
+            ));
         }
     }
 

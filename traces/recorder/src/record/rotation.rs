@@ -11,7 +11,7 @@ use crate::clock::Host;
 #[derive(Debug, thiserror::Error)]
 pub enum TraceError {
     /// The directory or the file cannot be created or written.
-    #[error("cannot write a trace to {}: {why}; name a directory this user may write to", path.display())]
+    #[error("cannot write a trace to {}: {why}; choose a directory that this user can write to", path.display())]
     Unwritable {
         /// The directory or the file.
         path: PathBuf,
@@ -21,8 +21,8 @@ pub enum TraceError {
     },
     /// The name cannot be part of a file's name.
     #[error(
-        "{name:?} cannot be part of a file's name: use letters, digits, '.', '_', '-', '@', ':', \
-        '%', '[' and ']'"
+        "{name:?} cannot be part of a file name: use letters, digits, '.', '_', '-', '@', ':', \
+         '%', '[' and ']'"
     )]
     BadName {
         /// The name as given.

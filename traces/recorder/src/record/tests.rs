@@ -126,7 +126,9 @@ fn a_full_disk_ends_the_log_and_is_reported_once() {
     let reports = Arc::new(AtomicUsize::new(0));
     let counting = reports.clone();
     let on_error: OnError = Arc::new(move |message| {
-        assert!(message.contains("the trace of n.1 ends here") && message.contains("goes on"));
+        assert!(
+            message.contains("the trace of n.1 stopped recording") && message.contains("continues")
+        );
         counting.fetch_add(1, Ordering::Relaxed);
     });
     let recorder =
@@ -151,7 +153,7 @@ fn a_directory_that_cannot_be_created_is_named() {
     let below = dir.path().join("file/traces");
     let started = Recorder::start(&below, "n", ProcessIdentity::default(), Options::default());
     let text = started.err().unwrap().to_string();
-    assert!(text.contains("file/traces") && text.contains("may write to"), "{text}");
+    assert!(text.contains("file/traces") && text.contains("can write to"), "{text}");
 }
 
 #[test]
