@@ -10,7 +10,7 @@ const HOST_BYTES_MAX: usize = 253;
 
 /// Why a text is not an address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("'{text}' is not an address: {why}; write HOST:PORT, such as 127.0.0.1:{DEFAULT_PORT}")]
+#[error("'{text}' is not a valid address: {why}; use HOST:PORT, such as 127.0.0.1:{DEFAULT_PORT}")]
 pub struct BadAddress {
     text: String,
     why: &'static str,
@@ -30,7 +30,7 @@ pub fn parse_address(text: &str) -> Result<String, BadAddress> {
     }
     if let Ok(address) = text.parse::<SocketAddr>() {
         return if address.port() == 0 {
-            Err(wrong("port 0 cannot be called"))
+            Err(wrong("cannot connect to port 0"))
         } else {
             Ok(text.to_owned())
         };
@@ -46,7 +46,7 @@ pub fn parse_address(text: &str) -> Result<String, BadAddress> {
     let is_host_byte =
         |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
     if host.is_empty() || host.len() > HOST_BYTES_MAX || !host.bytes().all(is_host_byte) {
-        return Err(wrong("the host is neither a name nor an IP address"));
+        return Err(wrong("the host is not a valid host name or IP address"));
     }
     match port.map(str::parse::<u16>) {
         None => Ok(format!("{host}:{DEFAULT_PORT}")),

@@ -23,13 +23,13 @@ pub enum Error {
     #[error(transparent)]
     Failed(CommandError),
     /// A conditional write or delete has found the key at another revision.
-    #[error("the condition does not hold: {}", describe_revision(*.current))]
+    #[error("the condition was not met: {}", describe_revision(*.current))]
     Conflict {
         /// The revision of the key's last change; `None` if there is no such key.
         current: Option<Revision>,
     },
     /// A transaction has required a lock that is no longer held.
-    #[error("not applied: the lock is lost")]
+    #[error("not applied: the lock was lost")]
     LockLost,
     /// A value cannot be converted from or to JSON.
     #[error("the value of {key} is not the expected JSON: {why}")]
@@ -41,7 +41,8 @@ pub enum Error {
     },
     /// The history no longer has the changes that the watch needs next.
     #[error(
-        "the history begins with revision {oldest}; read the range again, and watch from there"
+        "the requested history was compacted, and the oldest available revision is {oldest}; read \
+         the range again, then watch from the revision of that read"
     )]
     Compacted {
         /// The oldest revision that is kept.
@@ -57,7 +58,7 @@ pub enum Error {
     /// it without the risk of applying it twice.
     ///
     /// [`WriteOptions::again`]: crate::WriteOptions::again
-    #[error("outcome unknown, it may or may not have been applied: {why}")]
+    #[error("outcome unknown, the request may or may not have been applied: {why}")]
     Unknown {
         /// Identifies the request.
         token: Token,
@@ -65,7 +66,10 @@ pub enum Error {
         why: String,
     },
     /// The change may or may not have been applied, and the cluster has forgotten whether it was.
-    #[error("outcome unknown for good: too many changes were made since it was first sent")]
+    #[error(
+        "outcome unknown: the cluster no longer remembers whether the request was applied, \
+         because too many changes were made since it was first sent"
+    )]
     Expired {
         /// Identifies the request.
         token: Token,
@@ -73,8 +77,8 @@ pub enum Error {
 }
 
 /// Only a faulty node answers a transaction with results that are not those of its operations.
-pub(crate) const MISMATCH: &str =
-    "the answer does not fit the request; do both ends run the same release?";
+pub(crate) const MISMATCH: &str = "the response does not match the request; check that the client \
+    and the cluster run compatible releases";
 
 /// The category of an [`Error`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -100,8 +104,8 @@ pub enum ErrorKind {
 
 fn describe_revision(current: Option<Revision>) -> String {
     match current {
-        Some(revision) => format!("the key has revision {revision}"),
-        None => "there is no such key".to_owned(),
+        Some(revision) => format!("the key is at revision {revision}"),
+        None => "the key does not exist".to_owned(),
     }
 }
 
@@ -165,7 +169,7 @@ pub enum ConnectError {
     #[error(transparent)]
     BadAddress(#[from] BadAddress),
     /// No address was given, or far too many.
-    #[error("{0} addresses were given; give from 1 to {ADDRESSES_MAX}, of servers or nodes")]
+    #[error("expected 1 to {ADDRESSES_MAX} addresses of servers or nodes, but got {0}")]
     AddressCount(usize),
     /// No process answered.
     #[error("cannot reach the cluster: {why}")]

@@ -42,7 +42,7 @@ impl Lease {
         let ttl = millis(ttl);
         let begun = Instant::now();
         if ttl.0 == 0 {
-            return Err(Error::invalid("a lease must live for at least a millisecond"));
+            return Err(Error::invalid("a lease's time to live must be at least 1 millisecond"));
         }
         let id = loop {
             // Zero means no lease. The highest bit is zero, for languages with signed integers only.

@@ -116,7 +116,8 @@ impl Election {
 
 fn lost_place() -> Error {
     Error::unavailable(
-        "our place in the queue was lost, because its lease ended or its key was deleted; try again",
+        "this client lost its place in the lock's queue, because its lease expired or was \
+         revoked, or its key was deleted; try again",
     )
 }
 

@@ -80,7 +80,8 @@ impl<'de> Deserialize<'de> for Token {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         let bytes = BASE64_URL_SAFE_NO_PAD.decode(String::deserialize(from)?).ok();
         let parts = bytes.and_then(|it| exact::decode::<(entry::Token, Option<SentCommit>)>(&it));
-        let (wire, commit) = parts.ok_or_else(|| D::Error::custom("this is not a saved token"))?;
+        let (wire, commit) =
+            parts.ok_or_else(|| D::Error::custom("this is not a valid saved token"))?;
         Ok(Self { wire, commit: commit.map(Arc::new) })
     }
 }

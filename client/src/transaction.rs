@@ -102,7 +102,8 @@ where
         };
         let wait = backoff(conflicts);
         if wait >= time_left(deadline) {
-            let why = "others changed what the transaction had read, each time";
+            let why = "every attempt of the transaction conflicted with a concurrent change to \
+                the keys that it read";
             return Ok(Err(Error::unavailable(why)));
         }
         sleep(wait).await;

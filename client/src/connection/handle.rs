@@ -253,7 +253,7 @@ pub(crate) async fn acquire(
     }
     match Box::pin(timeout_at(deadline, slots.acquire())).await {
         Ok(slot) => Ok(slot.expect("the semaphore is never closed")),
-        Err(_) => Err(Error::unavailable("too many requests of this client are under way")),
+        Err(_) => Err(Error::unavailable("this client has too many requests in flight")),
     }
 }
 

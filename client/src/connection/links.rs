@@ -387,10 +387,10 @@ pub fn failure_of(error: &CallError) -> Failure {
         CallError::NotSent(_) => Failure::NotSent(error.to_string()),
         CallError::Unsendable(why) => Failure::Refused(Refused::Invalid { why: why.to_string() }),
         CallError::TimedOut { address, after_ms } => {
-            Failure::TimedOut(format!("no answer from {address} within {after_ms} ms"))
+            Failure::TimedOut(format!("no response from {address} within {after_ms} ms"))
         }
         CallError::Lost { address, why } => {
-            Failure::Lost(format!("{address} gave no answer ({why})"))
+            Failure::Lost(format!("{address} did not respond ({why})"))
         }
     }
 }

@@ -187,7 +187,10 @@ impl Routes {
         let cluster = self.cluster();
         let began = Instant::now();
         if to.requires_cluster && cluster == ClusterId::default() {
-            let why = format!("no given address has answered, so {} is not asked", to.address);
+            let why = format!(
+                "none of the given addresses has responded, so {} was not tried",
+                to.address
+            );
             return Err(ConnectError::Failed(why));
         }
         let mut plan = self.plan(to);
@@ -472,16 +475,17 @@ impl Failures {
 
     /// A relay's failure proves nothing about the process, so the result is never a rejection if one might work later.
     fn explain(self, address: &str, is_outside: bool, may_relay: bool) -> ConnectError {
-        let directly = self.direct.as_ref().map_or("no answer".to_owned(), ToString::to_string);
+        let directly = self.direct.as_ref().map_or("no response".to_owned(), ToString::to_string);
         let Some((relay, error)) = self.relayed else {
             let direct = self.direct.expect("the direct route has ended");
             return match (is_outside, may_relay) {
                 (true, false) => ConnectError::Failed(format!(
-                    "{directly}; a machine's certificate works only on direct connections, so use root's \
-                     or a user's through a tunnel"
+                    "{directly}; a machine certificate works only on direct connections, so use \
+                     the certificate of root or another user through a tunnel"
                 )),
                 (true, true) => ConnectError::Failed(format!(
-                    "cannot reach {address} directly ({directly}), and no given address relays connections"
+                    "cannot reach {address} directly ({directly}), and none of the given \
+                     addresses relays connections"
                 )),
                 (false, _) => direct,
             };
@@ -490,7 +494,7 @@ impl Failures {
         match self.direct {
             Some(direct) if !is_outside && !is_busy && !direct.is_rejection() => direct,
             _ => ConnectError::Failed(format!(
-                "cannot reach {address} through {relay} ({error}), nor directly ({directly})"
+                "cannot reach {address} through {relay} ({error}) or directly ({directly})"
             )),
         }
     }

@@ -258,7 +258,7 @@ impl Drop for Shell {
 
 /// The error of a request whose shell has ended. `sent` is the token of a change that may be on its way.
 pub(super) fn stopped(sent: Option<Token>) -> Error {
-    let why = "the client has stopped, because the tokio runtime in which it was made has ended";
+    let why = "the client has stopped, because the Tokio runtime that created it has shut down";
     match sent {
         Some(token) => Error::Unknown { token: token.into(), why: why.to_owned() },
         None => Error::unavailable(why),

@@ -200,7 +200,10 @@ impl<'a> LockQueue<'a> {
         let mut found = self.router.query(txn, options).await.map_err(|error| match error {
             Error::Failed(CommandError::Shard(why)) if matches!(*why, ShardError::Invalid(_)) => {
                 let name = String::from_utf8_lossy(self.name.as_bytes());
-                let why = format!("the keys of the lock {name} are in several shards; move the prefix {name}/ to one");
+                let why = format!(
+                    "the keys of the lock {name} span several shards; move the prefix {name}/ to \
+                     a single shard"
+                );
                 Error::Failed(ShardError::Invalid(why).into())
             }
             error => error,

@@ -33,7 +33,7 @@ pub async fn poll(router: &Router, watch: Watch, timeout: Duration) -> Result<Po
         WatchReply::Compacted { oldest } => Err(Error::Compacted { oldest }),
         WatchReply::Refused(why) => Err(Error::Refused(why)),
         WatchReply::Tenures { .. } => {
-            let why = "a part of the watched keys has moved to another shard".to_owned();
+            let why = "some of the watched keys have moved to another shard".to_owned();
             Err(Error::Failed(ShardError::Invalid(why).into()))
         }
     }

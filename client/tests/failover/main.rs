@@ -217,7 +217,7 @@ async fn a_silent_coordinator_leaves_writes_unknown_and_reads_unavailable() {
     let error = hurried.read("k").await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
     let why = error.to_string();
-    assert!(why.contains("no answer") && !why.contains("may or may not"), "{why}");
+    assert!(why.contains("no response") && !why.contains("may or may not"), "{why}");
 }
 
 #[tokio::test]
@@ -371,7 +371,7 @@ async fn a_coordinator_that_had_no_time_is_not_reported_as_unable() {
     client.router().token(Duration::from_secs(1)).await.unwrap();
     let hurried = client.with_timeout(Duration::from_millis(4));
     let error = hurried.write("k", "v").await.unwrap_err().to_string();
-    assert!(!error.contains("cannot serve"), "{error}");
+    assert!(!error.contains("not accepting requests"), "{error}");
 }
 
 #[tokio::test]

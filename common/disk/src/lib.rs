@@ -22,15 +22,18 @@ const PRIVATE: u32 = 0o700;
 #[derive(Debug, thiserror::Error)]
 pub enum DirError {
     #[error(
-        "{dir} is in use by another process; stop it, or give this {role} a directory of its own with --data"
+        "{dir} is in use by another process; stop that process, or use --data to give this {role} \
+         its own directory"
     )]
     InUse { dir: PathBuf, role: &'static str },
     #[error(
-        "{dir} holds files that are not a {role}'s ({found} among them); give the {role} an empty directory, or the one it had before"
+        "{dir} contains files that do not belong to a {role}, such as {found}; use an empty \
+         directory, or the directory that this {role} used before"
     )]
     Foreign { dir: PathBuf, found: String, role: &'static str },
     #[error(
-        "cannot use {path}: {why}; give a directory that this user may write to, on a disk with room"
+        "cannot use {path}: {why}; use a directory that this user can write to, on a disk with \
+         free space"
     )]
     Io { path: PathBuf, why: io::Error },
 }

@@ -142,13 +142,13 @@ pub fn decode_frames(batch: &[u8]) -> impl Iterator<Item = Result<Frame, BadBatc
 fn decode_frame(batch: &[u8], start: usize) -> Result<Frame, BadBatch> {
     let bad = |why: &str| BadBatch { at: start, why: why.to_owned() };
     let Some((header, behind)) = batch[start..].split_first_chunk::<FRAME_HEADER_BYTES>() else {
-        return Err(bad("a frame is cut short"));
+        return Err(bad("a frame is truncated"));
     };
     let (length, checksum) = split_header(*header);
     if length > FRAME_BODY_BYTES_MAX {
         return Err(bad("a frame is too long"));
     }
-    let body = behind.get(..length).ok_or_else(|| bad("a frame is cut short"))?;
+    let body = behind.get(..length).ok_or_else(|| bad("a frame is truncated"))?;
     if crc32c::crc32c(body) != checksum {
         return Err(bad("a frame is damaged"));
     }

@@ -38,7 +38,7 @@ impl fmt::Display for EntryId {
 
 /// The text is not an entry id.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[error("'{0}' is not an entry id; write EPOCH.INDEX, such as 3.17")]
+#[error("'{0}' is not an entry id; use EPOCH.INDEX, such as 3.17")]
 pub struct NotAnEntryId(String);
 
 impl FromStr for EntryId {

@@ -149,7 +149,7 @@ impl<'de, V: Deserialize<'de>> Deserialize<'de> for RangeMap<V> {
         let pieces: Vec<(Key, V)> = list::at_most::<_, _, PIECES_MAX>(from)?;
         match pieces.first() {
             Some((first, _)) if first.is_empty() => Ok(Self(pieces.into_iter().collect())),
-            _ => Err(D::Error::custom("a map must begin at the empty key")),
+            _ => Err(D::Error::custom("a range map must start at the empty key")),
         }
     }
 }

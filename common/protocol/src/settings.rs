@@ -68,93 +68,102 @@ macro_rules! settings {
 // With the defaults, a dead machine is replaced in under a second; one that is busy for a few hundred
 // milliseconds is not. The order is the one on the wire, so new settings come last.
 settings! {
-    /// How often each node sends a heartbeat to every other.
+    /// The interval at which each node sends a heartbeat to every other node.
     // Ten nodes make a thousand small calls per second, which is cheap.
     heartbeat_ms: Millis = Millis(100), Time(10, 10 * SECOND);
 
-    /// How long a node may be silent before it is suspected; at least three heartbeats.
+    /// The time without heartbeats after which a node is suspected to have failed. Must be at least
+    /// three heartbeats.
     suspect_after_ms: Millis = Millis(500), Time(30, 60 * SECOND);
 
-    /// How long the server collects reports of one failure; at least two heartbeats.
+    /// The time during which the server collects reports of the same failure. Must be at least two
+    /// heartbeats.
     // All nodes notice a silent one within two heartbeats.
     voting_window_ms: Millis = Millis(500), Time(20, 60 * SECOND);
 
-    /// How long an appointed coordinator may take to activate its view; doubled after each failure.
-    /// At least `suspect_after`.
+    /// The time that a newly appointed coordinator has to take over. It doubles after each failed
+    /// attempt. Must be at least `suspect_after`.
     // A takeover is two fsyncs and two round trips; a slow disk takes 100 ms for each.
     activation_timeout_ms: Millis = Millis(1_500), Time(100, 600 * SECOND);
 
-    /// How often the coordinator reports the live nodes to the server.
+    /// The interval at which the coordinator reports the live nodes to the server.
     // So a coordinator learns within half a second that it was deposed, and the server learns new floors.
     update_interval_ms: Millis = Millis(500), Time(20, 60 * SECOND);
 
-    /// How many times a coordinator tries to reach a lost server, once per `update_interval`, before
-    /// it tells its nodes.
+    /// The number of times that the coordinator tries to reach an unreachable server, once per
+    /// `update_interval`, before it notifies its nodes.
     // Five seconds at the default interval: a server restarts faster.
     reconnect_attempts: u32 = 10, Count(1, 100_000);
 
-    /// How long a coordinator may fail to commit before it resigns; at least twice `suspect_after`.
+    /// The time after which a coordinator that cannot commit resigns. Must be at least twice
+    /// `suspect_after`.
     // Longer than a healthy disk stalls, and longer than one eviction takes.
     resign_after_ms: Millis = Millis(2_000), Time(100, 600 * SECOND);
 
-    /// How long a stopping coordinator waits for its successor.
+    /// The maximum time that a coordinator waits for its successor when it shuts down.
     // A successor activates well within this, even at the second attempt.
     stop_timeout_ms: Millis = Millis(5_000), Time(0, 600 * SECOND);
 
-    /// How long a node that announced its stop stays a member.
+    /// The time for which a node remains a member after it has announced its shutdown.
     // Long enough to restart a machine's services one by one.
     stop_grace_ms: Millis = Millis(15_000), Time(0, 24 * HOUR);
 
-    /// The regular expression for whole keys; empty allows all.
+    /// A regular expression that every key must fully match. Empty allows all keys.
     key_pattern: String = String::new(), Pattern();
 
-    /// The regular expression for whole values; empty allows all.
+    /// A regular expression that every value must fully match. Empty allows all values.
     value_pattern: String = String::new(), Pattern();
 
-    /// The longest key.
+    /// The maximum size of a key.
     key_bytes_max: u64 = 1 << 10, Size(1, KEY_BYTES_LIMIT);
 
-    /// The longest value.
+    /// The maximum size of a value.
     value_bytes_max: u64 = 3 << 19, Size(1, VALUE_BYTES_LIMIT);
 
-    /// How long old values can at least be read and watched. See also `history_bytes_min`.
+    /// The minimum time for which old values can be read and watched before they are compacted. See
+    /// also `history_bytes_min`.
     // A watcher that lost its node reconnects well within this.
     history_keep_ms: Millis = Millis(600 * SECOND), Time(0, 24 * HOUR);
 
-    /// How much memory old values may take. At the limit the oldest are dropped, even before
-    /// `history_keep` is over. `0B` is a quarter of what the state may take.
+    /// The maximum memory for old values. At this limit, the oldest are compacted, even if they are
+    /// newer than `history_keep`. `0B` means a quarter of the limit on the state.
     history_bytes: u64 = 0, Size(0, 1 << 40);
 
-    /// How much memory the state may take. At the limit old values are dropped. If that is not enough, writes are
-    /// refused, but deletes are not.
-    /// `0B` is the memory of the smallest machine.
+    /// The maximum memory for the state. At this limit, old values are compacted. If that is not
+    /// enough, writes are refused, but deletes still work. `0B` derives the limit from the memory
+    /// of the smallest machine.
     state_bytes_max: u64 = 0, Size(0, 1 << 44);
 
-    /// How much log each node keeps for members that lag. A member that lags more copies the state.
+    /// The amount of log that each node keeps for lagging members. A member that lags further needs
+    /// a state copy (snapshot transfer).
     log_tail_bytes: u64 = 64 * MIB, Size(MIB, 1 << 40);
 
-    /// How large a node's log may get. At the limit writes wait. At least twice `log_tail_bytes`.
+    /// The maximum size of a node's log. At this limit, writes wait. Must be at least twice
+    /// `log_tail_bytes`.
     log_bytes_max: u64 = 4 << 30, Size(LOG_BYTES_MAX_MIN, 1 << 44);
 
-    /// The most requests per second of one client connection; further ones wait. `0` is no limit.
+    /// The maximum number of requests per second on one client connection. Further requests are
+    /// delayed. `0` means no limit.
     client_rate: u32 = 0, Count(0, 10_000_000);
 
-    /// Lets failed nodes be voted out down to one. The cluster then serves for longer, but a write may be on one
-    /// disk only, and is lost with it.
+    /// Allows failed nodes to be voted out until only one member remains. The cluster then stays
+    /// available through more failures, but a write may be stored on only one disk, and is lost if
+    /// that disk fails.
     one_copy: bool = false, Switch();
 
-    /// What comes before an MQTT topic in its key. It counts only until the first device has connected;
-    /// `settings set` refuses it after that.
+    /// The prefix that turns an MQTT topic into a key. It can be changed only until the first
+    /// device connects; after that, `settings set` refuses the change.
     mqtt_prefix: String = "mqtt/".to_owned(), Text();
 
-    /// How much memory the MQTT messages may take that wait for devices. At the limit the oldest are lost.
+    /// The maximum memory for MQTT messages that are queued for devices. At this limit, the oldest
+    /// messages are dropped.
     mqtt_log_bytes: u64 = 64 * MIB, Size(MIB, 1 << 40);
 
-    /// How long an MQTT message waits for a device. Then it is lost.
+    /// The maximum time for which an MQTT message is queued for a device before it is dropped.
     mqtt_log_keep_ms: Millis = Millis(7 * 24 * HOUR), Time(SECOND, 3_650 * 24 * HOUR);
 
-    /// How much of the newest history stays even when `history_keep` is over, so that old changes can be undone.
-    /// `history_bytes` and an explicit compaction still drop it.
+    /// The amount of recent history that is kept even if it is older than `history_keep`, so that
+    /// changes can be undone. The `history_bytes` limit and explicit compaction still drop it.
     #[serde(serialize_with = "crate::since::Since::<22>::serialize", deserialize_with = "history_bytes_min")]
     history_bytes_min: u64 = HISTORY_BYTES_MIN, Size(0, 1 << 40);
 }
@@ -246,7 +255,8 @@ impl Settings {
         }
         if self.revoked.len() >= REVOKED_MAX {
             return Err(format!(
-                "{REVOKED_MAX} certificates are revoked, which is the limit; change the authority instead"
+                "the limit of {REVOKED_MAX} revoked certificates has been reached; replace the \
+                 certificate authority instead"
             ));
         }
         self.revoked.push(serial);
@@ -275,21 +285,21 @@ impl Settings {
         let rule: &str = if *suspect_after_ms < heartbeat_ms.times(SUSPECT_BEATS_MIN) {
             &format!(
                 "suspect_after ({suspect_after_ms}) must be at least {SUSPECT_BEATS_MIN} \
-                 heartbeats (of {heartbeat_ms}), or one late packet deposes a coordinator; \
+                 heartbeats (of {heartbeat_ms} each), or one late packet could cause a failover; \
                  raise suspect_after or lower heartbeat"
             )
         } else if self.voting_window_ms < heartbeat_ms.times(2) {
-            "voting_window must be at least two heartbeats, or reports of one failure miss one \
-             another; raise voting_window or lower heartbeat"
+            "voting_window must be at least two heartbeats, or the reports of one failure may not \
+             be counted together; raise voting_window or lower heartbeat"
         } else if self.activation_timeout_ms < *suspect_after_ms {
-            "activation_timeout must be at least suspect_after, or one silent member fails every \
-             takeover; raise activation_timeout or lower suspect_after"
+            "activation_timeout must be at least suspect_after, or one unresponsive member makes \
+             every takeover fail; raise activation_timeout or lower suspect_after"
         } else if self.resign_after_ms < suspect_after_ms.times(2) {
-            "resign_after must be at least twice suspect_after, so that a failure is noticed \
-             before it is acted on; raise it or lower suspect_after"
+            "resign_after must be at least twice suspect_after, so that the coordinator can \
+             detect a failed member before it resigns; raise resign_after or lower suspect_after"
         } else if log_tail_bytes.saturating_mul(2) > *log_bytes_max {
             "log_bytes_max must be at least twice log_tail_bytes, or writes can wait forever for \
-             room in the log; raise log_bytes_max or lower log_tail_bytes"
+             space in the log; raise log_bytes_max or lower log_tail_bytes"
         } else if entry_bytes.saturating_mul(LOG_ENTRIES_MIN) > *log_bytes_max {
             &format!(
                 "log_bytes_max must hold at least {LOG_ENTRIES_MIN} entries of the largest key \

@@ -170,9 +170,9 @@ impl fmt::Display for Moved {
         let Self { key, from, hint } = self;
         match hint {
             Some((_, owner)) => {
-                write!(f, "the key '{key}' belongs to {}, and this is {from}", owner.shard)?;
+                write!(f, "the key '{key}' belongs to {}, but this is {from}", owner.shard)?;
             }
-            None => write!(f, "the key '{key}' is on its way to or from {from}")?,
+            None => write!(f, "the key '{key}' is being moved to or from {from}")?,
         }
         f.write_str("; see `quorate shard list`")
     }

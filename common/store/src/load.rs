@@ -75,11 +75,11 @@ impl Loading {
         let wrong = |why| Err(BadSnapshot { part, why });
         let Ok(decoded) = postcard::from_bytes(body) else { return wrong("it is damaged") };
         if self.is_whole || self.head.is_some() != (part > 0) {
-            return wrong("it is not in its place");
+            return wrong("it is out of order");
         }
         match decoded {
             Part::Head(head) if head.first_change.0 > u64::MAX / 2 => {
-                return wrong("its first change has an impossible number");
+                return wrong("its first change has an invalid sequence number");
             }
             Part::Head(head) => self.head = Some(head),
             Part::Sessions(pieces) => {
@@ -93,7 +93,7 @@ impl Loading {
             Part::Leases(leases) => {
                 for (id, lease) in leases {
                     if id == LeaseId::NONE || self.leases.get(id).is_some() {
-                        return wrong("it has a lease that could not have been granted");
+                        return wrong("it contains an invalid lease");
                     }
                     self.leases.adopt(id, lease);
                 }
@@ -103,7 +103,7 @@ impl Loading {
                 for mut change in changes {
                     let here = ChangeSeq(first + self.changes.len() as u64);
                     if change.after.as_ref().is_some_and(|after| after.seq != here) {
-                        return wrong("a record of its history is out of place");
+                        return wrong("a record in its history is out of order");
                     }
                     if let Some(earlier) = self.change(change.earlier) {
                         change.before.clone_from(&earlier.after);
@@ -116,7 +116,7 @@ impl Loading {
                     }
                     let mut records = change.before.iter().chain(&change.after);
                     if !records.all(|record| record.matches_hash(&change.key)) {
-                        return wrong("a record of its history does not match its hash");
+                        return wrong("a record in its history does not match its hash");
                     }
                     self.changes.push_back(change);
                 }
@@ -131,7 +131,7 @@ impl Loading {
                         SavedRecord::Whole(_) => return wrong("a record contradicts the history"),
                         SavedRecord::InHistory(seq) => match self.change(seq) {
                             Some(Change { after: Some(record), .. }) => Arc::clone(record),
-                            _ => return wrong("the history lacks one of its records"),
+                            _ => return wrong("a record is missing from the history"),
                         },
                     };
                     if !record.matches_hash(&key) {
@@ -166,7 +166,10 @@ impl Loading {
         let fingerprint =
             records.fingerprint().0.wrapping_add(self.shard.as_deref().map_or(0, Shard::hash));
         if fingerprint != head.fingerprint.0 || records.len() as u64 != head.keys {
-            return Err(BadSnapshot { part, why: "the records do not match its fingerprint" });
+            return Err(BadSnapshot {
+                part,
+                why: "the records do not match the stored fingerprint",
+            });
         }
         Ok(Store {
             applied: head.applied,

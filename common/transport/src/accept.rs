@@ -201,9 +201,14 @@ impl Acceptor {
         peer: Option<Principal>,
     ) -> Result<(Hello, DialPurpose), AcceptError> {
         let (theirs, _) = hello::read_hello(stream).await.map_err(|none| match none {
-            HelloError::Tls => AcceptError::audit(dialer, "TLS is off here; start with --tls DIR"),
-            HelloError::Garbage(_) => AcceptError::new(dialer, "what it sent is not Quorate's"),
-            HelloError::Closed => AcceptError::new(dialer, "it hung up"),
+            HelloError::Tls => AcceptError::audit(
+                dialer,
+                "TLS is not enabled on this process; start it with --tls DIR",
+            ),
+            HelloError::Garbage(_) => {
+                AcceptError::new(dialer, "the peer does not speak the Quorate protocol")
+            }
+            HelloError::Closed => AcceptError::new(dialer, "the peer closed the connection"),
             HelloError::Io(error) => AcceptError::from(error),
         })?;
         // Read a request even if it is refused: closing with unread input could destroy the refusal.
@@ -339,22 +344,26 @@ impl Acceptor {
 fn refusal(dialer: ConnectionOrigin, status: Status, theirs: &Hello) -> AcceptError {
     let audit = |why| AcceptError::audit(dialer, why);
     let why = match status {
-        Status::NotMachine => return audit("it has no machine certificate"),
+        Status::NotMachine => return audit("the peer has no machine certificate"),
         Status::Revoked => return audit(REVOKED),
-        Status::NotRelayable => return audit("a machine or an observer must connect directly"),
-        Status::OtherVersion => &format!("it speaks version {} of the protocol", theirs.version),
+        Status::NotRelayable => {
+            return audit("a machine or an observer must connect directly, not through a relay");
+        }
+        Status::OtherVersion => &format!("the peer speaks protocol version {}", theirs.version),
         // Most likely another node had this address before.
         Status::OtherDisk => &format!(
-            "it looks for the node with disk {}, which is not this one; if that node moved, the \
-             server learns its address when it registers",
+            "the peer expected the node with disk {}, which is not this node; if that node has \
+             moved, the server learns its new address when it registers",
             theirs.disk_id
         ),
-        Status::OtherCluster => "it belongs to another cluster",
-        Status::NotRegistered => "this process has not registered yet and serves no peer",
-        Status::NoCluster => "it does not say which cluster it belongs to",
+        Status::OtherCluster => "the peer belongs to another cluster",
+        Status::NotRegistered => {
+            "this process has not registered yet, and does not accept peers until it has"
+        }
+        Status::NoCluster => "the peer did not send a cluster id",
         Status::Busy => BUSY,
         Status::NotServed | Status::Welcome | Status::WrongPassword => {
-            "it asked for a service that this process does not have"
+            "the peer asked for a service that this process does not provide"
         }
     };
     AcceptError::new(dialer, why)
@@ -477,10 +486,10 @@ mod tests {
         let mut unknown = from(Service::Kv, 0).encode(Status::Welcome);
         unknown[10] = 99;
         let cases = [
-            (other.encode(Status::Welcome), "it speaks version 1", 1),
+            (other.encode(Status::Welcome), "speaks protocol version 1", 1),
             (from(Service::Kv, 2).encode(Status::Welcome), "another cluster", 2),
-            (from(Service::Registry, 1).encode(Status::Welcome), "does not have", 3),
-            (unknown, "does not have", 3),
+            (from(Service::Registry, 1).encode(Status::Welcome), "does not provide", 3),
+            (unknown, "does not provide", 3),
         ];
         for (bytes, expected, status) in cases {
             let (outcome, answer) = dial(&local, &bytes).await;
@@ -504,9 +513,9 @@ mod tests {
         for service in peers {
             assert!(dial(&local, &peer(service).encode(Status::Welcome)).await.0.is_ok());
             let cases = [
-                (from(service, 1), "it looks for the node with disk"),
-                (from(service, 1).with_disk(DiskId(4)), "it looks for the node with disk"),
-                (from(service, 0).with_disk(DiskId(3)), "which cluster it belongs to"),
+                (from(service, 1), "expected the node with disk"),
+                (from(service, 1).with_disk(DiskId(4)), "expected the node with disk"),
+                (from(service, 0).with_disk(DiskId(3)), "did not send a cluster id"),
             ];
             for (hello, expected) in cases {
                 assert_refused(dial(&local, &hello.encode(Status::Welcome)).await.0, expected);
@@ -522,7 +531,7 @@ mod tests {
         assert_refused(dial(&local, &hello).await.0, "has not registered yet");
         // A dialer that looks for another disk still learns which one is here.
         let other = peer(Service::Appoint).with_disk(DiskId(4)).encode(Status::Welcome);
-        assert_refused(dial(&local, &other).await.0, "it looks for the node with disk");
+        assert_refused(dial(&local, &other).await.0, "expected the node with disk");
         local.policy.cluster.set_id(ClusterId(1));
         assert!(dial(&local, &hello).await.0.is_ok());
     }
@@ -553,15 +562,15 @@ mod tests {
         let local = local();
         for garbage in [&b"GET / HTTP/1.1\r\n"[..], b"\0", b"QUORATE\r"] {
             let (outcome, answer) = dial(&local, garbage).await;
-            assert_refused(outcome, "not Quorate's");
+            assert_refused(outcome, "does not speak the Quorate protocol");
             assert_eq!(answer, None);
         }
         let part = &from(Service::Kv, 1).encode(Status::Welcome)[..HELLO_BYTES - 1];
-        assert_refused(dial(&local, part).await.0, "no hello within");
-        assert_refused(dial(&local, b"").await.0, "no hello within");
+        assert_refused(dial(&local, part).await.0, "no handshake within");
+        assert_refused(dial(&local, b"").await.0, "no handshake within");
         let (dialer, mut acceptor) = duplex(1024);
         drop(dialer);
         let outcome = local.answer_hello(&mut acceptor, DIALER, Some(Principal::Unknown)).await;
-        assert_refused(outcome, "it hung up");
+        assert_refused(outcome, "closed the connection");
     }
 }

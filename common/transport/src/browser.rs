@@ -15,12 +15,15 @@ pub fn check(
     is_loopback: bool,
 ) -> Result<(), &'static str> {
     if is_loopback && !host.is_none_or(is_local) {
-        return Err("this port is for this machine only; call it as localhost, or by its address");
+        return Err(
+            "this port accepts only local requests; use localhost or an IP address as the host \
+             name",
+        );
     }
     let page = origin.map(|origin| origin.split_once("://").map(|(_, page)| page));
     match page {
         Some(page) if page.is_none() || page != host => {
-            Err("requests from other web pages are refused")
+            Err("cross-origin requests are not allowed")
         }
         _ => Ok(()),
     }

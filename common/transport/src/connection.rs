@@ -191,8 +191,8 @@ impl<In, Out, S: AsyncWrite + Unpin> Connection<In, Out, S> {
                 Poll::Pending => {
                     ready!(poll_timeout(&mut self.write_timeout, WRITE_STALL_MS_MAX, cx));
                     return Poll::Ready(Err(FrameError(format!(
-                        "the peer has taken no byte for {WRITE_STALL_MS_MAX} ms; its process or \
-                         the network is stuck"
+                        "the peer has not read any data for {WRITE_STALL_MS_MAX} ms; the peer or \
+                         the network is stalled"
                     ))));
                 }
             }
@@ -245,7 +245,8 @@ where
                 Poll::Ready(Ok(true)) => {}
                 Poll::Ready(Ok(false)) if this.input.is_empty() => this.read_ended = true,
                 Poll::Ready(Ok(false)) => {
-                    let error = FrameError("the connection ended within a frame".to_owned());
+                    let error =
+                        FrameError("the connection closed in the middle of a frame".to_owned());
                     return this.end_input(error);
                 }
                 Poll::Ready(Err(error)) => return this.end_input(error),
@@ -254,7 +255,7 @@ where
                     ready!(poll_timeout(&mut this.frame_timeout, FRAME_MS_MAX, cx));
                     return this.end_input(FrameError(format!(
                         "a frame did not arrive completely within {FRAME_MS_MAX} ms; the network \
-                         is too slow or stuck"
+                         is too slow or stalled"
                     )));
                 }
             }
@@ -375,9 +376,9 @@ mod tests {
     #[tokio::test]
     async fn a_cut_or_bad_frame_ends_the_input() {
         let cases = [
-            (&[9, 0][..], "ended within a frame"),
-            (&[9, 0, 0, 0, 0], "ended within a frame"),
-            (&[2, 0, 0, 0, 0, 99, 0, 0, 0, 0], "not one of this protocol"),
+            (&[9, 0][..], "in the middle of a frame"),
+            (&[9, 0, 0, 0, 0], "in the middle of a frame"),
+            (&[2, 0, 0, 0, 0, 99, 0, 0, 0, 0], "an invalid frame"),
         ];
         for (sent, expected) in cases {
             let (mut peer, stream) = duplex(1024);
@@ -513,7 +514,7 @@ mod tests {
         let (_peer, stream) = duplex(16);
         let mut connection = connection(stream);
         let error = connection.send(answer(Bytes::from(vec![0; 100]))).await.unwrap_err();
-        assert!(error.to_string().contains("has taken no byte"), "{error}");
+        assert!(error.to_string().contains("has not read any data"), "{error}");
     }
 
     #[tokio::test]

@@ -23,9 +23,7 @@ use quorate_protocol::since::supports;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectError {
     /// The address is invalid, or its name cannot be resolved.
-    #[error(
-        "{address:?} is not an address that can be reached ({why}); write HOST:PORT, as in 127.0.0.1:4747"
-    )]
+    #[error("cannot connect to {address:?}: {why}; use HOST:PORT, such as 127.0.0.1:4747")]
     BadAddress {
         /// The address, as given.
         address: String,
@@ -34,7 +32,8 @@ pub enum ConnectError {
     },
     /// No process listens there.
     #[error(
-        "nobody listens at {address}; start the process there, or check the address and the port"
+        "nothing is listening at {address} (connection refused); start Quorate there, or check \
+         the address and the port"
     )]
     NoListener {
         /// The address.
@@ -45,7 +44,8 @@ pub enum ConnectError {
     Failed(String),
     /// The other process has not registered yet, and serves no peers until then.
     #[error(
-        "the process at {address} has not joined its cluster yet; try again, and if it lasts, check that it reaches the servers"
+        "the process at {address} has not joined its cluster yet; try again, and if the error \
+         persists, check that the process can reach the servers"
     )]
     NotRegistered {
         /// The address.
@@ -62,7 +62,8 @@ pub enum ConnectError {
     Revoked,
     /// A process refused, because it has an unsupported version.
     #[error(
-        "{address} speaks version {theirs} of the protocol, this program version {ours}; run the same release on both ends"
+        "{address} speaks protocol version {theirs}, but this program speaks version {ours}; run \
+         the same release on both ends"
     )]
     OtherVersion {
         /// The address.
@@ -74,7 +75,9 @@ pub enum ConnectError {
     },
     /// A process other than the expected one answers. That does not prove the expected one dead: it may have moved.
     #[error(
-        "another process answers at {address}: its disk is {found}, not {expected}; start the node that belongs there on its own data directory, or give the process there another address"
+        "a different node is listening at {address}: its disk is {found}, not {expected}; start \
+         the expected node there with its own data directory, or move the other process to \
+         another address"
     )]
     OtherDisk {
         /// The address.
@@ -85,7 +88,7 @@ pub enum ConnectError {
         found: DiskId,
     },
     /// The other process does not have this service.
-    #[error("{address} does not serve {service}; {}", serves(*service))]
+    #[error("{address} does not provide the service '{service}'; {}", serves(*service))]
     NotServed {
         /// The address.
         address: String,
@@ -96,11 +99,13 @@ pub enum ConnectError {
 
 fn serves(service: Service) -> &'static str {
     match service {
-        Service::Registry => "it may be a node or an observer: give the server's address",
-        Service::Source => "it may be an observer: give the address of a machine",
-        Service::Relay => "it may run release 1.0, be an observer, or have --no-relay",
+        Service::Registry => "it may be a node or an observer, so use the address of a server",
+        Service::Source => "it may be an observer, so use the address of a machine",
+        Service::Relay => {
+            "it may run release 1.0, be an observer, or have been started with --no-relay"
+        }
         Service::Relayed => "it may run release 1.0, or be an observer",
-        _ => "it may be the server: give a node's address",
+        _ => "it may be a server, so use the address of a node",
     }
 }
 
@@ -132,38 +137,38 @@ impl ConnectError {
 
     pub(crate) fn timed_out(address: &str, after_ms: u64) -> Self {
         Self::Failed(format!(
-            "no answer from {address} within {after_ms} ms; check that the process there runs and \
-             that the network lets you through"
+            "no response from {address} within {after_ms} ms; check that the process is running \
+             and that no firewall blocks the port"
         ))
     }
 
     fn hung_up(address: &str) -> Self {
         Self::Failed(format!(
-            "{address} hung up at once; it is stopping, has other TLS settings than this process, \
-             or is not Quorate"
+            "{address} closed the connection immediately; it is shutting down, has different TLS \
+             settings from this process, or is not Quorate"
         ))
     }
 
     fn busy(address: &str) -> Self {
         Self::Failed(format!(
-            "{address} has reached its connection limit; try again, or close some"
+            "{address} has reached its connection limit; try again, or close some connections"
         ))
     }
 
     fn not_quorate(address: &str) -> Self {
         Self::Rejected(format!(
-            "what listens at {address} is not Quorate; check the address and the port"
+            "the program listening at {address} is not Quorate; check the address and the port"
         ))
     }
 
     fn wrong_port(address: &str, port: &str) -> Self {
         Self::Rejected(format!(
-            "{address} is {port}; give the port of the machine's --listen instead (4747 by default)"
+            "{address} is {port}; use the machine's --listen port instead (4747 by default)"
         ))
     }
 
     fn not_secure(address: &str, why: &str) -> Self {
-        Self::Rejected(format!("no secure connection to {address}: {why}"))
+        Self::Rejected(format!("cannot establish a TLS connection to {address}: {why}"))
     }
 
     fn io(address: &str, error: &io::Error) -> Self {
@@ -289,9 +294,9 @@ pub(crate) async fn open(dial: Dial<'_>, leg: Leg<'_>) -> Result<(Socket, Hello)
     let after_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
     let bad = |why: String| ConnectError::BadAddress { address: address.to_owned(), why };
     let found = timeout_at(deadline, tokio::net::lookup_host(address)).await;
-    let found = found.map_err(|_| bad("its name could not be looked up in time".to_owned()))?;
+    let found = found.map_err(|_| bad("the DNS lookup timed out".to_owned()))?;
     let targets: Vec<SocketAddr> = found.map_err(|error| bad(error.to_string()))?.collect();
-    let mut error = bad("its name has no address".to_owned());
+    let mut error = bad("the host name does not resolve to an address".to_owned());
     for (tried, &target) in targets.iter().enumerate() {
         // Split the remaining time, so that an address without an answer leaves some for the next.
         let share = deadline.saturating_duration_since(Instant::now())
@@ -407,7 +412,7 @@ pub(crate) async fn greet(
     let heard = heard.map_err(|_| ConnectError::timed_out(address, HELLO_TIMEOUT_MS))?;
     let (theirs, status) = heard.map_err(|error| match error {
         HelloError::Tls => {
-            let why = "TLS is on there; give --tls DIR with the cluster's ca.pem";
+            let why = "it requires TLS; use --tls DIR with the cluster's ca.pem";
             ConnectError::not_secure(address, why)
         }
         HelloError::Garbage(start) => match wrong_port::identify(start) {
@@ -425,8 +430,8 @@ pub(crate) async fn greet(
     }
     if hello::clusters_conflict(ours.cluster, theirs.cluster) {
         return Err(ConnectError::Rejected(format!(
-            "{address} belongs to cluster {}, not to {}; give the address of a process of your own \
-             cluster",
+            "{address} belongs to cluster {}, not to cluster {}; use the address of a machine in \
+             your own cluster",
             theirs.cluster, ours.cluster
         )));
     }
@@ -450,20 +455,20 @@ fn refusal(address: &str, status: Status, ours: &Hello, found: DiskId) -> Connec
         Status::OtherDisk => return ConnectError::OtherDisk { address: to, expected, found },
         Status::NotRegistered => return ConnectError::NotRegistered { address: to },
         Status::NoCluster => format!(
-            "{address} serves {service} to its own cluster only, and this process does not know \
-             which it belongs to; let it register first"
+            "{address} provides the service '{service}' only to its own cluster, and this process \
+             does not know its cluster yet; it must register first"
         ),
         Status::NotMachine if service == Service::Source => format!(
-            "{address} lets only observers follow it; issue a certificate for this one with \
-             `quorate certs issue --observer`"
+            "{address} allows only observers to follow it; issue a certificate for this process \
+             with `quorate certs issue --observer`"
         ),
         Status::NotMachine => format!(
-            "{address} serves {service} to machines only; issue a machine certificate for this one \
-             with `quorate certs issue`"
+            "{address} provides the service '{service}' only to machines; issue a machine \
+             certificate for this process with `quorate certs issue`"
         ),
         Status::NotRelayable => format!(
-            "{address} serves no machine or observer through a relay; connect to it directly, or use \
-             a user's certificate, such as root's from `quorate certs issue --client`"
+            "{address} does not accept machines or observers through a relay; connect directly, \
+             or use a user's certificate, such as root's from `quorate certs issue --client`"
         ),
         Status::Revoked => return ConnectError::Revoked,
         // The acceptor's own hello contradicts these.
@@ -507,11 +512,14 @@ mod tests {
         let cases = [
             (with(|hello| hello.version = 99, Status::OtherVersion), "run the same release"),
             (with(|hello| hello.cluster = ClusterId(2), Status::OtherCluster), "your own cluster"),
-            (with(|_| (), Status::NotServed), "give a node's address"),
+            (with(|_| (), Status::NotServed), "use the address of a node"),
             (with(|_| (), Status::Busy), "try again"),
-            (with(|hello| hello.disk_id = DiskId(9), Status::OtherDisk), "another process answers"),
+            (
+                with(|hello| hello.disk_id = DiskId(9), Status::OtherDisk),
+                "a different node is listening",
+            ),
             (with(|_| (), Status::NotRegistered), "has not joined"),
-            (with(|_| (), Status::NoCluster), "let it register first"),
+            (with(|_| (), Status::NoCluster), "it must register first"),
             (with(|_| (), Status::NotMachine), "issue a machine certificate"),
             (with(|_| (), Status::Revoked), "quorate certs issue"),
         ];

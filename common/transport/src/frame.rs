@@ -37,15 +37,14 @@ pub struct FrameError(pub(crate) String);
 impl FrameError {
     fn too_long(length: usize) -> Self {
         Self(format!(
-            "a frame of {length} bytes or more; the limit is {FRAME_BYTES_MAX}, so send less in \
-             one message"
+            "the frame has {length} bytes or more, and the limit is {FRAME_BYTES_MAX}; send less \
+             data in one message"
         ))
     }
 
     fn bad(what: impl Display) -> Self {
         Self(format!(
-            "the peer sent a frame that is not one of this protocol ({what}); both ends must run \
-             the same version"
+            "the peer sent an invalid frame ({what}); check that both ends run compatible releases"
         ))
     }
 }
@@ -137,12 +136,13 @@ fn split(frame: &[u8]) -> Result<(&[u8], &[u8]), FrameError> {
         FLAG_STAMPED => {
             let (length, rest) = rest
                 .split_first_chunk::<STAMP_LENGTH_BYTES>()
-                .ok_or_else(|| FrameError::bad("no stamp"))?;
+                .ok_or_else(|| FrameError::bad("its trace stamp is missing"))?;
             let length = usize::from(u16::from_le_bytes(*length));
             if length > STAMP_BYTES_MAX {
-                return Err(FrameError::bad("its stamp is over the bound"));
+                return Err(FrameError::bad("its trace stamp is too long"));
             }
-            rest.split_at_checked(length).ok_or_else(|| FrameError::bad("it ends within its stamp"))
+            rest.split_at_checked(length)
+                .ok_or_else(|| FrameError::bad("its trace stamp is truncated"))
         }
         _ => Err(FrameError::bad(format_args!("unknown flags {flags:#04x}"))),
     }
@@ -222,12 +222,12 @@ mod tests {
     fn bad_frames_say_what_is_wrong() {
         let cases: [(&[u8], &str); 7] = [
             (&[0, 0, 0, 0], "it is empty"),
-            (&[1, 0, 0, 0, 1], "no stamp"),
-            (&[3, 0, 0, 0, 1, 9, 0], "ends within its stamp"),
-            (&[3, 0, 0, 0, 1, 255, 255], "stamp is over the bound"),
+            (&[1, 0, 0, 0, 1], "stamp is missing"),
+            (&[3, 0, 0, 0, 1, 9, 0], "stamp is truncated"),
+            (&[3, 0, 0, 0, 1, 255, 255], "stamp is too long"),
             (&[2, 0, 0, 0, 2, 0], "unknown flags 0x02"),
             (&[4, 0, 0, 0, 0, 7, 0, 1], "1 bytes after the message"),
-            (&[4, 0, 0, 0, 0, 7, 200, 1], "not one of this protocol"),
+            (&[4, 0, 0, 0, 0, 7, 200, 1], "an invalid frame"),
         ];
         for (bytes, expected) in cases {
             let error = decode::<Note>(&mut BytesMut::from(bytes), None).unwrap_err().to_string();
@@ -252,7 +252,7 @@ mod tests {
         let whole = buffer.clone();
         let large = note(2, &vec![0; FRAME_BYTES_MAX]);
         let error = encode(&large, None, &mut buffer).unwrap_err();
-        assert!(error.to_string().contains("send less in one message"), "{error}");
+        assert!(error.to_string().contains("send less data in one message"), "{error}");
         assert_eq!(buffer, whole);
     }
 

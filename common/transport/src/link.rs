@@ -75,7 +75,8 @@ pub enum CallError {
     Unsendable(FrameError),
     /// There was no answer in time. The request may have been executed.
     #[error(
-        "no answer from {address} within {after_ms} ms; the request may or may not have been done"
+        "no response from {address} within {after_ms} ms; the request may or may not have been \
+         applied"
     )]
     TimedOut {
         /// The address of the process.
@@ -84,7 +85,7 @@ pub enum CallError {
         after_ms: u64,
     },
     /// The connection broke, or the peer gave up. The request may have been executed.
-    #[error("{address} gave no answer ({why}); the request may or may not have been done")]
+    #[error("{address} did not respond ({why}); the request may or may not have been applied")]
     Lost {
         /// The address of the process.
         address: String,
@@ -268,7 +269,8 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
             match timeout_at(deadline, answer).await {
                 // A generated client would panic.
                 Ok(Ok(Ok(response))) if method_of(&response) != method => {
-                    let why = "it answered another call; both ends must run the same version";
+                    let why = "the response belongs to a different call; check that both ends run \
+                         compatible releases";
                     Err(CallError::lost(&shared.address, why))
                 }
                 Ok(Ok(outcome)) => outcome,
@@ -599,7 +601,10 @@ mod tests {
         assert!(registry.nodes(within(TIMEOUT_MAX)).await.unwrap().is_empty());
         let error: CallError =
             unwrap_error(registry.status(within(TIMEOUT_MAX)).await.unwrap_err());
-        assert!(error.to_string().contains("another call") && !error.is_undelivered(), "{error}");
+        assert!(
+            error.to_string().contains("a different call") && !error.is_undelivered(),
+            "{error}"
+        );
     }
 
     #[tokio::test]

@@ -44,7 +44,7 @@ const HANDSHAKE_GRACE: Duration = Duration::from_millis(500);
 /// A device may sleep to save its battery. The system asks whether it is still there only after so long a silence.
 const DEVICE_IDLE: Duration = Duration::from_secs(30 * 60);
 
-pub(crate) const REVOKED: &str = "its certificate is revoked";
+pub(crate) const REVOKED: &str = "the peer's certificate is revoked";
 
 /// Why a connection was not accepted. The port stays open.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -64,7 +64,7 @@ impl From<String> for AcceptError {
 impl AcceptError {
     /// A failure that does not belong in the audit log, such as a port scan or a peer of another version.
     pub(crate) fn new(dialer: impl Display, why: impl Display) -> Self {
-        Self::from(format!("turned {dialer} away: {why}"))
+        Self::from(format!("rejected a connection from {dialer}: {why}"))
     }
 
     /// Writes a refusal to the audit log, and returns it.
@@ -146,8 +146,8 @@ impl<T: Send + 'static> Port<T> {
                     Err(error) => {
                         self.resume_at = Instant::now() + PAUSE;
                         return Err(AcceptError::from(format!(
-                            "cannot accept connections for the moment: {error}; if it lasts, raise \
-                             the limit of open files"
+                            "temporarily unable to accept connections: {error}; if this persists, \
+                             raise the open file limit"
                         )));
                     }
                 },
@@ -265,8 +265,8 @@ pub(crate) async fn secure(
         Err(failed) => failed,
     };
     let refusal = match tls::explain(&error) {
-        Some(why) => AcceptError::audit(dialer, format_args!("no secure connection: {why}")),
-        None => AcceptError::new(dialer, "it hung up"),
+        Some(why) => AcceptError::audit(dialer, format_args!("the TLS handshake failed: {why}")),
+        None => AcceptError::new(dialer, "the peer closed the connection"),
     };
     let _ = timeout(STEP_TIMEOUT, drain(stream)).await;
     Err(refusal)
@@ -277,7 +277,12 @@ pub(crate) async fn in_time<T>(
     dialer: impl Display,
     step: impl Future<Output = T>,
 ) -> Result<T, AcceptError> {
-    let late = |_| AcceptError::audit(dialer, format!("no hello within {HELLO_TIMEOUT_MS} ms"));
+    let late = |_| {
+        AcceptError::audit(
+            dialer,
+            format!("the peer sent no handshake within {HELLO_TIMEOUT_MS} ms"),
+        )
+    };
     timeout(STEP_TIMEOUT, step).await.map_err(late)
 }
 

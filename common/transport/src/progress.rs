@@ -61,7 +61,7 @@ impl ThreadProgress {
         // The oldest comes first: other threads may only be waiting for that one.
         match heartbeats.iter().min_by_key(|(_, at)| **at) {
             Some((name, at)) if at.elapsed() > self.stall_timeout => {
-                Err(format!("the {name} thread makes no progress"))
+                Err(format!("the {name} thread is not making progress"))
             }
             _ => Ok(()),
         }

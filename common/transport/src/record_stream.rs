@@ -27,7 +27,9 @@ impl RecordStream {
 
     fn check_expiry(&self) -> Result<()> {
         match self.expires.is_some_and(|at| SystemTime::now() > at) {
-            true => Err(Error::new(ErrorKind::ConnectionAborted, "its certificate has expired")),
+            true => {
+                Err(Error::new(ErrorKind::ConnectionAborted, "the peer's certificate has expired"))
+            }
             false => Ok(()),
         }
     }

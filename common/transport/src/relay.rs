@@ -143,12 +143,13 @@ async fn attempt(
 
     let unreachable = |why| RelayedError::Target(format!("{relay} cannot reach {name}: {why}"));
     let answer = timeout_at(deadline, read::<Result<(), Refusal>>(&mut socket)).await;
-    let answer = answer.map_err(|_| unreachable(format!("no answer within {after_ms} ms")))?;
+    let answer = answer.map_err(|_| unreachable(format!("no response within {after_ms} ms")))?;
     let answer = answer
         .map_err(|error| RelayedError::Relay(format!("the relay at {relay} failed: {error}")))?;
     answer.map_err(|refusal| match refusal {
         Refusal::Busy => RelayedError::Busy(format!(
-            "{relay} has reached its limit of relayed connections; try again, or close some"
+            "{relay} has reached its limit of relayed connections; try again, or close some \
+             connections"
         )),
         Refusal::UnknownTarget => RelayedError::Relay(format!(
             "{relay} does not know {name} of cluster {}",

@@ -211,7 +211,7 @@ where
     /// has closed the connection: it does so only when it waits for no answer.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {
         if self.slot().is_some_and(|slot| slot.is_evicted(cx)) {
-            let why = "it was closed to make room for another connection";
+            let why = "the connection was closed to free a slot for another connection";
             return Poll::Ready(Err(FrameError(why.to_owned())));
         }
         match self.send_answers(cx)? {
@@ -266,10 +266,13 @@ where
         self.in_output = long;
         let mut connection = Pin::new(&mut self.connection);
         let detail = match body {
-            None => "the request was dropped unanswered; it may or may not have been done".into(),
+            None => {
+                "the request was dropped without a response; it may or may not have been applied"
+                    .into()
+            }
             Some(body) => match connection.as_mut().start_send(Reply::Done { id, body }) {
                 Ok(()) => return Ok(()),
-                Err(error) => format!("the answer could not be sent: {error}"),
+                Err(error) => format!("the response could not be sent: {error}"),
             },
         };
         connection.start_send(Reply::Failed { id, detail })

@@ -61,8 +61,8 @@ pub const OBSERVER_NAME: &str = "observer.quorate.internal";
 pub const USER_SUFFIX: &str = ".user.quorate.internal";
 
 /// The error for a process whose own certificate is revoked.
-pub const OURS_IS_REVOKED: &str = "our certificate is revoked, by an operator or because its machine was removed; get a \
-    new one with `quorate certs issue`";
+pub const OURS_IS_REVOKED: &str = "this process's certificate is revoked, either by an operator \
+    or because its machine was removed; get a new one with `quorate certs issue`";
 
 /// A socket, with or without TLS.
 pub type Socket = Either<TcpStream, Box<TlsStream<RecordStream>>>;
@@ -82,7 +82,7 @@ pub(crate) fn into_tcp(socket: Socket) -> TcpStream {
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file is missing or cannot be read.
-    #[error("cannot read {}: {why}; `quorate certs` makes it", path.display())]
+    #[error("cannot read {}: {why}; create the certificate files with `quorate certs`", path.display())]
     Read {
         /// The file.
         path: PathBuf,
@@ -302,7 +302,7 @@ impl Tls {
         let (socket, peer) = stream.get_mut();
         // Not a rejection: the operator may give that machine a new certificate.
         let peer = self.admit(socket, peer)?;
-        let peer = peer.ok_or_else(|| io::Error::other("its certificate is revoked"))?;
+        let peer = peer.ok_or_else(|| io::Error::other("the peer's certificate is revoked"))?;
         Ok((Either::Right(Box::new(TlsStream::Client(stream))), peer))
     }
 
@@ -318,7 +318,9 @@ impl Tls {
             Audience::Devices => it.devices.clone(),
         });
         let Some(acceptor) = acceptor else {
-            let error = io::Error::other("there is no certificate to accept connections with");
+            let error = io::Error::other(
+                "this process has no certificate, so it cannot accept TLS connections",
+            );
             return Err((error, stream));
         };
         let accepted = acceptor.accept(RecordStream::new(stream)).into_fallible().await;
@@ -478,7 +480,7 @@ fn unreadable(path: &Path, error: &pem::Error) -> TlsError {
 /// # Errors
 /// If it cannot be read, or is not of a machine, an observer or a user.
 pub fn read_certificate(path: &Path) -> Result<(Principal, Serial), TlsError> {
-    let why = "it is not a machine or user certificate".to_owned();
+    let why = "the certificate is neither a machine certificate nor a user certificate".to_owned();
     certificates(path)?
         .first()
         .and_then(identify)
@@ -514,34 +516,35 @@ pub(crate) fn explain(error: &io::Error) -> Option<String> {
     let text = match error {
         rustls::Error::InvalidCertificate(why) => match why {
             CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
-                "its certificate has expired; renew it with `quorate certs renew`"
+                "the peer's certificate has expired; renew it with `quorate certs renew`"
             }
             CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-                "its certificate is from another authority; both ends need the same ca.pem"
+                "the peer's certificate was issued by another certificate authority; both ends \
+                 need the same ca.pem"
             }
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
-                "its certificate is not that of a machine"
+                "the peer's certificate is not a machine certificate"
             }
             CertificateError::ApplicationVerificationFailure => {
-                "its key is not the one that is pinned for this address"
+                "the peer's key does not match the key that is pinned for this address"
             }
-            _ => return Some(format!("its certificate is not valid: {error}")),
+            _ => return Some(format!("the peer's certificate is not valid: {error}")),
         },
         rustls::Error::AlertReceived(alert) => match alert {
             AlertDescription::CertificateExpired => {
-                "our certificate has expired; renew it with `quorate certs renew`"
+                "this process's certificate has expired; renew it with `quorate certs renew`"
             }
             AlertDescription::UnknownCA | AlertDescription::DecryptError => {
-                "our certificate is from another authority; both ends need the same ca.pem"
+                "this process's certificate was issued by another certificate authority; both \
+                 ends need the same ca.pem"
             }
             AlertDescription::HandshakeFailure => {
-                "the two ends have no way in common; perhaps one uses certificates, and the other a pinned key"
+                "the two ends have no TLS parameters in common; one may use certificates while \
+                 the other uses a pinned key"
             }
-            _ => return Some(format!("the other end refused: {error}")),
+            _ => return Some(format!("the peer refused the handshake: {error}")),
         },
-        rustls::Error::InvalidMessage(_) => {
-            "the other end does not use TLS, or this is the wrong port"
-        }
+        rustls::Error::InvalidMessage(_) => "the peer does not use TLS, or this is the wrong port",
         error => return Some(error.to_string()),
     };
     Some(text.to_owned())

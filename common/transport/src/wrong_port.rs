@@ -27,7 +27,7 @@ pub(crate) fn identify(start: [u8; 8]) -> Option<String> {
         }
         // The second is the frame with which a server of HTTP/2 begins.
         [b'H', b'T', b'T', b'P', b'/', ..] | [0, 0, _, 4, 0, 0, 0, 0] => {
-            Some("an HTTP or gRPC port, such as that of etcd or a dashboard".to_owned())
+            Some("an HTTP or gRPC port, such as an etcd or dashboard port".to_owned())
         }
         _ => None,
     }
@@ -67,7 +67,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for HelloGuard<S> {
         let _ = socket.as_mut().poll_read(cx, &mut ReadBuf::new(&mut [0; 4_096]));
         let _ = socket.as_mut().poll_write(cx, [*b"QUOR", protocol].as_flattened());
         let _ = socket.poll_flush(cx);
-        Poll::Ready(Err(io::Error::other("a client of Quorate's own protocol dialed this port")))
+        Poll::Ready(Err(io::Error::other(
+            "a client of Quorate's native protocol connected to this port",
+        )))
     }
 }
 

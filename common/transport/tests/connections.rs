@@ -203,7 +203,7 @@ async fn a_process_of_the_previous_version_is_called_in_its_version() {
             let [answered, failed] = within(calling).await.unwrap();
             assert_eq!(answered, Ok(7));
             let error = failed.unwrap_err().to_string();
-            assert!(error.contains("a frame of 4294967295 bytes"), "{error}");
+            assert!(error.contains("the frame has 4294967295 bytes"), "{error}");
             return;
         }
     }
@@ -215,7 +215,7 @@ async fn a_call_to_an_unused_port_is_not_sent() {
     let error = call(&link(&address), 1).await.unwrap_err();
     assert_eq!(error, CallError::NotSent(ConnectError::NoListener { address }));
     assert!(error.is_undelivered());
-    assert!(error.to_string().contains("start the process"), "{error}");
+    assert!(error.to_string().contains("start Quorate there"), "{error}");
 
     // The last name is too long for DNS, so the test needs no name server.
     for bad in ["nonsense", "127.0.0.1", "127.0.0.1:port", &format!("{}:1", "n".repeat(64))] {
@@ -238,7 +238,7 @@ async fn an_old_refusal_proves_nothing_to_a_call_that_ran_out_of_time() {
     let _process = Process::start(&address).await.echo();
     let error = link.call(request(9), Duration::from_millis(1)).await.unwrap_err();
     assert!(matches!(error, CallError::NotSent(ConnectError::Failed(_))), "{error}");
-    assert!(error.to_string().contains("nobody listens"), "{error}");
+    assert!(error.to_string().contains("nothing is listening"), "{error}");
     assert_eq!(call(&link, 10).await, Ok(10));
 }
 
@@ -279,7 +279,7 @@ async fn another_disk_at_a_members_address_is_not_the_member() {
     };
     let expected = ConnectError::OtherDisk { address: address.clone(), expected: DISK_ID, found };
     assert_eq!(error, CallError::Rejected(expected));
-    assert!(error.to_string().contains("on its own data directory"), "{error}");
+    assert!(error.to_string().contains("with its own data directory"), "{error}");
     assert!(other.inbox.try_recv().is_err(), "nothing reached it");
     other.stop().await;
 
@@ -416,10 +416,10 @@ async fn bad_frames_end_their_own_connection_only() {
     let mut process = Process::start("127.0.0.1:0").await;
     let link = link(&process.address);
     let cases: [(&[u8], &str); 4] = [
-        (&[0xff, 0xff, 0xff, 0xff, 0], "a frame of 4294967295 bytes"),
-        (&[3, 0, 0, 0, 0, 99, 99], "not one of this protocol"),
+        (&[0xff, 0xff, 0xff, 0xff, 0], "the frame has 4294967295 bytes"),
+        (&[3, 0, 0, 0, 0, 99, 99], "an invalid frame"),
         (&[2, 0, 0, 0, 0x80, 1], "unknown flags"),
-        (&[200, 0, 0, 0, 0, 0, 1], "ended within a frame"),
+        (&[200, 0, 0, 0, 0, 0, 1], "in the middle of a frame"),
     ];
     for (number, (bytes, expected)) in (0..).zip(cases) {
         let mut stream = raw(&process.address).await;

@@ -71,7 +71,7 @@ fn write(log: &mut DiskLog<TornFiles>) {
     match log.write(&[LogOp::Promise(promise), append, LogOp::Mark(true)]) {
         Ok(()) => assert_eq!(log.read(last.index, usize::MAX).expect("just written"), batch),
         // A write may only fail if a forged file has used the last number of a group or segment.
-        Err(error) => assert!(error.to_string().contains("no number"), "{error}"),
+        Err(error) => assert!(error.to_string().contains("run out of sequence numbers"), "{error}"),
     }
 }
 
@@ -91,7 +91,7 @@ fuzz_target!(|data: &[u8]| {
     let (log, report) = match DiskLog::open(disk.files(), OPTIONS) {
         Ok(opened) => opened,
         Err(OpenError::Io { source, .. }) => {
-            assert!(source.to_string().contains("no number"), "{source}");
+            assert!(source.to_string().contains("run out of sequence numbers"), "{source}");
             return;
         }
         Err(_) => {

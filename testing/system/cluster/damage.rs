@@ -45,7 +45,7 @@ const KINDS: [Kind; 3] = [
     Kind {
         name: "the checkpoint",
         find: |dir| middle(&dir.join("checkpoint")),
-        says: "the checkpoint was set aside",
+        says: "moved the damaged checkpoint aside",
     },
 ];
 
@@ -133,7 +133,11 @@ fn a_log_that_is_damaged_under_a_running_node_is_noticed_once_a_peer_needs_it() 
         cluster.restart(away).await;
         until("the damage is noticed", async || {
             let said = cluster.log(victim).split_off(before);
-            if said.contains("damaged; the files are opened anew") { Ok(()) } else { Err(said) }
+            if said.contains("found damaged data; reopening the data files") {
+                Ok(())
+            } else {
+                Err(said)
+            }
         })
         .await;
         // It returns with a copy of the data from the others.

@@ -106,18 +106,18 @@ struct Case {
 
 const CASES: [Case; 5] = [
     Case { damage: next_identity_format, says: &["quorate-node-4", "empty directory"] },
-    Case { damage: next_log_format, says: &["log format 5", "run the version"] },
+    Case { damage: next_log_format, says: &["log format 5", "run the release"] },
     Case {
         damage: |dir, other| replace(&dir.join("log"), &other.join("log")),
-        says: &["belongs to disk", "put the disk's own files back"],
+        says: &["belongs to disk", "restore this node's original files"],
     },
     Case {
         damage: |dir, other| replace(&dir.join("node"), &other.join("node")),
-        says: &["belongs to disk", "put the disk's own files back"],
+        says: &["belongs to disk", "restore this node's original files"],
     },
     Case {
         damage: |dir, _| fs::remove_file(dir.join("node")).unwrap(),
-        says: &["files that are not a node's", "empty directory"],
+        says: &["files that do not belong to a node", "empty directory"],
     },
 ];
 
@@ -135,7 +135,8 @@ fn a_node_leaves_a_directory_that_it_cannot_use_as_it_is() {
         // In use. The owner is paused, so it cannot change anything itself.
         let dir = cluster.nodes[&running].dir.clone();
         cluster.process(running).pause().await;
-        leaves_alone(&dir, node(&dir), 2, &["in use", "stop it", "directory of its own"]).await;
+        leaves_alone(&dir, node(&dir), 2, &["in use", "stop that process", "its own directory"])
+            .await;
         cluster.signal(running, Signal::CONT);
 
         load.progress(SOME).await;
@@ -153,11 +154,12 @@ fn a_node_leaves_a_directory_that_it_cannot_use_as_it_is() {
 
         // It belongs to another cluster.
         let args = other.node_args(&dirs[0], "127.0.0.1:0");
-        leaves_alone(&dirs[0], args, 3, &["belongs to cluster", "give the address"]).await;
+        leaves_alone(&dirs[0], args, 3, &["belongs to cluster", "use the address"]).await;
         // It belongs to a server.
         let server = cluster.path("server");
         cluster.server().pause().await;
-        leaves_alone(&server, node(&server), 2, &["not a node's", "empty directory"]).await;
+        leaves_alone(&server, node(&server), 2, &["do not belong to a node", "empty directory"])
+            .await;
         cluster.server().signal(Signal::CONT);
 
         // On a read-only disk: with data, empty, and missing.
@@ -168,7 +170,7 @@ fn a_node_leaves_a_directory_that_it_cannot_use_as_it_is() {
             fs::create_dir(&empty).unwrap();
             disk.make_read_only();
             for dir in [&dir, &empty, &disk.path().join("missing")] {
-                leaves_alone(disk.path(), node(dir), 2, &["cannot use", "may write to"]).await;
+                leaves_alone(disk.path(), node(dir), 2, &["cannot use", "can write to"]).await;
             }
         }
 
@@ -197,7 +199,8 @@ fn a_server_leaves_a_directory_that_it_cannot_use_as_it_is() {
         let node = cluster.up()[0];
         cluster.stop(node).await;
         let nodes = cluster.nodes[&node].dir.clone();
-        leaves_alone(&nodes, server(&nodes), 2, &["not a server's", "empty directory"]).await;
+        leaves_alone(&nodes, server(&nodes), 2, &["do not belong to a server", "empty directory"])
+            .await;
 
         cluster.kill_server();
         let newer = cluster.path("newer");
@@ -206,7 +209,7 @@ fn a_server_leaves_a_directory_that_it_cannot_use_as_it_is() {
         let mut state = fs::read(&path).unwrap();
         state[8] = PROTOCOL_VERSION as u8 + 1;
         fs::write(&path, state).unwrap();
-        let format = format!("of format {}", PROTOCOL_VERSION + 1);
+        let format = format!("has format {}", PROTOCOL_VERSION + 1);
         leaves_alone(&newer, server(&newer), 2, &[&format, "run the release"]).await;
         if let Some(disk) = SmallDisk::mount(DISK_MIB) {
             let protected = disk.path().join("protected");
@@ -215,7 +218,7 @@ fn a_server_leaves_a_directory_that_it_cannot_use_as_it_is() {
             fs::create_dir(&empty).unwrap();
             disk.make_read_only();
             for dir in [&protected, &empty, &disk.path().join("missing")] {
-                leaves_alone(disk.path(), server(dir), 2, &["cannot use", "may write to"]).await;
+                leaves_alone(disk.path(), server(dir), 2, &["cannot use", "can write to"]).await;
             }
         }
         cluster.start_server().await;

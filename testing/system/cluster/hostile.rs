@@ -376,7 +376,7 @@ fn costly_requests_stop_no_heartbeat() {
 
         for node in cluster.up() {
             let log = cluster.log(node);
-            assert!(!log.contains("the core hangs") && !log.contains("is silent"), "{node}");
+            assert!(!log.contains("main loop is stalled") && !log.contains("is silent"), "{node}");
         }
         assert_eq!(cluster.settled(&cluster.up()).await, view, "no node was evicted");
         cluster.end();

@@ -155,7 +155,7 @@ fn a_server_that_was_put_back_to_an_older_state_says_so_and_stops() {
         let newer = std::fs::read(&state).unwrap();
         std::fs::write(&state, older).unwrap();
         let exit = exit_of(cluster.server_args()).await;
-        assert_exit(&exit, 5, &["heard of epoch", "old copy"]);
+        assert_exit(&exit, 5, &["another process reported epoch", "old copy"]);
         // The members continue with the same coordinator.
         load.progress(SOME).await;
 

@@ -96,10 +96,10 @@ async fn a_device_has_its_own_topics_and_those_of_its_options() {
 
     for (args, code, says) in [
         (&["add", "lamp"][..], 3, "quorate device password lamp"),
-        (&["add", "fan", "--read", "a/#"], 2, "by prefix"),
+        (&["add", "fan", "--read", "a/#"], 2, "apply to prefixes"),
         (&["remove", "root"], 3, "not a device"),
         (&["password", "root"], 3, "not a device"),
-        (&["remove", "fan"], 1, "no device fan"),
+        (&["remove", "fan"], 1, "device fan does not exist"),
     ] {
         let output = cluster.run(&[&["device"], args].concat());
         assert_eq!(output.status.code(), Some(code), "{args:?}");

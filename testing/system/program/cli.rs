@@ -66,9 +66,9 @@ fn usage_errors_exit_with_2() {
         (&["serve", "--cluster", "127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5004"], "leave a gap"),
         (&["write", "k", "@/dev/zero"], "too long"),
         (&["certs", "issue", ""], "not a valid name"),
-        (&["certs", "issue", "--client", "Ann"], "a to z"),
+        (&["certs", "issue", "--client", "Ann"], "a-z"),
         (&["certs", "revoke"], "SERIAL"),
-        (&["user", "add", "Ann"], "a to z"),
+        (&["user", "add", "Ann"], "a-z"),
     ];
     for (args, word) in table {
         let ended = run(args);
@@ -143,7 +143,7 @@ fn without_a_cluster_commands_exit_with_5_and_a_hint() {
 fn addresses_with_the_same_fault_share_its_reason() {
     let both = [free_address(), free_address()].join(",");
     let Ended { code, stderr, .. } = run(&["read", "k", "--server", &both]);
-    assert_eq!((code, stderr.matches("nobody listens").count()), (5, 1), "{stderr}");
+    assert_eq!((code, stderr.matches("nothing is listening").count()), (5, 1), "{stderr}");
 }
 
 #[test]
@@ -289,7 +289,7 @@ fn a_port_that_is_taken_founds_nothing() {
         let ended = ended(quorate(dir.path(), &args).output().unwrap());
         assert_eq!(ended.code, 2, "{args:?}: {}", ended.stderr);
         assert!(
-            ended.stderr.contains(&format!("cannot listen at 127.0.0.1:{taken}")),
+            ended.stderr.contains(&format!("cannot listen on 127.0.0.1:{taken}")),
             "{}",
             ended.stderr
         );

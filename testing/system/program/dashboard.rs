@@ -112,7 +112,7 @@ fn a_member_without_a_majority_is_healthy_but_not_ready() {
         machines.fleet.kill(machine);
     }
     let answer = machines.get(0, "/readyz");
-    assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("does not serve"), "{answer}");
+    assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("is unavailable"), "{answer}");
     assert!(machines.get(0, "/healthz").starts_with("HTTP/1.1 200"));
 }
 

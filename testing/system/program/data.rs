@@ -199,7 +199,9 @@ fn history_shows_the_last_change_even_if_it_was_dropped() {
     let revision = json(&cluster, &["read", "lamp"])[0]["revision"].as_u64().unwrap();
     run_ok(dir, &["settings", "set", "history_bytes_min", "0B"]);
     run_ok(dir, &["settings", "set", "history_keep", "0ms"]);
-    let gone = format!("revision {revision} is the oldest that is kept");
+    let gone = format!(
+        "that part of the history was compacted, and the oldest available revision is {revision};"
+    );
     wait_until("it was dropped", || run(&cluster, &["history", "lamp"]).2.starts_with(&gone));
     assert_eq!(run_ok(dir, &["history", "lamp"]), whole.split_once('\n').unwrap().1);
     for args in [["read", "lamp", "--at", "1h ago"], ["undo", "lamp", "--to", "1h ago"]] {

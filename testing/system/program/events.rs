@@ -98,7 +98,7 @@ async fn a_watch_says_what_its_cursor_has_lost_and_goes_on() {
     assert_eq!(cursor(&fleet)["lost_through"], Json::Null);
 
     let other = fleet.run(&["watch", "other", "--cursor", "c"]);
-    assert!(other.status.code() == Some(3) && stderr(&other).contains("follows other keys"));
+    assert!(other.status.code() == Some(3) && stderr(&other).contains("a different range of keys"));
     fleet.run_ok(&["cursor", "remove", "c"]);
     assert_eq!(fleet.run(&["cursor", "remove", "c"]).status.code(), Some(1));
 }

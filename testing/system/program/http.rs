@@ -84,7 +84,7 @@ fn a_cluster_with_tls_takes_no_edit_without_a_login() {
     let edit = b"POST /v1/txn HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
         Content-Type: application/json\r\nContent-Length: 0\r\n\r\n";
     let answer = std::io::read_to_string(send(&http, edit)).unwrap();
-    assert!(answer.contains("a change needs a login"), "{answer}");
+    assert!(answer.contains("changes require a login"), "{answer}");
 }
 
 #[tokio::test]

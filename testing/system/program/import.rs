@@ -289,7 +289,7 @@ fn https_needs_the_right_certificates() {
     assert_ends(&both.import(&[]), 5, &["https"]);
     assert_ends(&both.import(&["--etcd-cacert", "ca.pem"]), 5, &["--etcd-cert"]);
     assert_ends(&trusting("other.pem"), 5, &["TLS failed", "--etcd-cacert"]);
-    assert_ends(&trusting("client.key"), 2, &["client.key has no certificate"]);
+    assert_ends(&trusting("client.key"), 2, &["client.key contains no certificate"]);
     assert_ends(&trusting("ca.pem"), 0, &[]);
     assert_eq!(both.new.contents(), b"k\nv\n");
 }
@@ -322,7 +322,7 @@ fn what_is_not_an_etcd_gets_a_clear_error() {
     let import = |args: &[&str]| fleet.run(&[&["import", "--from-etcd"], args].concat());
     let closed = format!("http://{}", free_address());
     assert_ends(&import(&[&closed]), 5, &[&closed, "refused", "check the URL"]);
-    assert_ends(&import(&[&http]), 5, &["does not answer as etcd does", "404"]);
+    assert_ends(&import(&[&http]), 5, &["does not respond like etcd", "404"]);
     for args in [&["http://root:secret@db"][..], &["db", "--etcd-user", "root:secret"]] {
         let output = import(args);
         assert_ends(&output, 2, &["--etcd-user"]);

@@ -198,7 +198,7 @@ fn a_witness_holds_a_seat_and_no_data() {
     fleet.kill(0);
     fleet.start(0, 3, &["--witness"]);
     wait_until("it ends", || fleet.has_ended(0));
-    assert!(fleet.log(0).contains("has the data of a node"));
+    assert!(fleet.log(0).contains("contains a node's data"));
 }
 
 #[test]
@@ -305,5 +305,5 @@ fn a_wiped_machine_that_has_founded_a_second_cluster_stops() {
     fleet.run_ok(&["write", "k", "v", "--server", &all[0], "--timeout", "60s"]);
     (1..3).for_each(|machine| fleet.signal(machine, Signal::CONT));
     wait_until("it stops", || fleet.has_ended(0));
-    assert!(fleet.log(0).contains("is a cluster of its own"), "{}", fleet.log(0));
+    assert!(fleet.log(0).contains("runs its own cluster"), "{}", fleet.log(0));
 }

@@ -120,10 +120,10 @@ fn without_a_certificate_of_the_cluster_nobody_gets_in() {
     std::fs::copy(certs.join("ca.pem"), certs.join("nothing/ca.pem")).unwrap();
     expired(&certs, &certs.join("expired"));
     for (who, code, why) in [
-        ("../others/machine", 5, "another authority"),
-        ("foreign", 5, "another authority"),
+        ("../others/machine", 5, "another certificate authority"),
+        ("foreign", 5, "another certificate authority"),
         ("expired", 5, "expired"),
-        ("nothing", 3, "this cluster requires a login; give --user NAME"),
+        ("nothing", 3, "this cluster requires a login; use --user NAME"),
     ] {
         let output = machine.run(who, &["read", "k", "--timeout", "2s"]);
         assert_eq!(output.status.code(), Some(code), "{who}");
@@ -132,13 +132,13 @@ fn without_a_certificate_of_the_cluster_nobody_gets_in() {
     let plain = ["read", "k", "--timeout", "2s", "--server", &machine.server];
     let output = quorate(dir, &plain).output().unwrap();
     assert_eq!(output.status.code(), Some(5));
-    assert!(stderr(&output).contains("TLS is on there"), "{}", stderr(&output));
+    assert!(stderr(&output).contains("it requires TLS"), "{}", stderr(&output));
     for why in [
-        "our certificate is from another authority",
-        "its certificate is from another authority",
-        "its certificate has expired",
+        "this process's certificate was issued by another",
+        "the peer's certificate was issued by another",
+        "the peer's certificate has expired",
         "a client has not logged in",
-        "the other end does not use TLS",
+        "the peer does not use TLS",
     ] {
         machine.wait_for_audit(why, 1);
     }
@@ -189,7 +189,10 @@ fn garbage_and_replayed_handshakes_do_nothing() {
         // No more than its half of a handshake.
         assert!(answer.len() < 4_096, "{} bytes", answer.len());
         // We keep the connection open: that must not keep it out of the log.
-        machine.wait_for_audit(&format!("turned {} away", stream.local_addr().unwrap()), 1);
+        machine.wait_for_audit(
+            &format!("rejected a connection from {}", stream.local_addr().unwrap()),
+            1,
+        );
     }
     machine.run_ok("machine", &["write", "k", "v"]);
 }
@@ -205,7 +208,10 @@ fn silent_connections_lock_nobody_out() {
     let silent = [machine.server.clone(), machine.node()].map(|at| silent_connections(&at));
     machine.run_ok("machine", &["write", "k", "v"]);
     for oldest in silent.iter().map(|silent| silent[0].local_addr().unwrap()) {
-        machine.wait_for_audit(&format!("turned {oldest} away: too many handshakes"), 1);
+        machine.wait_for_audit(
+            &format!("rejected a connection from {oldest}: too many handshakes"),
+            1,
+        );
     }
 }
 
@@ -272,9 +278,9 @@ async fn a_users_certificate_is_not_that_of_a_node() {
         let known = known();
         let dialed = connect::<HeartbeatRequest, HeartbeatResponse>(&node, hello, &known, TIMEOUT);
         let error = dialed.await.map(drop).unwrap_err();
-        assert!(error.to_string().contains("to machines only"), "{error}");
+        assert!(error.to_string().contains("only to machines"), "{error}");
     }
-    machine.wait_for_audit("it has no machine certificate", 4);
+    machine.wait_for_audit("the peer has no machine certificate", 4);
 
     let registry = Link::<RegistryRequest, RegistryResponse>::new(
         machine.server.clone(),

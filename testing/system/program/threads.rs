@@ -92,7 +92,7 @@ async fn readiness_fails_on_both_ports_while_a_thread_of_the_node_or_the_server_
     });
     for (name, _, _, [http, etcd, _]) in &hung {
         for port in [http, etcd] {
-            let expected = format!("the {name} thread makes no progress");
+            let expected = format!("the {name} thread is not making progress");
             let look = async || match readyz(port) {
                 answer if answer.contains(&expected) => Ok(()),
                 answer => Err(answer),

@@ -181,7 +181,7 @@ fn a_command_waits_for_a_listener_as_long_as_its_timeout_says() {
     fleet.start(0, 1, &[]);
     for command in patient {
         let output = command.wait_with_output().unwrap();
-        assert!(!stderr(&output).contains("nobody listens"), "{output:?}");
+        assert!(!stderr(&output).contains("nothing is listening"), "{output:?}");
     }
     assert_eq!(fleet.run_ok(&["read", "k"]).trim(), "v");
 }

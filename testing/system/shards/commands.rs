@@ -58,7 +58,7 @@ fn transactions(cluster: &Cluster) {
     fails(cluster, &transfer, 6, "a condition of the transaction is false");
     assert_eq!(cluster.run_ok(&["txn", "read a/x", "read b/x"]), "a/x\t40\nb/x\t65\n");
     fails(cluster, &["txn", "if a/x >= 1", "write b/y 1", "else", "write a/y 1"], 3, "else branch");
-    fails(cluster, &["txn", "write a/y 1", "write b/y 1", "read b/y"], 3, "what it has written");
+    fails(cluster, &["txn", "write a/y 1", "write b/y 1", "read b/y"], 3, "a key that it writes");
     assert_eq!(cluster.fleet(2).run_ok(&["list"]), "a/x\t40\nb/x\t65\n");
 }
 

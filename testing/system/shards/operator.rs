@@ -71,8 +71,8 @@ fn an_operator_adds_fills_balances_and_removes_shards() {
     let mut cluster = Cluster::apart(4, 1);
     bad_shards_are_refused(&mut cluster);
     expect(&add(&cluster, 2), 0, "added shard 2");
-    expect(&add(&cluster, 2), 3, "is shard 2 already");
-    expect(&add(&cluster, 1), 3, "is shard 1 already");
+    expect(&add(&cluster, 2), 3, "is already shard 2");
+    expect(&add(&cluster, 1), 3, "is already shard 1");
     expect(&add(&cluster, 3), 0, "added shard 3");
 
     ["a/", "b/", "c/"].iter().for_each(|prefix| fill(&cluster, prefix, 100, 100));
@@ -105,13 +105,13 @@ fn an_operator_adds_fills_balances_and_removes_shards() {
     wait_until("the limit holds", || column(&cluster, "bytes_max")[1] == 1 << 20);
     fill(&cluster, "z/", 12, 100_000);
     let before = column(&cluster, "ranges");
-    expect(&run(&cluster, "shard move 2 --prefix z/"), 3, "shard 2 has no room");
+    expect(&run(&cluster, "shard move 2 --prefix z/"), 3, "shard 2 does not have enough space");
     assert_eq!(column(&cluster, "ranges"), before);
     assert_eq!(json(&cluster, "shard move 2 --from z/ --to z/002")["keys"], 2);
 }
 
 fn bad_shards_are_refused(cluster: &mut Cluster) {
-    expect(&add(cluster, 1), 3, "the cluster itself");
+    expect(&add(cluster, 1), 3, "the cluster that you are connected to");
     cluster.fleet(4).run_ok(&["role", "allow", "app", "app/"]);
     expect(&add(cluster, 4), 3, "it has users, roles");
     cluster.fleet(4).run_ok(&["write", "k", "v"]);
@@ -141,7 +141,7 @@ fn a_move_that_waits_can_be_interrupted_cancelled_and_repeated() {
     assert_eq!(column(&cluster, "state"), json!(["moving", "serves", "down"]));
     expect(&run(&cluster, "shard move 2 --prefix a/00"), 3, "shard 1 is moving a/* to shard 2");
     kill_process(Pid::from_child(&moving), Signal::INT).unwrap();
-    expect(&moving.wait_with_output().unwrap(), 5, "the same command moves the rest");
+    expect(&moving.wait_with_output().unwrap(), 5, "the same command moves the remaining keys");
     assert_eq!(column(&cluster, "move")[0], Json::Null);
 
     cluster.block_on(cluster.operator.wait_for(1, "it has stopped", |it| it.order.is_none()));
@@ -173,19 +173,23 @@ fn a_shard_that_lost_data_is_resumed_and_one_that_is_gone_is_replaced() {
     fill(&cluster, "a/", 10, 1);
     cluster.move_prefix("a/", 2);
     expect(&run(&cluster, "shard resume 2"), 0, "nothing to resume");
-    expect(&run(&cluster, "shard resume 3 --replaces 2 --yes"), 3, "shard 2 still runs");
+    expect(&run(&cluster, "shard resume 3 --replaces 2 --yes"), 3, "shard 2 is still running");
 
     expect(&cluster.fleet(2).run(&["abandon-data", "--yes"]), 3, "needs no recovery");
     begin_new_history(&cluster, 2);
     wait_until("it is suspended", || column(&cluster, "state")[1] == "suspended");
     expect(&run(&cluster, "read a/001"), 3, "quorate shard resume");
     expect(&run(&cluster, "shard resume 2"), 2, "shard 2 will own a/*");
-    expect(&run(&cluster, "shard resume 2 --yes"), 0, "shard 2 serves a/*");
+    expect(&run(&cluster, "shard resume 2 --yes"), 0, "shard 2 now owns a/*");
     assert_eq!(cluster.run_ok(&["read", "a/001"]), "v\n");
 
     cluster.fleet_mut(2).kill(0);
     // Each look waits that long for the shard that is gone.
-    expect(&run(&cluster, "shard resume 3 --replaces 2 --yes --timeout 1s"), 0, "they are LOST");
+    expect(
+        &run(&cluster, "shard resume 3 --replaces 2 --yes --timeout 1s"),
+        0,
+        "these keys are LOST",
+    );
     assert_eq!(column(&cluster, "id"), json!([1, 3]));
     cluster.run_ok(&["write", "a/001", "new"]);
     assert_eq!(column(&cluster, "keys"), json!([0, 1]));
@@ -214,7 +218,7 @@ fn a_first_shard_that_has_forgotten_other_shards_does_not_take_their_keys() {
     begin_new_history(&cluster, 1);
     wait_until("it is suspended", || column(&cluster, "state")[0] == "suspended");
 
-    expect(&run(&cluster, "shard resume 1 --yes"), 0, "had forgotten shard 4");
+    expect(&run(&cluster, "shard resume 1 --yes"), 0, "shard 4 was missing from the shard map");
     assert_eq!(column(&cluster, "id"), json!([1, 2, 4]));
     assert_eq!(cluster.run_ok(&["read", "c/1"]), "new\n");
 }

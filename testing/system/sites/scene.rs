@@ -153,7 +153,8 @@ impl Scene {
             self.settle();
         }
         wait_until("the history is dropped", || {
-            stderr(&self.fleet.run(&["read", KEY, "--at", &at])).contains("the oldest that is kept")
+            stderr(&self.fleet.run(&["read", KEY, "--at", &at]))
+                .contains("the oldest available revision")
         });
     }
 

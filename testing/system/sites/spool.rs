@@ -89,7 +89,7 @@ fn lines_wait_through_an_outage_a_kill_and_a_signal() {
     assert!(fleet.run_ok(&["spool", "--status", "--dir", "a"]).contains("waiting  3, since 2"));
     device.kill();
     let ended = spool(&fleet, "a", &["--wait", "50ms"], "4\n");
-    let reason = ended.1.split_once("--wait is over: ").map(|(_, reason)| reason);
+    let reason = ended.1.split_once("--wait timed out: ").map(|(_, reason)| reason);
     assert!(reason.is_some_and(|it| it.contains(&fleet.addresses[0])), "{}", ended.1);
     assert_ends(ended, 5, "for the next start: 4");
 
@@ -128,7 +128,7 @@ fn a_deleted_position_key_repeats_nothing() {
     device.wait_for(2, 0);
     fleet.run_ok(&["delete", POSITION_KEY]);
     device.write("3\n");
-    assert_ends((device.finish(), device.log()), 0, "does not cover lines 1 to 2");
+    assert_ends((device.finish(), device.log()), 0, "has no record of lines 1 to 2");
     assert_eq!(published(&fleet), numbers(1..=3));
 }
 
@@ -153,7 +153,7 @@ fn a_running_spool_goes_on_with_a_cluster_from_an_older_backup() {
     fleet.run_ok(&["restore", "backup"]);
     let restored = mark(&fleet);
     device.signal(Signal::CONT);
-    assert_ends((device.finish(), device.log()), 0, "does not cover lines 2 to 2");
+    assert_ends((device.finish(), device.log()), 0, "has no record of lines 2 to 2");
     assert_eq!(Vec::from_iter(events(&fleet, restored).iter().map(|it| &it["value"])), ["3"]);
 }
 
@@ -212,9 +212,9 @@ fn a_directory_has_one_process_and_one_key() {
     };
     fails(&[KEY, "--dir", "a"], "another spool is using a");
     device.kill();
-    fails(&["other", "--dir", "a"], "is the spool of boiler/temperature");
-    fails(&[KEY, "--dir", "."], "files that are not a spool's");
-    fails(&[KEY, "--dir", "a", "--position-key", KEY], "two different keys");
+    fails(&["other", "--dir", "a"], "is the spool for the key boiler/temperature");
+    fails(&[KEY, "--dir", "."], "files that do not belong to a spool");
+    fails(&[KEY, "--dir", "a", "--position-key", KEY], "must be different");
     fails(&["--status", "--dir", "nowhere"], "check --dir");
 }
 
@@ -227,7 +227,7 @@ fn an_invalid_line_is_set_aside_and_the_others_are_published() {
     let long = "x".repeat(101);
     let huge = "x".repeat(2 << 20);
     let input = format!("{}no!\n{long}\n{huge}\n{}", numbers(1..=9), numbers(10..=20));
-    assert_ends(spool(&fleet, "a", &[], &input), 3, "lines left out: 3");
+    assert_ends(spool(&fleet, "a", &[], &input), 3, "lines skipped: 3");
     assert_eq!(published(&fleet), numbers(1..=20));
     let refused = fs::read_to_string(fleet.dir().join("a/refused")).unwrap();
     let refused = refused.lines().map(|line| serde_json::from_str::<Json>(line).unwrap());

@@ -189,10 +189,10 @@ impl Discovery {
             (Some(ConnectError::Unavailable { why }), _) => why,
             (Some(refused), _) => refused.to_string(),
             (None, Some(CoordinatorTarget { node, address, .. })) => {
-                format!("the coordinator, {node} at {address}, does not answer")
+                format!("the coordinator, {node} at {address}, is not responding")
             }
             (None, None) if self.is_in_first_round() => {
-                format!("no answer from {} in the time given", self.given.join(", "))
+                format!("no response from {} before the timeout", self.given.join(", "))
             }
             (None, None) => "no coordinator is known at the moment".to_owned(),
         }
@@ -303,7 +303,10 @@ impl Discovery {
             let is_foreign =
                 |found: &FindAnswer| ![ours, ClusterId::default()].contains(&found.cluster);
             for (address, found) in answers.extract_if(.., |_, found| is_foreign(found)) {
-                let why = format!("{address} belongs to cluster {}, not to {ours}", found.cluster);
+                let why = format!(
+                    "{address} belongs to cluster {}, not to cluster {ours}",
+                    found.cluster
+                );
                 failures.insert(address, Failure::Rejected(why));
             }
         }

@@ -216,7 +216,9 @@ impl ChangeTask {
                     // client was idle while others wrote, or it is of an abandoned history.
                     cx.shared.tokens.close(token);
                     return match cx.is_late() {
-                        true => Some(Err(Error::unavailable("its token was too old; try again"))),
+                        true => Some(Err(Error::unavailable(
+                            "the request's retry token was too old; try again",
+                        ))),
                         false => self.begin(cx),
                     };
                 }
@@ -224,7 +226,7 @@ impl ChangeTask {
             }
             Ok(_) => unknown(MISMATCH.to_owned()),
             Err(Error::Refused(refused)) if is_uncertain => unknown(format!(
-                "an earlier attempt had no answer, a later one was refused: {refused}"
+                "an earlier attempt got no response, and a retry was refused: {refused}"
             )),
             Err(Error::Unavailable { why }) if is_uncertain => unknown(why),
             Err(error) => Err(error),
@@ -315,7 +317,7 @@ fn too_old(by: NodeId, age: Millis, max_age: Millis) -> Error {
         true => {
             format!("{by} has not caught up since it started, so the age of its data is unknown")
         }
-        false => format!("the data of {by} may be {age} old"),
+        false => format!("the data on {by} may be up to {age} old"),
     };
     Error::unavailable(format!("{found}; the read allows at most {max_age}"))
 }

@@ -54,7 +54,9 @@ impl ToAnyNode {
             Input::Answered(_, Ok(response)) => self.take_response(response, cx),
             Input::Answered(_, Err(Failure::Refused(refused))) => self.take_refusal(&refused, cx),
             Input::Answered(_, Err(failure)) => self.move_on(&failure.explain(), true, cx),
-            Input::Stalled(_) | Input::Unreachable => self.move_on("it does not answer", true, cx),
+            Input::Stalled(_) | Input::Unreachable => {
+                self.move_on("the node is not responding", true, cx)
+            }
             Input::NewCoordinator => None,
         }
     }
@@ -105,7 +107,7 @@ impl ToAnyNode {
         }
         let both = self.pass.freshest.take().into_iter().chain([answer]);
         self.pass.freshest = both.min_by_key(|(_, response)| age(response));
-        self.move_on("its state is old", false, cx)
+        self.move_on("the node's data is too stale", false, cx)
     }
 
     fn take_refusal(&mut self, refused: &Refused, cx: &mut Context<'_>) -> Option<Reply> {

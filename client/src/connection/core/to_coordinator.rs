@@ -76,7 +76,7 @@ impl ToCoordinator {
             Input::NewCoordinator if is_in_flight => {
                 let CoordinatorTarget { node, address, .. } = self.last_target();
                 cx.shared.preferences.note_failure(cx.now, node, true);
-                self.why = Some(format!("no answer from {node} at {address}"));
+                self.why = Some(format!("no response from {node} at {address}"));
                 self.abandon_calls(cx);
                 self.send(cx)
             }
@@ -137,14 +137,18 @@ impl ToCoordinator {
         let target = self.last_target();
         if matches!(response, KvResponse::Change(ChangeReply::Unknown)) {
             self.is_uncertain = true;
-            self.why = Some(format!("{} does not know the outcome", target.node));
+            self.why =
+                Some(format!("{} does not know whether the request was applied", target.node));
             return self.pause(cx);
         }
         let Some(refused) = response.refused() else { return Some(Ok((target.node, response))) };
         self.why = Some(match refused {
             // A coordinator also says this to a request whose deadline has passed.
             Refused::NotServing if cx.now + DEADLINE_MARGIN >= cx.waiting.deadline => {
-                format!("{} at {} did not get to it in the time given", target.node, target.address)
+                format!(
+                    "{} at {} did not process the request before the timeout",
+                    target.node, target.address
+                )
             }
             _ => refused.to_string(),
         });

@@ -106,9 +106,9 @@ pub(crate) fn complete(txn: &Txn, commit: &SentCommit, applied: Applied) -> Appl
 fn never_committed(error: Error) -> Error {
     match error {
         Error::Unknown { why, .. } => Error::Unavailable { why },
-        Error::Expired { .. } => {
-            Error::Unavailable { why: "a shard has forgotten its answer".to_owned() }
-        }
+        Error::Expired { .. } => Error::Unavailable {
+            why: "a shard no longer remembers the result of its part of the transaction".to_owned(),
+        },
         error => error,
     }
 }

@@ -103,8 +103,8 @@ pub fn common_keys(one: &Range, other: &Range) -> Option<Range> {
 #[must_use]
 pub fn one_revision(range: &Range) -> Error {
     invalid(format!(
-        "several shards share the range ({range}), and each has revisions of its own; name a prefix within one shard \
-         (see `quorate shard list`), or no revision or time"
+        "the range ({range}) spans several shards, and each shard has its own revisions; use a \
+         prefix within one shard (see `quorate shard list`), or omit the revision or time"
     ))
 }
 

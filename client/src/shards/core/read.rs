@@ -88,7 +88,11 @@ async fn read_until_quiet(
         };
         let why = match tried {
             Ok(Some((cut, found))) => return Ok((found, cut)),
-            Ok(None) => "the keys kept changing while several shards were read".to_owned(),
+            Ok(None) => {
+                "could not read a consistent snapshot of several shards, because the keys kept \
+                 changing"
+                    .to_owned()
+            }
             Err(Error::Failed(lock @ CommandError::Locked))
                 if locked >= LOCKS_BEFORE_PAUSE && !reads_one_key(txn) =>
             {

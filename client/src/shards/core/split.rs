@@ -51,7 +51,8 @@ impl Owners<'_> {
             let pieces = self.of(&compare.range);
             if pieces.len() > 1 && !holds_piece_by_piece(compare) {
                 return Err(invalid(format!(
-                    "the condition on {} spans shards, and a missing key fails it; compare single keys",
+                    "the condition on {} spans several shards, which is not supported for a \
+                     condition that fails on a missing key; compare single keys instead",
                     compare.range
                 )));
             }
@@ -73,7 +74,7 @@ impl Owners<'_> {
             if let Operation::Get(get) = operation {
                 if written.iter().any(|range| range.overlaps(&get.range)) {
                     return Err(invalid(
-                        "a transaction across shards cannot read what it has written",
+                        "a cross-shard transaction cannot read a key that it writes",
                     ));
                 }
                 if get.at.is_some() && pieces.len() > 1 {

@@ -113,20 +113,20 @@ impl AccessChange {
 impl fmt::Display for AccessChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Switch { on: true } => f.write_str("turn access control on"),
-            Self::Switch { on: false } => f.write_str("turn access control off"),
+            Self::Switch { on: true } => f.write_str("enable access control"),
+            Self::Switch { on: false } => f.write_str("disable access control"),
             Self::AddUser { user, .. } => write!(f, "add user {user}"),
             Self::SetPassword { user, .. } => write!(f, "set the password of {user}"),
             Self::RemoveUser { user, .. } => write!(f, "remove user {user}"),
-            Self::SetRole { user, role, has: true } => write!(f, "give {user} the role {role}"),
+            Self::SetRole { user, role, has: true } => write!(f, "grant the role {role} to {user}"),
             Self::SetRole { user, role, has: false } => {
-                write!(f, "take the role {role} from {user}")
+                write!(f, "revoke the role {role} from {user}")
             }
             Self::AddRole { role } => write!(f, "add role {role}"),
             Self::Allow { role, grant } => {
-                write!(f, "let role {role} {} {}", grant.rights(), grant.keys)
+                write!(f, "allow role {role} to {} {}", grant.rights(), grant.keys)
             }
-            Self::Disallow { role, keys } => write!(f, "take {keys} from role {role}"),
+            Self::Disallow { role, keys } => write!(f, "revoke {keys} from role {role}"),
             Self::RemoveRole { role } => write!(f, "remove role {role}"),
             Self::Revoke { user, serial } => write!(f, "revoke certificate {serial} of {user}"),
             Self::RevokeAll { user, .. } => write!(f, "revoke all certificates of {user}"),
@@ -144,9 +144,9 @@ impl fmt::Display for AccessChange {
 /// Why users or roles were not changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum AccessError {
-    #[error("there is no user {0}; `quorate user list` shows all users")]
+    #[error("user {0} does not exist; `quorate user list` shows all users")]
     NoUser(Name),
-    #[error("there is no role {0}; `quorate role allow` creates it")]
+    #[error("role {0} does not exist; create it with `quorate role allow`")]
     NoRole(Name),
     #[error("user {0} already exists")]
     UserExists(Name),
@@ -154,9 +154,11 @@ pub enum AccessError {
     RoleExists(Name),
     #[error("the user does not have the role {0}; `quorate user list` shows who has it")]
     RoleNotHeld(Name),
-    #[error("the role {0} has no such prefix; `quorate user list` shows its prefixes")]
+    #[error(
+        "the role {0} has no permission for that prefix; `quorate user list` shows its prefixes"
+    )]
     NoGrant(Name),
-    #[error("access control needs an administrator: `quorate user add {ROOT}`")]
+    #[error("access control needs an administrator; create one with `quorate user add {ROOT}`")]
     NoRoot,
     #[error("{0}")]
     Invalid(String),

@@ -71,7 +71,8 @@ impl TryFrom<Key> for Name {
             return Ok(Self(name));
         }
         Err(format!(
-            "'{name}' is not a valid name; use up to {NAME_BYTES_MAX} of a to z, 0 to 9, _ and -"
+            "'{name}' is not a valid name; use 1 to {NAME_BYTES_MAX} characters from a-z, 0-9, _ \
+             and -"
         ))
     }
 }
@@ -141,7 +142,7 @@ impl FromStr for Serial {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let number = u128::from_str_radix(text, 16).ok().filter(|_| text.len() == 32);
-        let number = number.ok_or("a serial has 32 hexadecimal digits")?;
+        let number = number.ok_or("a certificate serial number must have 32 hexadecimal digits")?;
         Ok(Self(number.to_be_bytes()))
     }
 }
@@ -215,7 +216,7 @@ impl Principal {
 impl fmt::Display for Principal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unknown | Self::Stranger => f.write_str("a client without a user"),
+            Self::Unknown | Self::Stranger => f.write_str("an unauthenticated client"),
             Self::Machine => f.write_str("a machine"),
             Self::Observer => f.write_str("an observer"),
             Self::User(identity) => write!(f, "user {}", identity.name),
@@ -284,24 +285,28 @@ impl Author {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Denial {
     #[error(
-        "this cluster requires a login; give --user NAME, with the password in QUORATE_PASSWORD or at \
-         the prompt, or --tls DIR with a user's certificate"
+        "this cluster requires a login; use --user NAME, with the password in QUORATE_PASSWORD or \
+         at the prompt, or use --tls DIR with a user's certificate"
     )]
     NoLogin,
     #[error("wrong user or password")]
     WrongPassword,
     #[error(
-        "the login of {user} is not valid: the user is unknown or was removed, the password has changed, or \
-         the certificate is revoked; log in again, or ask the administrator"
+        "the login of {user} is not valid: the user does not exist, the password has changed, or \
+         the certificate was revoked; log in again, or ask the administrator"
     )]
     LoginEnded { user: Name },
     #[error(
-        "user {user} may not {what}; log in as a user who may, with --user NAME (for a prompt: \
-         `quorate shell --user NAME`), or let the administrator allow it with `quorate role allow`"
+        "permission denied: user {user} may not {}; log in as another user with --user NAME (for \
+         a prompt: `quorate shell --user NAME`), or ask the administrator to grant the permission \
+         with `quorate role allow`",
+        describe_action(.what)
     )]
     NoRight { user: Name, what: Forbidden },
     #[error(
-        "an observer may not {what}; send this to a machine of the cluster, with --server ADDR"
+        "an observer may not {}; use --server ADDR to send this request to a machine of the \
+         cluster",
+        describe_action(.what)
     )]
     Observer { what: String },
 }
@@ -333,9 +338,22 @@ impl Denial {
             Self::NoLogin => "a client has not logged in".to_owned(),
             Self::WrongPassword => self.to_string(),
             Self::LoginEnded { user } => format!("the login of user {user} is not valid"),
-            Self::NoRight { user, what } => format!("user {user} may not {what}"),
-            Self::Observer { what } => format!("an observer may not {what}"),
+            Self::NoRight { user, what } => {
+                format!("user {user} may not {}", describe_action(what))
+            }
+            Self::Observer { what } => format!("an observer may not {}", describe_action(what)),
         }
+    }
+}
+
+/// Words a forbidden action for people. The store's own wording is part of the state machine's
+/// results, so it cannot change.
+fn describe_action(what: &impl ToString) -> String {
+    let what = what.to_string();
+    match what.as_str() {
+        "do what only root may" => "run an operation that requires the root role".to_owned(),
+        "do what only a machine may" => "run an operation that is reserved for machines".to_owned(),
+        _ => what,
     }
 }
 

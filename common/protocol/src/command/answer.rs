@@ -209,31 +209,34 @@ pub struct WatchPosition {
 #[serde(remote = "Self")]
 pub enum CommandError {
     #[error(
-        "a transaction may return {answer} MiB and look at {scanned} MiB; ask for less at once: \
-         a smaller range, a limit, no values, or a newer revision",
+        "the transaction is too large: it may return at most {answer} MiB and scan at most \
+         {scanned} MiB; use a smaller range, a limit or a newer revision, or omit the values",
         answer = ANSWER_BYTES_MAX >> 20,
         scanned = SCANNED_BYTES_MAX >> 20
     )]
     TooLarge,
     #[error(
-        "revision {oldest} is the oldest that is kept; see the settings history_keep and history_bytes"
+        "that part of the history was compacted, and the oldest available revision is {oldest}; \
+         to keep more history, raise the settings history_keep and history_bytes"
     )]
     Compacted { oldest: Revision },
-    #[error("the newest revision is {newest}")]
+    #[error("that revision does not exist yet; the newest revision is {newest}")]
     Future { newest: Revision },
     #[error(
-        "there is no lease {lease}; it has expired, was never granted, or lives in another shard"
+        "lease {lease} does not exist; it has expired, was revoked, was never granted, or belongs \
+         to another shard"
     )]
     NoLease { lease: LeaseId },
-    #[error("lease {lease} already exists; choose another number")]
+    #[error("lease {lease} already exists; choose another id")]
     LeaseExists { lease: LeaseId },
     /// A `Put` without a value or a lease needs an existing key.
-    #[error("there is no key {key} whose value or lease could be kept")]
+    #[error("cannot keep the value or lease of {key}, because the key does not exist")]
     NoKey { key: Key },
-    #[error("the transaction changes {key} twice; a key changes once in a transaction")]
+    #[error("the transaction changes {key} twice; a transaction may change each key only once")]
     ChangedTwice { key: Key },
     #[error(
-        "the user has {LEASES_OF_USER_MAX} leases, which is the limit; revoke some, or share one among many keys"
+        "the user has reached the limit of {LEASES_OF_USER_MAX} leases; revoke some, or attach \
+         many keys to one lease"
     )]
     TooManyLeases,
     #[error(transparent)]
@@ -244,7 +247,7 @@ pub enum CommandError {
     #[error("{0}")]
     Moved(Box<Moved>),
     /// Try again, with a new token.
-    #[error("a transaction across shards has locked a key; try again")]
+    #[error("a key is locked by a cross-shard transaction; try again")]
     Locked,
     #[error(transparent)]
     Shard(Box<ShardError>),
@@ -257,15 +260,15 @@ pub enum CommandError {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum LimitError {
     #[error(
-        "one request deletes at most {USER_KEYS_MAX} keys, unless it is root's; delete smaller ranges, as \
-         `quorate delete --prefix PREFIX --batches` does"
+        "users other than root can delete at most {USER_KEYS_MAX} keys in one request; delete \
+         smaller ranges, or use `quorate delete --prefix PREFIX --batches`"
     )]
     DeletedKeys,
-    #[error("lease {0} has {USER_KEYS_MAX} keys, which is the limit; use another lease")]
+    #[error("lease {0} has reached the limit of {USER_KEYS_MAX} keys; use another lease")]
     LeaseKeys(LeaseId),
     #[error(
-        "the keys that begin with '{prefix}' would exceed their quota of {}; delete some, or ask root \
-         to raise it with `quorate quota set`",
+        "the keys with the prefix '{prefix}' would exceed their quota of {}; delete some, or ask \
+         root to raise the quota with `quorate quota set`",
         units::format(*bytes_max, SIZES)
     )]
     Quota { prefix: Key, bytes_max: u64 },
@@ -282,45 +285,58 @@ impl From<LimitError> for CommandError {
 pub enum ShardError {
     #[error("this cluster is not sharded; add a second shard with `quorate shard add`")]
     NotSharded,
-    #[error("only the first shard changes users and the map; send this to one of its machines")]
+    #[error(
+        "users and the shard map can be changed only on the first shard; send this request to one \
+         of its machines"
+    )]
     NotFirst,
-    #[error("there is no {0}, or it is being added or removed; see `quorate shard list`")]
+    #[error("{0} does not exist, or is being added or removed; see `quorate shard list`")]
     NoShard(ShardId),
-    #[error("{0} has lost data, and serves no key until an operator runs `quorate shard resume`")]
+    #[error("{0} has lost data, and is unavailable until an operator runs `quorate shard resume`")]
     Suspended(ShardId),
     /// Begin a new attempt.
-    #[error("the transaction took too long, and was given up")]
+    #[error("the transaction took too long and was aborted")]
     TooLate,
     /// Make a new plan.
-    #[error("the state has changed since this slice was planned")]
+    #[error("the shard's state has changed since this slice of the move was planned")]
     Outdated,
     #[error(
-        "{range} is being moved to {to}, and a shard has one move at a time; wait for it, or run `quorate shard cancel`"
+        "{range} is being moved to {to}, and a shard runs one move at a time; wait for that move \
+         to finish, or run `quorate shard cancel`"
     )]
     OtherMove { range: Range, to: ShardId },
     #[error(
-        "the cursor {0} follows some of these keys; remove it with `quorate cursor remove`, or move other keys"
+        "the cursor {0} watches some of these keys; remove it with `quorate cursor remove`, or \
+         move other keys"
     )]
     Cursor(CursorName),
     #[error(
-        "lease {0} has keys in the range and names none, as those of etcd's clients do, so it cannot move; wait until it ends"
+        "lease {0} has keys in the range, but cannot move, because it was created without a key \
+         (as etcd clients do); wait until it expires"
     )]
     LeaseStays(LeaseId),
     #[error(
-        "lease {0} has keys in the range, and '{1}' outside; move them together, or wait until it ends"
+        "lease {0} has keys in the range, and the key '{1}' outside it; move these keys together, \
+         or wait until the lease expires"
     )]
     LeaseParted(LeaseId, Key),
-    #[error("the target has another lease {0}; wait until one of the two ends")]
+    #[error(
+        "the target shard has a different lease with the id {0}; wait until one of the two leases \
+         expires"
+    )]
     LeaseKnown(LeaseId),
-    #[error("leases tie more keys in {0} together than one slice holds; wait until they end")]
+    #[error(
+        "keys that share a lease must move together, and {0} has more of them than fit in one \
+         slice of a move; wait until the leases expire"
+    )]
     SliceTooLarge(Range),
     #[error(
-        "this cluster has keys, leases or users, or is another shard; a new shard must be empty"
+        "this cluster has keys, leases or users, or is already a shard; a new shard must be empty"
     )]
     NotEmpty,
-    #[error("{0} still has keys, transactions or a move; try again")]
+    #[error("{0} still has keys, unfinished transactions or a move in progress; try again")]
     InUse(ShardId),
-    #[error("the first shard keeps the map and the users, and cannot be removed")]
+    #[error("the first shard stores the shard map and the users, and cannot be removed")]
     FirstStays,
     #[error("{0}")]
     Invalid(String),

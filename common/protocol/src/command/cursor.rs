@@ -61,7 +61,8 @@ impl TryFrom<String> for CursorName {
             return Ok(Self(name));
         }
         Err(format!(
-            "the name of a cursor has 1 to {CURSOR_NAME_BYTES_MAX} letters, digits, '-', '_' and '.'"
+            "a cursor name must have 1 to {CURSOR_NAME_BYTES_MAX} characters from letters, \
+             digits, '-', '_' and '.'"
         ))
     }
 }
@@ -145,13 +146,16 @@ pub enum CursorError {
     Missing,
     #[error("is in use; stop its reader first")]
     Held,
-    #[error("has moved to revision {0}; go on from there")]
+    #[error("has moved to revision {0}; continue from that revision")]
     Moved(Revision),
-    #[error("follows other keys; choose another name, or remove it with `quorate cursor remove`")]
+    #[error(
+        "watches a different range of keys; choose another name, or remove the cursor with \
+         `quorate cursor remove`"
+    )]
     OtherRange,
     #[error(
-        "cannot be created: a user has at most {CURSORS_OF_USER_MAX} cursors, and a cluster {CURSORS_MAX}; \
-         remove some with `quorate cursor remove`"
+        "cannot be created: the limit is {CURSORS_OF_USER_MAX} cursors per user and {CURSORS_MAX} \
+         per cluster; remove some with `quorate cursor remove`"
     )]
     TooMany,
 }

@@ -51,7 +51,7 @@ pub(super) fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
 ) -> Result<Vec<T>, D::Error> {
     // Each open list holds one of the transactions around this list's own.
     if OPEN_LISTS.get() > TXN_DEPTH_MAX {
-        return Err(D::Error::custom("transactions nest too deep"));
+        return Err(D::Error::custom("transactions are nested too deeply"));
     }
     let _open = OpenList::enter();
     let list = list::at_most::<_, T, OPERATIONS_MAX>(from)?;

@@ -14,7 +14,7 @@ use crate::record::{HEADERS_BYTES_MAX, Key, Value};
 
 /// The error for a request that names a system key.
 pub const SYSTEM_KEYS_ARE_RESERVED: &str =
-    "keys that begin with \\xff\\xff belong to the store itself; use another key";
+    "keys that start with \\xff\\xff are reserved for the store itself; use another key";
 
 /// Reads and changes that take effect atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -164,12 +164,16 @@ impl Txn {
     pub fn validation_error_across_shards(&self) -> Option<&'static str> {
         if !self.otherwise.is_empty() {
             Some(
-                "a transaction across shards cannot have an else branch; run that as a second transaction",
+                "a cross-shard transaction cannot have an else branch; run that branch as a \
+                 second transaction",
             )
         } else if self.nested().next().is_some() {
-            Some("a transaction across shards cannot have a nested one; keep the keys in one shard")
+            Some(
+                "a cross-shard transaction cannot contain a nested transaction; keep the keys in \
+                 one shard",
+            )
         } else if self.footprints().any(|it| it.cursor.is_some()) {
-            Some("a cursor, and the keys that are written with it, must be in one shard")
+            Some("a cursor must be in the same shard as the keys that are written with it")
         } else {
             None
         }
@@ -184,7 +188,9 @@ impl Txn {
         }
         let depth = self.depth();
         if depth > TXN_DEPTH_MAX {
-            return Some(format!("transactions nest {depth} deep; the limit is {TXN_DEPTH_MAX}"));
+            return Some(format!(
+                "transactions are nested {depth} levels deep; the limit is {TXN_DEPTH_MAX}"
+            ));
         }
         let is_reserved = |range: &Range| range.first().is_system() && !is_allowed(range);
         if self.all_compares().iter().any(|it| is_reserved(&it.range)) {
@@ -198,7 +204,7 @@ impl Txn {
                 Some(format!("the headers have {bytes} bytes; the limit is {HEADERS_BYTES_MAX}"))
             } else if it.cursor.is_some() && it.range.bytes() > CURSOR_RANGE_BYTES_MAX {
                 Some(format!(
-                    "the prefix of a cursor has at most {} bytes",
+                    "the prefix of a cursor can have at most {} bytes",
                     CURSOR_RANGE_BYTES_MAX / 2
                 ))
             } else {

@@ -53,20 +53,20 @@ pub struct Appointment {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum AppointRefused {
     /// It has promised a higher epoch.
-    #[error("promised {promised}")]
+    #[error("the node has already promised {promised}")]
     Promised { promised: Promise },
-    #[error("marked: it lost acknowledged data")]
+    #[error("the node lost acknowledged data")]
     LostData,
     /// Its state is missing, or being copied.
-    #[error("without a state")]
+    #[error("the node has no state yet")]
     Copying,
     #[error("stopping")]
     Stopping,
     /// It has not registered, or is not the node that the appointment names.
-    #[error("not the appointed node")]
+    #[error("the appointment is for another node")]
     WrongNode,
     /// Its data belongs to another incarnation.
-    #[error("of incarnation {mine}")]
+    #[error("the node's data belongs to incarnation {mine}")]
     OtherIncarnation { mine: Incarnation },
 }
 

@@ -52,10 +52,10 @@ pub enum CopyError {
     #[error("{0}")]
     Refused(ReplicaRefused),
     /// The session timed out, or the node restarted: open a new one.
-    #[error("that copy is over")]
+    #[error("the snapshot transfer has ended")]
     NoSession,
-    #[error("too many copies are running")]
+    #[error("too many snapshot transfers are running")]
     Busy,
-    #[error("the source's own state is damaged")]
+    #[error("the source node's state is damaged")]
     Damaged,
 }

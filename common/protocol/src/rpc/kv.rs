@@ -133,8 +133,8 @@ impl Read {
     /// Why no state would answer it, if so.
     #[must_use]
     pub fn validation_error(&self) -> Option<Refused> {
-        let changes =
-            (!self.txn.is_read()).then(|| "a read changes nothing; send it as a change".to_owned());
+        let changes = (!self.txn.is_read())
+            .then(|| "a read cannot change keys; send the transaction as a change".to_owned());
         changes.or_else(|| self.txn.validation_error()).map(|why| Refused::Invalid { why })
     }
 }
@@ -380,10 +380,10 @@ impl KvResponse {
 #[serde(remote = "Self")]
 pub enum Refused {
     /// This node does not coordinate. Ask the one in `hint`, or ask the server again.
-    #[error("this node does not coordinate{}", .hint.as_ref().map(|(node, at)| format!("; {node} at {at} may")).unwrap_or_default())]
+    #[error("this node is not the coordinator{}", .hint.as_ref().map(|(node, at)| format!("; try {node} at {at}")).unwrap_or_default())]
     NotCoordinator { hint: Option<(NodeId, String)> },
     /// The coordinator is taking over, or lacks a majority. Try again.
-    #[error("the coordinator cannot serve yet")]
+    #[error("the coordinator is not accepting requests yet")]
     NotServing,
     /// Too many requests are waiting, or too costly ones. Try again.
     #[error("too many requests are waiting")]
@@ -395,24 +395,24 @@ pub enum Refused {
     Denied(#[from] Denial),
     /// The state has reached its memory limit. Deletes still work.
     #[error(
-        "the state takes {bytes} MiB, and the limit is {max} MiB; delete something, or raise \
-         state_bytes_max if every machine has the memory"
+        "the store is full: it uses {bytes} MiB, and the limit is {max} MiB; delete some keys, or \
+         raise state_bytes_max if every machine has enough memory"
     )]
     Full { bytes: u64, max: u64 },
     /// No majority of the members holds the same state.
-    #[error("no majority of the nodes holds the same state: {}", list_holders(.holders))]
+    #[error("no majority of the nodes agrees on the state: {}", list_holders(.holders))]
     NoMajority {
         #[serde(deserialize_with = "list::at_most::<_, _, NODES_MAX>")]
         holders: Vec<(NodeId, Option<Fingerprint>)>,
     },
     /// This node's state is damaged and is being replaced.
-    #[error("the state is damaged here and is being replaced")]
+    #[error("this node's state is damaged and is being replaced")]
     Damaged,
     /// This node's state may be old, so it lets no watch wait. Ask another node.
-    #[error("this node hears no coordinator, or is still catching up")]
+    #[error("this node has no contact with a coordinator, or is still catching up")]
     Behind,
     /// This observer has no answer from the coordinator. Try again.
-    #[error("this observer cannot reach the coordinator; it still answers reads with --level weak")]
+    #[error("this observer cannot reach the coordinator; reads with --level weak still work")]
     CutOff,
     /// A value is longer than `value_bytes_max`, or does not match `value_pattern`; retrying does not help.
     #[error("{why}")]
@@ -430,7 +430,7 @@ impl Refused {
 fn list_holders(holders: &[(NodeId, Option<Fingerprint>)]) -> String {
     let texts = holders.iter().map(|(node, holds)| match holds {
         Some(fingerprint) => format!("{node} has {}", &fingerprint.to_string()[..8]),
-        None => format!("{node} does not say"),
+        None => format!("{node} reported no fingerprint"),
     });
     texts.collect::<Vec<_>>().join(", ")
 }

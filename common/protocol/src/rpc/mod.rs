@@ -31,16 +31,16 @@ use crate::ids::Incarnation;
 pub enum ReplicaRefused {
     /// The node promised a higher epoch, or this epoch to another coordinator. If the promised epoch is
     /// the caller's own or higher, the caller is deposed and steps down.
-    #[error("promised {promised}")]
+    #[error("the node has already promised {promised}")]
     Fenced { promised: Promise },
     /// The node lost data that it had acknowledged. It counts in no quorum until the coordinator has removed it
     /// from the view and added it again.
-    #[error("marked: it lost acknowledged data")]
+    #[error("the node lost acknowledged data")]
     LostData,
     /// The node belongs to another incarnation and must copy the whole state first.
-    #[error("of another incarnation, {mine}")]
+    #[error("the node's data belongs to another incarnation, {mine}")]
     OtherIncarnation { mine: Incarnation },
     /// The node has not registered yet, or has not promised the caller's epoch. Try again.
-    #[error("not ready")]
+    #[error("the node is not ready")]
     NotReady,
 }

@@ -210,7 +210,7 @@ impl fmt::Display for AdminCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::AbandonData { .. } => f.write_str("abandon data"),
-            Self::ReplaceServer { old, new } => write!(f, "replace machine {old:?} by {new:?}"),
+            Self::ReplaceServer { old, new } => write!(f, "replace machine {old:?} with {new:?}"),
             Self::Rebuild { .. } => f.write_str("rebuild the registry"),
             Self::DrainNode { node, to: None } => write!(f, "drain {node}"),
             Self::DrainNode { node, to: Some(to) } => write!(f, "hand over from {node} to {to}"),
@@ -226,9 +226,10 @@ impl fmt::Display for AdminCommand {
 
 fn how_to_get_access(for_machines: bool) -> &'static str {
     match for_machines {
-        true => "only a process with a machine certificate may",
+        true => "this request requires a machine certificate",
         false => {
-            "the servers do not check passwords: give the certificate of root or of a machine with --tls DIR"
+            "the servers do not accept passwords, so use --tls DIR with the certificate of root \
+             or of a machine"
         }
     }
 }
@@ -237,30 +238,33 @@ fn how_to_get_access(for_machines: bool) -> &'static str {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum RegistryError {
     #[error(
-        "this is cluster {mine}, the data is of cluster {theirs}; use the server that the data directory belongs to, or an empty directory"
+        "this is cluster {mine}, but the node's data belongs to cluster {theirs}; connect the \
+         node to its own cluster, or start it with an empty directory"
     )]
     OtherCluster { mine: ClusterId, theirs: ClusterId },
     /// The node is known, but its process is new, and must register again with this number to prove that it runs. A
     /// delayed call from a dead process has an old position, which would look like a loss of data.
-    #[error("register again with proof {proof}, to show that this process runs")]
+    #[error("register again with proof {proof}, to show that this process is still running")]
     Prove { proof: u64 },
     #[error(
-        "{node} is bound to disk {bound}, not to {offered}; start the node on an empty directory, and it joins as a new one"
+        "{node} is registered with disk {bound}, not {offered}; start the node with an empty \
+         directory to join as a new node"
     )]
     OtherDisk { node: NodeId, bound: DiskId, offered: DiskId },
     #[error(
-        "{node} is not known here: it was removed, or the registry was rebuilt without it; empty the node's data directory, and it joins as a new one"
+        "{node} is not in the registry: it was removed, or the registry was rebuilt without it; \
+         empty the node's data directory to join as a new node"
     )]
     UnknownNode { node: NodeId },
     /// The call must name the current epoch, and names another.
-    #[error("epoch {epoch} is over; the newest is {newest}")]
+    #[error("epoch {epoch} is outdated; the newest epoch is {newest}")]
     Stale { epoch: Epoch, newest: Promise },
     /// Another proposal is pending; try again later.
     #[error("another view is being activated")]
     Pending,
     #[error("{why}")]
     BadProposal { why: String },
-    #[error("{who} may not do this; {}", how_to_get_access(*.for_machines))]
+    #[error("permission denied for {who}; {}", how_to_get_access(*.for_machines))]
     Denied {
         who: String,
         /// Whether the call needs a machine certificate. Otherwise the administrator may make it.
@@ -271,11 +275,12 @@ pub enum RegistryError {
     #[error("{why}")]
     BadSetting { why: String },
     /// This server is not the leader. Nothing was done.
-    #[error("this server does not lead{}", .leader.as_ref().map_or_else(String::new, |at| format!("; ask the one at {at}")))]
+    #[error("this server does not lead the registry{}", .leader.as_ref().map_or_else(String::new, |at| format!("; the leader is at {at}")))]
     NotLeading { leader: Option<String> },
     /// The server met an epoch that it never issued. It has lost state, and stops.
     #[error(
-        "epoch {epoch} was never issued here: the server's state was lost or restored from an old copy; put the newest copy of the server's data directory back"
+        "this server never issued epoch {epoch}, so its state was lost or restored from an old \
+         copy; restore the newest copy of the server's data directory"
     )]
     LostState { epoch: Epoch },
 }

@@ -42,7 +42,7 @@ impl Patterns {
     /// The limit.
     pub fn check_key_size(&self, key: &Key) -> Result<(), String> {
         if key.is_empty() {
-            return Err("it is empty; a key has at least one byte".to_owned());
+            return Err("it is empty; a key must have at least one byte".to_owned());
         }
         self.key.check_size(key.as_bytes())
     }
@@ -111,12 +111,12 @@ impl Rule {
         }
         let place = match self.prefix.find(bytes).map(|part| part.end()) {
             Some(end) if end > 0 && end < bytes.len() => {
-                format!("byte {end} ({}) does not fit", character_at(bytes, end))
+                format!("byte {end} ({}) does not match", character_at(bytes, end))
             }
             _ if bytes.is_empty() => "it is empty".to_owned(),
-            _ => format!("byte 0 ({}) or what follows does not fit", character_at(bytes, 0)),
+            _ => format!("byte 0 ({}) or a later byte does not match", character_at(bytes, 0)),
         };
-        Err(format!("{place}; the whole must match {}_pattern {}", self.what, self.pattern))
+        Err(format!("{place}; it must fully match {}_pattern {}", self.what, self.pattern))
     }
 }
 

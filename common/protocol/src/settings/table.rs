@@ -30,7 +30,7 @@ impl Row {
     pub(super) fn find(name: &str) -> Result<&'static Self, String> {
         ROWS.iter().find(|row| row.name() == name).ok_or_else(|| {
             let known: Vec<_> = ROWS.iter().map(Self::name).collect();
-            format!("there is no setting '{name}'; the settings are {}", known.join(", "))
+            format!("unknown setting '{name}'; the settings are {}", known.join(", "))
         })
     }
 
@@ -75,15 +75,15 @@ impl Row {
             let bounds = self.bounds();
             let fix = match self.kind {
                 Kind::Time(..) => {
-                    format!("write a time from {bounds}, with a unit (ms, s, m, h, d)")
+                    format!("use a duration from {bounds}, with a unit (ms, s, m, h, d)")
                 }
                 Kind::Size(..) => {
-                    format!("write a size from {bounds}, with a unit (B, KiB, MiB, GiB)")
+                    format!("use a size from {bounds}, with a unit (B, KiB, MiB, GiB)")
                 }
-                Kind::Count(..) => format!("write a whole number from {bounds}"),
-                Kind::Pattern(_) => format!("write a regular expression of at most {bounds}"),
-                Kind::Text(_) => format!("write at most {bounds}"),
-                Kind::Switch(_) => format!("write {bounds}"),
+                Kind::Count(..) => format!("use a whole number from {bounds}"),
+                Kind::Pattern(_) => format!("use a regular expression of at most {bounds}"),
+                Kind::Text(_) => format!("use at most {bounds}"),
+                Kind::Switch(_) => format!("use {bounds}"),
             };
             format!("{} cannot be '{value}': {fix}", self.name())
         })
@@ -120,6 +120,7 @@ pub fn docs_table() -> String {
         let meaning = row.meaning.trim_start();
         format!("| `{name}` | {default} | {up_to}{bounds} | {meaning} |\n")
     });
-    let head = "| setting | default | may be | meaning |\n| --- | --- | --- | --- |\n".to_owned();
+    let head = "| setting | default | allowed values | description |\n| --- | --- | --- | --- |\n"
+        .to_owned();
     [head].into_iter().chain(rows).collect()
 }

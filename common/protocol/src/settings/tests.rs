@@ -39,29 +39,29 @@ fn valid_values_and_how_they_print() {
 #[test]
 fn invalid_values_and_their_errors() {
     let table = [
-        ("heartbeats", "1s", "there is no setting 'heartbeats'; the settings are heartbeat, "),
-        ("heartbeat", "100", "heartbeat cannot be '100': write a time from 10ms to 10s, with a"),
-        ("heartbeat", "+5ms", "heartbeat cannot be '+5ms': write a time"),
-        ("heartbeat", "-5ms", "heartbeat cannot be '-5ms': write a time"),
-        ("heartbeat", "", "heartbeat cannot be '': write a time"),
+        ("heartbeats", "1s", "unknown setting 'heartbeats'; the settings are heartbeat, "),
+        ("heartbeat", "100", "heartbeat cannot be '100': use a duration from 10ms to 10s, with a"),
+        ("heartbeat", "+5ms", "heartbeat cannot be '+5ms': use a duration"),
+        ("heartbeat", "-5ms", "heartbeat cannot be '-5ms': use a duration"),
+        ("heartbeat", "", "heartbeat cannot be '': use a duration"),
         ("heartbeat", "99999999999999999999s", "heartbeat cannot be '99999999999999999999s'"),
         ("heartbeat", "18446744073709551615h", "heartbeat cannot be '18446744073709551615h'"),
-        ("heartbeat", "1ms", "heartbeat cannot be '1ms': write a time from 10ms"),
-        ("heartbeat", "11s", "heartbeat cannot be '11s': write a time from 10ms to 10s"),
+        ("heartbeat", "1ms", "heartbeat cannot be '1ms': use a duration from 10ms"),
+        ("heartbeat", "11s", "heartbeat cannot be '11s': use a duration from 10ms to 10s"),
         ("heartbeat", "200ms", "heartbeat cannot be 200ms: suspect_after (500ms) must be at"),
         ("suspect_after", "299ms", "suspect_after cannot be 299ms: suspect_after (299ms)"),
         ("suspect_after", "10s", "suspect_after cannot be 10s: activation_timeout must be at"),
         ("voting_window", "150ms", "voting_window cannot be 150ms: voting_window must be at"),
         ("activation_timeout", "400ms", "activation_timeout cannot be 400ms: activation_timeout"),
         ("resign_after", "900ms", "resign_after cannot be 900ms: resign_after must be at least"),
-        ("reconnect_attempts", "0", "reconnect_attempts cannot be '0': write a whole number from"),
+        ("reconnect_attempts", "0", "reconnect_attempts cannot be '0': use a whole number from"),
         ("key_pattern", "(", "key_pattern cannot be '(': it is not a valid regular"),
         ("key_pattern", "a)(b", "key_pattern cannot be 'a)(b': it is not a valid regular"),
         ("key_pattern", r"(\w{99}){99}{99}", r"key_pattern cannot be '(\w{99}){99}{99}': it is no"),
-        ("key_bytes_max", "0B", "key_bytes_max cannot be '0B': write a size from 1B to"),
-        ("key_bytes_max", "1MiB", "key_bytes_max cannot be '1MiB': write a size from 1B to"),
-        ("value_bytes_max", "16MiB", "value_bytes_max cannot be '16MiB': write a size from 1B"),
-        ("value_bytes_max", "5GiB", "value_bytes_max cannot be '5GiB': write a size from 1B"),
+        ("key_bytes_max", "0B", "key_bytes_max cannot be '0B': use a size from 1B to"),
+        ("key_bytes_max", "1MiB", "key_bytes_max cannot be '1MiB': use a size from 1B to"),
+        ("value_bytes_max", "16MiB", "value_bytes_max cannot be '16MiB': use a size from 1B"),
+        ("value_bytes_max", "5GiB", "value_bytes_max cannot be '5GiB': use a size from 1B"),
         ("log_tail_bytes", "3GiB", "log_tail_bytes cannot be 3GiB: log_bytes_max must be at"),
         ("log_bytes_max", "100MiB", "log_bytes_max cannot be 100MiB: log_bytes_max must be at"),
     ];
@@ -108,12 +108,12 @@ fn any_bytes_by_default_and_a_pattern_for_printable_keys() {
     }
     let long = "k".repeat(1025);
     let table: [(&[u8], &str); 7] = [
-        (b"", "it is empty; a key has at least one byte"),
-        (b"a\nb", r"byte 1 ('\n') does not fit; the whole must match key_pattern \P{C}+"),
-        (b"\x00", r"byte 0 ('\0') or what follows does not fit; the whole must match key_pattern"),
-        ("é\u{7f}".as_bytes(), r"byte 2 ('\u{7f}') does not fit;"),
-        (b"ab\xff", "byte 2 (0xff) does not fit;"),
-        (b"ab\n", r"byte 2 ('\n') does not fit;"),
+        (b"", "it is empty; a key must have at least one byte"),
+        (b"a\nb", r"byte 1 ('\n') does not match; it must fully match key_pattern \P{C}+"),
+        (b"\x00", r"byte 0 ('\0') or a later byte does not match; it must fully match key_pattern"),
+        ("é\u{7f}".as_bytes(), r"byte 2 ('\u{7f}') does not match;"),
+        (b"ab\xff", "byte 2 (0xff) does not match;"),
+        (b"ab\n", r"byte 2 ('\n') does not match;"),
         (long.as_bytes(), "it has 1025 bytes; key_bytes_max is 1024"),
     ];
     for (bad, start) in table {
@@ -136,7 +136,7 @@ fn alphanumeric_keys_and_values() {
         patterns.check_value(&Value::from(bad)).unwrap_err();
     }
     let error = patterns.check_value(&Value::from("")).unwrap_err();
-    assert_eq!(error, "it is empty; the whole must match value_pattern [A-Za-z0-9]+");
+    assert_eq!(error, "it is empty; it must fully match value_pattern [A-Za-z0-9]+");
 }
 
 #[test]

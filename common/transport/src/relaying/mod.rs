@@ -195,8 +195,9 @@ impl Shared {
             Err(Refusal::Busy) => audit::refusal(
                 &Principal::Stranger,
                 format_args!(
-                    "did not relay {address}: it opens connections too fast, or the relay is full; a higher \
-                     limit of open files makes more room"
+                    "refused to relay a connection to {address}: the client opens connections too \
+                     quickly, or the relay is full; a higher open file limit increases the \
+                     relay's capacity"
                 ),
             ),
             Err(refusal) => tracing::trace!(%address, ?target, ?refusal, "not relayed"),
@@ -262,7 +263,7 @@ impl Shared {
         let why = match timeout(DIAL_TIMEOUT, dialing).await {
             Ok(Ok((socket, _))) => return Ok((into_tcp(socket), slot)),
             Ok(Err(error)) => error.to_string().chars().take(REASON_CHARS_MAX).collect(),
-            Err(_) => format!("no answer from {address} within {} ms", DIAL_TIMEOUT.as_millis()),
+            Err(_) => format!("no response from {address} within {} ms", DIAL_TIMEOUT.as_millis()),
         };
         Err(Refusal::Unreachable(why))
     }

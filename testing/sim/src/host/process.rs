@@ -33,7 +33,7 @@ const CALL_MS: u64 = 2_000;
 const RESIGN_RETRIES_MAX: u32 = 20;
 
 /// [`Out::Exit`] begins with this if the server refused the registration, which is a violation.
-pub(crate) const REFUSED: &str = "the server refuses this node";
+pub(crate) const REFUSED: &str = "the server refused this node";
 
 /// An effect of a process, for the world to carry out.
 #[derive(Debug)]

@@ -137,7 +137,7 @@ fn a_revoked_certificate_stays_out_and_the_users_next_one_gets_in() {
         machine.refuses("bob", &write, "revoked");
 
         // That could not be undone.
-        machine.refuses("root", &["certs", "revoke", "quorate-certs/first"], "cannot do without");
+        machine.refuses("root", &["certs", "revoke", "quorate-certs/first"], "the cluster needs");
     });
 }
 

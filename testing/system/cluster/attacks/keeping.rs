@@ -66,13 +66,13 @@ fn changes_of_users_roles_and_settings_are_in_the_audit_log() {
         machine.run_ok("root", &["user", "remove", "bob"]);
         machine.run_ok("root", &["auth", "disable"]);
         for what in [
-            "turn access control on",
+            "enable access control",
             "add user alice",
-            "let role app read and write",
-            "give alice the role app",
+            "allow role app to read and write",
+            "grant the role app to alice",
             "set client_rate to",
             "remove user bob",
-            "turn access control off",
+            "disable access control",
         ] {
             let words = ["quorate::audit", "user root", what];
             let is_it = |line: &str| words.iter().all(|word| line.contains(word));

@@ -64,7 +64,7 @@ async fn no_gateway_reaches_the_keys_of_layers() {
 
     for path in ["kv?key", "history?key", "kv?prefix", "watch?prefix"] {
         let (_, body) = http(web, "GET", &format!("/v1/{path}={KEY_IN_QUERY}"), "");
-        assert!(body.contains("belong to the store itself"), "{path}: {body}");
+        assert!(body.contains("reserved for the store itself"), "{path}: {body}");
     }
     let body =
         format!(r#"{{"then":[{{"write":{{"key_base64":"{KEY_BASE64}","value":"forged"}}}}]}}"#);
@@ -72,7 +72,7 @@ async fn no_gateway_reaches_the_keys_of_layers() {
     let head = "POST /v1/txn HTTP/1.0\r\nHost: localhost\r\nContent-Type: application/json";
     write!(edit, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
     let answer = std::io::read_to_string(edit).unwrap();
-    assert!(answer.contains("belong to the store itself"), "{answer}");
+    assert!(answer.contains("reserved for the store itself"), "{answer}");
 
     let after = WatchPosition { revision: Revision(1), changes: 0 };
     let scope = WatchScope::Layers;

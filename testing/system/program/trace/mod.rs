@@ -291,7 +291,7 @@ fn a_cluster_that_cannot_write_traces_warns_once_and_works() {
     let output = run_script(dir.path(), &args, "write k v\nread k\n");
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
     assert_eq!(stdout(&output), "(written)\nv\n");
-    let why = "warning: there will be no trace: cannot write a trace to ";
+    let why = "warning: no trace will be recorded: cannot write a trace to ";
     assert_eq!(stderr(&output).matches(why).count(), 1, "{}", stderr(&output));
     let log = std::fs::read_to_string(dir.path().join(".quorate/node-1.log")).unwrap();
     assert_eq!(log.matches(why).count(), 1, "{log}");

@@ -120,7 +120,7 @@ async fn an_observers_certificate_is_not_that_of_a_machine() {
         let dialed =
             connect::<KvRequest, KvResponse>(address, hello, &stolen(&secured), TIMEOUT).await;
         let error = dialed.map(drop).unwrap_err();
-        assert!(error.to_string().contains("to machines only"), "{error}");
+        assert!(error.to_string().contains("only to machines"), "{error}");
     }
 
     let registry =
@@ -155,7 +155,7 @@ async fn an_observers_certificate_is_not_that_of_a_machine() {
         let source = Link::<_, SourceResponse>::new(&node, Service::Source, known);
         let open = SourceRequest::Open { observer: NodeId::of_observer(DiskId(1)) };
         let error = source.call(open, TIMEOUT).await.unwrap_err();
-        assert!(error.to_string().contains("lets only observers follow it"), "{error}");
+        assert!(error.to_string().contains("allows only observers to follow it"), "{error}");
     }
 
     // Access control is off, and it still changes only keys.
@@ -242,7 +242,13 @@ async fn an_observers_key_acts_for_no_administrator_and_uses_no_others_token() {
         ("cluster/member/remove", r#"{"ID":7}"#),
         ("maintenance/transfer-leadership", r#"{"targetID":1}"#),
     ] {
-        let audited = || secured.fleet.log(0).matches("may not do what only root may").count();
+        let audited = || {
+            secured
+                .fleet
+                .log(0)
+                .matches("may not run an operation that requires the root role")
+                .count()
+        };
         let before = audited();
         let answer = post(&secured, etcd, "observer", path, body).await;
         assert!(answer.contains("permission denied"), "{path}: {answer}");

@@ -88,7 +88,7 @@ fn an_observer_follows_no_other_observer() {
     let (fleet, first) = observed();
     let mut second = Observer::new(fleet.dir(), &first.address, &[]);
     second.start();
-    second.wait_for_log("it may be an observer: give the address of a machine");
+    second.wait_for_log("it may be an observer, so use the address of a machine");
     let output = second.run(&["read", "k", "--level", "weak", "--timeout", "200ms"]);
     assert_eq!(output.status.code(), Some(5), "it must not say that there is no such key");
 }
@@ -103,11 +103,11 @@ fn observers_and_nodes_do_not_take_each_others_directories() {
     fleet.kill(0);
     for directory in ["data-0", "data-0/node", "data-0/server"] {
         other.data = fleet.dir().join(directory);
-        assert_fails(&other.observe().output().unwrap(), "give the observer an empty directory");
+        assert_fails(&other.observe().output().unwrap(), "an empty directory");
     }
     let mut node = quorate(fleet.dir(), &["node", "--server", &fleet.addresses[0]]);
     node.args(["--listen", &other.address, "--data"]).arg(&observer.data);
-    assert_fails(&node.output().unwrap(), "give the node an empty directory");
+    assert_fails(&node.output().unwrap(), "an empty directory");
 
     fleet.start(0, 1, &[]);
     observer.start();
@@ -126,9 +126,9 @@ fn an_observer_needs_the_certificate_of_one_and_a_machine_cannot_use_that() {
     }
     let mut plain = Observer::new(dir, server, &[]);
     plain.start();
-    plain.wait_for_log("TLS is on there");
+    plain.wait_for_log("it requires TLS");
     let serve = ["serve", "--cluster", server, "--tls", "quorate-certs/observer"];
-    assert_fails(&quorate(dir, &serve).output().unwrap(), "has no machine certificate");
+    assert_fails(&quorate(dir, &serve).output().unwrap(), "contains no machine certificate");
     let open = ["observe", server, "--listen", "0.0.0.0"];
     assert_fails(&quorate(dir, &open).output().unwrap(), "--insecure");
 }

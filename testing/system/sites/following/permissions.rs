@@ -23,8 +23,8 @@ async fn users_have_their_rights_at_an_observer_until_they_are_removed() {
     }
     for who in ["root", "admin"] {
         assert_eq!(stdout(&run(who, "read secret")), "v\n");
-        assert_fails(&run(who, "write secret w"), "send this to a machine");
-        assert_fails(&run(who, "user grant alice root"), "send this to a machine");
+        assert_fails(&run(who, "write secret w"), "send this request to a machine");
+        assert_fails(&run(who, "user grant alice root"), "send this request to a machine");
     }
     assert_fails(&run("machine", "write secret w"), "an observer may not");
 
@@ -94,8 +94,8 @@ fn an_observer_whose_certificate_is_revoked_stops_and_keeps_its_data() {
     wait_until("it has a checkpoint", || observer.data.join("checkpoint").exists());
     secured.administer("certs revoke quorate-certs/observer");
     assert!(!observer.wait_ended().success());
-    assert!(observer.log().contains("our certificate is revoked"));
-    assert_fails(&observer.observe().output().unwrap(), "our certificate is revoked");
+    assert!(observer.log().contains("this process's certificate is revoked"));
+    assert_fails(&observer.observe().output().unwrap(), "this process's certificate is revoked");
     assert!(observer.data.join("checkpoint").exists());
 
     std::fs::remove_dir_all(secured.certificates().join("observer")).unwrap();

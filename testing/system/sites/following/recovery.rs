@@ -89,7 +89,7 @@ fn assert_older_is_kept(observer: &Observer, revision: Revision) {
     let older = checkpoint::load_file(&observer.data.join("checkpoint.older"), None);
     assert_eq!(older.unwrap().expect("it is kept").revision(), revision);
     assert!(revision_of(observer) > revision);
-    assert!(observer.log().contains("the last state of the old one is kept"));
+    assert!(observer.log().contains("the last state of the old history was kept"));
 }
 
 #[test]

@@ -50,12 +50,12 @@ fn a_sink_stops_at_a_cluster_that_was_rolled_back_until_it_is_adopted() {
     let values = ["1", "2", "3", "4", "5", "6", "7", "8"];
     values.iter().for_each(|value| write(&site.fleet, value));
     assert_eq!(sink.wait(), 2);
-    assert!(sink.log().contains("put back to an older state"));
+    assert!(sink.log().contains("rolled back to an older state"));
     assert_eq!(story(&site, "running"), "kept, lost");
 
     let mut sink = site.spawn(&away, &[]);
     assert_eq!(sink.wait(), 2);
-    assert!(sink.log().contains("are not those of the cluster"));
+    assert!(sink.log().contains("differ from those of the cluster"));
     let adopt = ["--adopt-cluster", &named_cluster(&sink.log())];
     // The second time it has nothing to adopt.
     for _ in 0..2 {

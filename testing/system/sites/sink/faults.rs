@@ -23,7 +23,7 @@ fn a_sink_waits_with_one_line_and_goes_on_from_the_databases_position() {
     assert!(sink.get("/readyz").contains(" 503 "));
     site.postgres.restart();
     site.wait_for(COUNT, "3");
-    sink.wait_for_log("going on");
+    sink.wait_for_log("resumed");
     assert_eq!(sink.log().matches("waiting for the database").count(), 1);
     assert!(sink.get("/readyz").contains(" 200 "));
 
@@ -50,7 +50,7 @@ fn a_sink_leaves_a_backend_that_hangs() {
     let backend = site.postgres.query(sql).parse().unwrap();
     signal(backend, "STOP");
     site.apply([put("a", "1")]);
-    sink.wait_for_log("waiting for the database: no answer within 1s");
+    sink.wait_for_log("waiting for the database: no response within 1s");
     signal(backend, "CONT");
     site.wait_for(COUNT, "1");
 }
@@ -104,7 +104,7 @@ fn a_missing_right_or_a_full_disk_is_named_and_nothing_is_skipped() {
     getrandom::fill(&mut noise).unwrap();
     site.apply([put("b", noise)]);
     site.apply([put("c", "3")]);
-    sink.wait_for_log("No space left on device; make room");
+    sink.wait_for_log("No space left on device; free some space");
     disk.resize(16);
     site.wait_for(
         "SELECT string_agg(length(value)::text, ' ' ORDER BY revision) FROM changes",

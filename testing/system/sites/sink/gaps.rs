@@ -40,7 +40,7 @@ fn a_gap_is_filled_from_a_sibling_or_recorded_with_the_current_keys() {
     // The sink of a sibling that has just written may be about to write more.
     site.postgres.query("UPDATE filled.sink SET updated = now()");
     let mut sink = site.spawn(&alone, &["--fill-from", &filled]);
-    sink.wait_for_log("has not come that far yet");
+    sink.wait_for_log("has not reached that revision yet");
     assert_eq!(sink.terminate(), 0);
 
     // Gap, position and `current` are one transaction.

@@ -56,15 +56,15 @@ fn a_sink_logs_in_over_tls_with_a_password_that_is_no_argument() {
         ),
         ("sink@localhost", "sslmode=disable", password, 3, "no encryption"),
         ("sink@localhost", "", ("PGPASSWORD", "wrong"), 3, "PGPASSFILE"),
-        ("sink@localhost", "", ("PGPASSWORD", ""), 3, "asks for a password"),
+        ("sink@localhost", "", ("PGPASSWORD", ""), 3, "requires a password"),
         ("sink@localhost", "", ("PGPASSFILE", "public"), 2, "chmod"),
-        ("sink:hunter2@localhost", "", password, 2, "the URL has a password"),
+        ("sink:hunter2@localhost", "", password, 2, "the URL contains a password"),
         (
             "sink@localhost",
             "",
             ("QUORATE_FILL_FROM", "postgres://a:hunter2@b/c"),
             2,
-            "--fill-from: the URL has",
+            "--fill-from: the URL contains",
         ),
     ];
     for (login, query, (variable, value), code, text) in table {

@@ -52,7 +52,7 @@ fn the_commands_and_the_sql_of_the_page_work() {
     let mut other = site.fleet.command(&sink);
     other.args(["--user", "boiler"]).env("QUORATE_PASSWORD", "a long secret");
     let said = stderr(&other.output().unwrap());
-    assert!(said.contains("of another user; start the sink as the user that it had"), "{said}");
+    assert!(said.contains("of another user; start the sink as the same user as before"), "{said}");
 
     let read = |sql: &str| site.postgres.try_query_at(&url("reader"), sql);
     let expected = [

@@ -93,7 +93,7 @@ impl Site {
         let at = (before - 1).to_string();
         wait_until("the history is dropped", || {
             stderr(&self.fleet.run(&["read", "any", "--at", &at]))
-                .contains("the oldest that is kept")
+                .contains("the oldest available revision")
         });
         self.fleet.run_ok(&["settings", "set", "history_keep", "10m"]);
     }
