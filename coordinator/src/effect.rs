@@ -9,44 +9,46 @@ use quorate_protocol::view::View;
 
 use super::event::{CallId, Sequence};
 
-/// One thing to do. Calls to this node itself go to its own replica, in the same order.
+/// An action that the coordinator asks the shell to perform. Calls to this node itself go to its own replica, in the
+/// same order.
 ///
-/// Every call is answered by the named event; after a failure or a timeout, by the same event without an answer. Calls
-/// run detached: none is dropped before its answer.
+/// Each call completes with the event that its variant specifies. After a failure or a timeout, that event has no
+/// `answer`. Calls run detached, and are never dropped before they complete.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// Ask for a promise. Answered by `Prepared`.
+    /// Ask a node to promise to follow this coordinator. Answered by `Prepared`.
     Prepare { to: NodeId, prepare: Prepare },
-    /// The next element of a member's in-order stream. Answered by `Appended`.
+    /// Send the next append of a member's in-order stream. Answered by `Appended`.
     Append {
         to: NodeId,
         sequence: Sequence,
         append: Append,
-        /// The last entry of its batch. If the batch is empty, `append.prev`.
+        /// The last entry of the batch, or `append.prev` if the batch is empty.
         last: EntryId,
     },
-    /// An `Append` for a receiver that lags: the shell reads the batch from our own log, about
-    /// `FEED_BYTES_MAX` of what follows `append.prev`. Answered by `Appended`.
+    /// Send an `Append` to a lagging receiver. The shell reads the batch from the local log: about `FEED_BYTES_MAX`
+    /// bytes of the entries after `append.prev`. Answered by `Appended`.
     Feed { to: NodeId, sequence: Sequence, append: Append },
-    /// Ask the winner of a takeover for entries. Answered by `Pulled`.
+    /// During a takeover, request entries from the node with the most up-to-date log. Answered by `Pulled`.
     Pull { from: NodeId, pull: Pull },
-    /// Order a node to copy a state; the shell fills in the source's address. Answered by `Copied` only if `to` is
-    /// this node.
+    /// Tell a node to start a snapshot transfer. The shell fills in the source's address. Answered by `Copied` only if
+    /// `to` is this node.
     CopyFrom { to: NodeId, order: CopyOrder },
-    /// Our view is active. The server announces it to every node, and our own node's heartbeats tell
-    /// those that missed it.
+    /// This coordinator's view is now active. The server announces the view to every node, and this node's heartbeats
+    /// carry it to nodes that missed the announcement.
     Activated(View),
-    /// Ask the server. A resignation is repeated until the server has received it. Answered by `ServerAnswered`.
+    /// Send a request to the server. A resignation is retried until the server has received it. Answered by
+    /// `ServerAnswered`.
     AskServer(RegistryRequest),
-    /// Answer a client.
+    /// Send a response to a client.
     Reply { call: CallId, reply: KvResponse },
-    /// Answer a node that asked us to confirm the reads it serves.
+    /// Respond to a node that asked the coordinator to confirm the reads that the node serves.
     Confirm { call: CallId, reply: Result<Confirmed, Refused> },
-    /// Discard our own state, which is damaged or differs from the majority's. It must not be used
-    /// until a copy has replaced it.
+    /// Discard the local state, which is corrupt or differs from the majority's. The state must not be used until a
+    /// snapshot transfer has replaced it.
     DiscardState,
-    /// This coordinator serves from now on.
+    /// This coordinator accepts requests from now on.
     Serving { epoch: Epoch, barrier: EntryId },
-    /// This node no longer coordinates.
+    /// This node is no longer the coordinator.
     SteppedDown { epoch: Epoch },
 }

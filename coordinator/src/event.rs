@@ -1,4 +1,4 @@
-//! The inputs of a coordinator, and what it reads of its own replica.
+//! The inputs of a coordinator, and the data that it reads from its own replica.
 
 use quorate_protocol::access::{Author, Principal};
 use quorate_protocol::command::Txn;
@@ -14,8 +14,8 @@ use quorate_protocol::rpc::replica::{Appended, NodeReport, Prepared, Pulled};
 use quorate_protocol::time::{Moment, Timestamp};
 use quorate_store::Store;
 
-/// Identifies a call to this node until it is answered. The shell chooses it, below `1 << 63`. This node's calls to
-/// itself have the higher ids.
+/// Identifies a call to this node until the call is answered. The shell assigns ids below `1 << 63`. Higher ids are for
+/// this node's calls to itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallId(pub u64);
 
@@ -23,10 +23,10 @@ pub struct CallId(pub u64);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Sequence(pub u64);
 
-/// One input. The shell passes on everything that is ready, and then [`Event::Drained`]. Only then are batches and read
-/// rounds sent.
+/// An input to the coordinator. The shell delivers all ready events, followed by [`Event::Drained`]. Batches and read
+/// rounds are sent only at that point.
 ///
-/// A missing `answer` means that the call failed or timed out. `epoch` is the one in which the question was asked, and
+/// A missing `answer` means that the call failed or timed out. `epoch` is the epoch in which the call was made, and
 /// `deadline` is when the caller stops waiting.
 #[derive(Clone, Debug)]
 pub enum Event {
@@ -34,90 +34,91 @@ pub enum Event {
     Appointed(Box<Appointment>),
     /// From a client: change the state. Answered by [`Effect::Reply`](super::effect::Effect::Reply).
     Change { call: CallId, author: Author, change: Change, deadline: Moment },
-    /// A request whose answer a majority must confirm.
+    /// A request whose result a majority must confirm.
     Query { call: CallId, query: Query, deadline: Moment },
-    /// A node's answer to `prepare`.
+    /// A node's response to `prepare`.
     Prepared { from: NodeId, epoch: Epoch, answer: Option<Result<Prepared, ReplicaRefused>> },
-    /// A node's answer to an append.
+    /// A node's response to an append.
     Appended { from: NodeId, sequence: Sequence, epoch: Epoch, answer: Option<Appended> },
-    /// The winner's answer to `pull`.
+    /// The response to `pull`, from the node with the most up-to-date log.
     Pulled { from: NodeId, epoch: Epoch, answer: Option<Pulled> },
-    /// Our own replica's state copy is complete, or was given up.
+    /// The snapshot transfer to the local replica has completed or was abandoned.
     Copied { done: bool },
-    /// A node has fetched another page of our state.
+    /// A node has fetched another page of this node's snapshot.
     CopiesFromUs { node: NodeId },
-    /// Our own state has applied more.
+    /// The local state has applied more entries.
     Applied {
         through: EntryId,
         /// The result of each request among the entries, in order.
         replies: Vec<EntryApplied>,
     },
-    /// The server's answer to this request.
+    /// The server's response to the given request.
     ServerAnswered(RegistryRequest, Option<Box<RegistryResponse>>),
-    /// From a node, this one included: another one is silent.
+    /// From any node, including this one: a report that another node is silent.
     Reported(NodeReport),
-    /// From the heartbeats: a node is about to stop, or no longer is.
+    /// From the heartbeats: a node is about to stop, or is no longer about to stop.
     Leaving { node: NodeId, leaving: bool },
     /// This process was asked to stop.
     Stop,
-    /// Everything that was ready has been handed over.
+    /// The shell has delivered all ready events.
     Drained,
     /// Time has passed.
     Tick,
 }
 
-/// What came of an entry with a request.
+/// The result of applying an entry that carries a request.
 #[derive(Clone, Debug)]
 pub struct EntryApplied {
     pub entry_id: EntryId,
     pub reply: ChangeReply,
-    /// What applying it has [cost](Store::entry_cost).
+    /// The [cost](Store::entry_cost) of applying the entry.
     pub cost: u64,
 }
 
 /// A request that is answered once a majority has confirmed that nothing newer is committed elsewhere.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Query {
-    /// From a client: read this. It changes nothing.
+    /// From a client: a read-only transaction.
     Read(Principal, Txn),
-    /// From a client: how long does a lease live? `renew` gives it its full time again.
+    /// From a client: get the remaining time of a lease. `renew` first resets the lease to its full TTL.
     KeepAlive { who: Principal, lease: LeaseId, key: Option<Key>, renew: bool },
-    /// From a node that answers reads itself: what does a majority hold? Answered by
-    /// [`Effect::Confirm`](super::effect::Effect::Confirm). If the node may count in a quorum, it says what it had
-    /// promised when it asked.
+    /// From a node that serves reads itself: get the entry and fingerprint that a majority holds. Answered by
+    /// [`Effect::Confirm`](super::effect::Effect::Confirm). A node that may count towards a quorum includes the promise
+    /// that it had when it sent the query.
     Confirm(Option<(NodeId, Promise)>),
 }
 
-/// What the coordinator reads of its own replica.
+/// The data that the coordinator reads from its own replica.
 #[derive(Debug)]
 pub struct OwnReplica<'a> {
-    /// Its state, unless that is missing.
+    /// The replica's state, or `None` if the state is missing.
     pub store: Option<&'a Store>,
-    /// Up to where the state is complete.
+    /// The last entry that the state has applied.
     pub applied: EntryId,
-    /// Its log.
+    /// The index of the replica's log.
     pub log: &'a EpochIndex,
-    /// The newest promise, durable or about to be. Once it is to another coordinator, our own
-    /// replica no longer counts for us.
+    /// The newest promise, durable or about to become durable. Once the replica has promised to follow another
+    /// coordinator, it no longer counts towards this coordinator's quorums.
     pub promised: Promise,
-    /// Whether the log has room for another batch.
+    /// Whether the log has space for another batch.
     pub has_room: bool,
-    /// How large the state may become.
+    /// The maximum size of the state.
     pub state_bytes_max: u64,
-    /// The newest version of the rules that it can apply.
+    /// The newest state machine version that the replica supports.
     pub rules_known: u32,
-    /// The time of day on its machine.
+    /// The wall-clock time on this machine.
     pub time: Timestamp,
 }
 
 impl OwnReplica<'_> {
-    /// The fingerprint of the state. `None`: it is damaged.
+    /// Returns the fingerprint of the state, or `None` if the state is missing or corrupt.
     pub(super) fn fingerprint(&self) -> Option<Fingerprint> {
         let store = self.store.filter(|store| !store.is_damaged())?;
         store.fingerprint_at(store.applied().index)
     }
 
-    /// The size of the state and its limit, if it is full. The history does not count: it is dropped to make room.
+    /// Returns the size of the state and its limit, if the state is full. The history does not count, because it is
+    /// compacted to free space.
     pub(super) fn is_full(&self) -> Option<(u64, u64)> {
         let bytes = self.store.map_or(0, Store::live_bytes) as u64;
         (bytes > self.state_bytes_max).then_some((bytes, self.state_bytes_max))

@@ -1,4 +1,4 @@
-//! Drops old history. All nodes must drop the same, so the coordinator orders it as a command.
+//! Compacts old history. All nodes must drop the same changes, so the coordinator orders compaction as a command.
 
 use std::collections::VecDeque;
 
@@ -12,16 +12,17 @@ use super::event::OwnReplica;
 /// The time between two samples.
 const SAMPLE_INTERVAL: Millis = Millis(1_000);
 
-/// The revision at some moments. The oldest sample comes first.
+/// Periodic samples of the current revision, oldest first.
 #[derive(Clone, Debug, Default)]
 pub(super) struct History {
     samples: VecDeque<(Moment, Revision)>,
-    /// The sample for the limit on size. It is apart from the others, because a `history_keep` of zero leaves none of them.
+    /// The sample for the size limit. It is kept separately, because `samples` is always empty if `history_keep` is
+    /// zero.
     size_sample: Option<(Moment, Revision)>,
 }
 
 impl History {
-    /// The command that drops what is too old or takes too much room, if there is any.
+    /// Returns a command that compacts the history, if the history is too old or too large.
     pub(super) fn compact(
         &mut self,
         now: Moment,
@@ -42,7 +43,7 @@ impl History {
         let bytes_max =
             settings.history_bytes_max(replica.state_bytes_max, store.live_bytes() as u64);
         let fitting = store.oldest_within(bytes_max);
-        // Changes since the last sample stay, however large they are, so that watchers have time to fetch them.
+        // Keep the changes since the last sample, however large they are, so that watchers have time to fetch them.
         let for_size = last.map_or(Revision(0), |(_, sampled)| sampled.min(fitting));
         let is_old = |(at, _): &mut (Moment, Revision)| now >= *at + settings.history_keep_ms;
         let mut for_age = Revision(0);

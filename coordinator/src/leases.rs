@@ -1,8 +1,8 @@
-//! Ends leases. Every node knows the leases, but only the coordinator measures their time.
+//! Expires leases. Every node stores the leases, but only the coordinator tracks their remaining time.
 //!
-//! A new coordinator gives every lease its full time again, because it does not know which
-//! keepalives the last one confirmed. A change of members does not. A holder counts from when it *sent* its last keepalive, so it
-//! never believes in a lease for longer than the coordinator does.
+//! A new coordinator resets every lease to its full TTL, because it does not know which keepalives its predecessor
+//! confirmed. A membership change does not reset leases. A lease holder measures time from when it *sent* its last
+//! keepalive, so it never considers a lease valid for longer than the coordinator does.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ struct Lease {
     granted_at: Index,
     ttl: Millis,
     expires: Moment,
-    /// Its end is ordered: nothing keeps it alive any more.
+    /// The lease's `Revoke` has been issued, so the lease can no longer be renewed.
     is_ending: bool,
 }
 
@@ -30,14 +30,14 @@ pub(super) struct Leases {
 }
 
 impl Leases {
-    /// A lease may have been granted, or have ended: our own state knows.
+    /// Updates a lease from the local state, after an entry that may have granted or revoked it.
     pub(super) fn learn(&mut self, now: Moment, id: LeaseId, store: Option<&Store>) {
         let state = store.and_then(|store| store.lease(id));
         let state = state.map(|lease| (lease.granted_at, lease.ttl));
         let known = self.known.get(&id).copied();
         if known.map(|lease| lease.granted_at) == state.map(|(granted_at, _)| granted_at) {
             if let Some(lease) = self.known.get_mut(&id).filter(|lease| lease.is_ending) {
-                // Its end has met the lock of a transaction across shards.
+                // The `Revoke` was blocked by the lock of a cross-shard transaction. Retry shortly.
                 self.by_expiry.remove(&(lease.expires, id));
                 lease.expires = now + REVOKE_AGAIN_AFTER;
                 self.by_expiry.insert((lease.expires, id));
@@ -55,7 +55,8 @@ impl Leases {
         }
     }
 
-    /// How long a lease still lives. `renew` gives it its full time again. `None`: it is over.
+    /// Returns the remaining time of a lease, or `None` if it has expired or was revoked. `renew` first resets the
+    /// lease to its full TTL.
     pub(super) fn time_left(&mut self, now: Moment, id: LeaseId, renew: bool) -> Option<Millis> {
         let lease = self.known.get_mut(&id).filter(|lease| !lease.is_ending)?;
         if renew {
@@ -70,12 +71,12 @@ impl Leases {
         self.known.get(&id).map(|lease| lease.expires)
     }
 
-    /// When the next lease ends, unless it is renewed.
+    /// Returns when the next lease expires, unless it is renewed.
     pub(super) fn next_expiry(&self) -> Option<Moment> {
         self.by_expiry.first().map(|(expires, _)| *expires)
     }
 
-    /// The leases whose time is up, each with the command that ends it.
+    /// Returns the expired leases, each with the command that revokes it.
     pub(super) fn expired(&mut self, now: Moment) -> Vec<(LeaseId, Command)> {
         let mut commands = Vec::new();
         while let Some((expires, id)) = self.by_expiry.first().copied()

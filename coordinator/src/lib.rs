@@ -1,24 +1,25 @@
-//! The coordinator of Quorate: it orders every write, replicates it to the nodes, and answers reads with what a
-//! majority holds.
+//! The coordinator of Quorate. It orders every write, replicates it to the nodes, and answers reads from a state that a
+//! majority has confirmed.
 //!
-//! The server can appoint any node. Its process then runs a [`Core`] beside its own replica, which keeps the log.
+//! The server can appoint any node as coordinator. That node's process then runs a [`Core`] next to its own replica,
+//! which stores the log.
 //!
 //! The core is pure: `(now, event, own replica) -> effects`.
 //! It has no clock, socket, thread or randomness. The same events in the same order give the same
 //! effects: in production, in the golden scripts and in a simulation.
 //!
-//! * [`event`]: the inputs, and what the core may read.
+//! * [`event`]: the inputs, and the data that the core may read.
 //! * [`effect`]: the outputs.
-//! * [`takeover`]: from an appointment to an active view.
-//! * [`order`]: turns requests into entries, and the results of entries into answers.
-//! * [`queue`]: whose request is ordered next.
+//! * [`takeover`]: the steps from an appointment to an active view.
+//! * [`order`]: turns requests into entries, and the results of entries into responses.
+//! * [`queue`]: decides which user's request is ordered next.
 //! * [`streams`], [`stream`], [`recent`]: send entries to members and learners.
-//! * [`round`]: has a majority confirm reads and keepalives.
-//! * `opening`: the commands that come before the first request of a new cluster or history.
-//! * `leases`, `history`: end leases, and drop old history.
-//! * [`members`]: which nodes to evict and which to admit.
+//! * [`round`]: confirms reads and keepalives with a majority.
+//! * `opening`: the commands that precede the first request of a new cluster or history.
+//! * `leases`, `history`: expire leases, and compact old history.
+//! * [`members`]: decides which nodes to evict and which to admit.
 //!
-//! This file holds the rest: what is committed, and when to resign.
+//! This file decides which entries are committed, and when the coordinator resigns.
 
 pub mod event;
 pub mod effect;
@@ -68,7 +69,7 @@ use takeover::Phase;
 /// The shortest time between two small batches, and between the starts of two small read rounds.
 pub const BATCH_INTERVAL_MIN: Millis = Millis(1);
 
-/// One step of the core: its time, our own replica as it is now, and the effects so far.
+/// The context of one step of the core: the current time, the local replica, and the effects produced so far.
 struct StepContext<'a> {
     now: Moment,
     replica: &'a OwnReplica<'a>,
@@ -82,24 +83,25 @@ pub struct Core {
     settings: Settings,
     patterns: Patterns,
     phase: Phase,
-    /// When to repeat the last question of a takeover. `None` while our own log writes what was pulled.
+    /// When to retry the last call of a takeover. `None` while the local log is writing pulled entries.
     retry_at: Option<Moment>,
-    /// The newest view we were appointed to.
+    /// The newest view that this coordinator was appointed to.
     view: View,
-    /// The promises for that view so far.
+    /// The promises received for `view` so far.
     prepared: BTreeMap<NodeId, Prepared>,
-    /// The members of the active view, which is the previous one until ours is activated.
+    /// The members of the active view. Until `view` is activated, that is the previous view.
     active: Members,
-    /// The first entry of our epoch.
+    /// The first entry of this coordinator's epoch.
     barrier: EntryId,
-    /// Everything up to here is committed (INV-5). Never falls.
+    /// The last committed entry (INV-5). Never decreases.
     committed: EntryId,
-    /// What our own state had applied when we took over. Until activation, we call only this committed.
+    /// The last entry that the local state had applied at the takeover. Until activation, appends report only this
+    /// entry as committed.
     applied_before: EntryId,
-    /// When the last batch left.
+    /// When the last batch was sent.
     ordered_at: Moment,
     orderer: Orderer,
-    /// What each user has cost, with changes and with majority reads.
+    /// The cost that each user has incurred with changes and majority reads.
     shares: Shares,
     streams: Streams,
     rounds: Rounds,
@@ -107,7 +109,7 @@ pub struct Core {
     leases: Leases,
     history: History,
     membership: Membership,
-    /// When something was last committed, a member came closer, or there was last nothing to wait for.
+    /// The last time that an entry was committed, a lagging member made progress, or there was nothing to wait for.
     progress_at: Moment,
     reported_at: Moment,
     resigned_at: Option<Moment>,
@@ -116,7 +118,7 @@ pub struct Core {
 }
 
 impl Core {
-    /// A coordinator that was not appointed yet.
+    /// Creates a coordinator that has not been appointed yet.
     #[must_use]
     pub fn new(me: NodeId, settings: Settings) -> Self {
         Self {
@@ -159,7 +161,7 @@ impl Core {
     ) {
         let step = &mut StepContext { now, replica, effects };
         match event {
-            // Ignore answers to questions of an earlier epoch.
+            // Ignore responses to calls from an earlier epoch.
             Event::Prepared { epoch, .. } | Event::Pulled { epoch, .. }
                 if epoch != self.view.epoch => {}
             Event::Appointed(appointment) => self.appointed(step, *appointment),
@@ -172,7 +174,7 @@ impl Core {
             }
             Event::Query { call, query, deadline } => self.query(step, call, query, deadline),
             Event::Prepared { from, answer: Some(answer), .. } => self.prepared(step, from, answer),
-            // Asked again at a tick.
+            // The call is retried on a later tick.
             Event::Prepared { answer: None, .. } => {}
             Event::Appended { from, sequence, epoch, answer } => {
                 self.appended(step, from, sequence, epoch, answer.as_ref());
@@ -192,7 +194,7 @@ impl Core {
         }
     }
 
-    /// The template for appends. The caller fills in `prev`, `batch` and `round`.
+    /// Returns the template for appends. The caller fills in `prev`, `batch` and `round`.
     fn header(&self) -> Append {
         Append {
             incarnation: self.view.incarnation,
@@ -204,14 +206,14 @@ impl Core {
         }
     }
 
-    /// The same for the other nodes. None of them may apply an entry before our own state has
-    /// (INV-11). Otherwise a nearby read could be newer than a later one here.
+    /// Returns the template for appends to other nodes. No other node may apply an entry before the local state has
+    /// (INV-11). Otherwise a nearby read could return a newer value than a later read at the coordinator.
     fn header_for_others(&self, replica: &OwnReplica<'_>) -> Append {
         let header = self.header();
         Append { committed: header.committed.min(replica.applied), ..header }
     }
 
-    /// Our own state has applied more.
+    /// Handles entries that the local state has applied.
     fn applied(
         &mut self,
         step: &mut StepContext<'_>,
@@ -219,7 +221,8 @@ impl Core {
         replies: Vec<EntryApplied>,
     ) {
         if matches!(self.phase, Phase::Finishing) {
-            // After a restart there may be a long log to apply. Another node would need as long.
+            // After a restart there may be a long log to apply. This counts as progress, because another node would
+            // take as long.
             self.progress_at = step.now;
         }
         for lease in self.orderer.applied(step, through, replies, &mut self.shares) {
@@ -228,7 +231,7 @@ impl Core {
         self.try_serve(step);
     }
 
-    /// The server answered. Ignores answers to questions of an earlier epoch.
+    /// Handles a response from the server. Ignores responses to calls from an earlier epoch.
     fn server_answered(
         &mut self,
         step: &mut StepContext<'_>,
@@ -255,13 +258,13 @@ impl Core {
                 }
             }
             (_, Some(Answer::Settings(Ok(settings)))) => self.learn_settings(settings),
-            // A lost answer: the question is asked again at a tick.
+            // If the response was lost, the call is retried on a later tick.
             _ => {}
         }
     }
 
-    /// A node answered an append, perhaps one of an earlier epoch. Only `Held` counts towards a
-    /// quorum (INV-4).
+    /// Handles a node's response to an append, which may be from an earlier epoch. Only `Held` counts towards a quorum
+    /// (INV-4).
     fn appended(
         &mut self,
         step: &mut StepContext<'_>,
@@ -301,8 +304,8 @@ impl Core {
         }
     }
 
-    /// A node that lags has come closer. If it is a member, a commit may depend on it, so this is progress: any other
-    /// coordinator would have to wait for it as well.
+    /// Records that a lagging node is catching up. If the node is a member, a commit may depend on it, so this counts
+    /// as progress: any other coordinator would have to wait for it as well.
     fn catches_up(&mut self, step: &mut StepContext<'_>, node: NodeId) {
         if !self.view.members.contains(node) {
             return;
@@ -314,8 +317,9 @@ impl Core {
         }
     }
 
-    /// A node has acknowledged an append. If it is a member that delays a round, it is still applying a long entry. Any
-    /// other coordinator would have to wait for that as well, so the round is not stuck.
+    /// Called when a node has acknowledged an append. If the node is a member that is delaying a read round, it is
+    /// still applying a slow entry. Any other coordinator would have to wait for that as well, so the round does not
+    /// count as stuck.
     fn note_if_applying(&mut self, now: Moment, node: NodeId) {
         let stream = self.streams.peers.get(&node).filter(|_| self.view.members.contains(node));
         if stream.is_some_and(|it| it.delays_round(now, self.settings.suspect_after_ms))
@@ -325,8 +329,8 @@ impl Core {
         }
     }
 
-    /// Steps down if our own replica has promised another coordinator. Its state must not count any
-    /// more, or a read round could miss newer writes.
+    /// Steps down if the local replica has promised to follow another coordinator. The replica's state must no longer
+    /// count, or a read round could miss newer writes.
     fn step_down_if_fenced(&mut self, step: &mut StepContext<'_>) -> bool {
         let promised = step.replica.promised;
         let fenced = !promised.admits(&self.view.promise());
@@ -336,12 +340,12 @@ impl Core {
         fenced
     }
 
-    /// A node refused. If it has promised a higher epoch, we are deposed.
+    /// Handles a node's refusal. Steps down if the node has promised a higher epoch.
     fn refused(&mut self, step: &mut StepContext<'_>, refused: ReplicaRefused) {
         let ReplicaRefused::Fenced { promised } = refused else { return };
         let ours = self.view.promise();
         if promised.coordinator == self.me && promised.epoch > ours.epoch {
-            // The higher epoch is our own proposal, whose answer is late or was lost: ask for it again.
+            // The higher epoch is our own proposal, whose response is late or was lost. Send the proposal again.
             return self.propose_again(step);
         }
         let has_other_coordinator =
@@ -352,13 +356,14 @@ impl Core {
         }
     }
 
-    /// Computes what is committed, and tells our own replica to apply it.
+    /// Advances the last committed entry, and tells the local replica to apply up to it.
     fn advance(&mut self, step: &mut StepContext<'_>) {
         if !self.is_activated() {
             return;
         }
         let held = self.streams.held_by_quorum(&self.view.members);
-        // Entries of older epochs are committed by the barrier behind them, never by counting copies.
+        // Entries of older epochs are committed only by committing the barrier that follows them, never by counting
+        // their replicas.
         if held >= self.barrier && held > self.committed {
             let holds = |node| self.streams.peers.get(&node).is_some_and(|it| it.acked >= held);
             let holders = self.view.members.filter(holds);
@@ -376,7 +381,7 @@ impl Core {
         self.try_serve(step);
     }
 
-    /// All ready events were handled: batches and read rounds leave.
+    /// Sends batches and read rounds, after all ready events have been handled.
     fn drained(&mut self, step: &mut StepContext<'_>) {
         if self.step_down_if_fenced(step) {
             return;
@@ -405,7 +410,7 @@ impl Core {
         self.streams.pump_all(step, &header);
     }
 
-    /// Our own state is damaged or differs from the majority's: another node must coordinate.
+    /// Discards the local state and resigns, because the state is corrupt or differs from the majority's.
     fn resign_damaged(&mut self, step: &mut StepContext<'_>) {
         step.effects.push(Effect::DiscardState);
         self.resign(step, false);
@@ -414,11 +419,10 @@ impl Core {
 
     /// Whether to send the waiting requests as a batch now.
     ///
-    /// Each batch costs every member a sync. So a batch is sent when at least as many requests wait
-    /// as are in flight. If members are far away and commits take long, a small batch also leaves
-    /// once our own log has everything and [`BATCH_INTERVAL_MIN`] has passed. A stalled local log does not
-    /// block commits while the other members form a majority. [`Recent`](recent::Recent) limits how
-    /// far it may lag.
+    /// Each batch costs every member a sync, so a batch is sent when at least as many requests are waiting as are in
+    /// flight. If members are far away and commits are slow, a small batch is also sent once the local log holds all
+    /// earlier entries and [`BATCH_INTERVAL_MIN`] has passed. A stalled local log does not block commits while the
+    /// other members form a majority. [`Recent`](recent::Recent) limits how far the local log may lag.
     fn may_order(&self, step: &mut StepContext<'_>) -> bool {
         if !self.orderer.has_work() || !step.replica.has_room || self.waits_for_room(step.now) {
             return false;
@@ -492,20 +496,20 @@ impl Core {
         }
     }
 
-    /// Whether the server has left `reconnect_attempts` reports unanswered. Heartbeats carry this,
-    /// so that nodes that still reach the server can depose us.
+    /// Whether the server has left `reconnect_attempts` reports unanswered. Heartbeats carry this flag, so that nodes
+    /// that can still reach the server can depose this coordinator.
     #[must_use]
     pub fn has_lost_server(&self) -> bool {
         self.is_serving() && self.server_failures >= self.settings.reconnect_attempts
     }
 
-    /// When the next lease ends, unless it is renewed.
+    /// Returns when the next lease expires, unless it is renewed.
     #[must_use]
     pub fn next_expiry(&self) -> Option<Moment> {
         self.leases.next_expiry().filter(|_| self.is_serving())
     }
 
-    /// When this lease ends, unless it is renewed.
+    /// Returns when the given lease expires, unless it is renewed.
     #[must_use]
     pub fn expiry_of(&self, lease: LeaseId) -> Option<Moment> {
         self.leases.expiry_of(lease)
@@ -527,8 +531,8 @@ impl Core {
         self.membership.nodes = nodes;
     }
 
-    /// Whether so many members have a full log that no write quorum is left. Then writes wait,
-    /// because no other coordinator could do better.
+    /// Whether so many members have a full log that no write quorum is left. Writes then wait, because no other
+    /// coordinator could commit them either.
     fn waits_for_room(&self, now: Moment) -> bool {
         let fresh = self.settings.suspect_after_ms;
         let has_room = |node: &NodeId| {
@@ -538,11 +542,12 @@ impl Core {
         self.view.members.iter().filter(has_room).count() < self.view.members.write_quorum()
     }
 
-    /// Resigns if for `resign_after` nothing was committed or no round was finished, or if our own log does not answer.
-    /// It does so even if no member answers: an election also asks the other nodes, and may find a majority.
+    /// Resigns if nothing was committed or no read round finished for `resign_after`, or if the local log does not
+    /// respond. The coordinator resigns even if no member responds, because an election also asks the other nodes and
+    /// may find a majority.
     fn resign_if_stuck(&mut self, step: &mut StepContext<'_>) {
         let own_log = self.streams.peers.get(&self.me).and_then(|stream| stream.waiting_since);
-        // Until it serves, it always waits for something, at least for its own state.
+        // Until the coordinator accepts requests, it is always waiting for something, if only for the local state.
         let all_committed = self.is_serving() && self.orderer.is_all_committed(self.committed);
         if all_committed {
             self.progress_at =
@@ -557,7 +562,7 @@ impl Core {
         }
     }
 
-    /// Resigns, unless it has just done so.
+    /// Resigns, unless this coordinator has resigned recently.
     fn resign_once(&mut self, step: &mut StepContext<'_>, leaving: bool) {
         if self.resigned_at.is_none_or(|at| step.now >= at + self.settings.resign_after_ms) {
             self.resign(step, leaving);
@@ -570,7 +575,8 @@ impl Core {
         step.effects.push(Effect::AskServer(RegistryRequest::Resign { resignation }));
     }
 
-    /// A planned stop: resigns, and serves on until the successor's `prepare` fences it off.
+    /// Handles a planned stop. The coordinator resigns, but keeps accepting requests until its successor's `prepare`
+    /// fences it off.
     fn stop(&mut self, step: &mut StepContext<'_>) {
         self.stopping = true;
         if !matches!(self.phase, Phase::Idle) {
@@ -589,7 +595,7 @@ impl Core {
             Some((promise.coordinator, known.address.clone()))
         });
         let refused = Refused::NotCoordinator { hint };
-        // In this order, because a waiting request may be the retry of an ordered one.
+        // The order matters, because a waiting request may be the retry of an ordered one.
         self.orderer.refuse_waiting(&refused, effects);
         self.orderer.abandon_ordered(effects);
         self.rounds.refuse_all(&refused, effects);
@@ -614,7 +620,7 @@ impl Core {
         &self.view
     }
 
-    /// Everything up to here is committed, as far as this coordinator knows.
+    /// Returns the last entry that this coordinator knows to be committed.
     #[must_use]
     pub fn committed(&self) -> EntryId {
         self.committed

@@ -1,6 +1,6 @@
 //! Membership: evicting silent members, admitting nodes that caught up.
 //!
-//! This module only finds the members to propose. The server decides.
+//! This module only chooses which members to propose. The server makes the decision.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,28 +18,30 @@ use super::order::BATCH_ENTRIES_MAX;
 use super::takeover::RETRY_INTERVAL;
 use super::{Core, StepContext};
 
-/// A member that acknowledges no append for this many times `suspect_after` may be evicted without
-/// any reports, however well it heartbeats.
+/// A member that acknowledges no append for this multiple of `suspect_after` may be evicted without any reports, even
+/// if its heartbeats arrive.
 pub const EVICT_AFTER_SUSPECTS: u64 = 4;
-/// How long a node must wait after its first eviction before it may be a member again. Doubled with each further one.
+/// The time that a node must wait after its first eviction before it can become a member again. The delay doubles with
+/// each further eviction.
 pub const READMIT_AFTER: Millis = Millis(250);
-/// The longest such wait.
+/// The maximum delay before an evicted node can become a member again.
 pub const READMIT_AFTER_MAX: Millis = Millis(30_000);
-/// A node that has been a member for this long has its evictions forgotten.
+/// A node's eviction count is reset after it has been a member for this long.
 pub const EVICTIONS_FORGOTTEN_AFTER: Millis = Millis(600_000);
-/// How long the coordinator waits for the answer to a proposal before it proposes again.
+/// The time that the coordinator waits for the response to a proposal before it proposes again.
 pub const PROPOSAL_RETRY_INTERVAL: Millis = Millis(1_000);
 
 #[derive(Clone, Debug, Default)]
 struct MemberHistory {
     evictions: u32,
-    /// It may not become a member before this.
+    /// The earliest time at which the node may become a member.
     not_before: Moment,
-    /// When it last became a member.
+    /// When the node last became a member.
     member_since: Moment,
-    /// When it was last evicted. What it acknowledged before does not show that it is back.
+    /// When the node was last evicted. Acknowledgements from before this time do not show that it is back.
     evicted_at: Option<Moment>,
-    /// Set when it announced a stop. Until then it is not evicted for silence, if it can come back.
+    /// Set when the node announces a stop. Until this time, the node is not evicted for silence, provided that it can
+    /// come back.
     leaving_until: Option<Moment>,
 }
 
@@ -50,18 +52,18 @@ struct SilenceReports {
     reporters: BTreeSet<NodeId>,
 }
 
-/// What is known of every registered node.
+/// The coordinator's knowledge of every registered node.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Membership {
     pub(super) nodes: Directory,
     history: BTreeMap<NodeId, MemberHistory>,
     reports: BTreeMap<NodeId, SilenceReports>,
-    /// What was proposed last, and when.
+    /// The last proposal, and when it was sent.
     proposed: Option<(Proposal, Moment)>,
 }
 
 impl Membership {
-    /// A view became active.
+    /// Records that a view became active.
     pub(super) fn activated(&mut self, now: Moment, before: &Members, view: &View) {
         let proposed = self.proposed.take();
         let evicted = proposed.map(|(proposal, _)| proposal.evicted).unwrap_or_default();
@@ -86,7 +88,7 @@ impl Membership {
         }
     }
 
-    /// The epoch is over.
+    /// Clears the reports and the proposal at the end of an epoch.
     pub(super) fn reset(&mut self) {
         self.reports.clear();
         self.proposed = None;
@@ -94,7 +96,8 @@ impl Membership {
 }
 
 impl Core {
-    /// Counts a report, if it comes from a member that knows this view, and within the voting window of the first one.
+    /// Counts a report of a silent member. The report must come from a member that knows this view, and arrive within
+    /// the voting window of the first report.
     pub(super) fn reported(&mut self, step: &mut StepContext<'_>, report: NodeReport) {
         let NodeReport { epoch, reporter, silent } = report;
         if !self.is_serving() {
@@ -113,15 +116,15 @@ impl Core {
         self.consider_members(step);
     }
 
-    /// A node is about to stop, or no longer is.
+    /// Records whether a node is about to stop.
     pub(super) fn leaving(&mut self, now: Moment, node: NodeId, leaving: bool) {
         let history = self.membership.history.entry(node).or_default();
         history.leaving_until = leaving.then(|| now + self.settings.stop_grace_ms);
-        // Either way it was in contact just now.
+        // In both cases, the node has just been heard from.
         self.membership.reports.remove(&node);
     }
 
-    /// Proposes other members, if they should change.
+    /// Proposes a membership change, if one is needed.
     pub(super) fn consider_members(&mut self, step: &mut StepContext<'_>) {
         let just_proposed = |(_, at): &(Proposal, Moment)| step.now < *at + PROPOSAL_RETRY_INTERVAL;
         if !self.is_serving()
@@ -147,15 +150,15 @@ impl Core {
         step.effects.push(Effect::AskServer(RegistryRequest::ProposeMembers { proposal }));
     }
 
-    /// The members without the `silent`, marked and removed ones, and with the nodes that are ready. As many of the
-    /// former stay as the view needs to be large enough (INV-12).
+    /// Returns the next members: the current ones without the `silent`, marked and removed nodes, plus the nodes that
+    /// are ready. Silent, marked or removed nodes stay only as far as needed to keep the view large enough (INV-12).
     fn next_members(&self, silent: &Members, now: Moment) -> Members {
         let members = &self.view.members;
         let nodes = &self.membership.nodes;
         let copies = Copies::new(nodes, &self.settings);
         let sound = members.filter(|node| !silent.contains(node) && !self.has_lost_data(node));
         let staying = sound.filter(|node| node == self.me || !nodes.is_removed(node));
-        // The wait after an eviction spares the cluster a node that comes and goes. That is not worth running without a
+        // The delay after an eviction protects the cluster from a flapping node. Skip the delay if the cluster has no
         // spare machine.
         let live = staying.filter(|node| self.is_alive(node, now));
         let has_spare = live.len() > copies.size(members) / 2 + 1;
@@ -168,20 +171,20 @@ impl Core {
         let view_of = |kept: &Members| {
             copies.fill(&with_room_for(kept, &ready), members, |node| self.has_lost_data(node))
         };
-        // The sound members must be able to take over. Otherwise the change cannot succeed, and trying it would only
-        // interrupt them.
+        // The healthy members must form a takeover quorum. Otherwise the change cannot succeed, and attempting it would
+        // only interrupt them.
         let can_take_over = sound.len() >= members.takeover_quorum();
         let smaller = if can_take_over { view_of(&staying) } else { None };
         smaller.or_else(|| view_of(members)).unwrap_or_else(|| members.clone())
     }
 
-    /// Whether another member could coordinate in place of this one, which was removed.
+    /// Whether another member could take over from this coordinator, after its node was removed.
     fn has_successor(&self, now: Moment) -> bool {
         let others = self.view.members.without(self.me);
         others.iter().any(|node| self.is_ready(node, now))
     }
 
-    /// Whether a node lost data, by its own word or the server's.
+    /// Whether a node has lost data, according to the node itself or the server.
     fn has_lost_data(&self, node: NodeId) -> bool {
         let refused = self.streams.peers.get(&node).and_then(|stream| stream.refused);
         let known = self.membership.nodes.get(&node);
@@ -189,7 +192,7 @@ impl Core {
         refused == Some(ReplicaRefused::LostData) || is_on_record
     }
 
-    /// Whether a node has acknowledged an append lately, and since it was last evicted.
+    /// Whether a node has acknowledged an append recently, and after its last eviction.
     fn is_alive(&self, node: NodeId, now: Moment) -> bool {
         let evicted_at = self.membership.history.get(&node).and_then(|it| it.evicted_at);
         let last_ack = self.streams.peers.get(&node).and_then(|stream| stream.last_ack);
@@ -199,7 +202,8 @@ impl Core {
         })
     }
 
-    /// Whether `r(n)` members reported it within the window, or it has acknowledged nothing for too long.
+    /// Whether `r(n)` members reported the node within the voting window, or the node has acknowledged nothing for too
+    /// long.
     fn is_evictable(&self, node: NodeId, now: Moment) -> bool {
         let Membership { nodes, history, reports, .. } = &self.membership;
         let leaving = history.get(&node).and_then(|history| history.leaving_until);
@@ -215,7 +219,7 @@ impl Core {
         reported || waiting_since.is_some_and(|since| now >= since + evict_after)
     }
 
-    /// Whether a node is alive, is going to stay, and is within one batch of the end.
+    /// Whether a node is alive, is not leaving or removed, and is within one batch of the end of the log.
     fn is_ready(&self, node: NodeId, now: Moment) -> bool {
         let leaving_until = self.membership.history.get(&node).and_then(|it| it.leaving_until);
         let Some(stream) = self.streams.peers.get(&node) else { return false };
@@ -229,7 +233,7 @@ impl Core {
                 >= self.streams.tail.index.0
     }
 
-    /// The server answered a proposal.
+    /// Handles the server's response to a proposal.
     pub(super) fn proposed(
         &mut self,
         step: &mut StepContext<'_>,
@@ -241,13 +245,14 @@ impl Core {
         if let Ok(view) = answer {
             self.begin_takeover(step, view, self.active.clone());
         } else if let Some((proposal, _)) = &mut self.membership.proposed {
-            // Keep the proposal, so that the next one waits for a while. But its evictions do not count.
-            // After a lost answer they may: the server may have accepted them.
+            // Keep the proposal, so that the next one is delayed, but do not count its evictions. If the response is
+            // lost instead, they may count, because the server may have accepted them.
             proposal.evicted = Members::default();
         }
     }
 
-    /// Proposes the same again: the server has issued it, but the answer was lost. The server recognises it.
+    /// Repeats the last proposal, after the server issued the view but its response was lost. The server recognises the
+    /// duplicate.
     pub(super) fn propose_again(&mut self, step: &mut StepContext<'_>) {
         if self.is_serving()
             && let Some((proposal, at)) = &mut self.membership.proposed
@@ -260,7 +265,7 @@ impl Core {
     }
 }
 
-/// The `kept` members, and as many of the `ready` nodes as there is room for.
+/// Returns the `kept` members, plus as many of the `ready` nodes as fit into a view.
 fn with_room_for(kept: &Members, ready: &Members) -> Members {
     kept.iter().chain(ready.iter()).take(MEMBERS_MAX).collect()
 }

@@ -1,10 +1,10 @@
 //! The commands that a coordinator orders after its barrier, and before it accepts requests.
 //!
-//! After a loss of data, the revision [jumps](jump) to the time. Under state machine version 2, the barrier does that
-//! itself. But the state that is left may have version 1, also because it is empty.
+//! After data loss, the revision [jumps](jump) to the current time. Under state machine version 2, the barrier performs
+//! the jump itself. But the surviving state may have version 1, for example because it is empty.
 //!
-//! A new cluster gets the newest state machine version, if all members know it. In a cluster with data, only the operator
-//! raises the version, because no machine can go back to an older release afterwards.
+//! A new cluster gets the newest state machine version, if all members support it. In a cluster with data, only the
+//! operator raises the version, because no machine can be downgraded to an older release afterwards.
 
 use std::collections::BTreeMap;
 
@@ -19,21 +19,22 @@ use super::event::OwnReplica;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Opening {
-    /// This coordinator has begun the log, or has found an empty state after data was abandoned.
+    /// This coordinator started the log, or found an empty state after data was abandoned.
     is_founder: bool,
-    /// The newest version that each node knows, from its promise in this epoch.
+    /// The newest state machine version that each node supports, from its promise in this epoch.
     pub(super) rules_known: BTreeMap<NodeId, u32>,
 }
 
-/// What follows the barrier.
+/// The next step after the barrier.
 pub(super) enum AfterBarrier {
-    /// A member of a new cluster has not said yet which versions it knows.
+    /// A member of a new cluster has not yet reported which versions it supports.
     AwaitPromises,
     Order(Vec<Command>),
 }
 
 impl Opening {
-    /// Call it when our own state has applied the barrier. Without `may_wait`, a silent member prevents the raise.
+    /// Decides the next step, once the local state has applied the barrier. If `may_wait` is false, a silent member
+    /// prevents the version from being raised.
     pub(super) fn next(
         &mut self,
         replica: &OwnReplica<'_>,
@@ -57,7 +58,7 @@ impl Opening {
         AfterBarrier::Order(commands)
     }
 
-    /// The members whose promise is needed to decide on the raise.
+    /// Returns the members whose promise is still needed to decide whether to raise the version.
     pub(super) fn awaited(&self, replica: &OwnReplica<'_>, view: &View) -> Members {
         view.members
             .filter(|node| self.wants_raise(replica) && !self.rules_known.contains_key(&node))

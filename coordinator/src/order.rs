@@ -1,5 +1,5 @@
-//! Ordering: requests become entries, entries become batches, and the result of an entry in our own
-//! state becomes the answer.
+//! Ordering: turns requests into entries and entries into batches. The response to a request is the result of applying
+//! its entry to the local state.
 //!
 //! Nothing is evaluated here. Every node checks conditions and detects retries when it applies an entry.
 
@@ -24,31 +24,31 @@ use super::event::{CallId, EntryApplied, OwnReplica};
 use super::queue::{Claim, OrderedWork, Queue, QueuedChange};
 use super::recent::{BATCH_BYTES_MAX, Batch};
 
-/// The leases of one user may take the size limit of the state, divided by this number.
+/// One user's leases may use at most the state's size limit divided by this number.
 const LEASE_SHARE: u64 = 32;
-/// How many entries one batch holds; the rest waits for the next.
+/// The maximum number of entries in a batch. Further requests wait for the next batch.
 pub const BATCH_ENTRIES_MAX: usize = 4_096;
 
-/// About how many bytes an entry takes in a batch, besides its keys and values.
+/// The approximate size of an entry in a batch, excluding its keys and values.
 const FRAME_BYTES_ABOUT: usize = 80;
 
-/// An entry from its ordering until our own state has applied it.
+/// An entry that has been ordered but not yet applied to the local state.
 #[derive(Clone, Debug)]
 struct Ordered {
     entry_id: EntryId,
-    /// What it counts against a user, and the waiting caller. The expiry of a lease has no caller.
+    /// The cost that the entry counts against its user, and the waiting caller. A lease expiry has no caller.
     claim: Option<(Claim, Option<CallId>)>,
-    /// The leases that it grants, ends or moves.
+    /// The leases that the entry grants, revokes or moves.
     leases: Vec<LeaseId>,
 }
 
-/// The requests that wait to be ordered, and the ordered ones that wait for their answer.
+/// The requests that are waiting to be ordered, and the ordered requests that are waiting for their result.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Orderer {
     waiting: Queue,
-    /// The coordinator's own commands. They are ordered before the waiting changes, in up to half of each batch.
+    /// The coordinator's own commands. They are ordered before the waiting changes, and fill up to half of each batch.
     pub(super) own: VecDeque<Command>,
-    /// Not yet applied here, in order. A prefix of it is committed.
+    /// The entries that are not yet applied locally, in log order. A prefix of them is committed.
     ordered: VecDeque<Ordered>,
 }
 
@@ -67,7 +67,8 @@ impl Orderer {
         }
     }
 
-    /// Queues the command that ends a lease. If the lease has an owner, it takes turns with the work of other users.
+    /// Queues the command that revokes an expired lease. If the lease has an owner, the command takes turns with the
+    /// work of other users.
     pub(super) fn expire_lease(&mut self, lease: LeaseId, revoke: Command, store: Option<&Store>) {
         let owner = store.and_then(|store| store.lease(lease)?.owner.clone());
         match owner.zip(store) {
@@ -84,13 +85,13 @@ impl Orderer {
         self.waiting.len() > 0 || !self.own.is_empty()
     }
 
-    /// Whether at least as many requests wait as are ordered and not committed. True if none are.
+    /// Whether at least as many requests are waiting as are ordered but uncommitted. True if none are uncommitted.
     pub(super) fn has_as_many_as_in_flight(&self, committed: EntryId) -> bool {
         let done = self.ordered.partition_point(|ordered| ordered.entry_id <= committed);
         self.waiting.len() + self.own.len() >= self.ordered.len() - done
     }
 
-    /// Orders these commands of the coordinator behind `tail`, and nothing that waits.
+    /// Orders the given coordinator commands after `tail`, without any waiting requests.
     pub(super) fn of_own(
         &mut self,
         tail: EntryId,
@@ -106,7 +107,7 @@ impl Orderer {
         Batch { bytes: bytes.freeze(), last: id }
     }
 
-    /// Orders what waits, behind `tail`, as much as one batch holds. Refuses what fails its [`check`].
+    /// Orders up to one batch of waiting requests after `tail`. Refuses requests that fail [`check`].
     pub(super) fn order(
         &mut self,
         step: &mut StepContext<'_>,
@@ -146,7 +147,7 @@ impl Orderer {
             let QueuedChange { call, author, change: Change { token, command }, bytes, .. } =
                 waiting;
             if batch.capacity() == 0 {
-                // Growing the buffer would copy all of it.
+                // Reserve the space at once, because growing the buffer would copy it.
                 let all =
                     bytes + self.waiting.bytes() + (1 + self.waiting.len()) * FRAME_BYTES_ABOUT;
                 batch.reserve(all.min(BATCH_BYTES_MAX));
@@ -171,8 +172,8 @@ impl Orderer {
         entry.encode(batch);
     }
 
-    /// Our own state has applied everything up to `through`: answers the callers that waited for
-    /// it. Returns the leases that may have begun or ended.
+    /// Responds to the callers of all entries up to `through`, which the local state has applied. Returns the leases
+    /// that may have been granted or revoked.
     pub(super) fn applied(
         &mut self,
         step: &mut StepContext<'_>,
@@ -186,7 +187,7 @@ impl Orderer {
             leases.extend(ordered.leases);
             let Some((claim, call)) = ordered.claim else { continue };
             while replies.next_if(|it| it.entry_id < ordered.entry_id).is_some() {}
-            // If it is missing, our state was copied from another node, without the results.
+            // The result is missing if the local state came from a snapshot transfer, which carries no results.
             let applied = replies.next_if(|it| it.entry_id == ordered.entry_id);
             let (reply, cost) = applied.map_or((ChangeReply::Unknown, 0), |it| (it.reply, it.cost));
             self.waiting.settle(&claim, cost, shares, step.now);
@@ -196,24 +197,24 @@ impl Orderer {
         leases
     }
 
-    /// Answers everything that was ordered with `Unknown`: the next coordinator may still commit it.
+    /// Responds to all ordered requests with `Unknown`, because the next coordinator may still commit them.
     pub(super) fn abandon_ordered(&mut self, effects: &mut Vec<Effect>) {
         let calls = self.ordered.drain(..).filter_map(|ordered| ordered.claim?.1);
         let unknown = || KvResponse::Change(ChangeReply::Unknown);
         effects.extend(calls.map(|call| Effect::Reply { call, reply: unknown() }));
         self.waiting.forget_claims();
-        // Leases get their full time again, so an expiry from before must not end one.
+        // Leases are reset to their full TTL, so an expiry that was queued earlier must not revoke one.
         self.waiting.forget_expiries();
         self.own.clear();
     }
 
-    /// Refuses everything that waits.
+    /// Refuses all waiting requests.
     pub(super) fn refuse_waiting(&mut self, refused: &Refused, effects: &mut Vec<Effect>) {
         let calls = self.waiting.remove(|_| true);
         effects.extend(calls.into_iter().map(|call| refuse(call, refused.clone())));
     }
 
-    /// Refuses what has waited past its deadline.
+    /// Refuses the waiting requests whose deadline has passed.
     pub(super) fn expire(&mut self, step: &mut StepContext<'_>) {
         let calls = self.waiting.remove(|waiting| step.now >= waiting.deadline);
         step.effects.extend(calls.into_iter().map(|call| refuse(call, Refused::NotServing)));
@@ -232,7 +233,8 @@ impl Orderer {
 
 /// Checks a client's command before it is ordered, and estimates its cost.
 ///
-/// The rights are checked here only to keep strangers out of the log. What counts is the check when it is applied.
+/// Permissions are checked here only to keep requests from unauthenticated clients out of the log. The authoritative
+/// check happens when the entry is applied.
 fn check(
     waiting: &QueuedChange,
     now: Moment,
@@ -247,7 +249,7 @@ fn check(
         Command::Txn(txn) => check_txn(txn, patterns)?,
         Command::Layer { txn, .. } => check_layer_txn(txn, patterns)?,
         Command::Shard(command) => command.txn().map_or(Ok(()), |txn| check_txn(txn, patterns))?,
-        // The lease of a cursor names the start of its range, which may be the empty key.
+        // A cursor's lease specifies the start of the cursor's range, which may be the empty key.
         Command::Grant { key: Some(key), .. } | Command::Revoke { key: Some(key), .. }
             if !key.is_empty() =>
         {
@@ -266,7 +268,7 @@ fn check(
     if matches!(command, Command::Grant { .. }) {
         check_lease_share(&waiting.author, store, replica.state_bytes_max)?;
     }
-    // A slice holds the largest value, and must not be refused.
+    // A slice can contain a value of the maximum size, and must not be refused.
     let is_slice = matches!(command, Command::Shard(it) if matches!(**it, ShardCommand::Take(_)));
     if waiting.bytes
         > if is_slice { FRAME_BODY_BYTES_MAX - FRAME_BYTES_ABOUT * 8 } else { COMMAND_BYTES_MAX }
@@ -282,7 +284,7 @@ fn check(
     }
 }
 
-/// Keeps a user from filling the state with leases, which belong to no prefix and so to no quota.
+/// Prevents a user from filling the state with leases, which belong to no prefix and therefore to no quota.
 fn check_lease_share(author: &Author, store: &Store, state_bytes_max: u64) -> Result<(), Refused> {
     let held = store.limited_lease_bytes(&author.who);
     if held.is_some_and(|bytes| bytes > state_bytes_max / LEASE_SHARE) {
@@ -316,7 +318,7 @@ pub(super) fn check_txn(txn: &Txn, patterns: &Patterns) -> Result<(), Refused> {
         return Err(invalid(why));
     }
     for footprint in txn.footprints() {
-        // Only setting a cursor reads. An operator may remove one of these.
+        // Setting a cursor is the only cursor operation that reads. An operator may still remove a reserved cursor.
         if footprint.reads && footprint.cursor.is_some_and(CursorName::is_reserved) {
             return Err(invalid(
                 "cursor names that start with 'quorate.' are reserved; choose another name",
@@ -327,7 +329,7 @@ pub(super) fn check_txn(txn: &Txn, patterns: &Patterns) -> Result<(), Refused> {
     Ok(())
 }
 
-/// The same for the transaction of a layer. Limits and patterns do not apply to its own keys.
+/// Checks a layer's transaction like `check_txn`. Limits and patterns do not apply to the layer's own keys.
 fn check_layer_txn(txn: &Txn, patterns: &Patterns) -> Result<(), Refused> {
     if let Some(why) = txn.validation_error_in_layer() {
         return Err(invalid(why));

@@ -1,16 +1,18 @@
-//! The changes that wait to be ordered: one queue for each user, and whose turn it is.
+//! Fair queuing of the changes that are waiting to be ordered, with one queue per user.
 //!
-//! An entry that is ordered must be applied, however long that takes, and all later ones wait for it. So this is the only
-//! place where one user can be kept from stalling the others:
+//! Once an entry is ordered, it must be applied, however long that takes, and all later entries wait for it. So this is
+//! the only place that can prevent one user from stalling the others:
 //!
 //! * Users take turns, one change each.
-//! * Each user has a limited amount of work ordered and not yet applied.
-//! * The cost of a range is known only after it ran. While others are at work, a user has one such *costly* change ordered
-//!   at a time, and none while in [debt](Shares). The user's other changes pass those that are held back.
-//! * The expiry of a lease counts as its owner's work. It comes before the owner's changes, and is never refused.
-//! * An estimate can be too low, because it does not see values that are ordered and not yet applied. So a change that
-//!   reads is assumed to read all such large values of its user. And while a user is in debt, every change of theirs that
-//!   reads counts as costly.
+//! * Each user has a limited amount of work that is ordered but not yet applied.
+//! * The cost of a range operation is known only after it has run. While other users are active, a user has at most one
+//!   such *costly* change ordered at a time, and none while in [debt](Shares). The user's other changes overtake those
+//!   that are held back.
+//! * A lease expiry counts as work of the lease's owner. It is ordered before the owner's changes, and is never
+//!   refused.
+//! * An estimate can be too low, because it does not see values that are ordered but not yet applied. So a change that
+//!   reads is assumed to read all of its user's large unapplied values. While a user is in debt, each of their changes
+//!   that reads counts as costly.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -22,17 +24,17 @@ use quorate_store::Shares;
 
 use super::event::CallId;
 
-/// How many changes may wait to be ordered. More are refused as busy.
+/// The maximum number of changes that can wait to be ordered. Further changes are refused as busy.
 pub const CHANGES_WAITING_MAX: usize = 1 << 16;
-/// How many bytes of keys and values may wait to be ordered. More are refused as busy.
+/// The maximum total size of the keys and values that can wait to be ordered. Further changes are refused as busy.
 pub const CHANGES_WAITING_BYTES_MAX: usize = 256 << 20;
 
-/// How much estimated cost, with the bytes of their values, one user's changes may have while they are ordered and not
-/// applied. That is four ranges, or 16,000 small writes.
+/// The maximum estimated cost, including the bytes of values, of one user's ordered but unapplied changes. This equals
+/// four range operations, or 16,000 small writes.
 const ORDERED_COST_MAX: u64 = 64 << 20;
-/// A change is costly from this estimate on.
+/// The estimated cost at which a change counts as costly.
 const COSTLY: u64 = 256 << 10;
-/// A change is large from this many bytes on.
+/// The size in bytes at which a change counts as large.
 const LARGE_BYTES: usize = 16 << 10;
 
 /// A change that waits to be ordered.
@@ -45,44 +47,46 @@ pub(super) struct QueuedChange {
     pub(super) deadline: Moment,
 }
 
-/// What is ordered in a user's turn.
+/// The work that is ordered in a user's turn.
 #[derive(Clone, Debug)]
 pub(super) enum OrderedWork {
     Change(QueuedChange),
-    /// The command that ends one of the user's leases.
+    /// The command that revokes one of the user's expired leases.
     Expiry(Command),
 }
 
-/// What an ordered change counts against its user, until it is applied.
+/// The cost that an ordered change counts against its user until it is applied.
 #[derive(Clone, Debug)]
 pub(super) struct Claim {
     user: Option<Name>,
     cost: u64,
     is_costly: bool,
-    /// Its bytes, if it is large.
+    /// The size of the change if it is large, otherwise zero.
     large_bytes: u64,
-    /// What it may cost on top, by reading large values that were not yet in the state when it was estimated.
+    /// The additional cost that the change may incur by reading large values that were not yet in the state when it was
+    /// estimated.
     reserve: u64,
 }
 
 /// The changes of one user.
 #[derive(Clone, Debug, Default)]
 struct Lane {
-    /// The commands that end leases, each with its estimate: the cheap ones, and the costly ones.
+    /// The commands that revoke expired leases, each with its estimated cost. The first queue holds the cheap commands,
+    /// and the second the costly ones.
     expiries: [VecDeque<(Command, u64)>; 2],
     waiting: VecDeque<QueuedChange>,
-    /// Costly ones that have passed their checks, each with its estimate.
+    /// Costly changes that have passed their checks, each with its estimated cost.
     held_back: VecDeque<(QueuedChange, u64)>,
-    /// The sum of the user's claims, and how many of them are costly.
+    /// The total cost of the user's claims, and the number of costly claims.
     ordered_cost: u64,
     ordered_costly: usize,
     ordered_large_bytes: u64,
 }
 
-/// What a user's turn comes to.
+/// The outcome of a user's turn.
 enum TurnOutcome {
     Order(OrderedWork, u64),
-    /// A change was refused or held back. There may be more.
+    /// A change was refused or held back. The user may have more changes.
     Again,
     Pass,
 }
@@ -92,14 +96,14 @@ enum TurnOutcome {
 pub(super) struct Queue {
     lanes: BTreeMap<Option<Name>, Lane>,
     turns: VecDeque<Option<Name>>,
-    /// The number and the size of the changes.
+    /// The number and total size of the waiting changes.
     len: usize,
     bytes: usize,
     expiries: usize,
 }
 
 impl Queue {
-    /// Adds a change. `false` if there is no room.
+    /// Adds a change. Returns `false` if the queue is full.
     pub(super) fn push(&mut self, waiting: QueuedChange) -> bool {
         if self.len >= CHANGES_WAITING_MAX || self.bytes + waiting.bytes > CHANGES_WAITING_BYTES_MAX
         {
@@ -133,8 +137,8 @@ impl Queue {
         })
     }
 
-    /// The next change to order. `admit` checks a change when its turn comes: it returns the estimated cost, or refuses
-    /// the change and returns `None`.
+    /// Returns the next change to order. `admit` checks each change when its turn comes: it returns the estimated cost,
+    /// or refuses the change and returns `None`.
     pub(super) fn pop(
         &mut self,
         shares: &mut Shares,
@@ -187,19 +191,19 @@ impl Queue {
         None
     }
 
-    /// A change was applied at this cost, or will not be applied here.
+    /// Releases the claim of a change that was applied at the given cost, or that will not be applied here.
     pub(super) fn settle(&mut self, claim: &Claim, cost: u64, shares: &mut Shares, now: Moment) {
         let lane = self.lanes.get_mut(&claim.user).expect("a lane stays while it has claims");
         lane.ordered_cost -= claim.cost + claim.reserve;
         lane.ordered_large_bytes -= claim.large_bytes;
         lane.ordered_costly -= usize::from(claim.is_costly);
-        // Keys may have grown since the estimate.
+        // The data under the keys may have grown since the estimate.
         if claim.is_costly || cost >= claim.cost + COSTLY {
             shares.charge(&claim.user, cost, now);
         }
     }
 
-    /// Forgets all claims: their changes are no longer ours.
+    /// Drops all claims, because this coordinator is no longer responsible for their changes.
     pub(super) fn forget_claims(&mut self) {
         for lane in self.lanes.values_mut() {
             lane.ordered_cost = 0;
@@ -243,7 +247,7 @@ impl Lane {
         !has_changes && self.expiries.iter().all(VecDeque::is_empty) && self.ordered_cost == 0
     }
 
-    /// Counts a command that is ordered, with the bytes of its keys and values.
+    /// Charges an ordered command to this lane, including the bytes of its keys and values.
     fn claim(
         &mut self,
         user: Option<Name>,
@@ -292,7 +296,7 @@ impl Lane {
     }
 }
 
-/// How many conditions and operations of a command look at what keys hold.
+/// Returns the number of conditions and operations in a command that read stored values.
 fn reads(command: &Command) -> u64 {
     let Some(txn) = command.txn() else { return 0 };
     let keeps_value = |it: &Footprint<'_>| it.grows && it.value.is_none();

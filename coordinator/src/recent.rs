@@ -1,4 +1,4 @@
-//! The newest batches, for streams that lag a little.
+//! An in-memory cache of the newest batches, for streams that lag slightly.
 
 use std::collections::VecDeque;
 
@@ -6,41 +6,40 @@ use bytes::Bytes;
 use quorate_protocol::entry::decode_frames;
 use quorate_protocol::entry_id::EntryId;
 
-/// How many bytes of frames one batch holds, not counting its last entry.
+/// The maximum size of the frames in one batch, not counting its last entry.
 pub const BATCH_BYTES_MAX: usize = 4 << 20;
-/// How many batches are kept in memory for streams that lag a little; older ones are fed from
-/// the log.
+/// The maximum number of batches that are kept in memory for lagging streams. Older entries are read from the log.
 pub const RECENT_BATCHES_MAX: usize = 1 << 14;
-/// How many bytes of batches are kept for the same purpose.
+/// The maximum total size of the batches that are kept in memory for lagging streams.
 pub const RECENT_BYTES_MAX: usize = 16 << 20;
 
-/// How many batches our own log may lack before nothing more is ordered. The other members may form
-/// a majority while our disk stalls.
+/// The number of batches by which the local log may lag before ordering pauses. The other members may form a majority
+/// while the local disk stalls.
 pub const UNLOGGED_BATCHES_MAX: usize = 512;
-/// The same limit in bytes.
+/// The number of bytes by which the local log may lag before ordering pauses.
 pub const UNLOGGED_BYTES_MAX: usize = RECENT_BYTES_MAX / 2;
 
-// One more batch must fit, with its last entry, so that all that our own log lacks stays in memory.
+// One more batch must fit, including its last entry, so that every entry that the local log lacks stays in memory.
 const _: () = assert!(UNLOGGED_BYTES_MAX + 2 * BATCH_BYTES_MAX <= RECENT_BYTES_MAX);
 
-/// Entries, encoded once for all receivers and logs. Our own replica decodes them again to apply them, so the
-/// coordinator does not keep the commands.
+/// A batch of entries, encoded once for all receivers and logs. The local replica decodes the entries again to apply
+/// them, so the coordinator does not keep the commands.
 #[derive(Clone, Debug)]
 pub(super) struct Batch {
     pub(super) bytes: Bytes,
-    /// The last entry. Without entries, the one that the batch follows.
+    /// The last entry of the batch. For an empty batch, the entry that it follows.
     pub(super) last: EntryId,
 }
 
 impl Batch {
-    /// No entries, after this one.
+    /// Creates an empty batch that follows `last`.
     pub(super) fn empty(last: EntryId) -> Self {
         Self { bytes: Bytes::new(), last }
     }
 }
 
-/// The newest batches, oldest first. All that our own log lacks is among them, because the
-/// coordinator stops ordering in time: see [`Recent::is_too_far_behind`].
+/// The newest batches, oldest first. They include every entry that the local log lacks, because the coordinator pauses
+/// ordering in time: see [`Recent::is_too_far_behind`].
 #[derive(Clone, Debug, Default)]
 pub(super) struct Recent {
     batches: VecDeque<(EntryId, Batch)>,
@@ -62,7 +61,7 @@ impl Recent {
         self.batches.len() > RECENT_BATCHES_MAX || has_too_many_bytes
     }
 
-    /// Whether a log that ends with `held` lacks so much that nothing more may be ordered.
+    /// Whether a log that ends with `held` lags so far that ordering must pause.
     pub(super) fn is_too_far_behind(&self, held: EntryId) -> bool {
         let lacking = self.batches.len() - self.first_after(held);
         let newest = self.batches.iter().rev().take(lacking);
@@ -70,7 +69,7 @@ impl Recent {
             || newest.map(|(_, batch)| batch.bytes.len()).sum::<usize>() >= UNLOGGED_BYTES_MAX
     }
 
-    /// The entries behind `sent`, up to the end of their batch.
+    /// Returns the entries after `sent`, up to the end of their batch.
     pub(super) fn after(&self, sent: EntryId) -> Option<Batch> {
         let (prev, batch) = self.batches.get(self.first_after(sent))?;
         if *prev == sent {
@@ -81,7 +80,7 @@ impl Recent {
         Some(Batch { bytes: batch.bytes.slice(held.end..), last: batch.last })
     }
 
-    /// The index of the first batch with entries behind `held`.
+    /// Returns the index of the first batch with entries after `held`.
     fn first_after(&self, held: EntryId) -> usize {
         self.batches.partition_point(|(_, batch)| batch.last.index <= held.index)
     }

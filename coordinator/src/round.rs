@@ -1,15 +1,15 @@
-//! Read rounds: what a majority confirms.
+//! Read rounds: a majority of the members confirms each linearizable read.
 //!
-//! A round begins after the requests in it arrived. It asks the members for the fingerprint of their state as of the
-//! last entry that our own state has applied. When `w(n)` members, this one included, have the same, two things are
-//! known: a majority holds what we hold, and no other coordinator had taken over when the requests arrived. Then all of
-//! them are answered from our own state.
+//! A round starts after its requests have arrived. It asks the members for the fingerprint of their state as of the
+//! last entry that the local state has applied. When `w(n)` members, including this one, report the same fingerprint,
+//! two things are certain: a majority holds the same state, and no other coordinator had taken over when the requests
+//! arrived. All requests of the round are then answered from the local state.
 //!
-//! A member that answers reads itself compares the fingerprints itself. If it and this node are a majority, as two of
-//! three are, its question is all the round that it needs.
+//! A member that serves reads itself also compares the fingerprints itself. If that member and the coordinator form a
+//! majority, as two of three do, its query needs no separate round.
 //!
-//! A member whose fingerprint differs from that of a majority has a damaged state, and must copy
-//! ours. If the majority differs from us, we resign.
+//! A member whose fingerprint differs from the majority's has a corrupt state, and must replace it with a snapshot from
+//! the coordinator. If the coordinator differs from the majority, it resigns.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -29,15 +29,18 @@ use super::streams::{COPY_ORDER_INTERVAL, Streams, copy_order};
 use super::takeover::RETRY_INTERVAL;
 use super::{BATCH_INTERVAL_MIN, Core, Phase, StepContext, order};
 
-/// How many requests may wait for a round. More are refused as busy.
+/// The maximum number of requests that can wait for a round. Further requests are refused as busy.
 pub const QUERIES_WAITING_MAX: usize = 1 << 16;
-/// How many requests one round answers. The rest waits for the next, so that writes get their turn.
+/// The maximum number of requests in one round. Further requests wait for the next round, so that writes are not
+/// starved.
 pub const ROUND_QUERIES_MAX: usize = 1_024;
-/// How many rounds may be in flight. Requests that come meanwhile share the next one.
+/// The maximum number of rounds in flight. Requests that arrive in the meantime share the next round.
 pub const ROUNDS_IN_FLIGHT_MAX: usize = 4;
-/// How many confirmed rounds are remembered: the member that answers last may be the one whose state is damaged.
+/// The number of confirmed rounds that are remembered, because the member that responds last may be the one whose state
+/// is corrupt.
 pub const ROUNDS_CONFIRMED_MAX: usize = 16;
-/// The longest time between two rounds. A round without requests still finds members whose state is damaged or missing.
+/// The longest time between two rounds. A round without requests still detects members whose state is corrupt or
+/// missing.
 pub const ROUND_INTERVAL_MAX: Millis = Millis(1_000);
 
 #[derive(Clone, Debug)]
@@ -50,7 +53,7 @@ struct QueuedQuery {
 #[derive(Clone, Debug)]
 struct Round {
     number: u64,
-    /// The entry that it is about, and our own fingerprint there.
+    /// The entry that this round checks. `ours` is the coordinator's fingerprint at that entry.
     at: EntryId,
     ours: Fingerprint,
     waiting: Vec<QueuedQuery>,
@@ -64,11 +67,11 @@ struct Round {
 pub(super) struct Rounds {
     waiting: VecDeque<QueuedQuery>,
     running: VecDeque<Round>,
-    /// Rounds that a majority has confirmed, with its fingerprint.
+    /// The rounds that a majority has confirmed, each with the majority's fingerprint.
     confirmed: VecDeque<(u64, Fingerprint)>,
     next_number: u64,
     begun_at: Moment,
-    /// When the first round began since one was last decided.
+    /// The start time of the first round since a round was last decided.
     pub(super) unfinished_since: Option<Moment>,
     /// Members that were told to replace their state, and when.
     damaged: BTreeMap<NodeId, Moment>,
@@ -84,8 +87,8 @@ impl Rounds {
         }
     }
 
-    /// Whether a round is due: as many requests wait as are in flight, or some time has passed
-    /// since the last round began. As with batches, fewer and larger rounds cost the members less.
+    /// Whether a round is due: at least as many requests are waiting as are in flight, or some time has passed since
+    /// the last round started. As with batches, fewer and larger rounds put less load on the members.
     fn is_due(&self, now: Moment) -> bool {
         let in_flight: usize = self.running.iter().map(|round| round.waiting.len()).sum();
         let has_rested =
@@ -96,7 +99,7 @@ impl Rounds {
         is_wanted || is_overdue
     }
 
-    /// Takes a member's answer. Answers from another epoch are ignored.
+    /// Records a member's response. Responses from another epoch are ignored.
     pub(super) fn answer(
         &mut self,
         step: &mut StepContext<'_>,
@@ -109,7 +112,7 @@ impl Rounds {
             return;
         }
         if holds == Holds::Nothing {
-            // It has no usable state. Without a copy of ours there may never be a majority.
+            // The member has no usable state. Without a snapshot transfer, there may never be a majority.
             self.replace(step, from, holds, header);
         }
         if let Some(round) = self.running.iter_mut().find(|round| round.number == number) {
@@ -121,7 +124,7 @@ impl Rounds {
         }
     }
 
-    /// Orders a member to replace its state by a copy of ours, because of what it `holds`.
+    /// Tells a member to replace its state with a snapshot from the coordinator. `holds` is what the member reported.
     fn replace(&mut self, step: &mut StepContext<'_>, node: NodeId, holds: Holds, header: &Append) {
         if self.damaged.get(&node).is_none_or(|at| step.now >= *at + COPY_ORDER_INTERVAL) {
             self.damaged.insert(node, step.now);
@@ -130,7 +133,7 @@ impl Rounds {
         }
     }
 
-    /// Refuses what has waited past its deadline.
+    /// Refuses the requests whose deadline has passed.
     pub(super) fn expire(&mut self, step: &mut StepContext<'_>) {
         let mut refuse_late = |waiting: &QueuedQuery| {
             let keep = step.now < waiting.deadline;
@@ -147,7 +150,7 @@ impl Rounds {
         self.running.retain(|round| !round.waiting.is_empty() || is_young(round));
     }
 
-    /// The epoch is over: requests without an answer wait for a round of the next one.
+    /// Requeues the unanswered requests at the end of an epoch, for a round of the next epoch.
     pub(super) fn requeue(&mut self) {
         self.confirmed.clear();
         self.damaged.clear();
@@ -164,22 +167,22 @@ impl Rounds {
     }
 }
 
-/// Our own state is damaged: it fails its own check, or a majority holds another.
+/// The local state is corrupt: it fails its own integrity check, or a majority holds a different state.
 pub(super) struct OwnStateDamaged;
 
-/// What a round has shown.
+/// The outcome of a round so far.
 enum RoundVerdict {
     Open,
-    /// A majority holds what we hold.
+    /// A majority holds the same state as the coordinator.
     Confirmed,
-    /// A majority holds something else.
+    /// A majority agrees on a different state.
     Contradicted,
-    /// Everybody has answered, and no majority agrees.
+    /// All members have responded, and no majority agrees.
     NoMajority,
 }
 
 impl Round {
-    /// Asks every other member that has not answered and can hold the round's entry.
+    /// Sends the round to every other member that has acknowledged the round's entry and has not responded yet.
     fn ask(&self, step: &mut StepContext<'_>, view: &View, header: &Append, streams: &mut Streams) {
         let header = Append { committed: self.at, ..header.clone() };
         for node in view.members.iter().filter(|node| *node != view.coordinator) {
@@ -191,7 +194,7 @@ impl Round {
         }
     }
 
-    /// If `is_late`, does not wait for the members that are still silent.
+    /// Evaluates the responses so far. If `is_late`, does not wait for members that are still silent.
     fn verdict(&self, members: &Members, is_late: bool) -> RoundVerdict {
         let quorum = members.write_quorum();
         let agree = |fingerprint: Fingerprint| {
@@ -215,7 +218,7 @@ impl Round {
         RoundVerdict::Open
     }
 
-    /// Who has agreed with us so far, and who has not.
+    /// Returns the members that have agreed and disagreed with the coordinator so far.
     fn agreement(&self, me: NodeId, members: &Members) -> Agreement {
         let holds = |node| self.answers.get(&node).copied();
         Agreement {
@@ -225,7 +228,7 @@ impl Round {
         }
     }
 
-    /// Answers all requests from our own state.
+    /// Answers all requests of the round from the local state.
     fn answer_all(
         &mut self,
         step: &mut StepContext<'_>,
@@ -308,7 +311,7 @@ fn refuse(waiting: &QueuedQuery, refused: Refused) -> Effect {
 }
 
 impl Core {
-    /// Begins and judges rounds.
+    /// Starts and evaluates rounds.
     pub(super) fn run_rounds(
         &mut self,
         step: &mut StepContext<'_>,
@@ -316,12 +319,12 @@ impl Core {
     ) -> Result<(), OwnStateDamaged> {
         self.begin_rounds(step, header)?;
         self.judge_rounds(step, header)?;
-        // A decided round makes room for another, which a view of one member can decide at once.
+        // A decided round frees a slot for another round, which a view with one member can decide immediately.
         self.begin_rounds(step, header)?;
         self.judge_rounds(step, header)
     }
 
-    /// Begins rounds with the waiting requests, if any are due.
+    /// Starts rounds for the waiting requests, if any are due.
     fn begin_rounds(
         &mut self,
         step: &mut StepContext<'_>,
@@ -349,7 +352,7 @@ impl Core {
         Ok(())
     }
 
-    /// Judges the running rounds, and answers those that are decided.
+    /// Evaluates the running rounds, and answers the requests of those that are decided.
     fn judge_rounds(
         &mut self,
         step: &mut StepContext<'_>,
@@ -404,7 +407,7 @@ impl Core {
         soundness
     }
 
-    /// Asks members again whose answer may be lost.
+    /// Resends rounds to members whose response may have been lost.
     pub(super) fn repeat_rounds(&mut self, step: &mut StepContext<'_>, header: &Append) {
         for round in &mut self.rounds.running {
             if step.now >= round.asked_at + RETRY_INTERVAL {
@@ -414,7 +417,8 @@ impl Core {
         }
     }
 
-    /// Whether this node and one other are a majority that follows our view. `ours` is what our own replica has promised.
+    /// Whether this node and one other form a majority that follows the current view. `ours` is the local replica's
+    /// promise.
     fn is_majority_with(&self, (node, theirs): (NodeId, Promise), ours: Promise) -> bool {
         let View { members, .. } = &self.view;
         let both_follow = ours == self.view.promise() && theirs == ours;
@@ -423,7 +427,7 @@ impl Core {
         self.is_serving() && both_follow && is_other_member && are_enough
     }
 
-    /// A request came whose answer a majority must confirm.
+    /// Handles a request whose result a majority must confirm.
     pub(super) fn query(
         &mut self,
         step: &mut StepContext<'_>,
@@ -444,7 +448,7 @@ impl Core {
             && step.replica.applied.epoch == self.view.epoch
             && let Some(fingerprint) = step.replica.fingerprint()
         {
-            // The follower answers only if it has this fingerprint.
+            // The follower answers its reads only if its own state has this fingerprint.
             let agreed = [self.me, follower.0].into_iter().collect();
             let members = self.view.members.len() as u32;
             let agreement = Agreement { agreed, outvoted: Members::default(), members };

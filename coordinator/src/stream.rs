@@ -1,10 +1,10 @@
 //! The stream of appends to one receiver.
 //!
-//! A stream is *probing* until the receiver is known to share our log up to some entry. Then it
-//! *flows*: batches leave as they are made, several in flight, up to a window. A receiver that
-//! falls behind the batches in memory is *fed* from the log, one chunk at a time. One that falls
-//! behind the log itself must *copy* the state. A lost answer sends the stream back to probing.
-//! Appends may then be sent twice, but the receiver skips what it holds.
+//! A stream is *probing* until the receiver's log is known to match the coordinator's up to some entry. The stream is
+//! then *flowing*: batches are sent as they are created, with a limited number in flight. A receiver that falls behind
+//! the batches in memory is *fed* from the log, one chunk at a time. A receiver that falls behind the log itself must
+//! *copy* the state (a snapshot transfer). A lost response returns the stream to probing. Appends may then be sent
+//! twice, but the receiver skips entries that it already holds.
 //!
 //! [`streams`](super::streams) decides what is sent to which node, and when.
 
@@ -18,50 +18,50 @@ use super::StepContext;
 use super::event::Sequence;
 use super::recent::{Batch, Recent};
 
-/// How many appends may be in flight in one stream.
+/// The maximum number of appends in flight in one stream.
 pub const APPENDS_IN_FLIGHT_MAX: u32 = 32;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum StreamMode {
-    /// The receiver may share our log up to `prev`; one append asks.
+    /// The receiver's log may match the coordinator's up to `prev`. A single append checks this.
     Probing { prev: EntryId, asked: bool },
-    /// It shares our log up to `sent`, once everything in flight has arrived. While it is fed by
-    /// the append `feeding`, nothing else is sent.
+    /// The receiver's log matches the coordinator's up to `sent`, once all appends in flight have arrived. While the
+    /// append `feeding` carries entries from the log on disk, nothing else is sent.
     Flowing { sent: EntryId, feeding: Option<Sequence> },
-    /// It lacks entries that our log no longer has.
+    /// The receiver lacks entries that the coordinator's log no longer has.
     Copying { ordered: Option<Moment> },
 }
 
-/// One receiver.
+/// The replication state of one receiver.
 #[derive(Clone, Debug)]
 pub(super) struct Stream {
     pub(super) mode: StreamMode,
-    /// The last entry it durably acknowledged to this coordinator.
+    /// The last entry that the receiver durably acknowledged to this coordinator.
     pub(super) acked: EntryId,
     pub(super) in_flight: u32,
-    /// Appends before this one belong to an earlier stream. Our log may have changed since, so
-    /// their acknowledgements no longer prove anything.
+    /// The first append of this stream. Earlier appends belong to an earlier stream. The local log may have changed
+    /// since, so their acknowledgements no longer prove anything.
     opened_at: Sequence,
-    /// Answers to appends before this one do not show where the stream is now.
+    /// Responses to appends before this one do not show the stream's current position.
     valid_from: Sequence,
-    /// Since when an acknowledgement is awaited. Other answers do not end the wait.
+    /// When the stream started waiting for an acknowledgement. Other responses do not end the wait.
     pub(super) waiting_since: Option<Moment>,
-    /// Since when the answer to a read round is awaited. The receiver first applies the round's entry, which can take long.
+    /// When the stream started waiting for the response to a read round. The receiver first applies the round's entry,
+    /// which can take a long time.
     pub(super) round_asked_at: Option<Moment>,
-    /// When it last acknowledged an append.
+    /// When the receiver last acknowledged an append.
     pub(super) last_ack: Option<Moment>,
-    /// When it last said that it has no room. `None` once it has room again.
+    /// When the receiver last reported a full log. `None` once it has space again.
     pub(super) full_at: Option<Moment>,
-    /// Why it last refused; `None` once it takes part again.
+    /// The reason for the receiver's last refusal. `None` once it participates again.
     pub(super) refused: Option<ReplicaRefused>,
-    /// The `committed` of the last append, read rounds aside, and when that was sent.
+    /// The `committed` of the last append other than a read round, and when that append was sent.
     pub(super) committed_sent: EntryId,
     pub(super) sent_at: Moment,
 }
 
 impl Stream {
-    /// A stream that begins with the append `opened_at`. `prev` is a guess at how much of our log
-    /// the receiver has.
+    /// Creates a stream whose first append is `opened_at`. `prev` is a guess at the last entry that the receiver holds.
     pub(super) fn new(prev: EntryId, opened_at: Sequence) -> Self {
         Self {
             mode: StreamMode::Probing { prev, asked: false },
@@ -79,7 +79,7 @@ impl Stream {
         }
     }
 
-    /// Allows the probe to be repeated, if no answer is awaited any more.
+    /// Allows the probe to be repeated, if no append is in flight.
     pub(super) fn ask_again(&mut self) {
         if let StreamMode::Probing { asked, .. } = &mut self.mode
             && self.in_flight == 0
@@ -88,7 +88,8 @@ impl Stream {
         }
     }
 
-    /// The receiver lacks entries that our log no longer has. A copy order that was already given stays valid.
+    /// Switches to a snapshot transfer, because the receiver lacks entries that the local log no longer has. A copy
+    /// order that was already sent stays valid.
     fn copy(&mut self) {
         if !matches!(self.mode, StreamMode::Copying { .. }) {
             self.mode = StreamMode::Copying { ordered: None };
@@ -100,13 +101,13 @@ impl Stream {
         matches!(self.mode, StreamMode::Flowing { feeding: None, .. })
     }
 
-    /// Whether the receiver has owed the answer to a round for this long.
+    /// Whether the receiver's response to a read round has been outstanding for at least `time`.
     pub(super) fn delays_round(&self, now: Moment, time: Millis) -> bool {
         self.round_asked_at.is_some_and(|at| now >= at + time)
     }
 
-    /// What to send now as append `next`: the entry that it follows, and its batch. `None` instead of a
-    /// batch stands for entries that are no longer in memory.
+    /// Returns what to send now as append `next`: the preceding entry, and the batch. The batch is `None` if its
+    /// entries are no longer in memory.
     pub(super) fn next(
         &mut self,
         next: Sequence,
@@ -150,14 +151,14 @@ impl Stream {
         }
     }
 
-    /// An append of any kind was sent.
+    /// Records that an append of any kind was sent.
     pub(super) fn sent(&mut self, now: Moment) {
         self.in_flight += 1;
         self.waiting_since.get_or_insert(now);
     }
 
-    /// The receiver answered append `sequence`, or did not; the next append will be `next`. Returns
-    /// whether it acknowledged more than before.
+    /// Handles the response to append `sequence`, or its absence. `next` is the sequence number of the next append.
+    /// Returns whether the receiver acknowledged more than before.
     pub(super) fn answered(
         &mut self,
         step: &StepContext<'_>,
@@ -177,14 +178,15 @@ impl Stream {
         }
         match answer {
             Some(Appended::Refused(refused)) => self.refused(*refused, next, tail),
-            // This also applies while it copies: any current answer shows how far it is.
+            // This also applies during a snapshot transfer, because any current response shows the receiver's position.
             Some(Appended::Gap { hint }) => self.gap(*hint, step.replica.log),
             _ => self.lost(tail),
         }
         false
     }
 
-    /// The receiver durably holds our log up to `last`, and takes more entries now if it has `room`.
+    /// Records that the receiver durably holds the log up to `last`. `room` says whether it can accept more entries
+    /// now.
     fn acknowledged(
         &mut self,
         now: Moment,
@@ -199,20 +201,20 @@ impl Stream {
         self.refused = None;
         self.last_ack = Some(now);
         if !room && !self.restart_unless_superseded(sequence, next) {
-            // Its log is full. It is asked at a tick whether it has room again. It answers every
-            // append, so it never looks stuck.
+            // The receiver's log is full. Ask again on a later tick whether it has space. It responds to every append,
+            // so it never appears stuck.
             self.full_at = Some(now);
             self.mode = StreamMode::Probing { prev: last, asked: true };
         } else if sequence >= self.valid_from {
             self.full_at = None;
             self.in_flight = self.in_flight.saturating_sub(1);
             match &mut self.mode {
-                // A receiver that was to copy the state may have caught up without it.
+                // A receiver that was told to fetch a snapshot may have caught up without one.
                 StreamMode::Probing { .. } | StreamMode::Copying { .. } => {
                     self.mode = StreamMode::Flowing { sent: last, feeding: None };
                 }
                 StreamMode::Flowing { sent, feeding } if *feeding == Some(sequence) => {
-                    // Our log returned nothing. Ask again at a tick, not at once.
+                    // The local log returned no entries. Retry on a later tick, not immediately.
                     let stalled = *sent == last;
                     *feeding = None;
                     *sent = last;
@@ -229,9 +231,9 @@ impl Stream {
         news
     }
 
-    /// Restarts the stream with append `next`, because the receiver did not take append `sequence`. Answers to appends
-    /// still in flight are then ignored. Returns `true` if the stream had already restarted after `sequence`: this
-    /// answer must be ignored, too.
+    /// Restarts the stream with append `next`, because the receiver did not accept append `sequence`. Responses to
+    /// appends still in flight are then ignored. Returns `true` if the stream had already restarted after `sequence`,
+    /// in which case this response must be ignored too.
     fn restart_unless_superseded(&mut self, sequence: Sequence, next: Sequence) -> bool {
         if sequence < self.valid_from {
             return true;
@@ -241,7 +243,7 @@ impl Stream {
         false
     }
 
-    /// The receiver lacks the entry that the append follows.
+    /// Handles a receiver that lacks the entry preceding the append.
     fn gap(&mut self, hint: EntryId, log: &EpochIndex) {
         self.refused = None;
         if hint.index < log.base().index {
@@ -249,11 +251,12 @@ impl Stream {
         }
         let prev = log.hint(hint);
         if prev.epoch > hint.epoch {
-            // Our log starts in a later epoch than theirs ends, so no entry of ours can follow one
-            // of theirs.
+            // Our log starts in a later epoch than the one in which the receiver's log ends, so none of our entries can
+            // follow one of its entries.
             return self.copy();
         }
-        // If it has just refused the same probe, because it copies or is overloaded, ask again at a tick.
+        // If the receiver has just refused the same probe, because it is fetching a snapshot or is overloaded, retry on
+        // a later tick.
         let asked = matches!(self.mode, StreamMode::Probing { prev: before, .. } if before == prev);
         self.mode = StreamMode::Probing { prev, asked };
     }
@@ -261,20 +264,20 @@ impl Stream {
     fn refused(&mut self, refused: ReplicaRefused, next: Sequence, tail: EntryId) {
         self.refused = Some(refused);
         if refused == ReplicaRefused::LostData {
-            // It may have lost what it acknowledged. So neither that nor any late answer counts in
-            // a quorum.
+            // The receiver may have lost entries that it acknowledged, so neither those acknowledgements nor any late
+            // response count towards a quorum.
             self.acked = EntryId::ZERO;
             self.opened_at = next;
         }
         if matches!(refused, ReplicaRefused::OtherIncarnation { .. }) {
             self.copy();
         } else {
-            // Not asked again before the next tick.
+            // Do not probe again before the next tick.
             self.mode = StreamMode::Probing { prev: tail, asked: true };
         }
     }
 
-    /// The append may have arrived all the same.
+    /// Handles a lost response. The append may still have arrived.
     fn lost(&mut self, tail: EntryId) {
         // Ask again at the next tick. `waiting_since` stays, because nothing was acknowledged.
         let prev = match self.mode {

@@ -18,12 +18,13 @@ use super::event::Sequence;
 use super::recent::{Batch, Recent};
 use super::stream::{Stream, StreamMode};
 
-/// About how many bytes of the log one feed carries.
+/// The approximate number of bytes that one feed reads from the log.
 pub const FEED_BYTES_MAX: usize = 2 << 20;
-/// How long to wait before a copy order is repeated. A node that is copying ignores it.
+/// The delay before a copy order is repeated. A node whose snapshot transfer is running ignores the repetition.
 pub const COPY_ORDER_INTERVAL: Millis = Millis(2_000);
 
-/// The order to copy our state; the shell fills in our address. `header` gives the current incarnation and promise.
+/// Returns an order to fetch a snapshot from this coordinator. The shell fills in the address. `header` provides the
+/// current incarnation and promise.
 pub(super) fn copy_order(header: &Append) -> CopyOrder {
     CopyOrder {
         incarnation: header.incarnation,
@@ -34,13 +35,13 @@ pub(super) fn copy_order(header: &Append) -> CopyOrder {
     }
 }
 
-/// All receivers.
+/// The streams to all receivers.
 #[derive(Clone, Debug)]
 pub(super) struct Streams {
     me: NodeId,
     pub(super) peers: BTreeMap<NodeId, Stream>,
     pub(super) recent: Recent,
-    /// The last ordered entry. Every stream goes on until its receiver has it.
+    /// The last ordered entry. Every stream continues until its receiver holds this entry.
     pub(super) tail: EntryId,
     next_sequence: Sequence,
 }
@@ -56,15 +57,15 @@ impl Streams {
         }
     }
 
-    /// A new epoch begins behind `tail`. Streams go on, and receivers that refused before are asked again.
+    /// Starts a new epoch after `tail`. Streams continue, and receivers that refused before are asked again.
     pub(super) fn begin_epoch(&mut self, tail: EntryId) {
         if self.tail != tail {
-            // A pull has changed our log, so the batches in memory are no longer the end of it.
+            // A pull has changed the local log, so the batches in memory are no longer its tail.
             self.reset();
         }
         self.tail = tail;
         for stream in self.peers.values_mut() {
-            // What is in flight stays valid.
+            // Appends in flight stay valid.
             stream.refused = None;
             stream.waiting_since = None;
             stream.round_asked_at = None;
@@ -72,14 +73,14 @@ impl Streams {
         }
     }
 
-    /// Forgets every stream and batch. Sequence numbers continue, so that late answers are recognised.
+    /// Drops every stream and batch. Sequence numbers keep increasing, so that late responses are recognised.
     pub(super) fn reset(&mut self) {
         self.recent = Recent::default();
         self.peers.clear();
         self.tail = EntryId::ZERO;
     }
 
-    /// Opens a stream to a node that has none. `guess` is how much of our log it may have.
+    /// Opens a stream to a node that has none. `guess` is the last entry that the node may hold.
     pub(super) fn open(&mut self, node: NodeId, guess: EntryId) {
         let next = self.next_sequence;
         self.peers.entry(node).or_insert_with(|| Stream::new(guess, next));
@@ -91,7 +92,7 @@ impl Streams {
         sequence
     }
 
-    /// Takes a batch that was just ordered and sends it on every stream that is free.
+    /// Adds a newly ordered batch, and sends it on every stream that is ready.
     pub(super) fn push(&mut self, step: &mut StepContext<'_>, header: &Append, batch: Batch) {
         if !batch.bytes.is_empty() {
             let prev = std::mem::replace(&mut self.tail, batch.last);
@@ -100,8 +101,8 @@ impl Streams {
         }
     }
 
-    /// Sends whatever each stream is free to take. Our own replica comes first, so that the log
-    /// thread works while the rest is sent.
+    /// Sends as much as each stream can accept. The local replica comes first, so that the log thread can work while
+    /// the other appends are sent.
     pub(super) fn pump_all(&mut self, step: &mut StepContext<'_>, header: &Append) {
         let others = self.peers.keys().copied().filter(|node| *node != self.me);
         for node in [self.me].into_iter().chain(others).collect::<Vec<_>>() {
@@ -118,7 +119,7 @@ impl Streams {
         }
     }
 
-    /// Sends an append that follows `prev`. Without a batch the shell reads one from our own log.
+    /// Sends an append that follows `prev`. If `batch` is `None`, the shell reads the entries from the local log.
     pub(super) fn send(
         &mut self,
         step: &mut StepContext<'_>,
@@ -127,7 +128,7 @@ impl Streams {
         prev: EntryId,
         batch: Option<Batch>,
     ) {
-        // A takeover appends what it pulls to our own log before that has a stream.
+        // A takeover appends pulled entries to the local log before the stream to the local replica exists.
         if let Some(stream) = self.peers.get_mut(&to) {
             stream.sent(step.now);
             stream.committed_sent = header.committed;
@@ -144,7 +145,7 @@ impl Streams {
         });
     }
 
-    /// A node answered an append, or did not. Returns whether it acknowledged more than before.
+    /// Handles a node's response to an append, or its absence. Returns whether the node acknowledged more than before.
     pub(super) fn answered(
         &mut self,
         step: &StepContext<'_>,
@@ -158,13 +159,12 @@ impl Streams {
         stream.is_some_and(|stream| stream.answered(step, sequence, next, tail, answer))
     }
 
-    /// The last entry that our own log has acknowledged.
+    /// Returns the last entry that the local log has acknowledged.
     pub(super) fn own_acked(&self) -> EntryId {
         self.peers.get(&self.me).map_or(EntryId::ZERO, |stream| stream.acked)
     }
 
-    /// Time has passed: asks again if an answer was lost, tells idle receivers what is
-    /// committed, and gives copy orders.
+    /// Handles a tick: retries after lost responses, tells idle receivers what is committed, and sends copy orders.
     pub(super) fn tick(
         &mut self,
         step: &mut StepContext<'_>,
@@ -185,7 +185,7 @@ impl Streams {
                         step.effects.push(Effect::CopyFrom { to: node, order: copy_order(header) });
                     }
                     if stream.in_flight == 0 {
-                        // The answer's hint shows when the copy is done.
+                        // The hint in the response shows when the snapshot transfer has finished.
                         self.send_notice(step, node, tail, header);
                     }
                     continue;
@@ -205,8 +205,8 @@ impl Streams {
         }
     }
 
-    /// Sends a notice to each member that has not answered a round for `interval`. A member that is still applying a long
-    /// entry acknowledges that at once, and so is not evicted.
+    /// Sends an empty append to each member that has not responded to a read round for `interval`. A member that is
+    /// still applying a slow entry acknowledges the append immediately, and so is not evicted.
     fn ping_delayed(&mut self, step: &mut StepContext<'_>, interval: Millis, header: &Append) {
         let is_due = |stream: &Stream| {
             stream.delays_round(step.now, interval)
@@ -220,7 +220,7 @@ impl Streams {
         }
     }
 
-    /// Sends an append without entries, which says only what is committed.
+    /// Sends an append without entries, which only reports the last committed entry.
     fn send_notice(
         &mut self,
         step: &mut StepContext<'_>,
@@ -231,19 +231,19 @@ impl Streams {
         self.send(step, node, header, prev, Some(Batch::empty(prev)));
     }
 
-    /// Tells our own replica what is committed, at once.
+    /// Immediately tells the local replica which entries are committed.
     pub(super) fn notify_own_replica(&mut self, step: &mut StepContext<'_>, header: &Append) {
         let me = self.me;
         let Some(stream) = self.peers.get(&me) else { return };
         if stream.committed_sent < header.committed {
-            // Our own replica answers every append, so this one need not wait for those in flight.
+            // The local replica responds to every append, so this append need not wait for those in flight.
             let prev = stream.acked;
             self.send_notice(step, me, prev, header);
         }
     }
 
-    /// Opens the stream to our own replica. It needs no probe, because its log is the one that we
-    /// replicate.
+    /// Opens the stream to the local replica. This stream needs no probe, because the local log is the one being
+    /// replicated.
     pub(super) fn open_own(&mut self, last: EntryId) {
         let next = self.next_sequence;
         let stream = self.peers.entry(self.me).or_insert_with(|| Stream::new(last, next));
@@ -252,8 +252,8 @@ impl Streams {
         }
     }
 
-    /// Sends a read round to one member. Its `prev` is the round's committed entry, which the
-    /// member must hold exactly.
+    /// Sends a read round to one member. The append's `prev` is the round's committed entry, and the member must hold
+    /// exactly that entry.
     pub(super) fn send_round(
         &mut self,
         step: &mut StepContext<'_>,

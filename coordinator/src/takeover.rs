@@ -1,4 +1,4 @@
-//! Taking over: from an appointment to the barrier that opens the epoch.
+//! The takeover: the steps from an appointment to the barrier that opens the epoch.
 //!
 //! ```text
 //! appointed -> Preparing -> Pulling -> Opening -> Activating -> Finishing -> serving
@@ -8,8 +8,8 @@
 //!
 //! Here `e` is the proposed view, and `a` the one that was active when `e` was proposed.
 //!
-//! Changing the members goes the same way under a new epoch. The incumbent finds that its own
-//! position is the best and pulls nothing; requests that come meanwhile wait.
+//! A membership change follows the same steps under a new epoch. The incumbent finds that its own log is the most up to
+//! date, and pulls nothing. Requests that arrive in the meantime wait.
 
 use quorate_protocol::command::{Barrier, Command};
 use quorate_protocol::entry::decode_batch;
@@ -31,48 +31,49 @@ use super::recent::Batch;
 use super::streams::copy_order;
 use super::{Core, StepContext};
 
-/// About how many bytes one pull asks for.
+/// The approximate number of bytes that one pull requests.
 pub const PULL_BYTES_MAX: u32 = 4 << 20;
-/// How long an unanswered step waits before it is tried again.
+/// The delay before an unanswered step is retried.
 pub const RETRY_INTERVAL: Millis = Millis(100);
-/// How long a pull waits for its answer, which may be large, before it is asked again.
+/// The delay before an unanswered pull is retried. The response to a pull may be large.
 pub const PULL_RETRY_INTERVAL: Millis = Millis(1_000);
 
 /// The phase of a coordinator.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) enum Phase {
-    /// It was never appointed, or stepped down.
+    /// The coordinator was never appointed, or has stepped down.
     #[default]
     Idle,
-    /// It asks for promises.
+    /// The coordinator is collecting promises.
     Preparing,
-    /// It pulls the entries that the best log has and its own lacks.
+    /// The coordinator is pulling the entries that it lacks from the most up-to-date log.
     Pulling {
-        /// Whose log is the best.
+        /// The node with the most up-to-date log.
         source: NodeId,
-        /// Where that log ends.
+        /// The last entry of the source's log.
         target: EntryId,
-        /// The entry after which it pulls: the last one that both logs may have.
+        /// The pull starts after this entry, the last one that both logs may have in common.
         after: EntryId,
-        /// The last of the pulled entries that its own log is writing, if there are any.
+        /// The last of the pulled entries that the local log is currently writing, if any.
         saving: Option<EntryId>,
-        /// A state copy runs.
+        /// A snapshot transfer is running.
         copying: bool,
-        /// The last copy failed, and nothing has arrived since: no progress is reported.
+        /// The last snapshot transfer failed, and nothing has arrived since. No progress is reported while this is set.
         stuck: bool,
     },
-    /// It replicates the barrier.
+    /// The coordinator is replicating the barrier.
     Opening,
-    /// It asks the server to activate the view.
+    /// The coordinator is asking the server to activate the view.
     Activating,
-    /// The view is active; our own state has yet to apply the barrier.
+    /// The view is active, but the local state has not applied the barrier yet.
     Finishing,
-    /// It serves.
+    /// The coordinator accepts requests.
     Serving,
 }
 
 impl Core {
-    /// The server appointed us: takes over, or restores the old members after a failed change.
+    /// Handles an appointment from the server: takes over, or restores the old members after a failed membership
+    /// change.
     pub(super) fn appointed(&mut self, step: &mut StepContext<'_>, appointment: Appointment) {
         let Appointment { view, active, nodes, settings, .. } = appointment;
         self.learn_settings(settings);
@@ -80,7 +81,7 @@ impl Core {
         self.begin_takeover(step, view, active);
     }
 
-    /// Begins a takeover under a new epoch.
+    /// Starts a takeover under a new epoch.
     pub(super) fn begin_takeover(
         &mut self,
         step: &mut StepContext<'_>,
@@ -106,7 +107,7 @@ impl Core {
         Promise { epoch: self.view.epoch, coordinator: self.me }
     }
 
-    /// Asks every member of the active and the proposed view that has not promised yet.
+    /// Sends `prepare` to every member of the active and the proposed view that has not promised yet.
     fn prepare_all(&mut self, step: &mut StepContext<'_>) {
         self.retry_at = Some(step.now + RETRY_INTERVAL);
         let prepare = Prepare { incarnation: self.view.incarnation, promise: self.view.promise() };
@@ -117,8 +118,8 @@ impl Core {
         }
     }
 
-    /// A node has promised, or not. With `r(|a|)` promises of the active view's members, and our own, the best log is
-    /// known.
+    /// Handles a node's response to `prepare`. The most up-to-date log is known once the local replica and `r(|a|)`
+    /// members of the active view have promised.
     pub(super) fn prepared(
         &mut self,
         step: &mut StepContext<'_>,
@@ -147,7 +148,7 @@ impl Core {
         }
         let best = counted.into_iter().max().filter(|(position, _)| *position > own);
         if let Some((target, source)) = best {
-            // What we ordered in an earlier epoch may be cut: the winner's log decides.
+            // Entries that we ordered in an earlier epoch may be truncated, because the source's log takes precedence.
             self.orderer.abandon_ordered(step.effects);
             self.streams.reset();
             let saving = None;
@@ -184,7 +185,7 @@ impl Core {
             return;
         }
         match answer {
-            // Tried again at a tick; if the source is gone, the server replaces us.
+            // Retry on a later tick. If the source is gone, the server replaces this coordinator.
             None => self.retry_at = Some(step.now + RETRY_INTERVAL),
             Some(Pulled::Refused(refused)) => self.refused(step, refused),
             Some(Pulled::Gap { hint }) => self.pull(step, step.replica.log.hint(hint)),
@@ -197,7 +198,7 @@ impl Core {
             }
             Some(Pulled::Entries { batch: bytes }) => {
                 let prev = *after;
-                // Ignore a damaged batch, and the late answer to an earlier pull: it is pulled again.
+                // Ignore a corrupt batch, or a late response to an earlier pull. The entries are pulled again.
                 let Ok(frames) = decode_batch(prev, &bytes) else { return };
                 let Some(last) = frames.last().map(|frame| frame.entry.id) else { return };
                 *saving = Some(last);
@@ -210,7 +211,8 @@ impl Core {
         }
     }
 
-    /// Our own log has more of what it lacked: pulls the rest, or opens the epoch.
+    /// Continues after the local log has stored some of the missing entries: pulls the remaining ones, or opens the
+    /// epoch.
     pub(super) fn continue_pull(&mut self, step: &mut StepContext<'_>) {
         let last = step.replica.log.last();
         let Phase::Pulling { target, saving, copying, stuck, .. } = &mut self.phase else { return };
@@ -227,7 +229,8 @@ impl Core {
         }
     }
 
-    /// Our own replica did not take what was pulled, for example because it was copying. Pulls it again.
+    /// Repeats a pull whose entries the local replica did not accept, for example because a snapshot transfer was
+    /// running.
     pub(super) fn retry_pull(&mut self, step: &mut StepContext<'_>) {
         if let Phase::Pulling { after, saving: saving @ Some(_), .. } = &mut self.phase {
             *saving = None;
@@ -236,7 +239,7 @@ impl Core {
         }
     }
 
-    /// Our own replica's state copy is complete, or was given up.
+    /// Handles the completion or failure of a snapshot transfer to the local replica.
     pub(super) fn copied(&mut self, step: &mut StepContext<'_>, done: bool) {
         if let Phase::Pulling { copying, saving, stuck, after, .. } = &mut self.phase
             && *copying
@@ -244,7 +247,7 @@ impl Core {
             *copying = false;
             *saving = None;
             if !done {
-                // From now on no progress is reported until something arrives. If nothing does, the server replaces us.
+                // Report no more progress until data arrives. If none does, the server replaces this coordinator.
                 *stuck = true;
                 *after = step.replica.log.last();
                 self.retry_at = Some(step.now + RETRY_INTERVAL);
@@ -262,11 +265,12 @@ impl Core {
         self.progress_at = step.now;
         let last = step.replica.log.last();
         if self.streams.tail != last {
-            // Our own log was fenced meanwhile, and lacks what we ordered in an earlier epoch. This
+            // The local log was fenced in the meantime, and lacks entries that we ordered in an earlier epoch. This
             // barrier does not commit those entries.
             self.orderer.abandon_ordered(step.effects);
-            // Another coordinator may have renewed leases meanwhile, so each gets its full time. If our log ends with
-            // what we ordered last, there was none, and the leases run on.
+            // Another coordinator may have renewed leases in the meantime, so reset each to its full TTL. If the local
+            // log ends with the last entry that we ordered, there was no other coordinator, and the leases keep
+            // running.
             self.leases = Leases::default();
         }
         let promised = self.active.filter(|node| self.prepared.contains_key(&node));
@@ -305,7 +309,7 @@ impl Core {
         }
     }
 
-    /// Asks the server. A lost answer does not matter: activation is idempotent.
+    /// Asks the server to activate the view. A lost response is harmless, because activation is idempotent.
     fn activate(&mut self, step: &mut StepContext<'_>) {
         self.retry_at = Some(step.now + RETRY_INTERVAL);
         let request = RegistryRequest::Activate { view: self.claim() };
@@ -330,7 +334,8 @@ impl Core {
         }
     }
 
-    /// Serves once the view is active, and our own state has applied the barrier and the commands that open the epoch.
+    /// Starts accepting requests once the view is active and the local state has applied the barrier and the commands
+    /// that open the epoch.
     pub(super) fn try_serve(&mut self, step: &mut StepContext<'_>) {
         let has_applied_all = |core: &Self, step: &StepContext<'_>| {
             matches!(core.phase, Phase::Finishing) && step.replica.applied >= core.streams.tail
@@ -357,14 +362,14 @@ impl Core {
         }
     }
 
-    /// Time has passed: repeats the step that may have been lost.
+    /// Handles a tick: retries the takeover step whose call may have been lost.
     pub(super) fn tick_takeover(&mut self, step: &mut StepContext<'_>) {
         let is_due = self.retry_at.is_some_and(|at| step.now >= at);
         match self.phase {
-            // Members take the barrier once they have room. Another coordinator would have to wait as well.
+            // Members accept the barrier once their logs have space. Another coordinator would have to wait as well.
             Phase::Opening if self.waits_for_room(step.now) => self.barrier_progresses(step),
             Phase::Preparing if is_due => self.prepare_all(step),
-            // A copy may take long. It always ends with `Copied`.
+            // A snapshot transfer may take a long time. It always ends with `Copied`.
             Phase::Pulling { copying: true, stuck, .. } if is_due => {
                 self.retry_at = Some(step.now + RETRY_INTERVAL);
                 if !stuck {
@@ -386,7 +391,8 @@ impl Core {
         }
     }
 
-    /// The barrier waits for members that are not to blame. Tells the server from time to time.
+    /// Periodically reports progress to the server while the barrier waits for members that are catching up or have a
+    /// full log.
     pub(super) fn barrier_progresses(&mut self, step: &mut StepContext<'_>) {
         if matches!(self.phase, Phase::Opening) && step.now >= self.progress_at + RETRY_INTERVAL {
             self.progress_at = step.now;
@@ -394,30 +400,31 @@ impl Core {
         }
     }
 
-    /// Tells the server that the takeover goes on.
+    /// Tells the server that the takeover is making progress.
     fn report_progress(&self, step: &mut StepContext<'_>) {
         let request = RegistryRequest::Progress { view: self.claim() };
         step.effects.push(Effect::AskServer(request));
     }
 
-    /// Whether this coordinator has been appointed and does not serve yet.
+    /// Whether this coordinator has been appointed but does not accept requests yet.
     #[must_use]
     pub fn is_taking_over(&self) -> bool {
         !matches!(self.phase, Phase::Idle | Phase::Serving)
     }
 
-    /// Whether our view is the active one.
+    /// Whether this coordinator's view is the active one.
     pub(super) fn is_activated(&self) -> bool {
         matches!(self.phase, Phase::Finishing | Phase::Serving)
     }
 
-    /// Whether this coordinator serves.
+    /// Whether this coordinator accepts requests.
     #[must_use]
     pub fn is_serving(&self) -> bool {
         matches!(self.phase, Phase::Serving)
     }
 
-    /// Whether a caller may wait for the result of this entry. Nobody waits for those of earlier coordinators.
+    /// Whether a caller may be waiting for the result of this entry. No caller waits for the entries of earlier
+    /// coordinators.
     #[must_use]
     pub fn needs_reply(&self, entry: EntryId) -> bool {
         self.orderer.first_unapplied().is_some_and(|first| first <= entry)

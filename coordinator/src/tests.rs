@@ -1,8 +1,9 @@
 //! Runs the golden scripts in `testscripts/`. Each file tests one claim, which is its name.
 //!
-//! A script plays all processes around one coordinator, which is n1 by default. The runner plays the coordinator's own
-//! replica: entries sent to it are in its log at once, acknowledged by `held n1`, and in its state after `applied`.
-//! Times are in milliseconds. Every command ends with `Drained`, unless it is tagged `[more]`.
+//! A script simulates all processes around one coordinator, which is n1 by default. The runner simulates the
+//! coordinator's own replica: entries sent to the replica are in its log immediately, are acknowledged by `held n1`,
+//! and are in its state after `applied`. Times are in milliseconds. Every command ends with `Drained`, unless it is
+//! tagged `[more]`.
 //!
 //! ```text
 //! own NODE [log=1.1,1.2] [base=1.0] [applied=1.2]     the coordinator's node id, log and state
@@ -86,7 +87,7 @@ struct Runner {
     settings: Settings,
     requests: u64,
     caller: Principal,
-    /// Whether our own state applies at once what is committed.
+    /// Whether the local state applies committed entries immediately.
     keeps_up: bool,
     /// The nodes that have been members, as the server counts them.
     counted: Members,
@@ -155,7 +156,7 @@ impl Runner {
         })))
     }
 
-    /// A takeover in which everyone answers at once and holds what we hold.
+    /// Runs a takeover in which every node responds immediately and has the same log as the coordinator.
     fn serve(&mut self, args: &mut Args<'_>) -> ScriptResult<String> {
         let epoch = args.take()?;
         let nodes = args.key_as("nodes", members)?;
@@ -214,7 +215,7 @@ impl Runner {
         if all { Ok(output) } else { Err("nothing is unanswered".into()) }
     }
 
-    /// Plays nodes that apply a long entry: they acknowledge appends, and answer no round.
+    /// Simulates nodes that are applying a slow entry: they acknowledge appends, but respond to no read round.
     fn applying(&mut self, args: &mut Args<'_>) -> ScriptResult<String> {
         let mut output = String::new();
         while let Some(from) = args.word().map(parse).transpose()? {
@@ -298,7 +299,7 @@ impl Runner {
         Ok((CallId(parse(call.trim_start_matches('t'))?), self.now + Millis(timeout)))
     }
 
-    /// Answers the coordinator's last question of this kind to the server.
+    /// Simulates the server's response to the coordinator's last request of this kind.
     fn server_answers(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult<String> {
         use {RegistryRequest as Asked, RegistryResponse as Answer};
         let view = self.core.view().clone();
@@ -438,7 +439,7 @@ impl Runner {
         Ok(output)
     }
 
-    /// The answers of nodes to what the coordinator asked.
+    /// Simulates the responses of nodes to the coordinator's calls.
     fn node_answers(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult<String> {
         Ok(match name {
             "prepared" => {
@@ -472,7 +473,7 @@ impl Runner {
             "answers" => self.answers(args)?,
             "pulled" => self.pulled(args)?,
             "copied" => {
-                // To an entry id; or, without one, the copy was given up.
+                // The argument is the last entry of the snapshot. Without an argument, the transfer was abandoned.
                 let to = args.word().map(parse).transpose()?;
                 if let Some(to) = to {
                     self.world.copied(to);

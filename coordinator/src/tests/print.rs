@@ -1,4 +1,4 @@
-//! Effects as one line each.
+//! Formats each effect as one line.
 
 use bytes::Bytes;
 use quorate_golden_scripts::print;
@@ -12,7 +12,7 @@ use quorate_protocol::rpc::replica::Append;
 use crate::Core;
 use crate::effect::Effect;
 
-/// `None` for an append without entries to our own replica, which says only what is committed.
+/// Returns `None` for an empty append to the local replica, which only reports the last committed entry.
 pub(super) fn effect(effect: &Effect, me: NodeId) -> Option<String> {
     Some(match effect {
         Effect::Prepare { to, prepare } => format!("prepare {to} {}", prepare.promise),

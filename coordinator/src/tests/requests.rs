@@ -1,4 +1,4 @@
-//! The requests of a script, and who makes them.
+//! Parses the requests of a script, and their callers.
 
 use quorate_golden_scripts::{Args, ScriptResult};
 use quorate_protocol::access::{AccessChange, Grant, Name, Principal, Proof, Serial};
@@ -20,12 +20,13 @@ pub(super) fn principal(word: &str) -> ScriptResult<Principal> {
     })
 }
 
-/// The client of a caller whose token the script does not name. Users cannot share one.
+/// Returns the client id for a request whose token the script does not specify. Different users cannot share a client
+/// id.
 pub(super) fn client(caller: &Principal) -> u32 {
     caller.name().map_or(9, |name| name.as_str().bytes().map(u32::from).sum())
 }
 
-/// `system/…` is a system key, and `layer/…` one of a layer.
+/// Parses a key. `system/…` is a system key, and `layer/…` is a layer's key.
 fn key(args: &mut Args<'_>) -> ScriptResult<Key> {
     let word = args.word().ok_or("no key")?;
     if let Some(path) = word.strip_prefix("layer/") {

@@ -20,7 +20,7 @@ use crate::event::{EntryApplied, OwnReplica, Sequence};
 pub(super) struct Sent {
     pub(super) sequence: Sequence,
     pub(super) epoch: Epoch,
-    /// Its last entry. Without entries, the one that it follows.
+    /// The last entry of the append. For an empty append, the entry that it follows.
     pub(super) last: EntryId,
     pub(super) committed: EntryId,
     pub(super) round: Option<u64>,
@@ -31,7 +31,7 @@ pub(super) struct World {
     base: EntryId,
     log: Vec<Entry>,
     committed: EntryId,
-    /// Our own state.
+    /// The coordinator's own state.
     pub(super) store: Store,
     pub(super) promised: Promise,
     pub(super) state_bytes_max: u64,
@@ -84,7 +84,7 @@ impl World {
         sent.remove(at)
     }
 
-    /// What the coordinator reads of its own replica.
+    /// Returns the data that the coordinator reads from its own replica.
     pub(super) fn replica<'a>(&'a self, log: &'a EpochIndex) -> OwnReplica<'a> {
         OwnReplica {
             store: Some(&self.store),
@@ -98,14 +98,14 @@ impl World {
         }
     }
 
-    /// Which entries our own log has.
+    /// Returns the index of the entries in the local log.
     pub(super) fn epochs(&self) -> EpochIndex {
         let mut epochs = EpochIndex::empty(self.base);
         self.log.iter().for_each(|entry| epochs.extend(entry.id));
         epochs
     }
 
-    /// Does what our own replica does at once, and remembers what the script has to answer.
+    /// Performs the local replica's immediate actions, and records the calls that the script has to answer.
     pub(super) fn carry_out(&mut self, effect: Effect) {
         let (to, sequence, append, last) = match effect {
             Effect::Append { to, sequence, append, last } => (to, sequence, append, last),
@@ -132,7 +132,7 @@ impl World {
         });
     }
 
-    /// Whether our own state has more to apply.
+    /// Whether the local state has committed entries left to apply.
     pub(super) fn lags(&self) -> bool {
         self.committed > self.store.applied()
     }
@@ -151,7 +151,7 @@ impl World {
         (self.store.applied(), replies)
     }
 
-    /// Our own replica refused everything behind `last`.
+    /// Simulates a local replica that refused all entries after `last`.
     pub(super) fn truncate(&mut self, last: EntryId) {
         self.log.retain(|entry| entry.id <= last);
     }
@@ -163,7 +163,7 @@ impl World {
     }
 }
 
-/// An empty state that has applied so many entries.
+/// Returns an empty state that has applied all entries up to `entry_id`.
 fn state_at(entry_id: EntryId) -> Store {
     let mut store = Store::new();
     for index in 1..=entry_id.index.0 {
@@ -173,7 +173,7 @@ fn state_at(entry_id: EntryId) -> Store {
     store
 }
 
-/// Entries that change nothing.
+/// Returns a batch of entries that change nothing.
 pub(super) fn batch(first: EntryId, last: EntryId) -> Bytes {
     let mut bytes = BytesMut::new();
     for index in first.index.0..=last.index.0 {
