@@ -1,19 +1,20 @@
 //! The server of Quorate: the registry, which elects the coordinator.
 //!
-//! There is one server with a well-known address, or three or five that act as one. Nodes register
-//! here and get an id; clients ask here for the coordinator. When members report that the
-//! coordinator is silent, the server appoints another. Keys and values never pass through it: while
-//! it is down, reads and writes continue, and only elections and membership changes wait.
+//! A cluster has one server with a well-known address, or three or five servers that act as one. Nodes register with
+//! the server and get an id, and clients ask it for the coordinator. When members report that the coordinator is
+//! silent, the server appoints another. Keys and values never pass through the server. While it is down, reads and
+//! writes continue, and only elections and membership changes wait.
 //!
 //! The modules, in reading order:
 //!
 //! * [`core`]: every decision, as a pure state machine. Start there.
-//! * [`seat`]: how several servers act as one: which of them leads, and what a majority has stored.
-//! * [`rebuild`]: a new registry from what the nodes hold, if the servers' disks are lost.
-//! * [`shell`]: the event loop, the sockets and the state file around the seat. The simulator builds without it.
+//! * [`seat`]: makes several servers act as one, by electing a leader and replicating the state to a majority.
+//! * [`rebuild`]: creates a new registry from the nodes' data, if the servers' disks are lost.
+//! * [`shell`]: the event loop, the sockets and the state file around a registry member. The simulator builds without
+//!   the shell.
 //!
-//! The files on a majority of the servers are the cluster's root of trust. Never restore an older
-//! copy: the registry then stops as soon as it meets an epoch that it never issued.
+//! The files on a majority of the servers are the cluster's root of trust. Never restore an older copy of them: the
+//! registry would stop as soon as it sees an epoch that it never issued.
 
 pub mod core;
 pub mod seat;

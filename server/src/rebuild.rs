@@ -1,9 +1,9 @@
-//! Rebuilds the registry from what the nodes hold, after the disks of its servers were lost.
+//! Rebuilds the registry from the nodes' data, after the disks of its servers were lost.
 //!
-//! Every node is asked twice. The first round checks that each has restarted since the registry was
-//! lost. Without a registry no coordinator is appointed, so after that round there is none, and
-//! nothing more is committed. Only the second round shows how far each log goes: a node that was
-//! asked early in the first one may have taken more entries from a coordinator that was asked late.
+//! Every node is asked twice. The first round checks that each node has restarted since the registry was lost. Without
+//! a registry, no coordinator is appointed, so after that round there is no coordinator, and nothing more is committed.
+//! Only the second round shows where each log ends, because a node that was asked early in the first round may since
+//! have accepted more entries from a coordinator that was asked late.
 
 use std::collections::BTreeSet;
 
@@ -14,20 +14,20 @@ use quorate_protocol::rpc::registry::AdminCommand;
 use quorate_protocol::settings::REVOKED_MAX;
 use quorate_protocol::view::Registration;
 
-/// Whether a node has restarted since its registry was lost, and follows no other.
+/// Whether a node has restarted since its registry was lost, and has not registered with another registry.
 #[must_use]
 pub fn has_restarted(status: &NodeStatus) -> bool {
     status.role == Role::Joining
 }
 
-/// How much of its log a new registry may count on.
+/// Returns the last entry of a node's log that a new registry may rely on.
 #[must_use]
 pub fn holds(status: &NodeStatus) -> EntryId {
     if status.lost_data || status.needs_copy { EntryId::ZERO } else { status.position }
 }
 
-/// Builds the command that rebuilds the registry from the answers of the second round, each with the
-/// node's address. Nodes that belong to no cluster hold nothing and are left out.
+/// Builds the command that rebuilds the registry from the responses of the second round, each given with the node's
+/// address. Nodes that belong to no cluster hold no data, and are left out.
 #[must_use]
 pub fn command(cluster: ClusterId, second_round: &[(String, NodeStatus)]) -> AdminCommand {
     let answers = || second_round.iter().filter(|(_, status)| status.cluster == Some(cluster));

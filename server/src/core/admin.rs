@@ -12,7 +12,7 @@ impl Core {
     pub(super) fn admin(&mut self, command: AdminCommand) -> Result<(), RegistryError> {
         match command {
             AdminCommand::AbandonData { incarnation } => {
-                // After a lost reply the command may come twice, but must abandon data only once.
+                // If a reply is lost, the command may arrive twice, but it must abandon data only once.
                 if incarnation == self.state.incarnation {
                     self.change().start_new_incarnation();
                     self.remove_unneeded();
@@ -20,12 +20,14 @@ impl Core {
                     self.election = None;
                     self.failures = 0;
                     self.announce();
-                    // A live registered node starts it; if there is none, the next one that registers.
+                    // A live registered node starts the new incarnation. If there is none, the next node that registers
+                    // does.
                     self.find_first_coordinator(None);
                 }
                 Ok(())
             }
-            // For these three, the seat has checked that a majority of the new seats is there.
+            // For these three commands, the `seat` module has checked that a majority of the new registry members is
+            // reachable.
             AdminCommand::ReplaceServer { old, new } => self.replace_machine(&old, new),
             AdminCommand::AddServer { address } => {
                 check_address(&address)?;
@@ -40,7 +42,7 @@ impl Core {
             AdminCommand::Revoke { serial } => self.revoke(serial),
             AdminCommand::DrainNode { node, to } => self.drain_node(node, to),
             AdminCommand::Rebuild { cluster, incarnation, epoch, nodes, .. } => {
-                // The command goes to every server, so it may arrive when the new registry is there.
+                // The command is sent to every server, so it may arrive after the new registry exists.
                 if self.state.is_rebuilt_from((cluster, incarnation), epoch, &nodes) {
                     return Ok(());
                 }
@@ -50,7 +52,8 @@ impl Core {
         }
     }
 
-    /// Refuses to revoke the certificate of so many machines that the others could not go on: it cannot be undone.
+    /// Revokes a certificate. Refuses if so many machines use it that the others could not continue, because a
+    /// revocation cannot be undone.
     fn revoke(&mut self, serial: Serial) -> Result<(), RegistryError> {
         let directory = &self.state.directory;
         let machines = directory.iter().filter(|(_, known)| known.counted && !known.removed);
@@ -67,7 +70,7 @@ impl Core {
         self.change().settings.revoke(serial).map_err(|why| RegistryError::BadCommand { why })
     }
 
-    /// If `node` coordinates, makes another member take over. `node` stays a member, and its vote goes to `to`.
+    /// If `node` is the coordinator, makes another member take over. `node` stays a member, and its vote goes to `to`.
     fn drain_node(&mut self, node: NodeId, to: Option<NodeId>) -> Result<(), RegistryError> {
         let active = self.state.active.as_ref().filter(|view| view.coordinator == node);
         let Some(epoch) = active.map(|view| view.epoch) else { return Ok(()) };
@@ -82,7 +85,7 @@ impl Core {
         Ok(())
     }
 
-    /// The machine at `new` takes the place of the one at `old`, also in the size of the cluster.
+    /// Replaces the machine at `old` with the one at `new`, which also counts towards the cluster size in its place.
     fn replace_machine(&mut self, old: &String, new: String) -> Result<(), RegistryError> {
         check_address(&new)?;
         let state = self.change();
@@ -102,7 +105,7 @@ impl Core {
         Ok(())
     }
 
-    /// Refuses to remove the last machine, or a running one that the others cannot do without.
+    /// Refuses to remove the last machine, or a running machine that the others depend on.
     fn check_removal(&self, nodes: &Members) -> Result<(), RegistryError> {
         let directory = &self.state.directory;
         let nodes = nodes.filter(|node| directory.get(&node).is_some_and(|known| !known.removed));
@@ -126,7 +129,8 @@ impl Core {
         Err(RegistryError::BadCommand { why })
     }
 
-    /// Takes a server's seat away at once. The nodes go as soon as no view has them: the coordinator proposes one.
+    /// Removes a server from the registry immediately. The nodes are removed as soon as no view contains them. The
+    /// coordinator proposes such a view.
     fn remove_machine(&mut self, server: Option<&String>, nodes: &Members) {
         let state = self.change();
         if let Some(server) = server {

@@ -8,30 +8,29 @@ use quorate_protocol::rpc::registry::RegistryResponse;
 use super::event::{CallId, SurveyId, Ticket};
 use super::state::State;
 
-/// One thing to do, in the order given.
+/// An action that the core requests. Effects must be performed in the given order.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// Make this whole state durable, then send `Persisted` with the ticket. A newer snapshot includes
-    /// every older one, so the shell may skip all but the newest. If writing fails, the process must
-    /// end, because it does not know what the disk holds.
+    /// Make this whole state durable, then send `Persisted` with the ticket. A newer snapshot includes every older one,
+    /// so the shell may skip all but the newest. If the write fails, the process must exit, because the contents of the
+    /// disk are unknown.
     Persist(Ticket, Box<State>),
-    /// Answer a call. The state behind the answer is durable by now.
+    /// Respond to a call. The state that the response depends on is already durable.
     Reply(CallId, Box<RegistryResponse>),
     /// Ask each of these nodes, at its address, for its identity and position. Send one `SurveyAnswer`
     /// for each, after `suspect_after` at the latest. A survey reveals no decision, so it does not wait
     /// for the disk.
     Survey(SurveyId, Vec<(NodeId, String)>),
-    /// Appoint the node at this address as coordinator, then send `AppointAnswer`. The proposal is
-    /// durable by now.
+    /// Appoint the node at this address as coordinator, then send `AppointAnswer`. The proposal is already durable.
     Appoint(NodeId, String, Box<Appointment>),
-    /// Send the views and the directory to these nodes, at their addresses, best cost and without an
-    /// answer. A node that misses them learns them from heartbeats.
+    /// Send the views and the directory to these nodes, at their addresses. Delivery is best effort, with no response.
+    /// A node that misses the announcement learns its contents from heartbeats.
     Announce(Vec<(NodeId, String)>, Box<Announcement>),
-    /// Stop the server and say why. Nothing follows.
+    /// Stop the server and report the reason. No further effects follow.
     Stop(StopReason),
 }
 
-/// Why the server stops by itself.
+/// The reason why the server stops itself.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StopReason {
     /// Two servers of a new registry were started with different lists of servers.
@@ -40,7 +39,7 @@ pub enum StopReason {
          servers with the same list"
     )]
     OtherSeats(String, String),
-    /// This server has founded a cluster at an address that belongs to another one.
+    /// This server has founded a cluster at an address that belongs to another cluster.
     #[error(
         "this machine runs its own cluster, but cluster {0} expects one of its servers at this \
          address. If this machine has lost its disk, empty its data directory and start it with \

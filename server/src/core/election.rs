@@ -1,13 +1,13 @@
-//! Elections: ask every registered node, choose among the members that answer, and appoint the winner before anyone
-//! else is told.
+//! Elections: the server surveys every registered node, chooses among the members that respond, and appoints the winner
+//! before it notifies any other node.
 //!
-//! An election goes in rounds. Each round surveys the nodes. It needs `r(n)` of the members, to take over their logs, and
-//! enough nodes to make the copies of a write. Then it proposes a view under a new epoch and appoints its coordinator.
-//! If that fails, the next candidate gets another epoch. If too few answer, the election waits and asks again. It ends
-//! with a new view. If only reports caused it, it also ends when the reported coordinator is back in contact, unless
-//! that one has resigned.
+//! An election proceeds in rounds, each of which surveys the nodes. A round needs responses from `r(n)` members, to
+//! take over their logs, and from enough nodes to hold the required copies of a write. The server then proposes a view
+//! under a new epoch and appoints its coordinator. If that fails, the next candidate gets another epoch. If too few
+//! nodes respond, the election waits and surveys again. An election ends with a new view. If only reports caused it, it
+//! also ends when the reported coordinator is back in contact, unless that coordinator has resigned.
 //!
-//! Without any view, the same procedure finds a first coordinator. Then there is nothing to take over.
+//! If there is no view, the same procedure finds a first coordinator, which has nothing to take over.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,41 +25,41 @@ use super::state::{Ended, Kind};
 use super::survey::Fitness;
 use super::{Core, START_RETRY_INTERVAL, SURVEY_RETRY_INTERVAL};
 
-/// After so many failures, a first coordinator with less data may start.
+/// After this many failures, a node with less data may become the first coordinator.
 const WAIT_FOR_BEST_FAILURES_MAX: u32 = 3;
 
-/// If an election takes this many times `suspect_after`, the server's own network may be the cause.
+/// If an election takes this multiple of `suspect_after`, the server's own network may be the cause.
 const STUCK_AFTER_SUSPECTS: u64 = 4;
 
-/// One election, until its winner has accepted.
+/// The state of one election, until its winner has accepted.
 #[derive(Debug)]
 pub(super) struct Election {
     pub(super) cause: Cause,
     since: Moment,
     /// The vote of each reporter.
     pub(super) votes: BTreeMap<NodeId, NodeId>,
-    /// Chosen only if there is no other candidate: they resigned or failed to activate a view.
+    /// Nodes that resigned or failed to activate a view. They are chosen only if there is no other candidate.
     pub(super) last_resort: BTreeSet<NodeId>,
-    /// The incumbent, while the old members may still be restored under it.
+    /// The incumbent, as long as the old members may still be restored under it.
     pub(super) to_restore: Option<NodeId>,
     /// Nodes whose appointment failed. They are skipped until all others were tried.
     pub(super) tried: BTreeSet<NodeId>,
     asked_at: Moment,
-    /// The answer of each node surveyed in this round; `None` until it arrives.
+    /// The outcome for each node that was surveyed in this round. `None` until its response arrives.
     pub(super) answers: BTreeMap<NodeId, Option<Fitness>>,
-    /// What each node that answered has said.
+    /// The response of each node that responded.
     surveys: BTreeMap<NodeId, Survey>,
     phase: Phase,
 }
 
-/// Why there is an election.
+/// The reason for an election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
     /// `r(n)` members reported the coordinator.
     Reported,
     /// The coordinator resigned or restarted, which ends its epoch.
     Vacant,
-    /// A proposal was not activated in time. It still can be, until it is replaced.
+    /// A proposal was not activated in time. It can still be activated until it is replaced.
     TimedOut,
     /// There is no view at all.
     Start,
@@ -67,9 +67,9 @@ pub(super) enum Cause {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// The answers of the round are coming in.
+    /// The round's responses are arriving.
     Surveying { until: Moment },
-    /// Too few answered.
+    /// Too few nodes responded, and the election is waiting before the next round.
     Resting { until: Moment },
     /// The winner has not answered its appointment yet.
     Appointing,
@@ -79,9 +79,9 @@ enum Phase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Incumbent {
     Stays,
-    /// Its answer decides, and has not come yet.
+    /// The decision depends on the incumbent's response, which has not arrived yet.
     Awaited,
-    /// It has no special claim.
+    /// The incumbent has no advantage over other candidates.
     Competes,
 }
 
@@ -101,23 +101,23 @@ impl Election {
         }
     }
 
-    /// Whether the answer to an appointment is awaited.
+    /// Whether the election is waiting for the response to an appointment.
     pub(super) fn is_appointing(&self) -> bool {
         self.phase == Phase::Appointing
     }
 
-    /// What is known of a node in this round; `None` until it has answered or failed to.
+    /// Returns a node's outcome in this round, or `None` while its survey is outstanding.
     fn fitness(&self, node: NodeId) -> Option<Fitness> {
         self.answers.get(&node).copied().flatten()
     }
 
-    /// The nodes whose answer passes `test`.
+    /// Returns the nodes whose outcome passes `test`.
     fn answered(&self, test: impl Fn(Fitness) -> bool) -> Members {
         let passes = |fitness: &Option<Fitness>| fitness.is_some_and(&test);
         self.answers.iter().filter(|(_, it)| passes(it)).map(|(node, _)| *node).collect()
     }
 
-    /// The nodes that have neither answered nor failed to.
+    /// Returns the nodes whose survey is still outstanding.
     fn unanswered(&self) -> Members {
         self.answers.iter().filter(|(_, it)| it.is_none()).map(|(node, _)| *node).collect()
     }
@@ -132,8 +132,8 @@ impl Election {
         self.surveys.get(&node).map(|survey| survey.position).unwrap_or_default()
     }
 
-    /// The candidate with most votes. Without any votes, the one whose log goes furthest. Ties are
-    /// broken at random. A last resort comes after all others, whatever its votes.
+    /// Returns the candidate with the most votes or, if there are no votes, the one with the most up-to-date log. Ties
+    /// are broken at random. Nodes in `last_resort` rank below all others, regardless of their votes.
     fn choose(&self, candidates: &Members, rng: &mut SeededRng) -> Option<NodeId> {
         let rank = |node: NodeId| {
             let votes = self.votes.values().filter(|vote| **vote == node).count();
@@ -147,7 +147,7 @@ impl Election {
 }
 
 impl Core {
-    /// Begins an election. If one is running, it is replaced, and its votes are kept.
+    /// Starts an election. A running election is replaced, but its votes are kept.
     pub(super) fn elect(&mut self, mut election: Election) {
         if let Some(running) = self.election.take().filter(|it| it.cause != Cause::Start) {
             let mut votes = running.votes;
@@ -171,7 +171,7 @@ impl Core {
         has_failed && !silent.is_empty() && self.now >= election.since + stuck_after
     }
 
-    /// Looks for a first coordinator: another node than `failed`, if there is one.
+    /// Looks for a first coordinator, preferring any node other than `failed`.
     pub(super) fn find_first_coordinator(&mut self, failed: Option<NodeId>) {
         if self.state.directory.is_empty() {
             self.election = None;
@@ -182,7 +182,7 @@ impl Core {
         self.elect(election);
     }
 
-    /// A node registered: an election that waits to ask again does so now.
+    /// Called when a node registers. If an election is waiting between rounds, it surveys again now.
     pub(super) fn retry_survey(&mut self) {
         if self.election.as_ref().is_some_and(|it| matches!(it.phase, Phase::Resting { .. })) {
             self.survey();
@@ -195,7 +195,7 @@ impl Core {
         let nodes: Vec<NodeId> = self.state.directory.keys().copied().collect();
         self.last_survey = SurveyId(self.last_survey.0 + 1);
         let places = self.addresses(nodes.iter().copied());
-        // It reveals no decision, so it does not wait for the disk.
+        // A survey reveals no decision, so it does not wait for the disk.
         self.immediate.push(Effect::Survey(self.last_survey, places));
         election.asked_at = self.now;
         election.answers = nodes.into_iter().map(|node| (node, None)).collect();
@@ -205,7 +205,8 @@ impl Core {
         self.election = Some(election);
     }
 
-    /// A node answered a survey, or failed to. Counts the answer if it belongs to the current round.
+    /// Handles a node's response to a survey, or its absence. Counts the response only if it belongs to the current
+    /// round.
     pub(super) fn surveyed(&mut self, id: SurveyId, node: NodeId, result: Result<Survey, Silence>) {
         if !self.state.directory.contains_key(&node) {
             return;
@@ -221,7 +222,7 @@ impl Core {
         }
     }
 
-    /// Ends a round or a wait whose time is over.
+    /// Ends a round, or a wait between rounds, that has timed out.
     pub(super) fn tick_election(&mut self) {
         let Some(election) = &self.election else { return };
         match election.phase {
@@ -232,8 +233,7 @@ impl Core {
                 let incumbent = self.state.active.as_ref().map(|view| view.coordinator);
                 let heard = incumbent.and_then(|node| self.last_contact.get(&node));
                 if may_stay && heard.is_some_and(|heard| *heard > asked_at) {
-                    // The coordinator is back, and nothing was announced. Members report it again
-                    // if they must.
+                    // The coordinator is back, and nothing was announced. Members will report it again if necessary.
                     self.election = None;
                 } else {
                     self.survey();
@@ -243,7 +243,7 @@ impl Core {
         }
     }
 
-    /// Acts on the answers so far, if they are enough. `closed`: no more will come.
+    /// Acts on the responses so far, if there are enough. `closed` means that no more will arrive.
     fn conclude(&mut self, closed: bool) {
         let Some(election) = &mut self.election else { return };
         let mut awaited = if closed { Members::default() } else { election.unanswered() };
@@ -257,7 +257,7 @@ impl Core {
             return;
         };
         if election.cause == Cause::Reported {
-            // After reports of its silence, do not wait for the coordinator's answer.
+            // The coordinator was reported as silent, so do not wait for its response.
             awaited = awaited.without(active.coordinator);
         }
         let awaits_member = awaited.iter().any(|node| active.members.contains(node));
@@ -285,14 +285,15 @@ impl Core {
         let nomination = if self.waits_for_restarts(&active) { None } else { self.nominate() };
         match nomination {
             Some(nomination) => self.appoint_elected(nomination),
-            // Other nodes are waited for only if they are needed: one that is gone for good must not slow every election.
+            // Wait for non-members only if they are needed. A node that is permanently gone must not slow down every
+            // election.
             None if !awaited.is_empty() => {}
             None => self.ask_again(SURVEY_RETRY_INTERVAL),
         }
     }
 
-    /// After a restart of the whole cluster, members register one by one. Waits a moment, to keep the late ones in the
-    /// view.
+    /// Whether to wait briefly for more members. After a restart of the whole cluster, members register one by one, and
+    /// waiting keeps the late ones in the view.
     fn waits_for_restarts(&self, active: &View) -> bool {
         self.election.as_ref().is_some_and(|election| {
             let present = election.answered(Fitness::counts);
@@ -303,7 +304,7 @@ impl Core {
         })
     }
 
-    /// After a failed change of members, the incumbent stays with the old ones if it answers.
+    /// After a failed membership change, the incumbent stays with the old members, provided that it responds.
     fn incumbent_after_failed_change(&self, active: &View, closed: bool) -> Incumbent {
         let Some(election) = &self.election else { return Incumbent::Competes };
         let Some(incumbent) = election.to_restore else { return Incumbent::Competes };
@@ -361,8 +362,8 @@ impl Core {
         self.last_contact.get(&node).is_some_and(|last| self.now.since(*last) <= span)
     }
 
-    /// Ends a round without a result. The next one begins after `pause`, or sooner if the survey may have overtaken the
-    /// answer to a registration: then the pause grows with the election's age.
+    /// Ends a round without a result. The next round starts after `pause`. If the survey may have overtaken the
+    /// response to a registration, the delay is shorter at first, and grows with the election's age.
     fn ask_again(&mut self, pause: Millis) {
         let Some(election) = &mut self.election else { return };
         let is_early = !election.answered(|it| it == Fitness::Unready).is_empty();
@@ -370,7 +371,8 @@ impl Core {
         election.phase = Phase::Resting { until: self.now + pause };
     }
 
-    /// The best candidate that was not tried yet, and the members of its view. `None` if the answers are not enough.
+    /// Returns the best candidate that has not been tried yet, and the members of its view. Returns `None` if there are
+    /// not enough responses.
     fn nominate(&mut self) -> Option<(NodeId, Members)> {
         let election = self.election.as_mut()?;
         let state = &self.state;
@@ -383,12 +385,12 @@ impl Core {
         election.last_resort.extend(old.filter(is_removed).iter());
         let candidates = election.candidates().filter(|node| old.contains(node));
         let winner = election.choose(&candidates, &mut self.rng)?;
-        // However far behind the other nodes are: the new coordinator catches them up.
+        // Include the other nodes however far they lag. The new coordinator brings them up to date.
         let others = election.answered(|it| matches!(it, Fitness::Fit | Fitness::Outdated));
         let stays = |node| state.directory.get(&node).is_some_and(|known| !known.removed);
         let others = others.filter(|node| !old.contains(node) && stays(node));
         let live: Members = present.iter().chain(others.iter()).take(MEMBERS_MAX).collect();
-        // Removed members stay only if the rest would be too few.
+        // Removed members stay only if there would otherwise be too few members.
         let staying = live.filter(|node| !is_removed(node) || node == winner);
         Some((winner, state.fill(&staying).or_else(|| state.fill(&live))?))
     }
@@ -402,16 +404,17 @@ impl Core {
         self.appoint();
     }
 
-    /// Without any view: appoints the node whose log goes furthest. The lowest id breaks ties. The other nodes that
-    /// answer are its members.
+    /// Appoints the first coordinator when there is no view: the node with the most up-to-date log, with ties going to
+    /// the lowest id. The other nodes that responded become members.
     fn appoint_first(&mut self) {
         let Some(election) = &mut self.election else { return };
         let directory = &self.state.directory;
         let fit = election.answered(|it| it == Fitness::Fit);
         let fit = fit.filter(|node| directory.contains_key(&node));
-        // After a rebuild, some node is known to hold this much. Wait for it.
+        // After a rebuild, some node is known to hold the entries up to its floor. Wait for that node.
         let floors = directory.values().map(|known| known.floor);
-        // One that failed may only be slow. What it alone holds is given up only after a few failures.
+        // A node whose appointment failed may only be slow. Entries that only this node holds are abandoned only after
+        // several failures.
         let waits_for_best = self.failures < WAIT_FOR_BEST_FAILURES_MAX;
         let held = fit.iter().filter(|_| waits_for_best).map(|node| election.position(node));
         let most = floors.chain(held).max().unwrap_or_default();
@@ -419,13 +422,14 @@ impl Core {
         let first = (candidates.iter())
             .filter(|node| election.position(*node) >= most)
             .max_by_key(|node| (election.position(*node), std::cmp::Reverse(*node)));
-        // A marked node may begin a new incarnation with its own data, but follows no other node before it has seen a view.
+        // A node that lost data may start a new incarnation with its own data, but follows no other node until it has
+        // seen a view.
         let followers =
             fit.filter(|node| !election.surveys.get(&node).is_some_and(|it| it.lost_data));
         let followers: Members = followers.iter().take(MEMBERS_MAX - 1).collect();
         let members = first.and_then(|first| self.state.fill(&followers.with(first)));
         let Some((first, members)) = first.zip(members) else {
-            // The only node that holds enough may be one that was tried.
+            // The only node with enough data may be one that was already tried.
             election.tried.clear();
             return self.ask_again(START_RETRY_INTERVAL);
         };
@@ -456,7 +460,7 @@ impl Core {
         self.deferred.push(Effect::Appoint(node, address, Box::new(appointment)));
     }
 
-    /// An appointed node answered, or failed to.
+    /// Handles an appointed node's response, or its absence.
     pub(super) fn appointed(&mut self, epoch: Epoch, result: Result<(), NotAppointed>) {
         let Some(proposed) = &self.state.proposed else { return };
         let node = proposed.view.coordinator;
@@ -467,10 +471,10 @@ impl Core {
             Ok(()) => {
                 self.last_contact.insert(node, self.now);
                 self.appointment_accepted();
-                // Only now is everyone told: the winner had to be first.
+                // Notify the other nodes only now, because the winner must be notified first.
                 self.announce();
             }
-            // A later call has already shown that it did accept.
+            // A later call has already shown that the node did accept.
             Err(_) if self.activation.as_ref().is_some_and(|it| it.accepted) => {}
             Err(why) => self.not_appointed(node, why),
         }
@@ -492,7 +496,7 @@ impl Core {
         {
             return;
         }
-        // The node may have begun the epoch after a timeout, or when an earlier server appointed it.
+        // The node may have started the epoch if the call timed out, or if an earlier server appointed it.
         let timed_out = matches!(why, NotAppointed::Unreachable(Silence::Timeout));
         let may_have_started = timed_out || self.activation.as_ref().is_some_and(|it| it.inherited);
         let fitness = match why {

@@ -9,42 +9,42 @@ use quorate_protocol::rpc::registry::RegistryRequest;
 
 use crate::core::state::Seats;
 
-/// Identifies a call until it is answered. The shell chooses it and never uses it twice.
+/// Identifies a call until it is answered. The shell assigns the ids, and never reuses one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CallId(pub u64);
 
-/// Identifies one snapshot of the state that is being written. Rises with each.
+/// Identifies one snapshot of the state that is being written. Increases with each snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(pub u64);
 
-/// Identifies one survey. Rises with each.
+/// Identifies one survey. Increases with each survey.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SurveyId(pub u64);
 
-/// One thing that happened.
+/// An input to the core.
 #[derive(Clone, Debug)]
 pub enum Event {
     /// A call arrived. Exactly one `Reply` with the same id follows, unless the server stops first.
     Call(CallId, RegistryRequest),
-    /// A node answered a `Survey` effect, or failed to. One for each node surveyed.
+    /// A node responded to a `Survey` effect, or failed to respond. Sent once for each surveyed node.
     SurveyAnswer(SurveyId, NodeId, Result<Survey, Silence>),
-    /// A node answered an `Appoint` effect, or failed to. One for each appointment.
+    /// A node responded to an `Appoint` effect, or failed to respond. Sent once for each appointment.
     AppointAnswer(Epoch, Result<(), NotAppointed>),
     /// The snapshot with this ticket, and every one before it, is on disk.
     Persisted(Ticket),
-    /// Time has passed. The shell sends one every few milliseconds.
+    /// Time has passed. The shell sends a tick every few milliseconds.
     Tick,
-    /// The seats of the registry changed, or their addresses: the addresses of all servers that should
-    /// have a seat, and the seats that are taken.
+    /// The registry members or their addresses changed. Carries the addresses of all servers that should be registry
+    /// members, and the current registry members.
     Seats(BTreeSet<String>, Seats),
 }
 
-/// Why a node did not answer.
+/// The reason why a node did not respond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Silence {
-    /// Nobody listens at its address: the connection was refused.
+    /// The connection was refused, so no process listens at the node's address.
     NoListener,
-    /// No answer in time, or the connection broke. Proves nothing.
+    /// The call timed out, or the connection broke. This proves nothing about the node.
     Timeout,
 }
 
@@ -57,12 +57,12 @@ impl fmt::Display for Silence {
     }
 }
 
-/// Why an appointment failed.
+/// The reason why an appointment failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotAppointed {
     /// The node refused.
     Refused(AppointRefused),
-    /// The node did not answer. It may have accepted all the same. That is harmless, because the
-    /// next appointment has a higher epoch.
+    /// The node did not respond, but may still have accepted. That is harmless, because the next appointment has a
+    /// higher epoch.
     Unreachable(Silence),
 }

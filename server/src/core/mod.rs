@@ -1,8 +1,8 @@
 //! The registry's decisions, as a pure state machine.
 //!
-//! The server elects the coordinator. It issues node ids and epochs, each only once. It keeps the
-//! **active** view, which serves, and at most one **proposed** view, which waits for activation. It
-//! replaces a coordinator that enough members report as silent, that resigns, or that restarted.
+//! The server elects the coordinator. It issues node ids and epochs, each only once. It stores the **active** view,
+//! which handles requests, and at most one **proposed** view, which waits for activation. It replaces a coordinator
+//! that enough members report as silent, that resigns, or that has restarted.
 //!
 //! ```text
 //!                register if there is no view
@@ -16,24 +16,24 @@
 //!   proposed ──times out──▶ survey: back to the incumbent once, else an election
 //! ```
 //!
-//! The parts, in reading order:
+//! The modules, in reading order:
 //!
 //! * [`state`]: the durable state. [`event`], [`effect`]: the inputs and outputs.
-//! * `outbox`: holds effects back until the state behind them is durable.
-//! * `register`: the identity of a node, and whether it lost data.
+//! * `outbox`: holds effects back until the state that they depend on is durable.
+//! * `register`: checks the identity of a node, and whether it lost data.
 //! * `silence_reports`: reports of a silent coordinator.
-//! * `survey`, `election`: ask the nodes, choose a winner, appoint it; if that fails, try the next.
-//! * `proposal`: changes of members, progress, activation, resigning, timeouts.
+//! * `survey`, `election`: survey the nodes, choose a winner and appoint it, and try the next candidate if that fails.
+//! * `proposal`: membership changes, progress, activation, resignations and timeouts.
 //! * `admin`: the operator's commands.
 //! * `queries`, `waiting`: calls that change no view, `report_live`, and the status.
 //!
-//! Durability: `Core::change` changes the durable state. A step that called it ends with one `Persist`
-//! effect. All other effects, of this step and of later ones, wait in one ordered queue for `Persisted`
-//! (INV-S1). Only surveys leave at once, because they reveal no decision. Floors are the one exception:
-//! they are facts and not decisions, so they may rise in memory and be written later.
+//! Durability: `Core::change` changes the durable state, and a step that calls it ends with one `Persist` effect. All
+//! other effects of this step and of later steps wait for `Persisted` in one ordered queue (INV-S1). Only surveys are
+//! sent immediately, because they reveal no decision. The nodes' floors (their last acknowledged entries) are the one
+//! exception to this rule. They are facts rather than decisions, so they may increase in memory and be written later.
 //!
-//! The core has no clock, socket, thread or file: time comes with each event, and randomness from a
-//! seeded generator. It never concludes from silence alone that data is lost.
+//! The core has no clock, socket, thread or file. The time comes with each event, and randomness comes from a seeded
+//! generator. The core never concludes from silence alone that data is lost.
 
 pub mod state;
 pub mod event;
@@ -64,30 +64,30 @@ use self::proposal::Activation;
 use self::silence_reports::SilenceReports;
 use self::state::State;
 
-/// How long an election waits before it asks again, if too few members answered. A member that
-/// registers meanwhile triggers the next survey at once.
+/// The delay before an election surveys again, if too few members responded. A member that registers in the meantime
+/// triggers the next survey immediately.
 pub const SURVEY_RETRY_INTERVAL: Millis = Millis(250);
 
-/// The same for a cluster without a view, which looks for a first coordinator.
+/// The delay before a cluster without a view surveys again for a first coordinator.
 pub const START_RETRY_INTERVAL: Millis = Millis(1_000);
 
-/// Risen floors are written with the next change of the state, or after this time. Each write delays the log of the
-/// node on the same machine.
+/// Increased floors are written with the next state change, or after this time. Each write delays the log of the node
+/// on the same machine.
 pub const FLOORS_INTERVAL: Millis = Millis(10_000);
 
-/// How many times `activation_timeout` is doubled at most.
+/// The maximum number of times that `activation_timeout` is doubled.
 pub const DOUBLINGS_MAX: u32 = 6;
 
-/// The longest address: a host name and a port.
+/// The maximum length of an address, which consists of a host name and a port.
 pub const ADDRESS_BYTES_MAX: usize = 262;
 
 /// The registry's state machine.
 ///
 /// Invariants:
-/// * INV-S1: no effect leaves before the state that it rests on is durable.
+/// * INV-S1: no effect is released before the state that it depends on is durable.
 /// * INV-S2: each appointment has its own epoch, and no epoch is issued twice.
 /// * INV-S3: a view becomes active only while it is the proposed one.
-/// * INV-S4: an election has answers from `r(n)` unmarked members, and appoints one of them.
+/// * INV-S4: an election has responses from `r(n)` unmarked members, and appoints one of them.
 #[derive(Debug)]
 pub struct Core {
     state: State,
@@ -99,9 +99,9 @@ pub struct Core {
     resumed: bool,
     stopped: bool,
     changed: bool,
-    /// Floors rose since the state was last given out to be written.
+    /// Floors have increased since the state was last submitted for writing.
     floors_rose: bool,
-    /// When the state was last given out to be written.
+    /// When the state was last submitted for writing.
     saved_at: Moment,
     /// Effects of the current event that need not wait for the disk.
     immediate: Vec<Effect>,
@@ -114,11 +114,12 @@ pub struct Core {
     challenges: BTreeMap<NodeId, (ProcessId, u64)>,
     reports: Option<SilenceReports>,
     election: Option<Election>,
-    /// The activation deadline of the proposed view; set exactly while there is one.
+    /// The activation deadline of the proposed view. Set if and only if there is a proposed view.
     activation: Option<Activation>,
-    /// How many proposals failed since the last activation.
+    /// The number of proposals that have failed since the last activation.
     failures: u32,
-    /// The newest survey. Counts from the start time, so that late answers to an earlier core's surveys are ignored.
+    /// The id of the newest survey. Ids count up from the start time, so that late responses to an earlier core's
+    /// surveys are ignored.
     last_survey: SurveyId,
 }
 
@@ -161,7 +162,7 @@ impl Core {
         self.election.is_some()
     }
 
-    /// Whether no timeout runs: there is no election, no proposal and no report of silence.
+    /// Whether no timeout is running: there is no election, no proposal and no report of silence.
     #[must_use]
     pub fn is_at_rest(&self) -> bool {
         self.election.is_none() && self.activation.is_none() && self.reports.is_none()
@@ -196,7 +197,7 @@ impl Core {
         self.finish_step(effects);
     }
 
-    /// Ends a step: persists what it changed, and queues its other effects behind that (INV-S1).
+    /// Ends a step: persists its changes, and queues its other effects behind that write (INV-S1).
     fn finish_step(&mut self, effects: &mut Vec<Effect>) {
         effects.append(&mut self.immediate);
         if self.stopped {
@@ -219,15 +220,15 @@ impl Core {
         let answer = self.answer(request);
         let reply = Effect::Reply(call, Box::new(answer));
         if self.stopped {
-            // Tell the caller why. This answer does not rest on the state, so it need not wait.
+            // Tell the caller why the server stops. This response does not depend on the state, so it need not wait.
             self.immediate.insert(0, reply);
         } else {
             self.deferred.push(reply);
         }
     }
 
-    /// Carries out a request. A server that does not lead also calls this, on a core made from its last known state,
-    /// but only for requests that change nothing.
+    /// Executes a request. A server that is not the leader also calls this, on a core created from its last known
+    /// state, but only for requests that change nothing.
     pub(crate) fn answer(&mut self, request: RegistryRequest) -> RegistryResponse {
         use {RegistryRequest as Asked, RegistryResponse as Answer};
         match request {
@@ -252,11 +253,10 @@ impl Core {
         }
     }
 
-    /// After a start: resumes what the state shows as unfinished.
+    /// After startup, resumes the work that the state shows as unfinished.
     fn resume(&mut self) {
         if self.state.proposed.is_some() {
-            // The appointment may never have been sent. Repeating it under the same epoch is the
-            // same attempt.
+            // The appointment may never have been sent. Repeating it under the same epoch counts as the same attempt.
             self.restart_deadline();
             self.activation.iter_mut().for_each(|it| it.inherited = true);
             self.appoint();
@@ -270,13 +270,14 @@ impl Core {
         }
     }
 
-    /// The only way to change the durable state, except that floors may rise without it.
+    /// Returns the durable state for modification. This is the only way to change it, except that floors may increase
+    /// without it.
     fn change(&mut self) -> &mut State {
         self.changed = true;
         &mut self.state
     }
 
-    /// Stops the server: a process has heard of something that this state never issued.
+    /// Stops the server, because another process knows of something that this state never issued.
     fn stop(&mut self, heard_of: String) {
         if !self.stopped {
             self.stopped = true;
@@ -284,7 +285,7 @@ impl Core {
         }
     }
 
-    /// Stops the server if it never issued `met`: then its state was lost.
+    /// Stops the server if it never issued the epoch `met`, which means that its state was lost.
     fn check_epoch(&mut self, met: Epoch) -> Result<(), RegistryError> {
         let newest = self.state.newest.epoch;
         if met <= newest {
@@ -294,7 +295,7 @@ impl Core {
         Err(RegistryError::LostState { epoch: met })
     }
 
-    /// The same for the newest epoch and the incarnation of a node's data.
+    /// Stops the server if it never issued the newest epoch or the incarnation of a node's data.
     fn check_data(&mut self, epoch: Epoch, incarnation: Incarnation) -> Result<(), RegistryError> {
         self.check_epoch(epoch)?;
         let newest = self.state.incarnation;

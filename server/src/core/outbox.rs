@@ -1,12 +1,12 @@
-//! Holds effects back until the state that they rest on is durable.
+//! Holds effects back until the state that they depend on is durable.
 
 use std::collections::VecDeque;
 
 use super::event::Ticket;
 
-/// The effects that wait, each with the ticket of the state that it rests on.
+/// The waiting effects, each with the ticket of the state that it depends on.
 ///
-/// Tickets in the queue never fall, so effects leave in the order in which they came. The shell
+/// Tickets in the queue never decrease, so effects are released in the order in which they were queued. The shell
 /// bounds the calls in flight, which also bounds the queue.
 #[derive(Debug)]
 pub(crate) struct Outbox<Effect> {
@@ -35,7 +35,7 @@ impl<Effect> Outbox<Effect> {
         self.waiting.push_back((self.issued, effect));
     }
 
-    /// Snapshots up to `ticket` are on disk.
+    /// Records that the snapshots up to `ticket` are on disk.
     pub(crate) fn persisted(&mut self, ticket: Ticket) {
         assert!(ticket <= self.issued, "only what was issued can become durable");
         self.durable = self.durable.max(ticket);

@@ -1,5 +1,4 @@
-//! Proposed views: changes of members, progress, activation, resigning, and what follows when a
-//! proposal fails.
+//! Proposed views: membership changes, progress, activation, resignations, and the handling of failed proposals.
 
 use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::NodeId;
@@ -15,22 +14,22 @@ use super::{Core, DOUBLINGS_MAX};
 #[derive(Debug)]
 pub(super) struct Activation {
     deadline: Moment,
-    /// Whether its coordinator has accepted.
+    /// Whether the proposed coordinator has accepted its appointment.
     pub(super) accepted: bool,
-    /// The view was proposed before this server began to lead, so its node may have been appointed before.
+    /// The view was proposed before this server became the leader, so its coordinator may already have been appointed.
     pub(super) inherited: bool,
 }
 
 impl Core {
-    /// (Re)starts the activation deadline. Each failure doubles the time, up to a bound, so that a
-    /// cluster too slow for its setting still gets a coordinator.
+    /// Starts or restarts the activation deadline. Each failure doubles the timeout, up to a limit, so that a cluster
+    /// that is too slow for the configured timeout still gets a coordinator.
     pub(super) fn restart_deadline(&mut self) {
         let factor = 1 << self.failures.min(DOUBLINGS_MAX);
         let deadline = self.now + self.state.settings.activation_timeout_ms.times(factor);
         self.activation = Some(Activation { deadline, accepted: false, inherited: false });
     }
 
-    /// The active coordinator wants other members.
+    /// Handles the active coordinator's proposal of a membership change.
     pub(super) fn propose_members(&mut self, proposal: Proposal) -> Result<View, RegistryError> {
         let Proposal { epoch, coordinator, members, .. } = proposal;
         self.check_epoch(epoch)?;
@@ -40,7 +39,7 @@ impl Core {
         }
         self.last_contact.insert(coordinator, self.now);
         if let Some(proposed) = &self.state.proposed {
-            // If the reply was lost, the same call again gets the same epoch.
+            // If the reply was lost, a repetition of the call gets the same epoch.
             let same = proposed.view.coordinator == coordinator && proposed.view.members == members;
             let change = proposed.kind == Kind::Change;
             let repeated = (same && change).then(|| proposed.view.clone());
@@ -84,7 +83,7 @@ impl Core {
         Err(RegistryError::BadProposal { why })
     }
 
-    /// A proposed coordinator is still taking over, so its activation deadline starts anew.
+    /// Restarts the activation deadline, because the proposed coordinator reports that it is still taking over.
     pub(super) fn progress(&mut self, claim: Promise) -> Result<(), RegistryError> {
         self.check_epoch(claim.epoch)?;
         if !self.state.is_proposed(claim) {
@@ -93,12 +92,12 @@ impl Core {
         self.last_contact.insert(claim.coordinator, self.now);
         self.restart_deadline();
         self.appointment_accepted();
-        // It is alive, so it need not be replaced.
+        // The coordinator is alive, so it need not be replaced.
         self.election = None;
         Ok(())
     }
 
-    /// A write quorum holds the barrier of a proposed coordinator: its view becomes active.
+    /// Activates a proposed view, whose coordinator reports that a write quorum holds its barrier.
     pub(super) fn activate(&mut self, claim: Promise) -> Result<View, RegistryError> {
         let Promise { epoch, coordinator } = claim;
         self.check_epoch(epoch)?;
@@ -110,7 +109,7 @@ impl Core {
             return self.state.active.clone().ok_or_else(|| self.stale(epoch));
         }
         if !self.state.is_proposed(claim) {
-            // INV-S3: it was replaced, however far it got.
+            // INV-S3: the proposal was replaced, and its progress no longer matters.
             return Err(self.stale(epoch));
         }
         self.change().activate();
@@ -123,7 +122,8 @@ impl Core {
         self.state.active.clone().ok_or_else(|| self.stale(epoch))
     }
 
-    /// A coordinator, proposed or active, resigns. This counts as much as `r(n)` reports.
+    /// Handles the resignation of the proposed or active coordinator. A resignation has the same weight as `r(n)`
+    /// reports.
     pub(super) fn resign(&mut self, resignation: &Resignation) -> Result<(), RegistryError> {
         let Resignation { epoch, node, leaving } = *resignation;
         self.check_epoch(epoch)?;
@@ -135,8 +135,8 @@ impl Core {
             return Err(self.stale(epoch));
         }
         self.last_contact.insert(node, self.now);
-        // If it coordinates both views, it gives up both: after its promise to the newer epoch it
-        // cannot return to the older.
+        // A node that coordinates both views resigns from both. After its promise to the newer epoch, it cannot return
+        // to the older one.
         let is_incumbent = active.is_some_and(|view| view.coordinator == node);
         let is_proposed =
             self.state.proposed.as_ref().is_some_and(|it| it.view.coordinator == node);
@@ -151,8 +151,8 @@ impl Core {
             self.find_first_coordinator(Some(node));
             return Ok(());
         }
-        // If another node is taking over already, no election is needed. An election that had proposed this node has
-        // nothing left to wait for.
+        // If another node is already taking over, no election is needed. An election that had proposed this node has
+        // nothing left to wait for, and must start again.
         let continues = repeated && !is_proposed && self.election.is_some();
         if self.state.proposed.is_none() && !continues {
             let mut election = Election::new(Cause::Vacant, self.now);
@@ -164,12 +164,13 @@ impl Core {
 
     /// Withdraws the proposed view, so that it can no longer be activated.
     ///
-    /// The node of a first view may have begun it all the same (`may_have_started`), from its own log.
-    /// The next node begins from another log, so it needs a new incarnation. Otherwise the two would
-    /// mistake each other's entries for their own.
+    /// The coordinator of a first view may still have started that view from its own log (`may_have_started`). The next
+    /// coordinator starts from a different log, so it needs a new incarnation. Otherwise the two nodes would mistake
+    /// each other's entries for their own.
     ///
-    /// A rebuilt registry, which has floors and no view, keeps its incarnation: all logs belong to it, and each node that
-    /// may begin holds what was committed. In a new one, the followers would drop their logs for a copy.
+    /// A rebuilt registry, which has floors but no view, keeps its incarnation. All logs belong to that incarnation,
+    /// and every node that may start the view holds all committed entries. In a new incarnation, the followers would
+    /// drop their logs for a snapshot.
     pub(super) fn withdraw(&mut self, may_have_started: bool) {
         self.activation = None;
         let state = self.change();
@@ -190,8 +191,8 @@ impl Core {
         }
     }
 
-    /// The proposed view was not activated in time, or its coordinator could not be reached.
-    /// Replaces it after a new survey of the members.
+    /// Replaces the proposed view after a new survey of the members, because the view was not activated in time or its
+    /// coordinator was unreachable.
     pub(super) fn fail_proposal(&mut self, may_have_started: bool) {
         let Some(proposed) = &self.state.proposed else { return };
         let coordinator = proposed.view.coordinator;

@@ -10,8 +10,8 @@ use quorate_protocol::settings::Settings;
 use super::Core;
 
 impl Core {
-    /// The active coordinator reports which nodes are live, with their floors. A deposed one is
-    /// answered as well: it learns from the newest epoch that it was replaced.
+    /// Handles the active coordinator's report of the live nodes and their floors. A deposed coordinator also gets a
+    /// response, and learns from the newest epoch in it that it was replaced.
     pub(super) fn report_live(&mut self, live: Live) -> Result<LiveReply, RegistryError> {
         let Live { claim, positions } = live;
         self.check_epoch(claim.epoch)?;
@@ -23,13 +23,13 @@ impl Core {
             for (node, floor) in positions {
                 let Some(known) = self.state.directory.get_mut(&node) else { continue };
                 self.last_contact.insert(node, self.now);
-                // A marked node's acknowledgements do not count while it is a member. Once it is out of the
+                // While a node that lost data is a member, its acknowledgements do not count. Once it has left the
                 // view, it catches up like any learner, and they count again.
                 let ignored = known.lost_data && members.contains(node);
                 // No node can hold entries of a later epoch.
                 if !ignored && floor > known.floor && floor.epoch <= claim.epoch {
                     known.floor = floor;
-                    // Nothing waits for it: it is no decision, and an old floor is also true.
+                    // Nothing waits for this write. A floor is not a decision, and an older floor is still correct.
                     self.floors_rose = true;
                 }
             }
@@ -68,8 +68,8 @@ impl Core {
         Ok(self.state.settings.clone())
     }
 
-    /// Where clients find the coordinator. While the incumbent changes the members, clients stay with it, so this does
-    /// not count as an election.
+    /// Returns where clients find the coordinator. Clients stay with the incumbent during a membership change, so such
+    /// a change does not count as an election.
     pub(super) fn coordinator_info(&self) -> CoordinatorInfo {
         let active = self.state.active.as_ref();
         let proposed = self.state.proposed.as_ref().map(|it| it.view.coordinator);
@@ -109,7 +109,7 @@ impl Core {
             leads: true,
             size: copies.size(&members) as u32,
             copies: copies.needed(&members) as u32,
-            // The seat fills in the rest.
+            // The `seat` module fills in the remaining fields.
             ..ServerStatus::default()
         }
     }

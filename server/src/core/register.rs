@@ -1,4 +1,4 @@
-//! Registration: the identity of a node, and whether it lost data that it had acknowledged.
+//! Registration: checks the identity of a node, and whether it lost data that it had acknowledged.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use super::survey::Fitness;
 use super::{ADDRESS_BYTES_MAX, Core};
 
 impl Core {
-    /// A node registers, once for each process. The call may arrive more than once.
+    /// Registers a node. Each process registers once, but the call may arrive more than once.
     pub(super) fn register(
         &mut self,
         registering: RegisterRequest,
@@ -28,13 +28,14 @@ impl Core {
         let node = match &registering.identity {
             Some(identity) => self.check_identity(identity, &registering)?,
             None => match self.node_of_disk(&registering) {
-                // The reply to its first registration was lost.
+                // The reply to the node's first registration was lost.
                 Some(node) => node,
                 None => return self.admit(registering),
             },
         };
         if self.state.processes.get(&node) == Some(&registering.process) {
-            // A repeated call, perhaps a late one. Its log position may be outdated, so it proves no loss.
+            // This is a repeated call, which may be late. Its log position may be outdated, so it does not prove data
+            // loss.
             return Ok(self.registered(node));
         }
         self.challenge(node, &registering)?;
@@ -49,8 +50,9 @@ impl Core {
         Ok(self.registered(node))
     }
 
-    /// Makes a new process repeat a random number, to prove that it is running. If this server was paused, a queued
-    /// call may come from a process that has died since. Its log position is outdated and would look like a loss.
+    /// Makes a new process echo a random number, to prove that it is running. If this server was paused, a queued call
+    /// may come from a process that has died since. That call's log position is outdated, and would look like data
+    /// loss.
     fn challenge(
         &mut self,
         node: NodeId,
@@ -61,7 +63,7 @@ impl Core {
             self.challenges.remove(&node);
             return Ok(());
         }
-        // If it calls again without the number, it gets the same one.
+        // If the process calls again without the number, it gets the same number.
         let asked = self.challenges.get(&node).filter(|(asked, _)| *asked == process);
         let proof = asked.map(|(_, proof)| *proof);
         let proof = proof.unwrap_or_else(|| self.rng.next_u64());
@@ -129,7 +131,7 @@ impl Core {
         nodes.find(|(_, known)| known.disk_id == registering.disk_id).map(|(node, _)| *node)
     }
 
-    /// Registers a new node: as the one that is expected at its address, or else under a new id.
+    /// Registers a new node, under the id that is reserved for its address, or else under a new id.
     fn admit(&mut self, registering: RegisterRequest) -> Result<Registered, RegistryError> {
         if self.state.directory.len() >= NODES_MAX && !self.remove_replaced() {
             return Err(RegistryError::BadProposal {
@@ -143,7 +145,7 @@ impl Core {
         let before = state.directory.at(&registering.address);
         let before = before.filter(|node| !state.directory.is_removed(node));
         let expected = before.iter().find(|node| state.directory[node].is_expected());
-        // A node that takes the place of another one counts as that one.
+        // A node that replaces another counts towards the cluster size in its place.
         let mut counted = false;
         for (_, known) in state.directory.iter_mut().filter(|(node, _)| before.contains(**node)) {
             counted |= std::mem::take(&mut known.counted);
@@ -170,8 +172,8 @@ impl Core {
         Ok(self.registered(node))
     }
 
-    /// Makes room in a full directory: removes the longest silent node that is not a member and was replaced by a newer
-    /// one at its address. Returns whether there was one.
+    /// Frees a slot in a full directory. Among the non-members that a newer node has replaced at their address, removes
+    /// the one that has been silent longest. Returns whether there was such a node.
     fn remove_replaced(&mut self) -> bool {
         let needed = self.state.members_of_views();
         let directory = &self.state.directory;
@@ -185,8 +187,8 @@ impl Core {
         true
     }
 
-    /// Removes two kinds of nodes, once they are in no view: those that the operator removed, and those that lost their
-    /// disk and came back as a newer node, which is a member at the same address.
+    /// Removes two kinds of nodes once they are in no view: nodes that the operator removed, and nodes that lost their
+    /// disk and came back as a newer node that is now a member at the same address.
     pub(super) fn remove_unneeded(&mut self) {
         let members = self.state.members();
         let directory = &self.state.directory;
@@ -210,7 +212,8 @@ impl Core {
         let state = self.change();
         state.processes.remove(&node);
         let removed = state.directory.remove(&node).filter(|known| known.removed);
-        // Not before now: its data may have been needed. And not if another machine has the same certificate.
+        // Revoke the certificate only now, because the node's data may have been needed until now. Do not revoke it if
+        // another machine has the same certificate.
         if let Some(serial) = removed.and_then(|known| known.certificate)
             && state.directory.values().all(|known| known.certificate != Some(serial))
         {
@@ -229,15 +232,16 @@ impl Core {
         state.processes.insert(node, registering.process);
     }
 
-    /// Whether a returning node lost data it had acknowledged: it says so itself, or its position is below its floor.
+    /// Whether a returning node lost data that it had acknowledged: either the node reports the loss, or its position
+    /// is below its floor.
     ///
-    /// The data of an older incarnation counts as an empty log. Membership alone proves no loss: a member may not have
-    /// copied the state yet.
+    /// Data from an older incarnation counts as an empty log. Membership alone does not prove data loss, because a
+    /// member may not have received a snapshot yet.
     fn lost_data(&self, node: NodeId, identity: Option<&Identity>) -> bool {
         let floor = self.state.directory[&node].floor;
         let Some(identity) = identity else { return floor > EntryId::ZERO };
         if identity.incarnation < self.state.incarnation {
-            // Without a view it cannot have acknowledged anything.
+            // Without a view, the node cannot have acknowledged anything.
             let has_view = self.state.active.is_some();
             let is_damaged_member = identity.lost_data && self.state.members().contains(node);
             let may_have_acknowledged = floor > EntryId::ZERO || is_damaged_member;
@@ -246,8 +250,8 @@ impl Core {
         identity.lost_data || identity.position < floor
     }
 
-    /// Acts on the return of a node. `must_step_down`: its process restarted or lost data, so it
-    /// cannot continue any epoch that it coordinated.
+    /// Handles the return of a node. `must_step_down` means that its process restarted or lost data, so it cannot
+    /// continue any epoch that it coordinated.
     fn came_back(&mut self, node: NodeId, must_step_down: bool) {
         let proposed = self.state.proposed.as_ref();
         let was_proposed = proposed.is_some_and(|it| it.view.coordinator == node) && must_step_down;
@@ -259,20 +263,21 @@ impl Core {
         if was_active {
             self.change().ended = Some(Ended::Restarted);
         }
-        // Among nodes that answer, the one with the most data must start.
+        // Among the nodes that respond, the one with the most data must start the first view.
         let may_start = |it: &Option<Fitness>| matches!(it, None | Some(Fitness::Fit));
         let is_choosing =
             self.election.as_ref().is_some_and(|it| it.answers.values().any(may_start));
         let has_machines = self.state.directory.values().any(|it| it.counted || it.lost_data);
         if self.state.active.is_some() {
-            // The pending proposal of another node stands, because its takeover ends the old epoch.
+            // Another node's pending proposal remains valid, because its takeover ends the old epoch.
             if (was_proposed || was_active) && self.state.proposed.is_none() {
                 self.elect(Election::new(Cause::Vacant, self.now));
             } else {
                 self.retry_survey();
             }
         } else if self.state.proposed.is_none() && (has_machines || is_choosing) {
-            // The first view needs enough of the machines, and the node whose log goes furthest must coordinate it.
+            // The first view needs enough of the machines, and the node with the most up-to-date log must coordinate
+            // it.
             self.find_first_coordinator(None);
         } else if self.state.proposed.is_none() {
             // Without any view, the first node to register starts one.
@@ -282,7 +287,7 @@ impl Core {
         }
     }
 
-    /// A node asks whether it still belongs to the cluster, and what it may have missed.
+    /// Tells a node whether it still belongs to the cluster, and repeats the announcement that it may have missed.
     pub(super) fn check_in(&self, node: NodeId) -> Result<Announcement, RegistryError> {
         let was_removed = node < self.state.next_node && !self.state.directory.contains_key(&node);
         if was_removed { Err(RegistryError::UnknownNode { node }) } else { Ok(self.announcement()) }

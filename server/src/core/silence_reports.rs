@@ -9,8 +9,8 @@ use quorate_protocol::time::Moment;
 use super::Core;
 use super::election::{Cause, Election};
 
-/// The reports against a silent coordinator. In memory only: after a restart of the server, the
-/// members report again.
+/// The reports against a silent coordinator. They are kept only in memory, because the members report again after a
+/// restart of the server.
 #[derive(Debug)]
 pub(super) struct SilenceReports {
     pub(super) closes: Moment,
@@ -19,7 +19,7 @@ pub(super) struct SilenceReports {
 }
 
 impl Core {
-    /// A member reports the coordinator.
+    /// Handles a member's report that the coordinator is silent.
     pub(super) fn report_coordinator(&mut self, report: &Report) -> Result<(), RegistryError> {
         let Report { epoch, reporter, vote } = *report;
         self.check_epoch(epoch)?;
@@ -44,7 +44,7 @@ impl Core {
             return Err(RegistryError::BadProposal { why });
         }
         if self.state.proposed.is_some() {
-            // Reports do not depose a proposed coordinator: if it is gone, its activation deadline passes.
+            // Reports do not depose a proposed coordinator. If it is gone, its activation deadline expires.
             return Err(RegistryError::Pending);
         }
         if let Some(election) = &mut self.election {

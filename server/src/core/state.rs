@@ -11,27 +11,27 @@ use quorate_protocol::settings::Settings;
 use quorate_protocol::view::{Directory, Members, Registration, View, node_beside};
 use serde::{Deserialize, Serialize};
 
-/// The seats of a registry: the disk of each, and where it listens.
+/// The members of a registry: the disk id and the address of each.
 pub type Seats = BTreeMap<DiskId, String>;
 
-/// The durable state. Every answer of the server rests on it.
+/// The durable state. Every response of the server depends on it.
 ///
 /// Invariants:
-/// * `newest.epoch` only rises, and is at or above every epoch in `active` and `proposed`.
-/// * `next_node` only rises, and is above every id in `directory`.
+/// * `newest.epoch` never decreases, and is at or above every epoch in `active` and `proposed`.
+/// * `next_node` never decreases, and is above every id in `directory`.
 /// * every member of `active` and `proposed` is in `directory`.
-/// * a view is proposed only if a majority of it is enough copies (INV-12).
+/// * a view is proposed only if a majority of its members provides enough copies of a write (INV-12).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
     /// The cluster.
     pub cluster: ClusterId,
-    /// Rises when data is given up.
+    /// Increases when data is abandoned.
     pub incarnation: Incarnation,
-    /// The addresses of all servers that should have a seat.
+    /// The addresses of all servers that should be registry members.
     pub servers: BTreeSet<String>,
-    /// The seats that are taken: the disk and address of each.
+    /// The current registry members: the disk id and the address of each.
     pub seats: Seats,
-    /// The settings in force.
+    /// The current settings.
     pub settings: Settings,
     /// The next node id to be handed out.
     pub next_node: NodeId,
@@ -41,7 +41,7 @@ pub struct State {
     pub directory: Directory,
     /// The process that last registered as each node.
     pub processes: BTreeMap<NodeId, ProcessId>,
-    /// The view that serves.
+    /// The active view.
     pub active: Option<View>,
     /// Set if the active view's coordinator may not continue, with the reason.
     pub ended: Option<Ended>,
@@ -49,18 +49,19 @@ pub struct State {
     pub proposed: Option<Proposed>,
 }
 
-/// How many node ids a rebuilt registry skips above the highest known one: the lost registry may have issued more.
+/// The number of node ids that a rebuilt registry skips above the highest known id, because the lost registry may have
+/// issued more.
 const NODES_SKIPPED: u32 = 1_000;
 
-/// Why a coordinator may not continue. Durable, so that the election follows even if the server
-/// restarts first.
+/// The reason why a coordinator may not continue. The reason is durable, so that the election happens even if the
+/// server restarts first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ended {
-    /// Its process restarted, or lost data: it never continues its epoch.
+    /// The coordinator's process restarted or lost data, so it never continues its epoch.
     Restarted,
-    /// It resigned.
+    /// The coordinator resigned.
     Resigned,
-    /// It resigned because it is about to stop.
+    /// The coordinator resigned because it is about to stop.
     Leaving,
 }
 
@@ -69,24 +70,24 @@ pub enum Ended {
 pub struct Proposed {
     /// The view.
     pub view: View,
-    /// Why it was proposed. This decides what follows if it fails.
+    /// The reason for the proposal, which determines what happens if it fails.
     pub kind: Kind,
-    /// Marked nodes that join with this view. Its activation clears their marks: the active view is without them, so
-    /// nothing depends on what they lost.
+    /// The nodes with a lost-data mark that join with this view. Activating the view clears their marks. The active
+    /// view does not contain them, so nothing depends on the data that they lost.
     pub clears: Members,
 }
 
-/// Why a view was proposed.
+/// The reason why a view was proposed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Kind {
-    /// There was no view at all. If it fails it is erased.
+    /// There was no view at all. If this proposal fails, it is erased.
     First,
-    /// By election. If it fails, another election follows.
+    /// An election chose the coordinator. If this proposal fails, another election follows.
     Elected,
-    /// The active coordinator wanted other members. If it fails, the incumbent gets the old
-    /// members back, once.
+    /// The active coordinator requested a membership change. If this proposal fails, the server makes one attempt to
+    /// restore the old members under the incumbent.
     Change,
-    /// The incumbent with its old members, after a failed change. If it fails, an election
+    /// The incumbent with its old members, after a failed membership change. If this proposal fails, an election
     /// follows.
     Restored,
 }
@@ -111,8 +112,8 @@ impl State {
         }
     }
 
-    /// Sets the seats of a new registry. The servers at the addresses `with_nodes` have a node beside them, which counts
-    /// from the beginning.
+    /// Sets the members of a new registry. The servers at the addresses `with_nodes` have a node on the same machine,
+    /// which counts towards the cluster size from the start.
     pub(crate) fn found(&mut self, seats: Seats, with_nodes: &BTreeSet<String>) {
         self.servers = seats.values().cloned().collect();
         self.seats = seats;
@@ -124,8 +125,8 @@ impl State {
         }
     }
 
-    /// The state of a registry that is rebuilt from what the nodes hold. The first coordinator must
-    /// hold as much as the best of them. Epochs and node ids continue far above all known ones.
+    /// Returns the state of a registry that is rebuilt from the nodes' data. The first coordinator's log must be as up
+    /// to date as that of the best node. Epochs and node ids continue far above all known values.
     pub(crate) fn rebuilt(
         &self,
         (cluster, incarnation): (ClusterId, Incarnation),
@@ -147,7 +148,7 @@ impl State {
         }
     }
 
-    /// Whether this registry was rebuilt from these nodes: only then are its epochs so far above theirs.
+    /// Whether this registry was rebuilt from these nodes. Only a rebuild puts its epochs so far above theirs.
     pub(super) fn is_rebuilt_from(
         &self,
         (cluster, incarnation): (ClusterId, Incarnation),
@@ -171,18 +172,18 @@ impl State {
         node
     }
 
-    /// How many machines a write needs.
+    /// Returns the number of machines that must hold each write.
     #[must_use]
     pub fn copies(&self) -> Copies<'_> {
         Copies::new(&self.directory, &self.settings)
     }
 
-    /// The members of a view in which the `live` nodes commit; `None` if they are too few.
+    /// Returns the members of a view in which the `live` nodes can commit, or `None` if there are too few live nodes.
     pub(super) fn fill(&self, live: &Members) -> Option<Members> {
         self.copies().fill(live, &self.members(), |node| self.directory[&node].lost_data)
     }
 
-    /// The members of the active view; none without one.
+    /// Returns the members of the active view, or an empty set if there is no active view.
     #[must_use]
     pub fn members(&self) -> Members {
         self.active.as_ref().map(|view| view.members.clone()).unwrap_or_default()
@@ -206,8 +207,8 @@ impl State {
         self.proposed.as_ref().is_some_and(|proposed| proposed.view.promise() == claim)
     }
 
-    /// Whether to tell a node that it is marked. Not while a pending view clears the mark: the node has left the
-    /// view since, so its acknowledgements count again.
+    /// Whether to tell a node that it is marked as having lost data. False while a pending view clears the mark,
+    /// because the node has left the view since the loss, so its acknowledgements count again.
     #[must_use]
     pub fn has_lost_data(&self, node: NodeId) -> bool {
         let pending = self.proposed.as_ref().is_some_and(|it| it.clears.contains(node));
@@ -240,7 +241,7 @@ impl State {
         self.active = Some(proposed.view);
         self.ended = None;
         if proposed.kind == Kind::First {
-            // The cluster continues with this node's data. What the others held no longer counts.
+            // The cluster continues with this node's data. The data of the other nodes no longer counts.
             for (id, node) in self.directory.iter_mut() {
                 node.lost_data = false;
                 if *id != first {
@@ -250,9 +251,9 @@ impl State {
         }
     }
 
-    /// Marks a node that lost data it had acknowledged. Also resets its floor: while the node catches
-    /// up, it must not be marked again for the same loss. A pending view no longer clears the
-    /// mark, because this loss may be a new one.
+    /// Marks a node that lost data that it had acknowledged. Also resets its floor, so that the node is not marked
+    /// again for the same loss while it catches up. A pending view no longer clears the mark, because this loss may be
+    /// a new one.
     pub(super) fn mark(&mut self, node: NodeId) {
         if let Some(registration) = self.directory.get_mut(&node) {
             registration.lost_data = true;
@@ -263,8 +264,8 @@ impl State {
         }
     }
 
-    /// Abandons the data: starts a new incarnation without views, floors and marks. Only the nodes that take part in it will
-    /// count.
+    /// Abandons the data: starts a new incarnation without views, floors and marks. Only the nodes that take part in
+    /// the new incarnation will count towards the cluster size.
     pub(crate) fn start_new_incarnation(&mut self) {
         self.incarnation = self.incarnation.next();
         self.active = None;

@@ -1,4 +1,4 @@
-//! Surveys: what the answer of a node shows about it.
+//! Evaluates the responses of nodes to a survey.
 
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::appoint::Survey;
@@ -6,34 +6,35 @@ use quorate_protocol::rpc::appoint::Survey;
 use super::Core;
 use super::event::Silence;
 
-/// What a survey shows about a node.
+/// The condition of a node, as a survey shows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fitness {
-    /// It counts and may coordinate.
+    /// The node counts towards a quorum, and may become the coordinator.
     Fit,
-    /// It counts, but it is about to stop.
+    /// The node counts towards a quorum, but is about to stop.
     Leaving,
-    /// It lost data it had acknowledged: it counts in no quorum.
+    /// The node lost data that it had acknowledged, so it counts towards no quorum.
     LostData,
-    /// Its data is of an older incarnation. It counts as a node with an empty log, but cannot coordinate.
+    /// The node's data is from an older incarnation. It counts as a node with an empty log, but cannot become the
+    /// coordinator.
     Outdated,
-    /// It has not registered.
+    /// The node's process has not registered.
     Unready,
-    /// Another disk answers at its address: the node is gone.
+    /// A process with another disk responds at the node's address, so the node is gone.
     Replaced,
-    /// Nothing answers.
+    /// No process responds at the node's address.
     Silent(Silence),
 }
 
 impl Fitness {
-    /// Whether the node can answer the takeover, if it is a member.
+    /// Whether the node, if it is a member, counts towards the takeover quorum.
     pub(super) fn counts(self) -> bool {
         matches!(self, Self::Fit | Self::Leaving | Self::Outdated)
     }
 }
 
 impl Core {
-    /// Judges the answer of a registered node. `None` if it stops the server.
+    /// Evaluates the response of a registered node. Returns `None` if the response makes the server stop.
     pub(super) fn judge(
         &mut self,
         node: NodeId,
@@ -50,7 +51,8 @@ impl Core {
         if survey.disk_id != known.disk_id {
             return Some(Fitness::Replaced);
         }
-        // Outside the view nothing depends on what a node lost, so it counts as soon as it has lifted its own mark.
+        // Outside the view, nothing depends on the data that a node lost, so the node counts as soon as it has cleared
+        // its own mark.
         let lost_data = known.lost_data && self.state.members().contains(node);
         let is_news = survey.lost_data && !known.lost_data;
         self.last_contact.insert(node, self.now);
@@ -68,8 +70,8 @@ impl Core {
                 Some(_) => Fitness::Outdated,
             });
         }
-        // A position below the floor proves no loss here: the coordinator may have reported a newer
-        // floor since. A node that restarted was checked when it registered.
+        // A position below the floor does not prove data loss here, because the coordinator may have reported a newer
+        // floor since the response. A node that restarted was checked when it registered.
         if is_news {
             self.mark(node);
         }

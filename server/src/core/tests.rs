@@ -1,9 +1,8 @@
 //! Runs the golden scripts in `testscripts/`. Each file tests one claim, which is its name.
 //!
-//! A script plays everyone around the server. Times are in milliseconds. Disks are letters, and a
-//! node's address begins with the letter of its first disk. By default, each `persist` is durable
-//! before the next command. After `hold`, only `persisted` makes it durable. The invariants are
-//! checked at every step.
+//! A script simulates all processes around the server. Times are in milliseconds. Disks are letters, and a node's
+//! address starts with the letter of its first disk. By default, each `persist` is durable before the next command.
+//! After `hold`, only `persisted` makes it durable. The invariants are checked at every step.
 //!
 //! ```text
 //! cluster N                     N nodes, registered and active as e2 (as e1 for one)
@@ -58,7 +57,7 @@ use crate::core::state::Seats;
 const CLUSTER: ClusterId = ClusterId(7);
 const TICK: Millis = Millis(10);
 
-/// Everything around one server.
+/// The simulated environment of one server.
 struct Runner {
     core: Core,
     now: Moment,
@@ -128,7 +127,8 @@ impl Runner {
         ProcessId(self.process)
     }
 
-    /// A process that is asked to repeat a number does so at once: the script shows only what follows.
+    /// Makes a call. A process that is asked to echo a number does so immediately, and the script shows only what
+    /// follows.
     fn call(&mut self, request: RegistryRequest) -> String {
         self.calls += 1;
         let call = CallId(self.calls);
@@ -178,7 +178,7 @@ impl Runner {
         }
     }
 
-    /// A whole cluster at once, without output.
+    /// Sets up a whole cluster in one step, without output.
     fn cluster(&mut self, args: &mut Args<'_>) -> ScriptResult<String> {
         let size: u8 = args.take()?;
         let nodes = |of: &str| (1..=size).map(|node| format!(" n{node}{of}")).collect::<String>();

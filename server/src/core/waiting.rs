@@ -1,4 +1,4 @@
-//! Describes what the server waits for, for `status`.
+//! Describes what the server is waiting for, for `status`.
 
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::time::Millis;
@@ -21,7 +21,7 @@ impl Core {
             && !members.iter().any(|node| self.had_contact_within(node, span))
     }
 
-    /// What must happen before writes can go on; `None` if they can.
+    /// Describes what must happen before writes can continue, or returns `None` if writes are possible.
     pub(super) fn waiting_for(&self) -> Option<String> {
         if let Some(election) = self.election.as_ref().filter(|it| !it.is_appointing()) {
             return Some(self.missing_answers(election));
@@ -39,7 +39,7 @@ impl Core {
         }
     }
 
-    /// The nodes that may answer the survey, and how many must.
+    /// Describes the nodes that may respond to the survey, and how many of them must.
     fn missing_answers(&self, election: &Election) -> String {
         let answers: Vec<_> = election
             .answers
@@ -78,7 +78,7 @@ impl Core {
         format!("an election, which needs responses from {voters}{in_all}: {answers}{way_out}")
     }
 
-    /// Which members must return, if too few of the active view are in contact.
+    /// Describes which members must return, if too few members of the active view are in contact.
     fn missing_members(&self, active: &View) -> Option<String> {
         let members = &active.members;
         if self.is_silent(members) {
@@ -100,11 +100,12 @@ impl Core {
         })
     }
 
-    /// The coordinator is silent: it is down, or has lost only the server. Only its members know which.
+    /// Describes the wait for a silent coordinator. The coordinator is either down or only disconnected from the
+    /// server, and only its members know which.
     fn missing_reports(&self, active: &View) -> Option<String> {
         let View { coordinator, members, .. } = active;
         let alone = [*coordinator].into_iter().collect();
-        // After a start of the server, the coordinator first needs time to report.
+        // After the server starts, the coordinator first needs time to report.
         self.is_silent(&alone).then(|| {
             let needed = members.takeover_quorum();
             let reports = self.reports.as_ref().map_or(0, |reports| reports.votes.len());
@@ -116,7 +117,7 @@ impl Core {
         })
     }
 
-    /// What the operator can do about members that do not return.
+    /// Returns advice for the operator about members that do not return.
     fn way_out(members: &Members, is_there: impl Fn(NodeId) -> bool) -> String {
         let away: Members = members.iter().filter(|node| !is_there(*node)).collect();
         let away = if away.is_empty() { members } else { &away };
@@ -125,7 +126,7 @@ impl Core {
     }
 }
 
-/// The nodes as a list in a sentence: "n1, n2 and n3".
+/// Formats the nodes as a list in a sentence: "n1, n2 and n3".
 fn names(nodes: &Members) -> String {
     let names: Vec<_> = nodes.iter().map(|node| node.to_string()).collect();
     match names.split_last() {
@@ -134,7 +135,7 @@ fn names(nodes: &Members) -> String {
     }
 }
 
-/// "2 of n1, n2 and n3", or only the names if all are needed.
+/// Formats "2 of n1, n2 and n3", or only the names if all nodes are needed.
 fn some_of(count: usize, nodes: &Members) -> String {
     match count == nodes.len() {
         true => names(nodes),

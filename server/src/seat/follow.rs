@@ -1,7 +1,7 @@
-//! Followers and candidates: noticing the loss of the leader, and asking for promises.
+//! Followers and candidates: detecting the loss of the leader, and collecting promises.
 //!
-//! A seat campaigns only if a majority, itself included, has lost the leader. So a seat that was
-//! cut off or removed does not disturb the others. The seat with the lowest disk id starts first.
+//! A registry member campaigns only if a majority, including itself, has lost the leader. A server that was partitioned
+//! or removed therefore does not disturb the others. The registry member with the lowest disk id campaigns first.
 
 use std::collections::BTreeSet;
 
@@ -13,32 +13,33 @@ use super::record::{Accepted, Ballot, Record, Step, is_majority};
 use super::{OtherSeat, POLL_INTERVAL, POLL_INTERVAL_IDLE, Role, Seat, SeatAddress};
 use crate::core::state::Seats;
 
-/// How much later each seat campaigns than the one before it.
+/// The delay between the campaigns of successive registry members.
 const STAGGER: Millis = Millis(40);
 
-/// For so long after it has stepped aside, a seat campaigns after all others.
+/// For this long after it has stepped aside, a registry member campaigns after all others.
 const ASIDE_FOR: Millis = Millis(15_000);
 
-/// The shortest timeout of an attempt to lead. It doubles with each failure.
+/// The initial timeout of an attempt to become the leader. The timeout doubles with each failure.
 const CAMPAIGN_TIMEOUT_MIN: Millis = Millis(500);
 
-/// How far a ballot may be ahead of the highest known one. Beyond that it is refused, so that the
-/// numbers never run out.
+/// The maximum distance by which a ballot may be ahead of the highest known ballot. Higher ballots are refused, so that
+/// the numbers never run out.
 const BALLOTS_AHEAD_MAX: u64 = 1 << 32;
 
-/// An attempt to lead.
+/// An attempt to become the leader.
 #[derive(Debug)]
 pub(super) struct Campaign {
     pub(super) ballot: Ballot,
     since: Moment,
-    /// The seats that promised, itself included once that is durable. Only then are others asked.
+    /// The registry members that have promised. This server is included once its own promise is durable, and only then
+    /// are the others asked.
     pub(super) promises: BTreeSet<DiskId>,
     /// The newest state among the promises. The first state of a new registry has step zero.
     pub(super) best: Box<Accepted>,
 }
 
 impl Seat {
-    /// The ballot of the leader, if one is in contact.
+    /// Returns the ballot of the leader, if a leader is in contact.
     pub(super) fn leader(&self) -> Option<Ballot> {
         if let Role::Leader(lead) = &self.role {
             return Some(lead.ballot);
@@ -47,7 +48,8 @@ impl Seat {
         (self.now < at + self.suspect_after()).then_some(ballot)
     }
 
-    /// The address of the leader. If it is not in contact, other seats may know it.
+    /// Returns the address of the leader. If the leader is not in contact, the address may come from other registry
+    /// members.
     pub(super) fn leader_address(&self) -> Option<String> {
         if let Some(ballot) = self.leader() {
             let known = || self.start.record.seats()?.get(&ballot.seat);
@@ -75,7 +77,7 @@ impl Seat {
         let hears_none = |place: &SeatAddress| {
             let seen = self.peers.get(place).and_then(|peer| peer.seen.as_ref());
             seen.is_some_and(|(at, seen)| {
-                // A seat that was removed would lose the campaign, and delay those that can win.
+                // A removed registry member would lose the campaign, and delay those that can win.
                 let knows_removal = seen.step > known.step && !seen.has_seat;
                 *at >= since
                     && seen.leader.is_none()
@@ -94,10 +96,11 @@ impl Seat {
         }
     }
 
-    /// Becomes a candidate, under a ballot above all that it has seen. `best` is the state that it knows.
+    /// Becomes a candidate, under a ballot above all that this server has seen. `best` is the newest state that this
+    /// server knows.
     pub(super) fn start_campaign(&mut self, best: Box<Accepted>) {
         let number = self.highest_ballot.max(self.start.record.promised).number.saturating_add(1);
-        // Late answers to earlier questions must not count for this ballot.
+        // Late responses to earlier requests must not count for this ballot.
         self.peers.values_mut().for_each(|peer| peer.asked = None);
         let ballot = Ballot { number, seat: self.disk_id() };
         self.highest_ballot = ballot;
@@ -108,7 +111,7 @@ impl Seat {
         self.role = Role::Candidate(Campaign { ballot, since, promises, best });
     }
 
-    /// Another seat promised this one's ballot.
+    /// Records that another registry member has promised this server's ballot.
     pub(super) fn add_promise(&mut self, disk_id: DiskId, accepted: Option<Box<Accepted>>) {
         let Role::Candidate(campaign) = &mut self.role else { return };
         campaign.promises.insert(disk_id);
@@ -117,7 +120,7 @@ impl Seat {
         }
     }
 
-    /// Another seat has promised a newer ballot.
+    /// Handles a refusal from a registry member that has promised a newer ballot.
     pub(super) fn refused(&mut self, promised: Ballot) {
         if !self.is_plausible(promised) {
             return;
@@ -133,8 +136,8 @@ impl Seat {
         }
     }
 
-    /// The timeout of an attempt to lead. It grows with each failure, so that slow disks do not
-    /// cause endless attempts.
+    /// Returns the timeout of an attempt to become the leader. The timeout grows with each failure, so that slow disks
+    /// do not cause endless attempts.
     #[must_use]
     pub fn campaign_timeout(&self) -> Millis {
         Millis(self.suspect_after().0.max(CAMPAIGN_TIMEOUT_MIN.0) << self.failures.min(4))
@@ -145,7 +148,7 @@ impl Seat {
         ballot.number <= self.highest_ballot.number.saturating_add(BALLOTS_AHEAD_MAX)
     }
 
-    /// Takes the lead, once enough seats have promised.
+    /// Becomes the leader, once enough registry members have promised.
     pub(super) fn count_promises(&mut self) {
         let Role::Candidate(campaign) = &mut self.role else { return };
         if self.outbox.is_durable() {
@@ -154,7 +157,7 @@ impl Seat {
         let Accepted { step, state } = &*campaign.best;
         let promised =
             state.seats.keys().filter(|disk_id| campaign.promises.contains(*disk_id)).count();
-        // A new registry needs the promises of all its seats.
+        // A new registry needs the promises of all its members.
         let is_new = *step == Step::default();
         let all = promised == state.seats.len();
         let majority_suffices = !is_new && is_majority(promised, &state.seats);
@@ -164,7 +167,7 @@ impl Seat {
             let state = state.clone();
             self.take_lead(ballot, state);
         } else if enough || self.now >= campaign.since + self.campaign_timeout() {
-            // Enough promises, but the newest state lacks this seat: it was removed.
+            // If there were enough promises, the newest state does not list this server, so it was removed.
             self.is_removed |= enough;
             self.failures += 1;
             self.become_follower();
@@ -173,7 +176,7 @@ impl Seat {
 
     /// Becomes a follower. Waiting calls are refused, with the address of the leader if it is known.
     pub(super) fn become_follower(&mut self) {
-        // A random delay, so that two candidates do not collide again.
+        // Add a random delay, so that two candidates do not collide again.
         let rest = Millis(self.rng.next_u64() % (STAGGER.0 * 2));
         self.leaderless_since = Some(self.now + rest);
         if let Role::Leader(lead) = std::mem::replace(&mut self.role, Role::Follower) {
@@ -188,7 +191,7 @@ impl Seat {
         }
     }
 
-    /// Stops leading, and leaves the others time to choose one of them.
+    /// Stops leading, and gives the other registry members time to elect one of themselves.
     pub(super) fn step_aside(&mut self) {
         self.last_leader = None;
         self.stepped_aside = Some(self.now);
@@ -196,8 +199,8 @@ impl Seat {
         self.leaderless_since = Some(self.now + self.campaign_timeout().times(4));
     }
 
-    /// Polls a seat. If that seat leads a registry in which this one has no seat, or one at another address, asks to join
-    /// instead. Also returns when to ask again.
+    /// Returns the poll request for a registry member, and when to ask again. If that member leads a registry that does
+    /// not list this server, or lists it at another address, returns a join request instead.
     pub(super) fn poll(&self, place: &SeatAddress, peer: &OtherSeat) -> (PeerRequest, Millis) {
         let known_at = self.start.record.seats().and_then(|seats| seats.get(&self.disk_id()));
         let has_moved = known_at.is_some_and(|at| *at != self.start.address);
@@ -221,8 +224,8 @@ impl Seat {
         (PeerRequest::Poll(self.disk_id(), servers), again)
     }
 
-    /// Whether a majority of `seats` is there: this one, `new`, and those that answered the
-    /// leader lately.
+    /// Whether a majority of `seats` is reachable. This server, `new`, and the servers that recently responded to the
+    /// leader count as reachable.
     pub(super) fn is_majority_there(&self, seats: &Seats, new: Option<DiskId>) -> bool {
         let is_there = |disk_id: &&DiskId| {
             **disk_id == self.disk_id()
@@ -232,8 +235,8 @@ impl Seat {
         is_majority(seats.keys().filter(is_there).count(), seats)
     }
 
-    /// Agrees to a promise or a state of `ballot`, unless there is a newer one. The answer waits
-    /// until the agreement is durable.
+    /// Agrees to a promise or a state under `ballot`, unless a newer ballot was promised. The response waits until the
+    /// agreement is durable.
     pub(super) fn agree_to(
         &mut self,
         ballot: Ballot,
@@ -251,7 +254,7 @@ impl Seat {
             self.save();
         }
         if before.1 != after.1 {
-            // The leader's state names this seat, and has the current addresses of the others.
+            // The leader's state lists this server, and has the current addresses of the others.
             self.is_removed = false;
             let me = self.disk_id();
             self.moved.retain(|disk_id, _| *disk_id == me);

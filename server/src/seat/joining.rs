@@ -1,8 +1,8 @@
 //! The first start, and how servers are added, removed and replaced later.
 //!
-//! A registry is founded only if every configured server is there and empty. Each is asked twice:
-//! first for its disk, then, under the name of that disk, for its promise. A server that finds an
-//! existing registry, or is called by one, asks to join it.
+//! A registry is founded only if every configured server is running and empty. Each server is asked twice: first for
+//! its disk id, and then for a promise from exactly that disk. A server that finds an existing registry, or is called
+//! by one, asks to join it.
 
 use std::collections::BTreeSet;
 
@@ -19,18 +19,19 @@ use crate::core::event::Event as CoreEvent;
 use crate::core::state::Seats;
 use crate::core::state::State;
 
-/// How long a server that is alone in its list waits before it founds a registry. It may have lost its disk after its
-/// cluster grew. In that case the leader of that cluster calls it within this time.
+/// The time that a server waits before it founds a registry, if it is the only server in its list. The server may have
+/// lost its disk after its cluster grew, in which case that cluster's leader calls it within this time.
 const LISTEN_FIRST: Millis = Millis(300);
 
-/// What the leader makes of a command that changes the seats.
+/// The leader's verdict on a command that changes the registry members.
 pub(super) enum SeatChange {
     Possible,
-    /// It is possible, but under another leader: a leader counts itself in every majority.
+    /// The change is possible, but only under another leader, because a leader counts itself in every majority.
     RemovesLeader,
 }
 
-/// Whether a command must wait until no state is being written, because seats change one at a time.
+/// Whether a command changes the registry members. Such a command must wait until no state is being written, because
+/// registry members change one at a time.
 pub(super) fn changes_seats(command: &AdminCommand) -> bool {
     matches!(
         command,
@@ -70,8 +71,8 @@ impl Seat {
         }
     }
 
-    /// A leader has sent `state` to the disk that was at this address before. An empty server then looks for the servers
-    /// that it names, and founds nothing.
+    /// Handles a `state` that a leader sent to the previous disk at this address. An empty server then contacts the
+    /// servers that the state lists, instead of founding a registry.
     pub(super) fn learn_servers(&mut self, state: &State) {
         let is_empty = self.start.record.accepted.is_none();
         if is_empty && self.start.servers.len() == 1 {
@@ -79,17 +80,18 @@ impl Seat {
         }
     }
 
-    /// An empty server has heard from another. If that one follows a leader, the node beside this server registers there,
-    /// and then has data of that cluster. So this server must not help to found another, even if that registry is lost.
+    /// Called when an empty server has heard from another server. If the other server follows a leader, the node on
+    /// this machine registers with that leader, and then has data of that cluster. This server must therefore not help
+    /// to found another cluster, even if that registry is lost.
     pub(super) fn note_registry(&mut self, seen: &PeerStatus) {
         let is_empty = self.start.record.accepted.is_none();
-        // The founders have a seat before they have a state.
+        // The founders are registry members before they have a state.
         if is_empty && self.start.has_node && seen.leader.is_some() && !seen.has_seat {
             self.start.node_cluster = self.start.node_cluster.or(seen.cluster);
         }
     }
 
-    /// For a server without a state: the cluster of its node, and the address of that cluster's leader.
+    /// For a server without a state, returns the cluster of its node, and the address of that cluster's leader.
     #[must_use]
     pub fn leader_to_ask(&self) -> Option<(ClusterId, String)> {
         let cluster = self.start.node_cluster.filter(|_| self.start.record.accepted.is_none())?;
@@ -98,8 +100,8 @@ impl Seat {
         Some((cluster, self.leader_address().filter(|_| is_only_one)?))
     }
 
-    /// Stops if this server is a registry by itself, at an address that another cluster counts on. It has most likely lost
-    /// its disk, and founded a second cluster while the others could not reach it.
+    /// Stops if this server is a single-server registry at an address that another cluster depends on. The server has
+    /// most likely lost its disk, and founded a second cluster while the other servers could not reach it.
     pub(super) fn check_second_cluster(&mut self, theirs: ClusterId) {
         let is_only_server = self.start.record.state().is_some_and(|state| state.seats.len() == 1);
         if is_only_server && self.start.servers.len() == 1 {
@@ -119,8 +121,9 @@ impl Seat {
         }
     }
 
-    /// A server without a seat asks to join. Its address must be one of `servers`. If another disk
-    /// has the seat of that address, that disk must be gone. A server that has a seat asks if its address has changed.
+    /// Handles a request to join the registry. The server's address must be one of `servers`. If a registry member with
+    /// another disk has that address, that disk must be gone. An existing registry member also sends this request when
+    /// its address has changed.
     pub(super) fn admit(&mut self, disk_id: DiskId, address: String) {
         let Role::Leader(lead) = &self.role else { return };
         let Some(state) = self.start.record.state() else { return };
@@ -142,8 +145,8 @@ impl Seat {
         if old.is_some_and(|old| old == me || self.confirmed_lately(old)) {
             return;
         }
-        // Seats change one at a time: first the old disk goes. The newcomer gets the seat when it
-        // asks again.
+        // Registry members change one at a time, so the old disk is removed first. The new server is added when it asks
+        // again.
         if let Some(old) = old {
             seats.remove(&old);
         }
@@ -165,7 +168,7 @@ impl Seat {
         }
     }
 
-    /// The servers that ask for a seat, and were not added.
+    /// Returns the servers that are asking to join the registry, but have not been added.
     pub(super) fn applicants(&self) -> Vec<String> {
         let servers = self.start.record.state().map(|state| &state.servers);
         let recent = self.applicants.iter().filter(|(_, at)| self.is_recent(**at));
@@ -173,7 +176,7 @@ impl Seat {
         addresses.filter(|address| servers.is_some_and(|it| !it.contains(address))).collect()
     }
 
-    /// Checks a command that changes the seats. It may be a repeated one, whose reply was lost.
+    /// Checks a command that changes the registry members. The command may be a repetition after a lost reply.
     pub(super) fn check_change(&self, command: &AdminCommand) -> Result<SeatChange, String> {
         let Some(state) = self.start.record.state() else { return Ok(SeatChange::Possible) };
         let servers = &state.servers;

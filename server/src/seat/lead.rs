@@ -1,5 +1,5 @@
-//! The leader: it runs the core, and writes each new state to a majority. Before it answers what a
-//! node relies on, it has a majority confirm that it still leads.
+//! The leader runs the core, and writes each new state to a majority. Before it sends a response that a node relies on,
+//! it has a majority confirm that it is still the leader.
 
 use std::collections::BTreeMap;
 
@@ -24,32 +24,34 @@ pub(super) struct Leadership {
     since: Moment,
     /// `None` until a majority has the recovered state under this ballot.
     pub(super) core: Option<Core>,
-    /// The ticket of the state that is being written; `None` once a majority has it. Before there is
-    /// a core, that is the recovered state, with ticket zero.
+    /// The ticket of the state that is being written, or `None` once a majority has that state. Before the core exists,
+    /// this is the recovered state, with ticket zero.
     writing: Option<Ticket>,
     /// The next state to write, after the current one.
     next: Option<(Ticket, Box<State>)>,
-    /// The seats of the last state that reached a majority.
+    /// The registry members in the last state that reached a majority.
     seats: Seats,
-    /// Calls that the core has not answered. Each has its refusal and the last question that was sent before it came.
+    /// The calls that the core has not answered. Each is stored with the id of the last peer request that was sent
+    /// before it arrived, and with its refusal.
     pub(super) calls: BTreeMap<CallId, (AskId, Refusal)>,
-    /// Effects that wait until a majority confirms that this seat leads. Only answers to questions after the `AskId`
-    /// count.
+    /// The effects that wait until a majority confirms that this server is the leader. Only responses to requests after
+    /// the `AskId` count.
     unconfirmed: Vec<(AskId, Effect, Option<Refusal>)>,
 }
 
 impl Leadership {
-    /// The newest `AskId` among the waiting effects. A seat that was asked after it can confirm them all.
+    /// Returns the newest `AskId` among the waiting effects. A registry member's response to any later request confirms
+    /// all of them.
     pub(super) fn must_follow(&self) -> Option<AskId> {
         self.unconfirmed.iter().map(|(after, ..)| *after).max()
     }
 
-    /// Whether the seats may change: no state is being written.
+    /// Whether no state is being written, so that the registry members may change.
     pub(super) fn is_idle(&self) -> bool {
         self.core.is_some() && self.writing.is_none() && self.next.is_none()
     }
 
-    /// The calls that have no answer.
+    /// Returns the unanswered calls, each with its refusal.
     pub(super) fn unanswered(self) -> Vec<(CallId, Refusal)> {
         let waiting =
             self.unconfirmed.into_iter().filter_map(|(_, effect, refusal)| match effect {
@@ -61,7 +63,7 @@ impl Leadership {
 }
 
 impl Seat {
-    /// Takes the lead and continues from `state`, the newest one.
+    /// Becomes the leader, and continues from the newest state, `state`.
     pub(super) fn take_lead(&mut self, ballot: Ballot, state: State) {
         self.role = Role::Leader(Box::new(Leadership {
             ballot,
@@ -76,7 +78,8 @@ impl Seat {
         self.write(Ticket::default(), Box::new(state));
     }
 
-    /// Writes a state as the next step: to its own disk now, to the others with their next questions.
+    /// Writes a state as the next step: to the local disk now, and to the other registry members with the next request
+    /// to each.
     fn write(&mut self, ticket: Ticket, state: Box<State>) {
         let Role::Leader(lead) = &mut self.role else { return };
         let record = &mut self.start.record;
@@ -93,8 +96,8 @@ impl Seat {
         self.save();
     }
 
-    /// Completes what a majority has written or confirmed. Steps down if no majority answers, or if another seat may reach
-    /// more nodes.
+    /// Completes the writes and effects that a majority has stored or confirmed. Steps down if no majority responds, or
+    /// if another registry member may reach more nodes.
     pub(super) fn continue_leading(&mut self) {
         while self.is_written() {
             self.finish_write();
@@ -117,7 +120,7 @@ impl Seat {
         }
     }
 
-    /// Writes the new addresses of seats that moved.
+    /// Writes the new addresses of registry members that moved.
     fn note_moves(&mut self) {
         let Role::Leader(lead) = &self.role else { return };
         let Some(state) = self.start.record.state() else { return };
@@ -136,17 +139,18 @@ impl Seat {
                 address.clone_from(now);
             }
         }
-        // If two seats swapped addresses, the loop has removed one of them.
+        // If two registry members swapped addresses, the loop has removed one of those addresses.
         servers.extend(seats.values().cloned());
         self.core_step(CoreEvent::Seats(servers, seats));
     }
 
-    /// Whether the state that is being written has reached a majority of the seats that it names.
+    /// Whether the state that is being written has reached a majority of the registry members that it lists.
     fn is_written(&self) -> bool {
         let Role::Leader(lead) = &self.role else { return false };
         let record = &self.start.record;
         let Some((_, seats)) = lead.writing.zip(record.seats()) else { return false };
-        // A leader saves nothing but its steps.
+        // A leader saves nothing but its own steps, so the current step is on the local disk once all saves are
+        // durable.
         let own = self.outbox.is_durable();
         let has = |place: &SeatAddress| {
             self.peers.get(place).is_some_and(|peer| peer.step == record.step())
@@ -177,7 +181,7 @@ impl Seat {
         }
     }
 
-    /// Passes an event to the core, if this seat leads.
+    /// Passes an event to the core, if this server is the leader.
     pub(super) fn core_step(&mut self, event: CoreEvent) {
         let Role::Leader(lead) = &mut self.role else { return };
         let Some(core) = &mut lead.core else { return };
@@ -202,7 +206,7 @@ impl Seat {
         }
     }
 
-    /// Releases the effects for which a majority has confirmed that this seat leads.
+    /// Releases the effects for which a majority has confirmed that this server is the leader.
     fn release_confirmed(&mut self) {
         let Role::Leader(lead) = &self.role else { return };
         let mut newest: Vec<AskId> = self
@@ -211,7 +215,7 @@ impl Seat {
             .map(|place| self.peers.get(place).map(|peer| peer.confirmed.0).unwrap_or_default())
             .collect();
         newest.sort_unstable_by(|a, b| b.cmp(a));
-        // With this seat, these are a majority.
+        // This many other registry members, plus this one, form a majority.
         let needed = lead.seats.len() / 2;
         let confirmed = if needed == 0 { AskId(u64::MAX) } else { newest[needed - 1] };
         let Role::Leader(lead) = &mut self.role else { return };
@@ -219,7 +223,7 @@ impl Seat {
         self.immediate.extend(released.map(|(_, effect, _)| effect));
     }
 
-    /// Whether a seat has confirmed that this one leads, in answer to a recent question.
+    /// Whether a registry member has confirmed this server's leadership in response to a recent request.
     pub(super) fn confirmed_lately(&self, disk_id: DiskId) -> bool {
         let is_recent = |(ask, asked): (AskId, Moment)| {
             ask > AskId::default() && self.now < asked + self.suspect_after()

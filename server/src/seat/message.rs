@@ -1,4 +1,4 @@
-//! The messages between seats.
+//! The messages between registry members.
 
 use quorate_protocol::ids::{ClusterId, DiskId};
 use serde::{Deserialize, Serialize};
@@ -6,49 +6,49 @@ use serde::{Deserialize, Serialize};
 use super::record::{Accepted, Ballot, Step};
 use crate::core::state::State;
 
-/// What one seat asks of another.
+/// A request from one registry member to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerRequest {
-    /// Who are you, and which leader do you follow? With the disk of the asker, and the servers that it
-    /// is to found a registry with, if it has none.
+    /// Asks for the receiver's identity and its leader. Carries the sender's disk id and, if the sender has no registry
+    /// yet, the servers with which it is configured to found one.
     Poll(DiskId, Vec<String>),
-    /// Take part in this ballot of the asker, and in none that is older.
+    /// Asks the receiver to promise the sender's ballot, and to take part in no older ballot.
     Promise(Ballot),
-    /// From the leader: store this newest state. Without a state, because the seat has it already, it only
-    /// asks whether it still leads.
+    /// From the leader: store this newest state. If the receiver already has the state, it is omitted, and the request
+    /// only checks that the sender is still the leader.
     Accept(Step, Option<Box<State>>),
-    /// From a server without a seat to the leader: take me in. With its disk and its address.
+    /// From a server to the leader: a request to join the registry. Carries the server's disk id and address.
     Join(DiskId, String),
 }
 
-/// The answer to a [`PeerRequest`].
+/// The response to a [`PeerRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerResponse {
-    /// To `Poll`.
+    /// The response to `Poll`.
     PeerStatus(PeerStatus),
-    /// To `Promise`, with the newest state that it was given.
+    /// The response to `Promise`, with the newest state that the responder has accepted.
     Promised(Option<Box<Accepted>>),
-    /// To `Accept` and `Join`. The leader may ignore a `Join`.
+    /// The response to `Accept` and `Join`. The leader may ignore a `Join`.
     Done,
-    /// It has promised this newer ballot.
+    /// The responder has promised this newer ballot.
     Refused(Ballot),
-    /// Another disk than the one asked for is here.
+    /// The responder has a different disk than the one that the request was for.
     OtherDisk,
 }
 
-/// The answer to [`PeerRequest::Poll`].
+/// The response to [`PeerRequest::Poll`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerStatus {
-    /// Its disk.
+    /// The responder's disk id.
     pub disk_id: DiskId,
-    /// The cluster it belongs to; none if it is empty.
+    /// The responder's cluster, or `None` if the responder is empty.
     pub cluster: Option<ClusterId>,
-    /// The ballot and the address of the leader that it follows, if there is one.
+    /// The ballot and the address of the leader that the responder follows, if there is one.
     pub leader: Option<(Ballot, Option<String>)>,
-    /// Whether the asker has a seat in the state that the answering seat holds.
+    /// Whether the responder's state lists the sender as a registry member.
     pub has_seat: bool,
-    /// The step of that state.
+    /// The step of the responder's state.
     pub step: Step,
-    /// Whether a node runs beside it.
+    /// Whether a node runs on the responder's machine.
     pub has_node: bool,
 }

@@ -1,8 +1,8 @@
-//! A seat of the registry: how several servers act as one.
+//! A registry member: the replication protocol that makes several servers act as one.
 //!
-//! The registry is a [`Core`] with a state of a few kilobytes. Each server has a *seat*. One seat
-//! *leads*: it runs the core, and writes each new state whole to a majority of the seats, one step
-//! after the other. The others store it, and answer the calls that any server may answer.
+//! The registry is a [`Core`] with a state of a few kilobytes. Each server is a *registry member*. One of them is the
+//! *leader*: it runs the core, and writes each new state as a whole to a majority of the registry members, one step
+//! after the other. The others store the state, and answer the calls that any server may answer.
 //!
 //! ```text
 //!   follower ──a majority has no leader──▶ candidate ──promises of a majority──▶ leader
@@ -10,22 +10,22 @@
 //!       └────────────── a newer ballot, or no majority that answers ────────────────┘
 //! ```
 //!
-//! This is Paxos on one value that is replaced again and again:
+//! This is Paxos on a single value that is replaced repeatedly:
 //!
-//! * A seat joins a *ballot* by a durable promise, and refuses older ones from then on.
-//! * A candidate takes a ballot above all it has seen, and asks for promises. It needs them from a
-//!   majority of the seats that *the newest state among the answers* names. It writes that state
-//!   under its own ballot, and only then acts.
-//! * Seats change one at a time. The state that changes them must reach a majority of the seats
-//!   that it names, and is written only while such a majority answers.
-//! * The leader answers what a node relies on only after a majority has confirmed that it still
-//!   leads. The majority must be asked after the call came.
+//! * A registry member joins a *ballot* with a durable promise, and refuses older ballots from then on.
+//! * A candidate takes a ballot above all that it has seen, and asks for promises. It needs them from a majority of the
+//!   registry members that *the newest state among the responses* lists. It writes that state under its own ballot
+//!   before it acts.
+//! * Registry members change one at a time. The state that changes them must reach a majority of the registry members
+//!   that it lists, and is written only while such a majority responds.
+//! * The leader sends a response that a node relies on only after a majority has confirmed that it is still the leader.
+//!   The majority must be asked after the call arrived.
 //!
-//! The parts: [`record`] is the durable part of a seat, [`message`] what seats send one another,
-//! `follow` followers and candidates, `joining` the first start and changes of the seats, `lead` the leader,
-//! `status` what any server answers.
+//! The modules: [`record`] is the durable state of a registry member, [`message`] defines the messages between them,
+//! `follow` implements followers and candidates, `joining` the first start and membership changes, `lead` the leader,
+//! and `status` the calls that any server answers.
 //!
-//! Like the core this is pure: time and randomness come from outside.
+//! Like the core, this module is pure: the caller supplies time and randomness.
 
 pub mod message;
 pub mod record;
@@ -56,83 +56,86 @@ use crate::core::outbox::Outbox;
 use crate::core::state::Seats;
 use crate::core::state::State;
 
-/// How often a seat polls the leader or, without one, the other seats.
+/// The interval at which a registry member polls the leader or, without a leader, the other registry members.
 const POLL_INTERVAL: Millis = Millis(25);
 
-/// How often the followers of a leader poll one another.
+/// The interval at which the followers of a leader poll one another.
 const POLL_INTERVAL_IDLE: Millis = Millis(500);
 
-/// How long to wait before an unreachable seat is asked again.
+/// The delay before an unreachable registry member is asked again.
 const RETRY_INTERVAL: Millis = Millis(10);
 
-/// Identifies one question to another seat. Rises with each.
+/// Identifies one request to another registry member. Increases with each request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct AskId(pub u64);
 
-/// The inputs of a seat.
+/// The inputs of a registry member.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// A node, a client or an operator calls. Exactly one `Reply` with the same id follows, unless the
-    /// seat stops first.
+    /// A call from a node, a client or an operator. Exactly one `Reply` with the same id follows, unless the server
+    /// stops first.
     Call(CallId, RegistryRequest),
-    /// Another seat asks the one with this disk; zero means any. Exactly one `PeerReply` with the same id follows.
+    /// A request from another registry member, for the server with this disk id. Zero means any disk. Exactly one
+    /// `PeerReply` with the same id follows.
     PeerRequest(CallId, DiskId, PeerRequest),
-    /// Another seat answered, or failed to. One for each `Ask`.
+    /// Another registry member responded, or failed to respond. Sent once for each `Ask`.
     PeerResponse(AskId, Result<PeerResponse, Silence>),
     /// A server of this other cluster has dialed our address, and was refused.
     CalledBy(ClusterId),
     /// The record with this ticket, and every one before it, is on disk.
     Saved(Ticket),
-    /// A node answered what the core asked.
+    /// A node responded to a call from the core.
     Core(CoreEvent),
-    /// Time has passed. The shell sends one every few milliseconds, unless the seat [rests](Seat::rests_until).
+    /// Time has passed. The shell sends a tick every few milliseconds, unless the registry member is
+    /// [idle](Seat::rests_until).
     Tick,
 }
 
-/// The outputs of a seat.
+/// The outputs of a registry member.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// Make this record durable, then send `Saved` with the ticket. Each record is complete. If it
-    /// fails, the process must end.
+    /// Make this record durable, then send `Saved` with the ticket. Each record is complete. If the write fails, the
+    /// process must exit.
     Save(Ticket, Box<Record>),
-    /// Answer a call.
+    /// Respond to a call.
     Reply(CallId, Box<RegistryResponse>),
-    /// Answer another seat.
+    /// Respond to another registry member.
     PeerReply(CallId, Box<PeerResponse>),
-    /// Ask the seat with this disk at this address; disk zero means any. Send `PeerResponse`, after
-    /// [`Seat::campaign_timeout`] at the latest.
+    /// Send a request to the registry member with this disk id at this address. Disk id zero means any disk. Then send
+    /// `PeerResponse`, after [`Seat::campaign_timeout`] at the latest.
     Ask(AskId, DiskId, String, Box<PeerRequest>),
-    /// Survey, appoint or announce, as the core wants it.
+    /// Perform a survey, an appointment or an announcement for the core.
     Core(CoreEffect),
-    /// Stop the server and say why. Nothing follows.
+    /// Stop the server and report the reason. No further effects follow.
     Stop(StopReason),
 }
 
-/// The address of a seat and its disk; zero means any disk.
+/// The address and disk id of a registry member. Disk id zero means any disk.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SeatAddress {
     disk_id: DiskId,
     address: String,
 }
 
-/// What is known of another seat.
+/// This server's knowledge of another registry member (a *peer*).
 #[derive(Debug, Default)]
 struct OtherSeat {
-    /// The unanswered question, when it was asked, and the state that came with it.
+    /// The outstanding request, when it was sent, and the step of the state that it carried.
     asked: Option<(AskId, Moment, Option<Step>)>,
-    /// When it last answered; `None` if it is certainly down.
+    /// When the peer last responded. `None` if the peer is known to be down.
     last_answer: Option<Moment>,
-    /// When to ask again, if nothing requires it earlier.
+    /// When to send the next request, unless one is needed earlier.
     next: Moment,
-    /// It is not asked before this, whatever requires it.
+    /// No request is sent before this time, even if one is needed.
     rests_until: Moment,
-    /// Its last answer to `Poll`, and when it was asked.
+    /// The peer's last response to `Poll`, and when that poll was sent.
     seen: Option<(Moment, PeerStatus)>,
-    /// Whether the last question was `Join`: then the next is a `Poll`.
+    /// Whether the last request was a `Join`. If so, the next request is a `Poll`.
     asked_to_join: bool,
-    /// The newest question with which it confirmed that this seat leads, and when that was asked.
+    /// The newest request in response to which the peer confirmed this server's leadership, and when that request was
+    /// sent.
     confirmed: (AskId, Moment),
-    /// The newest state that it is known to hold.
+    /// The step of the newest state that the peer is known to hold.
     step: Step,
 }
 
@@ -143,24 +146,24 @@ enum Role {
     Leader(Box<Leadership>),
 }
 
-/// What a seat starts with.
+/// The initial data of a registry member.
 #[derive(Clone, Debug)]
 pub struct Start {
-    /// Its durable record.
+    /// The server's durable record.
     pub record: Record,
-    /// Where it listens.
+    /// The address at which the server listens.
     pub address: String,
     /// The servers of a new registry, this one included. Ignored if there is a registry.
     pub servers: Vec<String>,
-    /// The state that a new registry begins with.
+    /// The initial state of a new registry.
     pub new: State,
     /// The cluster of the node on the same machine. If set, no new cluster is founded.
     pub node_cluster: Option<ClusterId>,
-    /// Whether a node runs beside it, at the next port.
+    /// Whether a node runs on the same machine, at the next port.
     pub has_node: bool,
 }
 
-/// A seat of the registry.
+/// A registry member: one server's part in the replicated registry.
 #[derive(Debug)]
 pub struct Seat {
     start: Start,
@@ -168,27 +171,28 @@ pub struct Seat {
     started: Moment,
     now: Moment,
     role: Role,
-    /// The servers of a registry that has called, if this one is empty and its own list names no other.
+    /// The servers of a registry that has called this server, if this server is empty and its own list contains no
+    /// other server.
     found_servers: Vec<String>,
-    /// The current addresses of seats that moved since the state was written.
+    /// The current addresses of registry members that have moved since the state was written.
     moved: Seats,
     /// The highest ballot seen so far.
     highest_ballot: Ballot,
     /// The last leader that was in contact, and when.
     last_leader: Option<(Ballot, Moment)>,
-    /// Since when there is no leader in contact.
+    /// The time since which no leader has been in contact.
     leaderless_since: Option<Moment>,
-    /// When it last left the lead to the others.
+    /// When this server last stepped aside to let another server lead.
     stepped_aside: Option<Moment>,
     /// Consecutive failed attempts to lead.
     failures: u32,
-    /// Whether this seat was removed in a newer state than its own.
+    /// Whether a state newer than its own has removed this server from the registry.
     is_removed: bool,
     peers: BTreeMap<SeatAddress, OtherSeat>,
-    /// The addresses of servers that asked for a seat and may not have one, and when they last asked.
+    /// The addresses of servers that asked to join the registry but are not allowed to, and when each last asked.
     applicants: BTreeMap<String, Moment>,
     last_ask: AskId,
-    /// Calls that wait until it is clear whether this seat leads.
+    /// The calls that wait until it is clear whether this server is the leader.
     waiting_calls: Vec<(CallId, RegistryRequest)>,
     outbox: Outbox<Effect>,
     /// Effects that need not wait for the disk.
@@ -197,7 +201,7 @@ pub struct Seat {
 }
 
 impl Seat {
-    /// A seat that starts at `now`.
+    /// Creates a registry member that starts at `now`.
     #[must_use]
     pub fn new(start: Start, rng: SeededRng, now: Moment) -> Self {
         Self {
@@ -224,13 +228,13 @@ impl Seat {
         }
     }
 
-    /// Its record. The newest changes may not be durable yet.
+    /// Returns the server's record. The newest changes may not be durable yet.
     #[must_use]
     pub fn record(&self) -> &Record {
         &self.start.record
     }
 
-    /// The core, if this seat leads.
+    /// Returns the core, if this server is the leader.
     #[must_use]
     pub fn core(&self) -> Option<&Core> {
         match &self.role {
@@ -267,9 +271,9 @@ impl Seat {
         }
     }
 
-    /// Until when this seat needs no `Tick`, if all is well: it follows a leader, or leads with nothing to do. Any event
-    /// may change that. A follower that rests polls its leader less often, so the shell must end the rest when a
-    /// connection from another seat breaks.
+    /// Returns the time until which this server needs no `Tick`, if it is idle: it follows a leader, or is the leader
+    /// and has nothing to do. Any event may change that. An idle follower polls its leader less often, so the shell
+    /// must resume ticking when a connection from another registry member breaks.
     #[must_use]
     pub fn rests_until(&self) -> Option<Moment> {
         let until = match &self.role {
@@ -307,7 +311,7 @@ impl Seat {
         self.start.record.disk_id
     }
 
-    /// The settings in force, as far as this seat knows.
+    /// Returns the newest settings that this server knows.
     #[must_use]
     pub fn settings(&self) -> &Settings {
         &self.start.record.state().unwrap_or(&self.start.new).settings
@@ -317,7 +321,7 @@ impl Seat {
         self.settings().suspect_after_ms
     }
 
-    /// Whether a server that was heard at this time would not be missed yet.
+    /// Whether a server that was last heard from at time `at` still counts as in contact.
     fn is_recent(&self, at: Moment) -> bool {
         self.now < at + POLL_INTERVAL_IDLE + self.suspect_after()
     }
@@ -330,7 +334,7 @@ impl Seat {
     }
 
     fn call(&mut self, call: CallId, request: RegistryRequest) {
-        // If this is the only seat, it may not have taken the lead yet.
+        // If this is the only registry member, it may not have become the leader yet.
         self.advance();
         let Some(refusal) = request.refusal() else {
             // Any server may answer this.
@@ -345,7 +349,7 @@ impl Seat {
             self.start.new = self.start.new.rebuilt((cluster, incarnation), epoch, nodes);
             self.start.new.settings.revoked = revoked;
             self.start.node_cluster = None;
-            // All seats must be asked again for their disks.
+            // All servers must be asked again for their disk ids.
             self.peers.clear();
             let answer = Box::new(RegistryResponse::Admin(Ok(())));
             return self.immediate.push(Effect::Reply(call, answer));
@@ -384,12 +388,12 @@ impl Seat {
         RegistryError::NotLeading { leader: self.leader_address() }
     }
 
-    /// The refusal of every call that needs the leader, if this seat follows one.
+    /// Returns the refusal for every call that needs the leader, if this server is a follower.
     pub fn follows(&self) -> Option<RegistryError> {
         matches!(self.role, Role::Follower).then(|| self.not_leading())
     }
 
-    /// Answers the question of another seat.
+    /// Responds to a request from another registry member.
     fn answer_peer(&mut self, to: DiskId, question: PeerRequest) -> PeerResponse {
         let is_open = matches!(question, PeerRequest::Poll(..) | PeerRequest::Join(..));
         if !is_open && to != self.disk_id() {
@@ -426,7 +430,7 @@ impl Seat {
         }
     }
 
-    /// Another seat answered, or failed to.
+    /// Handles another registry member's response, or its absence.
     fn peer_answered(&mut self, ask: AskId, answer: Result<PeerResponse, Silence>) {
         let is_asked = |peer: &OtherSeat| peer.asked.is_some_and(|(asked, ..)| asked == ask);
         let Some((place, peer)) = self.peers.iter_mut().find(|(_, peer)| is_asked(peer)) else {
@@ -443,7 +447,7 @@ impl Seat {
             }
             Ok(PeerResponse::Done) => {}
             Ok(PeerResponse::PeerStatus(seen)) => {
-                // It may answer at another address than the state says.
+                // The peer may respond at a different address than the one in the state.
                 let known = self.start.record.seats().and_then(|seats| seats.get(&seen.disk_id));
                 if known.is_some_and(|known| *known != place.address) {
                     self.moved.insert(seen.disk_id, place.address.clone());
@@ -462,7 +466,7 @@ impl Seat {
             }
             Err(silence) => {
                 peer.rests_until = self.now + RETRY_INTERVAL;
-                // It may come back with an older state.
+                // The peer may come back with an older state.
                 peer.step = Step::default();
                 if silence == Silence::NoListener {
                     peer.last_answer = None;
@@ -476,7 +480,7 @@ impl Seat {
         }
     }
 
-    /// Sends each of the other seats its next question, if it has no unanswered one.
+    /// Sends the next request to each other registry member that has no outstanding request.
     fn ask_peers(&mut self) {
         let places = self.peers_to_ask();
         self.peers.retain(|place, _| places.contains(place));
@@ -494,7 +498,7 @@ impl Seat {
                 peer.asked_to_join = matches!(question, PeerRequest::Join(..));
                 peer.asked = Some((self.last_ask, self.now, step));
                 peer.next = self.now + again;
-                // Any disk may answer these two.
+                // Any disk may respond to these two requests.
                 let is_open = matches!(question, PeerRequest::Poll(..) | PeerRequest::Join(..));
                 let to = if is_open { DiskId::default() } else { place.disk_id };
                 let address = place.address.clone();
@@ -506,15 +510,15 @@ impl Seat {
         }
     }
 
-    /// The other seats of the newest known state. Then the configured addresses that none of them
-    /// has: for the first start, and to find seats that moved.
+    /// Returns the other registry members in the newest known state, followed by the configured addresses that none of
+    /// them has. Those addresses are needed for the first start, and to find registry members that moved.
     fn peers_to_ask(&self) -> Vec<SeatAddress> {
         let best = match &self.role {
             Role::Candidate(campaign) => Some(&campaign.best.state.seats),
             _ => self.start.record.seats(),
         };
         let mut places = best.map(|seats| self.places(seats)).unwrap_or_default();
-        // The leader may be a seat that this state does not name yet.
+        // The leader may be a registry member that this state does not list yet.
         let leader = self.leader_address();
         for address in self.start.servers.iter().chain(&self.found_servers).chain(&leader) {
             let is_new = !places.iter().any(|place| place.address == *address);
@@ -525,7 +529,7 @@ impl Seat {
         places
     }
 
-    /// The disks and current addresses of `seats`, without this one.
+    /// Returns the disk ids and current addresses of `seats`, excluding this server.
     fn places(&self, seats: &Seats) -> Vec<SeatAddress> {
         let others = seats.iter().filter(|(disk_id, _)| **disk_id != self.disk_id());
         let place = |(disk_id, address)| {
@@ -535,18 +539,18 @@ impl Seat {
         others.map(place).collect()
     }
 
-    /// What to ask a seat now, if anything, and when to ask again.
+    /// Returns the request to send to a registry member now, if any, and when to ask again.
     fn question(&self, place: &SeatAddress, peer: &OtherSeat) -> Option<(PeerRequest, Millis)> {
         let is_time = self.now >= peer.next;
         if place.disk_id == DiskId::default() {
-            // Nobody is known at this address yet.
+            // No disk is known at this address yet.
             return is_time.then(|| self.poll(place, peer));
         }
         match &self.role {
             Role::Leader(lead) => {
                 let record = &self.start.record;
                 let lacks_state = peer.step != record.step();
-                // An effect waits for a newer confirmation than this seat's last one.
+                // An effect is waiting for a newer confirmation than this peer's last one.
                 let must_confirm = lead.must_follow().is_some_and(|ask| ask >= peer.confirmed.0);
                 if !(is_time || lacks_state || must_confirm) {
                     return None;
@@ -567,8 +571,8 @@ impl Seat {
         }
     }
 
-    /// Whether the leader is lost, and this seat was not polled since. Only a later answer shows whether it has lost the
-    /// leader too.
+    /// Whether the leader is lost, and `peer` has not been polled since. Only a later response shows whether the peer
+    /// has lost the leader too.
     fn was_polled_before_loss(&self, peer: &OtherSeat) -> bool {
         let Some(lost_at) = self.leaderless_since.filter(|since| *since <= self.now) else {
             return false;

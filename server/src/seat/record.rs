@@ -1,4 +1,4 @@
-//! The durable record of a seat, and when it agrees to change it.
+//! The durable record of a registry member, and the rules for changing it.
 
 use std::collections::BTreeSet;
 
@@ -13,9 +13,9 @@ use crate::core::state::State;
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Ballot {
-    /// Higher than the number of any ballot that its seat had seen.
+    /// Higher than the number of any ballot that the candidate had seen.
     pub number: u64,
-    /// The seat that wants to lead.
+    /// The disk id of the candidate.
     pub seat: DiskId,
 }
 
@@ -24,40 +24,40 @@ pub struct Ballot {
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Step {
-    /// The ballot of the leader that wrote it.
+    /// The ballot of the leader that wrote the state.
     pub ballot: Ballot,
     /// Counts the states of that leader.
     pub number: u64,
 }
 
-/// A state that a leader wrote to this seat. Whether a majority has it, only the leader knows.
+/// A state that a leader wrote to this registry member. Only the leader knows whether a majority has it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Accepted {
-    /// Its step.
+    /// The step that identifies the state.
     pub step: Step,
     /// The whole state.
     pub state: State,
 }
 
-/// The durable part of a seat.
+/// The durable state of a registry member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
-    /// The name of its data directory. An emptied directory gets a new one.
+    /// The id of the server's data directory. An emptied directory gets a new id.
     pub disk_id: DiskId,
-    /// The newest ballot that it promised. It refuses older ones.
+    /// The newest ballot that the server has promised. The server refuses older ballots.
     pub promised: Ballot,
-    /// The newest state that it was given; none before it takes part in a registry.
+    /// The newest state that the server has accepted. `None` until it takes part in a registry.
     pub accepted: Option<Accepted>,
 }
 
 impl Record {
-    /// The record of a seat without a registry.
+    /// Creates the record of a server that has no registry.
     #[must_use]
     pub fn empty(disk_id: DiskId) -> Self {
         Self { disk_id, promised: Ballot::default(), accepted: None }
     }
 
-    /// The record of the only seat of a new registry.
+    /// Creates the record of the only member of a new registry.
     #[must_use]
     pub fn alone(disk_id: DiskId, address: String, mut state: State) -> Self {
         state.found(Seats::from([(disk_id, address)]), &BTreeSet::new());
@@ -66,25 +66,25 @@ impl Record {
         Self { disk_id, promised: ballot, accepted: Some(accepted) }
     }
 
-    /// The step of the state that it holds.
+    /// Returns the step of the accepted state.
     #[must_use]
     pub fn step(&self) -> Step {
         self.accepted.as_ref().map(|accepted| accepted.step).unwrap_or_default()
     }
 
-    /// The registry as far as this seat knows; none if it is empty.
+    /// Returns the registry's state as far as this server knows it, or `None` if the server is empty.
     #[must_use]
     pub fn state(&self) -> Option<&State> {
         self.accepted.as_ref().map(|accepted| &accepted.state)
     }
 
-    /// The seats as far as this one knows.
+    /// Returns the registry members as far as this server knows them.
     #[must_use]
     pub fn seats(&self) -> Option<&Seats> {
         self.state().map(|state| &state.seats)
     }
 
-    /// Promises `ballot`, unless it has promised a newer one. Returns whether it did.
+    /// Promises `ballot`, unless a newer ballot was promised. Returns whether the promise was made.
     pub(super) fn promise(&mut self, ballot: Ballot) -> bool {
         let agrees = ballot >= self.promised;
         if agrees {
@@ -93,8 +93,8 @@ impl Record {
         agrees
     }
 
-    /// Stores a state of the leader of `step.ballot`, unless it has promised a newer ballot.
-    /// Returns whether it agreed.
+    /// Stores a state from the leader of `step.ballot`, unless a newer ballot was promised. Returns whether the ballot
+    /// was accepted.
     pub(super) fn accept(&mut self, step: Step, state: Option<Box<State>>) -> bool {
         let agrees = self.promise(step.ballot);
         if let Some(state) = state.filter(|_| agrees && step > self.step()) {
@@ -104,7 +104,7 @@ impl Record {
     }
 }
 
-/// Whether `count` of the seats are a majority.
+/// Whether `count` registry members are a majority of `seats`.
 #[must_use]
 pub fn is_majority(count: usize, seats: &Seats) -> bool {
     count > seats.len() / 2

@@ -1,4 +1,4 @@
-//! The calls that any server answers, and what it says about the other seats.
+//! The calls that any server answers, including the status of the other registry members.
 
 use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse, SERVERS_MAX, SeatStatus};
 use quorate_protocol::seeded::SeededRng;
@@ -8,7 +8,7 @@ use super::{Role, Seat, SeatAddress};
 use crate::core::Core;
 
 impl Seat {
-    /// Answers a call that any server may answer, from its own state, however old.
+    /// Answers a call that any server may answer, from the local state, which may be outdated.
     pub(super) fn answer_as_known(&mut self, request: RegistryRequest) -> RegistryResponse {
         let leading = match &mut self.role {
             Role::Leader(lead) => lead.core.as_mut(),
@@ -35,7 +35,7 @@ impl Seat {
         answer
     }
 
-    /// The servers that should have a seat.
+    /// Returns the status of each server that should be a registry member.
     fn servers(&self) -> Vec<SeatStatus> {
         let is_heard = |address: &String| {
             let mut there = self.peers.iter().filter(|(place, _)| place.address == *address);
@@ -51,7 +51,7 @@ impl Seat {
         known.unwrap_or(&configured).iter().take(SERVERS_MAX).map(status).collect()
     }
 
-    /// Whether the disk that has the seat of this address is the one that answers there.
+    /// Whether the server that responds at this address has the disk that the registry lists for the address.
     fn votes(&self, address: &String) -> bool {
         let seats = self.start.record.seats().into_iter().flatten();
         let mut there =
@@ -68,7 +68,7 @@ impl Seat {
         }
     }
 
-    /// Why there is no leader.
+    /// Explains why there is no leader.
     fn why_no_leader(&self) -> String {
         let servers = self.servers();
         let silent = servers.iter().filter(|it| !it.heard).map(|it| it.address.as_str());

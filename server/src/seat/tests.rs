@@ -1,4 +1,4 @@
-//! Several seats together. Messages and disk writes take no time, unless a test holds them back.
+//! Tests several registry members together. Messages and disk writes take no time, unless a test holds them back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,21 +8,21 @@ use quorate_protocol::view::Registration;
 
 use super::*;
 
-/// Longer than any time-out.
+/// A duration longer than any timeout.
 const LONG: Millis = Millis(2_000);
 
 #[derive(Default)]
 struct World {
     now: Moment,
     seats: BTreeMap<u32, Seat>,
-    /// What each has on disk.
+    /// The record that each server has on disk.
     disks: BTreeMap<u32, Record>,
-    /// Seats that are cut off from the others.
+    /// The servers that are partitioned from the others.
     away: BTreeSet<u32>,
-    /// Answers to calls, by the seat and the call.
+    /// The responses to calls, by server and call.
     answers: BTreeMap<(u32, CallId), RegistryResponse>,
     stopped: BTreeSet<u32>,
-    /// Effects of seats that were asked something, still to be carried out.
+    /// The effects of servers that received a request, still to be performed.
     later: Vec<(u32, Effect)>,
     calls: u64,
 }
@@ -32,7 +32,7 @@ fn address(seat: u32) -> String {
 }
 
 impl World {
-    /// Seats with empty disks, all configured with the same list.
+    /// Creates servers with empty disks, all configured with the same list.
     fn new(seats: u32) -> Self {
         let mut world = Self::default();
         for seat in 1..=seats {
@@ -97,7 +97,7 @@ impl World {
         }
     }
 
-    /// One question, answered before anything else happens.
+    /// Delivers one request, which is answered before anything else happens.
     fn ask(
         &mut self,
         from: u32,
@@ -140,7 +140,7 @@ impl World {
         self.seats.iter().filter_map(leads).collect()
     }
 
-    /// The disks that the leader's state names.
+    /// Returns the disk ids that the leader's state lists.
     fn named(&self) -> Vec<u128> {
         let [leader] = self.leaders()[..] else { panic!("{:?} lead", self.leaders()) };
         self.seats[&leader].record().seats().unwrap().keys().map(|disk_id| disk_id.0).collect()
@@ -179,7 +179,7 @@ fn a_repeated_rebuild_is_done_already() {
     };
     let is_done = |answer| matches!(answer, Some(RegistryResponse::Admin(Ok(()))));
     assert!(is_done(world.call(1, rebuild(5))));
-    // Not for longer: no node answers here, so the leader would step aside.
+    // Do not wait longer. No node responds here, so the leader would step aside.
     world.wait(Millis(1_000));
     let [leader] = world.leaders()[..] else { panic!("one leads") };
     assert!(is_done(world.call(leader, rebuild(5))));
@@ -206,7 +206,7 @@ fn a_new_leader_knows_what_the_last_one_has_answered() {
     world.wait(Millis(200));
     let [next] = world.leaders()[..] else { panic!("one leads") };
     assert_eq!(world.seats[&next].settings().heartbeat_ms, Millis(70));
-    // Without a majority no seat leads.
+    // Without a majority, no server leads.
     world.seats.remove(&next);
     world.wait(LONG);
     assert!(world.leaders().is_empty());
@@ -218,7 +218,7 @@ fn an_isolated_leader_answers_nothing_that_a_node_relies_on() {
     world.wait(LONG);
     let [first] = world.leaders()[..] else { panic!("one leads") };
     world.away.insert(first);
-    // It does not know yet, but answers nothing, not even a read.
+    // The leader does not know yet that it is isolated, but it answers nothing, not even a read.
     assert!(world.call(first, set("70ms")).is_none());
     assert!(world.call(first, RegistryRequest::Settings {}).is_none());
     world.wait(LONG);
@@ -226,7 +226,7 @@ fn an_isolated_leader_answers_nothing_that_a_node_relies_on() {
     assert!(leaders.len() == 1 && leaders != [first], "{leaders:?}");
     let is_refused = |answer: &RegistryResponse| answer.is_not_leading();
     assert!(world.answers.values().all(is_refused), "{:?}", world.answers);
-    // What it wrote alone is gone.
+    // The state that only the isolated leader wrote is discarded.
     world.away.clear();
     world.wait(LONG);
     assert!(world.seats.values().all(|seat| seat.settings().heartbeat_ms != Millis(70)));
@@ -251,7 +251,8 @@ fn an_emptied_seat_has_no_vote_until_it_has_joined_again() {
     world.wait(LONG);
     let [first] = world.leaders()[..] else { panic!("one leads") };
     let others: Vec<u32> = (1..=3).filter(|seat| *seat != first).collect();
-    // One is emptied while the leader is away. The newest state may now be on the disk of the leader only.
+    // One server's disk is emptied while the leader is partitioned. The newest state may now be only on the leader's
+    // disk.
     world.away.insert(first);
     world.disks.insert(others[0], Record::empty(DiskId(9)));
     world.start(others[0], 3);
@@ -330,12 +331,12 @@ fn only_a_confirmed_leader_reports_a_lost_state() {
             ..RegisterRequest::default()
         },
     };
-    // An id that it never issued may come from a newer leader.
+    // An id that the leader never issued may come from a newer leader.
     world.away.insert(first);
     assert!(world.call(first, register_new(40)).is_none());
     world.wait(LONG);
     assert!(world.stopped.is_empty(), "{:?}", world.stopped);
-    // If a confirmed leader never issued it, its state was lost.
+    // If a confirmed leader never issued the id, its state was lost.
     let [next] = world.leaders()[..] else { panic!("one leads") };
     world.call(next, register_new(40));
     world.wait(Millis(100));
@@ -348,7 +349,7 @@ fn a_promise_that_comes_late_counts_for_no_later_ballot() {
     world.wait(LONG);
     let mut seat = world.seats.remove(&2).unwrap();
     let now = world.now;
-    // Asks both others for their promises, and returns the two questions.
+    // Asks both other servers for their promises, and returns the two requests.
     let campaign = |seat: &mut Seat| {
         let best = seat.record().accepted.clone().unwrap();
         seat.start_campaign(Box::new(best));

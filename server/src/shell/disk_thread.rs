@@ -15,7 +15,7 @@ type NextRecord = Option<(Ticket, Box<Record>)>;
 /// Writes states one at a time.
 #[derive(Debug)]
 pub(crate) struct Disk {
-    /// `None` only while this is dropped.
+    /// `None` only during `drop`.
     thread: Option<(watch::Sender<NextRecord>, JoinHandle<()>)>,
 }
 

@@ -1,4 +1,5 @@
-//! Lets a server without a seat tell clients about its cluster. It has no state, so it asks the leader.
+//! Lets a server that is not a registry member tell clients about its cluster. Such a server has no state, so it
+//! forwards the call to the leader.
 
 use std::time::Duration;
 
@@ -6,13 +7,13 @@ use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse};
 use quorate_transport::leader::RegistryLink;
 use quorate_transport::{KnownCluster, Link, Responder, Service};
 
-/// Without an answer in this time, the client gets none either.
+/// If the leader does not respond within this time, the client gets no response either.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Keeps the link to the last leader that was asked.
 pub(super) struct Forwarder {
     link: Option<RegistryLink>,
-    /// This server's `--cluster` list. `status` warns of its addresses that have no seat.
+    /// This server's `--cluster` list. `status` warns about addresses in the list that are not registry members.
     listed: Vec<String>,
 }
 
@@ -21,12 +22,13 @@ impl Forwarder {
         Self { link: None, listed }
     }
 
-    /// Whether this call only finds the cluster. All others are refused with the address of the leader.
+    /// Whether this call only serves to find the cluster, and is therefore forwarded. All other calls are refused with
+    /// the address of the leader.
     pub(super) fn takes(request: &RegistryRequest) -> bool {
         matches!(request, RegistryRequest::Coordinator {} | RegistryRequest::Status {})
     }
 
-    /// `is_machine`: the caller uses the addresses that the machines have among themselves.
+    /// Forwards a call to the leader. `is_machine` means that the caller uses the cluster's internal addresses.
     pub(super) fn forward(
         &mut self,
         (leader, cluster): (String, &KnownCluster),

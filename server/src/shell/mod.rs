@@ -1,4 +1,4 @@
-//! The shell: sockets, clock and disk around a seat and its core, in one loop.
+//! The shell: the sockets, clock and disk around a registry member and its core, in one loop.
 //!
 //! ```text
 //!   callers ──▶ connection tasks ──▶ inbox ─┐                ┌─▶ replies ──▶ callers
@@ -9,8 +9,9 @@
 //!
 //! The loop never waits for a disk or a peer. All tracing of the core happens here.
 //!
-//! * [`state_file`]: the state on disk, checksummed and replaced as a whole; `disk_thread` writes it.
-//! * `node_calls`, `seat_links`: calls to nodes, and to the other seats; `forward`: those of a server without a seat.
+//! * [`state_file`]: the state on disk, checksummed and replaced as a whole. `disk_thread` writes it.
+//! * `node_calls`, `seat_links`: calls to nodes, and to the other registry members.
+//! * `forward`: the calls that a server forwards if it is not a registry member.
 
 pub mod state_file;
 mod disk_thread;
@@ -59,42 +60,43 @@ use crate::core::state::State;
 use crate::seat::record::Record;
 use crate::seat::{Effect, Event, Seat, Start};
 
-/// The interval between `Tick` events, unless the seat rests.
+/// The interval between `Tick` events, unless the server is idle.
 const TICK: Duration = Duration::from_millis(20);
 
-/// For so long after a connection from another seat has ended, the seat does not rest. That may have been its leader.
+/// For this long after a connection from another registry member has ended, the server ticks at the full rate. The
+/// connection may have been from its leader.
 const ALERT_FOR: Duration = Duration::from_secs(1);
 
-/// How long a server that stops by itself goes on sending, so that the caller learns why.
+/// The time for which a server that stops itself continues to send, so that the caller learns the reason.
 const LINGER_MS: u64 = 200;
 
-/// What a server needs to know to start.
+/// The configuration of a server.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The data directory.
     pub data: PathBuf,
-    /// Its certificates. Without them nothing is encrypted.
+    /// The server's certificates. Without them, nothing is encrypted.
     pub tls: Option<Arc<Tls>>,
     /// The disk thread records its heartbeats here.
     pub progress: ThreadProgress,
     /// Limit keys and values of a new cluster to letters and digits. Ignored if there is a cluster.
     pub alphanumeric: bool,
-    /// The address for others.
+    /// The address that other processes use for this server.
     pub address: String,
     /// The servers of a new registry, `address` among them; empty if this is the only one. Ignored
     /// if there is a registry.
     pub servers: Vec<String>,
     /// The cluster of the node on the same machine. If set, no new cluster is founded, unless `servers` is empty.
     pub node_cluster: Option<ClusterId>,
-    /// Whether a node runs beside it, at the next port.
+    /// Whether a node runs on the same machine, at the next port.
     pub has_node: bool,
-    /// The zone of the machine. It is only reported.
+    /// The zone of the machine, which is used only for reporting.
     pub zone: Option<String>,
-    /// Takes the clients that want to reach another process through this port.
+    /// Relays the connections of clients that want to reach another process through this port.
     pub relay: Option<Relay>,
 }
 
-/// Why a server did not start, or stopped.
+/// The reason why a server did not start, or stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The data directory cannot be used, or could not be written.
@@ -123,11 +125,11 @@ pub struct Server {
 }
 
 impl Server {
-    /// Opens the data directory, and founds the cluster if there is none. Open the port first: a server that cannot
-    /// listen must found nothing.
+    /// Opens the data directory, and founds the cluster if there is none. Open the port first, because a server that
+    /// cannot listen must not found a cluster.
     ///
     /// # Errors
-    /// When the directory cannot be used; see [`StateFileError`].
+    /// Fails if the directory cannot be used. See [`StateFileError`].
     pub fn open(config: &Config) -> Result<Self, Error> {
         let (state_file, found) = StateFile::open(&config.data)?;
         let credentials = Credentials::machine(config.tls.clone());
@@ -166,7 +168,7 @@ impl Server {
         })
     }
 
-    /// The cluster it serves; none before there is one.
+    /// Returns the server's cluster id, or `None` if it has no cluster yet.
     #[must_use]
     pub fn cluster(&self) -> Option<ClusterId> {
         self.start.record.accepted.as_ref().map(|accepted| accepted.state.cluster)
@@ -175,7 +177,7 @@ impl Server {
     /// Serves on `port` until `stop` completes.
     ///
     /// # Errors
-    /// When the state cannot be written, or the core finds that it was lost.
+    /// Fails if the state cannot be written, or the core detects that the state was lost.
     #[boxed]
     pub async fn run(
         self,
@@ -280,7 +282,7 @@ struct Caller {
     is_relayed: bool,
 }
 
-/// Returns what the connection was for.
+/// Serves a connection, and returns the service that it was for.
 async fn serve<Req: Message, Resp: Message>(
     accepted: Accepted,
     inbox: Inbox<Req, Resp>,
@@ -290,7 +292,7 @@ async fn serve<Req: Message, Resp: Message>(
     let caller = Caller { who: accepted.peer().clone(), is_relayed: accepted.is_relayed() };
     let connection = accepted.into_connection::<Req, Resp>();
     let served = serve_channel(connection, |request, responder| {
-        // Fails only when the server stops. The caller then learns that no answer will come.
+        // Sending fails only when the server stops. The caller then learns that no response will come.
         let _ = inbox.send((caller.clone(), request, responder));
     });
     if let Err(why) = served.await {
@@ -302,11 +304,12 @@ async fn serve<Req: Message, Resp: Message>(
 /// A call that has no answer yet.
 struct PendingCall {
     responder: Responder<RegistryResponse>,
-    /// Who makes which change, for the audit log.
+    /// The caller and a description of its change, for the audit log.
     audited: Option<(Principal, String)>,
     /// Whether the caller is a machine of the cluster.
     is_machine: bool,
-    /// Whether this is an operator's command that came while this server led. It may be carried out.
+    /// Whether this is an operator's command that arrived while this server was the leader. Such a command may be
+    /// executed.
     is_command_at_leader: bool,
 }
 
@@ -325,12 +328,12 @@ impl PendingCall {
     }
 }
 
-/// The seat, and what is needed to carry out its effects.
+/// The registry member, and the resources that are needed to perform its effects.
 struct Shell {
     seat: Seat,
     started: Instant,
     calls: BTreeMap<CallId, PendingCall>,
-    /// Unanswered questions of other seats.
+    /// The unanswered requests from other registry members.
     questions: BTreeMap<CallId, Responder<SeatResponse>>,
     last_call: u64,
     nodes: NodeCalls,
@@ -345,7 +348,7 @@ struct Shell {
     logged: Logged,
 }
 
-/// What the log last said of this server.
+/// The role that was last logged for this server.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Logged {
     Follows,
@@ -361,7 +364,7 @@ impl Shell {
         responder: Responder<RegistryResponse>,
     ) {
         let needed = request.required_authority();
-        // Without TLS every caller passes for a machine, but machines never call through a relay.
+        // Without TLS, every caller is treated as a machine, but machines never call through a relay.
         let needs_direct_connection = *is_relayed && needed == Authority::Machine;
         if (needs_direct_connection || !has_authority(needed, who, self.known.is_machine(who)))
             && let Some(refusal) = request.refusal()
@@ -431,7 +434,7 @@ impl Shell {
         }
     }
 
-    /// Logs when this seat begins or ceases to lead, and each new view.
+    /// Logs when this server becomes or stops being the leader, and each new view.
     fn log_view(&mut self) {
         let state = self.seat.core().map(Core::state);
         let active = state.and_then(|state| state.active.as_ref());
@@ -457,7 +460,7 @@ impl Shell {
         }
     }
 
-    /// Logs when an election begins, and when it ends.
+    /// Logs the start and the end of an election.
     fn log_election(&mut self) {
         match (self.seat.core().is_some_and(Core::is_electing), &self.election) {
             (true, None) => {
@@ -483,8 +486,8 @@ impl Shell {
             }
             Effect::Reply(call, mut answer) => {
                 let Some(waiting) = self.calls.remove(&call) else { return };
-                // A deposed leader may have written the command, and its successor may run it. So it must not say that
-                // nothing was done. Without an answer, the caller knows that the outcome is unknown.
+                // A deposed leader may have written the command, and its successor may execute it, so this server must
+                // not report that nothing was done. Without a response, the caller knows that the outcome is unknown.
                 if waiting.is_command_at_leader && answer.is_not_leading() {
                     return;
                 }
@@ -509,7 +512,7 @@ impl Shell {
     }
 
     fn act_for_core(&mut self, effect: CoreEffect) {
-        // How long a node may take to answer.
+        // The timeout for a node's response.
         let timeout = Duration::from(self.seat.settings().suspect_after_ms);
         match effect {
             CoreEffect::Survey(id, nodes) => {
@@ -529,12 +532,12 @@ impl Shell {
                     self.nodes.announce(place, (*announcement).clone(), timeout);
                 }
             }
-            // Handled by the seat.
+            // The `seat` module handles these effects.
             CoreEffect::Persist(..) | CoreEffect::Reply(..) | CoreEffect::Stop(_) => {}
         }
     }
 
-    /// A node's address with its disk. A node that was removed meanwhile gets disk zero, which no
+    /// Returns a node's disk id and address. A node that was removed in the meantime gets disk id zero, which no
     /// process has.
     fn place(&self, node: NodeId, address: String) -> NodeAddress {
         let known = self.seat.core().and_then(|core| core.state().directory.get(&node));
@@ -542,7 +545,8 @@ impl Shell {
     }
 }
 
-/// The registry knows no users, so it goes by certificates alone. Only nodes take passwords.
+/// Whether a caller has the needed authority. The registry knows no users, so it relies on certificates alone. Only
+/// nodes accept passwords.
 fn has_authority(needed: Authority, who: &Principal, is_machine: bool) -> bool {
     match needed {
         Authority::Anyone => true,

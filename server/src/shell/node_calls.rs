@@ -1,9 +1,9 @@
 //! Calls to nodes: surveys, appointments, announcements.
 //!
-//! Each call runs in its own task with a deadline, and its result comes back as an event, so a slow
-//! node never blocks the core. Each has its own connection, because these calls are rare: they come
-//! with elections and new views. The connection names the disk that the directory binds to the
-//! node. If another disk answers, that proves only that the node is gone.
+//! Each call runs in its own task with a deadline, and its result comes back as an event, so a slow node never blocks
+//! the core. Each call has its own connection, because these calls are rare: they happen only with elections and new
+//! views. The connection specifies the disk id that the directory binds to the node. A response from another disk
+//! proves only that the node is gone.
 
 use std::time::Duration;
 
@@ -21,13 +21,14 @@ use tokio::sync::mpsc;
 use crate::core::event::{Event, NotAppointed, Silence, SurveyId};
 use crate::seat;
 
-/// The disk that must answer, and where it listens.
+/// The disk id that must respond, and its address.
 pub(crate) type NodeAddress = (DiskId, String);
 
 /// Calls nodes.
 pub(crate) struct NodeCalls {
     pub(crate) cluster: KnownCluster,
-    /// Bounded by the calls in flight: a survey or two, and an announcement to every node.
+    /// The results of calls. Their number is bounded by the calls in flight: a survey or two, and an announcement to
+    /// every node.
     pub(crate) answers: mpsc::UnboundedSender<seat::Event>,
 }
 
@@ -60,7 +61,7 @@ impl NodeCalls {
         });
     }
 
-    /// Sends a node the views and the directory. If that fails, it learns them from heartbeats.
+    /// Sends a node the views and the directory. If that fails, the node learns them from heartbeats.
     pub(crate) fn announce(
         &self,
         place: NodeAddress,
@@ -85,9 +86,9 @@ impl NodeCalls {
     }
 }
 
-/// A link that repeats calls, which is harmless for all of these. A broken connection says nothing about the node, so
-/// the call is tried once more on a new one. A node that has not registered is retried until the deadline: its
-/// appointment may overtake the answer to its registration.
+/// A link that retries calls, which is harmless for all calls in this module. A broken connection says nothing about
+/// the node, so the call is tried once more on a new connection. A call to a node that has not registered is retried
+/// until the deadline, because an appointment may overtake the response to the node's registration.
 struct Retrying(Link<AppointeeRequest, AppointeeResponse>);
 
 impl Stub for Retrying {
@@ -100,7 +101,7 @@ impl Stub for Retrying {
             let left = time_left(&context);
             match Link::call(&self.0, request.clone(), left).await {
                 Err(CallError::Lost { .. }) if !broke => broke = true,
-                // The link rests before it dials again.
+                // The link waits before it reconnects.
                 Err(CallError::NotSent(ConnectError::NotRegistered { .. })) if !left.is_zero() => {}
                 outcome => return outcome.map_err(wrap_error),
             }
@@ -108,13 +109,13 @@ impl Stub for Retrying {
     }
 }
 
-/// The survey answer of a process with another disk. Only the disk matters: it proves that the
+/// Returns the survey response for a process with another disk. Only the disk id matters, because it proves that the
 /// node is gone.
 fn unregistered_survey(disk_id: DiskId) -> Survey {
     Survey { disk_id, ..Survey::default() }
 }
 
-/// Only a refused connection proves anything. All other errors count as a timeout.
+/// Classifies a failed call. Only a refused connection proves anything, and all other errors count as a timeout.
 pub(crate) fn silence(error: &CallError) -> Silence {
     match error {
         CallError::NotSent(ConnectError::NoListener { .. }) => Silence::NoListener,
@@ -159,7 +160,7 @@ mod tests {
     #[tokio::test]
     async fn a_survey_learns_which_disk_answers_and_asks_it_nothing() {
         let (mut listener, joined, (_, address)) = node(2).await;
-        // The same if the process has joined the cluster as another node.
+        // The result is the same if the process has joined the cluster as another node.
         for cluster in [0, 1] {
             joined.set_id(ClusterId(cluster));
             let (nodes, mut heard) = nodes();
@@ -180,7 +181,7 @@ mod tests {
         cluster.set_id(ClusterId(1));
         let serving = async {
             let accepted = loop {
-                // The server's retry may be turned away once more before the node has registered.
+                // The server's retry may be rejected once more before the node has registered.
                 if let Ok(accepted) = listener.accept().await {
                     break accepted;
                 }

@@ -1,4 +1,4 @@
-//! Calls to the other seats.
+//! Calls to the other registry members.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,10 +15,10 @@ use super::node_calls::silence;
 use crate::seat::message::{PeerRequest, PeerResponse};
 use crate::seat::{AskId, Event};
 
-/// The calls between seats.
+/// The calls between registry members.
 #[tarpc::service(derive = [Clone, Serialize, Deserialize])]
 pub trait Seat {
-    /// Asks the seat with the disk `to`; zero accepts any disk.
+    /// Sends a request to the registry member with the disk id `to`. Zero means any disk.
     async fn ask(to: DiskId, question: PeerRequest) -> PeerResponse;
 }
 
@@ -45,19 +45,20 @@ impl Traced for SeatRequest {
 
 impl Traced for SeatResponse {}
 
-/// The links to the other seats, one for each address.
+/// The links to the other registry members, one for each address.
 pub(crate) struct SeatLinks {
     pub(crate) links: BTreeMap<String, Link<SeatRequest, SeatResponse>>,
     pub(crate) cluster: KnownCluster,
-    /// The queue of answers. Bounded, because each seat has at most one unanswered question.
+    /// The queue of responses. It is bounded, because each registry member has at most one outstanding request.
     pub(crate) answers: mpsc::UnboundedSender<Event>,
 }
 
-/// With more links than this, some lead to old addresses of seats that moved: all are dropped.
+/// If there are more links than this, some lead to the old addresses of registry members that moved, and all links are
+/// dropped.
 const LINKS_MAX: usize = 16;
 
 impl SeatLinks {
-    /// Asks a seat. Its answer arrives as an event.
+    /// Sends a request to a registry member. The response arrives as an event.
     pub(crate) fn ask(
         &mut self,
         ask: AskId,

@@ -1,15 +1,15 @@
-//! The server's one file: its whole state, checksummed and replaced as a whole.
+//! The server's only data file, which holds its whole state, checksummed and replaced as a whole.
 //!
 //! ```text
 //! server.state:  magic "QUORREG\n" | version u32 LE | length u32 LE | crc32c u32 LE | body
 //! ```
 //!
-//! The body is the [`Record`] in postcard; the checksum covers it and the version. A new state is written
-//! beside the old one, synced, renamed over it, and the directory is synced. So a crash leaves the old
-//! state or the new one, never a mixture. A lock file keeps a second server out of the directory.
+//! The body is the [`Record`] in postcard encoding, and the checksum covers the body and the version. A new state is
+//! written next to the old one, synced, and renamed over it, and then the directory is synced. A crash therefore leaves
+//! the old state or the new one, never a mixture. A lock file keeps a second server out of the directory.
 //!
-//! An older copy that was restored looks healthy here. The core detects it at the first epoch that
-//! it never issued.
+//! This module cannot tell that a file was restored from an older copy. The core detects that when it first sees an
+//! epoch that it never issued.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -30,13 +30,13 @@ const HEADER_BYTES: usize = 20;
 /// The protocol versions that encode the state, the older first.
 const FORMATS: [u16; 2] = [PROTOCOL_VERSION_OF_FILES, PROTOCOL_VERSION];
 
-/// The longest state: far more than the maximum number of registrations takes.
+/// The maximum size of a state, which is far more than the maximum number of registrations needs.
 pub const STATE_BYTES_MAX: usize = 16 << 20;
 
-/// Why the data directory cannot be used. Nothing in it was changed, unless the variant says so.
+/// The reason why the data directory cannot be used. Nothing in the directory was changed, unless the variant says so.
 #[derive(Debug, thiserror::Error)]
 pub enum StateFileError {
-    /// The directory, or a file in it.
+    /// The directory, or a file in it, cannot be used.
     #[error(transparent)]
     Dir(#[from] DirError),
     /// The state file is damaged.
@@ -49,7 +49,7 @@ pub enum StateFileError {
     Damaged {
         /// The file.
         file: PathBuf,
-        /// What is wrong with it.
+        /// A description of the corruption.
         why: String,
     },
     /// The state file has a format that this program does not know.
@@ -62,7 +62,7 @@ pub enum StateFileError {
     OtherVersion {
         /// The file.
         file: PathBuf,
-        /// Its format.
+        /// The file's format version.
         found: u32,
     },
 }
@@ -71,26 +71,26 @@ pub enum StateFileError {
 #[derive(Debug)]
 pub struct StateFile {
     dir: PathBuf,
-    /// Closing it releases the lock.
+    /// Closing this file releases the lock.
     _lock: File,
 }
 
 impl StateFile {
-    /// Opens and locks `dir`, and creates it if necessary. Returns its state; `None` if the
-    /// directory is new.
+    /// Opens and locks `dir`, creating it if necessary. Also returns the stored state, or `None` if the directory is
+    /// new.
     ///
     /// # Errors
-    /// When the directory is in use, holds something else, or its state cannot be read.
+    /// Fails if the directory is in use or contains something else, or if the state cannot be read.
     pub fn open(dir: &Path) -> Result<(Self, Option<Record>), StateFileError> {
         let state_file = Self { dir: dir.to_owned(), _lock: quorate_disk::claim(dir, OWNER)? };
         let state = read(dir)?;
         Ok((state_file, state))
     }
 
-    /// Makes `state` durable in place of the one before.
+    /// Durably replaces the previous state with `state`.
     ///
     /// # Errors
-    /// On an I/O error. The disk may then hold either state, so the process must end and read it again.
+    /// Fails on an I/O error. The disk may then hold either state, so the process must exit and read the state again.
     pub fn save(&self, state: &Record) -> Result<(), StateFileError> {
         let replaced = quorate_disk::replace(&self.dir, OWNER.file, &encode(state));
         Ok(replaced.map_err(DirError::at(&self.dir.join(OWNER.file)))?)
@@ -100,7 +100,7 @@ impl StateFile {
 /// Reads the state in a server's directory; `None` if there is none. Changes nothing.
 ///
 /// # Errors
-/// When it cannot be read.
+/// Fails if the state cannot be read.
 pub fn read(dir: &Path) -> Result<Option<Record>, StateFileError> {
     let path = dir.join(OWNER.file);
     let mut bytes = Vec::new();
@@ -118,7 +118,7 @@ pub fn read(dir: &Path) -> Result<Option<Record>, StateFileError> {
 /// fit into it. An operator can set such values only after the upgrade is finished.
 ///
 /// # Panics
-/// When it is longer than [`STATE_BYTES_MAX`]: registrations are bounded.
+/// Panics if the state is longer than [`STATE_BYTES_MAX`], which the limit on registrations prevents.
 #[must_use]
 pub fn encode(state: &Record) -> Vec<u8> {
     let encode_in = |format| {
@@ -146,10 +146,10 @@ pub fn checksum(version: u32, body: &[u8]) -> u32 {
     crc32c::crc32c_append(version, body)
 }
 
-/// Decodes the contents of a state file. Errors name `path`.
+/// Decodes the contents of a state file. Error messages mention `path`.
 ///
 /// # Errors
-/// If the bytes are not what `encode` writes.
+/// Fails if the bytes are not valid output of `encode`.
 pub fn decode(path: &Path, bytes: &[u8]) -> Result<Record, StateFileError> {
     let damaged =
         |why: &str| StateFileError::Damaged { file: path.to_owned(), why: why.to_owned() };

@@ -34,7 +34,7 @@ async fn a_server_whose_disk_thread_dies_stops() {
     let dir = tempfile::tempdir().unwrap();
     let (Server { start, known, progress, .. }, port, _) = open(dir.path()).await;
     let listener = Listener::from_tcp(port, Service::OF_SERVER, known.clone(), DiskId::default());
-    // It writes as soon as it takes the lead.
+    // The server writes its record as soon as it becomes the leader.
     let running = run(
         start,
         known,

@@ -9,7 +9,7 @@ use super::*;
 const SEEDS: u64 = 400;
 const STEPS: usize = 400;
 
-/// A random command. It names nodes and epochs that are durable.
+/// Returns a random command, which refers to nodes and epochs from the durable state.
 fn command(runner: &Runner, rng: &mut SeededRng) -> String {
     let state = &runner.durable;
     let nodes: Vec<NodeId> = state.directory.keys().copied().collect();
@@ -37,7 +37,7 @@ fn command(runner: &Runner, rng: &mut SeededRng) -> String {
         8 => format!("{}{list}", one_of(rng, "no_listener|timeout")),
         9 => format!("accept {epoch}"),
         10 => format!("refuse {epoch} {}", one_of(rng, "no_listener|timeout|stopping")),
-        // A disk that is known already has forgotten its number and its data.
+        // A disk that is already known registers as if it had forgotten its node id and its data.
         11 if is_rare || state.directory.len() < 4 => {
             format!("register {} process={process}", one_of(rng, "a|b|c|d|e|f|g"))
         }
@@ -85,7 +85,7 @@ fn no_order_of_events_breaks_a_promise() {
         let mut rng = SeededRng::new(seed);
         for _ in 0..STEPS {
             runner.hold = true;
-            // After a pause of the server, several time limits may be over at once.
+            // After a pause of the server, several timeouts may have expired at once.
             runner.now = runner.now + Millis(if rng.below(50) == 0 { 2_000 } else { 0 });
             let line = command(&runner, &mut rng);
             if alone.is_some() {

@@ -1,4 +1,4 @@
-//! What must hold at every step of every script, whatever its expected output says.
+//! The invariants that must hold at every step of every script, regardless of the script's expected output.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use quorate_protocol::view::View;
 use super::*;
 use crate::core::state::Proposed;
 
-/// What the core has sent so far, over all restarts of the server.
+/// Everything that the core has sent so far, across all restarts of the server.
 #[derive(Default)]
 pub(super) struct Sent {
     /// The calls without an answer.
@@ -19,7 +19,7 @@ pub(super) struct Sent {
 }
 
 impl Sent {
-    /// Checks an effect. It may only rest on the `durable` state (INV-S1).
+    /// Checks an effect, which may depend only on the `durable` state (INV-S1).
     pub(super) fn check(&mut self, durable: &State, effect: &Effect) {
         use RegistryResponse as Answer;
         match effect {
