@@ -11,38 +11,40 @@ use quorate_protocol::view::Directory;
 use super::event::{CallId, Ticket};
 use crate::log::LogOp;
 
-/// One thing to do. Effects must be carried out in the order given.
+/// An action that the core requests. Effects must be performed in the given order.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// Persist our cluster and node id before anything else is done.
+    /// Persist the cluster id and node id before doing anything else.
     Identify(ClusterId, NodeId),
-    /// One durable step of the log, all or nothing. Answered by `Persisted`; the core holds back the replies that
-    /// depend on it.
+    /// Write to the log atomically and durably (a *durable step*). Answered by `Persisted`. Until then, the core holds
+    /// back the replies that depend on the write.
     Persist {
         ticket: Ticket,
         ops: Vec<LogOp>,
-        /// The entries in it, for applying them later.
+        /// The entries in this write, to be applied later.
         frames: Vec<Frame>,
     },
-    /// Apply the log's entries up to here to the state. Answered by `Applied`.
+    /// Apply the log to the state, up to this entry. Answered by `Applied`.
     Apply(EntryId),
-    /// Never use our state again, nor the checkpoints on disk: they may have the same damage.
+    /// Never use the local state again, nor the checkpoints on disk, which may have the same corruption.
     DiscardState,
-    /// Answer a call of a coordinator.
+    /// Respond to a coordinator's call.
     Reply(CallId, ReplicaResponse),
-    /// Answer an appointment.
+    /// Respond to an appointment.
     ReplyToServer(CallId, Result<(), AppointRefused>),
-    /// Answer a pull with what the log holds.
+    /// Respond to a pull with entries from the log.
     ReadLog(CallId, Pull),
-    /// Answer a read round: the state has applied its entry, or there is no state.
+    /// Respond to a read round. The state has applied the round's entry, or there is no state.
     AnswerRound(RoundRequest),
-    /// Copy a state. The address is empty if the order did not name one. Answered by `Copied`.
+    /// Start a snapshot transfer from another node. The address is empty if the order did not specify one. Answered by
+    /// `Copied`.
     Copy(CopyOrder),
-    /// Abort the running copy, unless all of it has arrived. Answered by `Copied`; may be repeated until then.
+    /// Abort the running snapshot transfer, unless all of its data has arrived. Answered by `Copied`, and may be
+    /// repeated until then.
     AbortCopy,
     /// Hand an appointment to this process's coordinator.
     Appointed(Box<Appointment>),
-    /// Tell this process's coordinator that a node is about to stop, or no longer is.
+    /// Tell this process's coordinator that a node is about to stop, or is no longer about to stop.
     Leaving { node: NodeId, leaving: bool },
     /// Ask the server for newer settings (answered by `Settings`), or tell it that the coordinator is silent.
     AskServer(RegistryRequest),
@@ -50,21 +52,21 @@ pub enum Effect {
     ReportNode(NodeId, NodeReport),
     /// Send heartbeats to these nodes from now on.
     Peers(Directory),
-    /// End the process, for this reason: going on would break a promise.
+    /// Exit the process for the given reason. Continuing would violate a guarantee.
     Stop(String),
 }
 
-/// A read round, to be answered with the fingerprint of our state.
+/// A read round, to be answered with the fingerprint of the local state.
 #[derive(Clone, Copy, Debug)]
 pub struct RoundRequest {
     pub call: CallId,
-    /// The promise that it is answered under.
+    /// The promise under which the round is answered.
     pub promise: Promise,
     pub number: u64,
-    /// The entry whose fingerprint is asked for. The state must have applied it first.
+    /// The entry whose fingerprint is requested. The state must apply it first.
     pub at: EntryId,
-    /// The last entry that the answer acknowledges. It must be durable first.
+    /// The last entry that the response acknowledges. The entry must be durable first.
     pub last: EntryId,
-    /// Whether our log has room for more.
+    /// Whether the local log has space for more entries.
     pub room: bool,
 }

@@ -11,51 +11,53 @@ use quorate_protocol::rpc::replica::{Append, CopyOrder, Prepare, Pull};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::view::View;
 
-/// Identifies a durable step, which is one atomic write to the log. Tickets rise.
+/// Identifies a durable step, which is one atomic write to the log. Tickets increase with each step.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
-/// One thing that happens.
+/// An input to the node's core.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// The server's answer to our registration.
+    /// The server's response to this node's registration.
     Registered(Box<Registered>),
     /// From a coordinator: promise an epoch.
     Prepare(CallId, Prepare),
-    /// From a coordinator: entries, or a round.
+    /// From a coordinator: entries, or a read round.
     Append {
         call: CallId,
         append: Append,
-        /// Its batch, checked and decoded.
+        /// The append's batch, verified and decoded.
         frames: Vec<Frame>,
-        /// Whether the log has room for them. Always set for our own coordinator, which checks before it orders.
+        /// Whether the log has space for the entries. Always set for this node's own coordinator, which checks before
+        /// ordering.
         room: bool,
     },
-    /// A coordinator has told a gateway of this process, or our nearby reads, that this entry is committed.
+    /// A coordinator has reported this entry as committed, in a response to one of this process's gateways or nearby
+    /// reads.
     Committed(EntryId),
-    /// From a coordinator that takes over: give me entries.
+    /// From a coordinator that is taking over: a request for entries.
     Pull(CallId, Pull),
-    /// From a coordinator: copy a state.
+    /// From a coordinator: start a snapshot transfer.
     CopyFrom(CallId, CopyOrder),
     /// From the server: become the coordinator of this view.
     Appoint(CallId, Box<Appointment>),
-    /// From the server: this is the view now.
+    /// From the server: the current view.
     Announce(Box<Announcement>),
-    /// From our own coordinator: this view is active.
+    /// From this node's own coordinator: this view is active.
     Activated(View),
-    /// The log has finished this step and every one before it.
+    /// The log has completed this durable step and all earlier ones.
     Persisted(Ticket),
-    /// Our state has applied everything up to here.
+    /// The local state has applied all entries up to this one.
     Applied(EntryId),
-    /// A checkpoint of our state as of this entry is on disk.
+    /// A checkpoint of the local state as of this entry is on disk.
     Checkpointed(EntryId),
-    /// Our state differs from the majority's, or a record in it is damaged.
+    /// The local state differs from the majority's, or contains a corrupt record.
     Damaged,
-    /// The log's base moved up to here: old segments were dropped.
+    /// Old segments were dropped, and the log's base has moved up to this entry.
     LogDropped(EntryId),
-    /// A state copy ended. `None`: it was given up, and the coordinator will order another.
+    /// A snapshot transfer ended. `None` means that it was abandoned, and the coordinator will order another.
     Copied(Option<CopyDone>),
-    /// A heartbeat of another node came, as a call or as an answer.
+    /// Another node's heartbeat arrived, in a call or in a response.
     Heard(Box<Beat>),
     /// A node's address refuses connections.
     RefusedBy(NodeId),
@@ -67,10 +69,10 @@ pub enum Event {
     Tick,
 }
 
-/// A state copy is complete and on disk.
+/// A snapshot transfer is complete and on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CopyDone {
-    /// The last entry that is in it.
+    /// The last entry that the snapshot includes.
     pub snapshot: EntryId,
     /// The incarnation of the source.
     pub incarnation: Incarnation,

@@ -1,4 +1,4 @@
-//! CommandError detection: which nodes are silent, which of them to report, and the vote for a coordinator.
+//! Failure detection: decides which nodes are silent, which of them to report, and whom to vote for as coordinator.
 
 use std::collections::BTreeMap;
 
@@ -17,26 +17,26 @@ use super::effect::Effect;
 /// The shortest time between two reports of the same node.
 pub const REPORT_INTERVAL_MIN: Millis = Millis(100);
 
-/// What is known of one other node.
+/// The detector's knowledge of one other node.
 #[derive(Clone, Debug)]
 struct WatchedNode {
-    /// When its last heartbeat came; at first, when this node learned of it.
+    /// When the node's last heartbeat arrived. Initially, when this node learned of it.
     heard_at: Moment,
-    /// Its address refused a connection after that.
+    /// The node's address has refused a connection since `heard_at`.
     refused: bool,
-    /// Its last heartbeat; an empty one before the first.
+    /// The node's last heartbeat, or an empty one before the first arrives.
     beat: Beat,
     reported_at: Option<Moment>,
 }
 
-/// The failure detector: what the heartbeats of the other nodes said, and when.
+/// The failure detector. Stores the last heartbeat of each other node, and its arrival time.
 #[derive(Clone, Debug, Default)]
 pub struct FailureDetector {
     peers: BTreeMap<NodeId, WatchedNode>,
 }
 
 impl FailureDetector {
-    /// Follows the directory. A new node has the full timeout to send its first heartbeat.
+    /// Updates the watched nodes from the directory. A new node has the full timeout to send its first heartbeat.
     pub(super) fn learn_nodes(&mut self, now: Moment, me: Option<NodeId>, nodes: &Directory) {
         self.peers.retain(|node, _| nodes.contains_key(node));
         for node in nodes.keys().filter(|node| Some(**node) != me) {
@@ -47,7 +47,7 @@ impl FailureDetector {
         }
     }
 
-    /// Takes a heartbeat. Returns whether the node's `leaving` flag has changed.
+    /// Records a heartbeat. Returns whether the node's `leaving` flag has changed.
     pub(super) fn heard(&mut self, now: Moment, beat: &Beat) -> bool {
         let Some(peer) = self.peers.get_mut(&beat.node) else { return false };
         peer.heard_at = now;
@@ -55,15 +55,15 @@ impl FailureDetector {
         std::mem::replace(&mut peer.beat, beat.clone()).leaving != beat.leaving
     }
 
-    /// A node's connection closed and its address refuses another.
+    /// Records that a node's connection closed and its address refuses new connections.
     pub(super) fn refused(&mut self, node: NodeId) {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.refused = true;
         }
     }
 
-    /// A view begins: its silent members are reported anew. A new member has the full timeout again, because the
-    /// coordinator has just caught it up. It must not be evicted for earlier silence.
+    /// Handles a new view, whose silent members are then reported again. A new member gets the full timeout, because
+    /// the coordinator has just brought it up to date. It must not be evicted for earlier silence.
     pub(super) fn view_changed(&mut self, now: Moment, before: &Members, members: &Members) {
         for (node, peer) in &mut self.peers {
             peer.reported_at = None;
@@ -81,7 +81,7 @@ impl FailureDetector {
             .is_some_and(|peer| peer.refused || now > peer.heard_at + settings.suspect_after_ms)
     }
 
-    /// Whether a node is alive and has not announced that it stops.
+    /// Whether a node is alive and has not announced a stop.
     pub(super) fn is_available(&self, now: Moment, node: NodeId, settings: &Settings) -> bool {
         self.peers.get(&node).is_some_and(|peer| !peer.beat.leaving)
             && !self.suspects(now, node, settings)
@@ -93,17 +93,17 @@ impl FailureDetector {
         peers.map(|peer| peer.beat.state_bytes_max).min().unwrap_or(u64::MAX)
     }
 
-    /// Everyone suspected.
+    /// Returns all suspected nodes.
     pub(crate) fn suspected(&self, now: Moment, settings: &Settings) -> Vec<NodeId> {
         self.peers.keys().copied().filter(|node| self.suspects(now, *node, settings)).collect()
     }
 
-    /// How long ago a node's last heartbeat came.
+    /// Returns the time since a node's last heartbeat.
     fn heard_ago(&self, now: Moment, node: NodeId) -> Option<Millis> {
         self.peers.get(&node).map(|peer| now.since(peer.heard_at))
     }
 
-    /// How long ago this node heard from a majority of these members, counting itself.
+    /// Returns the time since this node heard from a majority of these members, counting itself.
     pub(super) fn since_majority(
         &self,
         now: Moment,
@@ -119,7 +119,8 @@ impl FailureDetector {
         }
     }
 
-    /// The vote: the lowest id that is believed alive and within one batch of the best position known.
+    /// Returns this node's vote: the node with the lowest id that is believed alive and is within one batch of the
+    /// highest known position.
     fn vote(
         &self,
         now: Moment,
@@ -178,7 +179,7 @@ impl FailureDetector {
         }
     }
 
-    /// Whether a report of this node is due. If so, notes that it is sent now.
+    /// Whether a report of this node is due. If so, records that the report is sent now.
     fn begin_report(&mut self, now: Moment, node: NodeId) -> bool {
         let Some(peer) = self.peers.get_mut(&node) else { return false };
         let due = peer.reported_at.is_none_or(|at| now >= at + REPORT_INTERVAL_MIN);
@@ -209,7 +210,7 @@ mod tests {
     fn staleness_is_measured_against_a_majority() {
         let me = NodeId(1);
         let mut detector = FailureDetector::default();
-        // Each was heard 100 ms after the one before.
+        // Each node was heard 100 ms after the previous one.
         for node in 2..=5 {
             let at = Moment(0) + Millis(100).times(node.into());
             detector.learn_nodes(at, Some(me), &directory(&(2..=node).collect::<Vec<_>>()));

@@ -1,14 +1,14 @@
 //! The pure core of a node: `(now, event) -> effects`.
 //!
-//! * [`event`], [`effect`]: its inputs and outputs.
-//! * [`replica`]: promises, appends, applying, and which replies wait for which log write.
+//! * [`event`], [`effect`]: the core's inputs and outputs.
+//! * [`replica`]: promises, appends, applying entries, and which replies wait for which log write.
 //! * [`recover`]: reconciles the log and the checkpoint at startup.
 //! * [`failure_detector`]: failure detection and votes.
-//! * `freshness`: how old the state may be.
+//! * `freshness`: tracks how stale the state may be.
 //!
-//! This file joins them, and handles registration, views, appointments and stopping. The process's coordinator is a
-//! core of its own ([`quorate_coordinator`]). The driver passes calls between the two as if they ran on
-//! different machines.
+//! This file connects these modules, and handles registration, views, appointments and shutdown. The process's
+//! coordinator is a separate core ([`quorate_coordinator`]). The driver passes calls between the two cores as if they
+//! ran on different machines.
 
 pub mod effect;
 pub mod event;
@@ -45,17 +45,17 @@ pub const CHECK_IN_AFTER: Millis = Millis(2_000);
 pub struct NodeIdentity {
     /// The address that other nodes use.
     pub address: String,
-    /// The address that clients from outside use, if that is another one.
+    /// The address that external clients use, if it differs from `address`.
     pub public_address: Option<String>,
-    /// The id of its data directory.
+    /// The id of the node's data directory.
     pub disk_id: DiskId,
-    /// The certificate of its machine.
+    /// The serial of the machine's certificate.
     pub certificate: Option<Serial>,
-    /// Its cluster and node id, once it has registered.
+    /// The cluster id and node id, once the node has registered.
     pub identity: Option<(ClusterId, NodeId)>,
 }
 
-/// One node.
+/// The protocol state of one node.
 #[derive(Clone, Debug, Default)]
 pub struct Core {
     myself: NodeIdentity,
@@ -64,25 +64,25 @@ pub struct Core {
     detector: FailureDetector,
     freshness: Freshness,
     nodes: Directory,
-    /// Those of the nodes that are known only from their heartbeats.
+    /// The entries of `nodes` that are known only from their heartbeats.
     unannounced: Members,
-    /// The newest active view known; epoch 0 means that none is.
+    /// The newest known active view. Epoch 0 means that no view is known.
     view: View,
     registered: bool,
     stopping: bool,
     settings_asked_at: Moment,
-    /// When a coordinator last sent an append, or the server was last asked why none does.
+    /// When a coordinator last sent an append, or this node last checked in with the server because no append arrived.
     wanted_at: Moment,
 }
 
 impl Core {
-    /// A node with what it found in its data directory.
+    /// Creates a node from the contents of its data directory.
     #[must_use]
     pub fn new(myself: NodeIdentity, settings: Settings, found: Recovered) -> Self {
         Self { myself, settings, replica: Replica::new(found), ..Self::default() }
     }
 
-    /// Takes one step.
+    /// Handles one event and appends the resulting effects.
     pub fn step(&mut self, now: Moment, event: Event, effects: &mut Vec<Effect>) {
         match event {
             Event::Registered(registered) => self.registered(now, *registered, effects),
@@ -94,7 +94,7 @@ impl Core {
                     self.freshness.heard(now, &append);
                 }
             }
-            // Our own coordinator tells its replica itself.
+            // This node's own coordinator notifies the replica directly.
             Event::Committed(_) if Some(self.replica.promised().coordinator) == self.node() => {}
             Event::Committed(entry_id) => self.replica.learn_committed(entry_id, effects),
             Event::Pull(call, pull) => self.replica.pull(call, pull, effects),
@@ -140,16 +140,18 @@ impl Core {
         }
     }
 
-    /// How old the state may be; `None` if it has not been complete since this process started. The time since the node
-    /// heard a majority counts too, because its coordinator may be cut off with it.
+    /// Returns how stale the state may be, or `None` if it has not been up to date since this process started. The time
+    /// since the node heard from a majority also counts, because the node and its coordinator may be partitioned from
+    /// the majority together.
     pub(crate) fn staleness(&self, now: Moment) -> Option<Millis> {
         let since_complete = now.since(self.freshness.complete_at?);
         let since_majority = self.detector.since_majority(now, self.node()?, &self.view.members)?;
         Some(since_complete.max(since_majority))
     }
 
-    /// The question to the server, if it is due. This node may have been removed. Or its coordinator may have died right
-    /// after an activation that nobody else has heard of: then no member would report it.
+    /// Returns the check-in request for the server, if one is due. This node may have been removed. Or its coordinator
+    /// may have died right after an activation that no other node has heard of, in which case no member would report
+    /// it.
     pub(crate) fn check_in(&mut self, now: Moment) -> Option<RegistryRequest> {
         let node = self.node().filter(|_| self.registered)?;
         if now < self.wanted_at + CHECK_IN_AFTER {
@@ -159,7 +161,8 @@ impl Core {
         Some(RegistryRequest::CheckIn { node })
     }
 
-    /// Forgets silent nodes that the server never announced. They may be removed ones, whose last heartbeats came late.
+    /// Forgets silent nodes that the server never announced. They may be removed nodes whose last heartbeats arrived
+    /// late.
     fn forget_unannounced(&mut self, now: Moment, effects: &mut Vec<Effect>) {
         let is_gone = |node| {
             !self.view.members.contains(node) && self.detector.suspects(now, node, &self.settings)
@@ -190,7 +193,7 @@ impl Core {
         }
     }
 
-    /// The request to register at the server.
+    /// Returns the registration request for the server.
     #[must_use]
     pub fn registration(&self, process: ProcessId) -> RegisterRequest {
         RegisterRequest {
@@ -211,13 +214,13 @@ impl Core {
         }
     }
 
-    /// Who this node is.
+    /// Returns this node's identity.
     #[must_use]
     pub fn myself(&self) -> &NodeIdentity {
         &self.myself
     }
 
-    /// What the server asks before it appoints a coordinator.
+    /// Returns the information that the server requests before it appoints a coordinator.
     pub(crate) fn survey(&self) -> Survey {
         Survey {
             node: self.node().filter(|_| self.registered),
@@ -230,7 +233,7 @@ impl Core {
         }
     }
 
-    /// Accepts an appointment unless something forbids it.
+    /// Accepts an appointment, or returns the reason for refusing it.
     fn appoint(
         &mut self,
         now: Moment,
@@ -280,7 +283,7 @@ impl Core {
         }
     }
 
-    /// Takes the server's directory.
+    /// Adopts the server's directory.
     fn learn_nodes(&mut self, now: Moment, nodes: Directory, effects: &mut Vec<Effect>) {
         self.unannounced = Members::default();
         self.set_nodes(now, nodes, effects);
@@ -302,22 +305,22 @@ impl Core {
             self.view = view;
         }
         let Some(me) = self.node() else { return };
-        // The mark stays while a newer epoch is known: the takeover of that pending view may count this node and depend
-        // on the data it lost.
+        // Keep the lost-data mark while a newer epoch is known. The takeover of that pending view may count this node,
+        // and depend on the data that it lost.
         let settled = self.view.epoch >= self.replica.promised().epoch;
         if self.registered && settled && self.view.epoch.0 > 0 && !self.view.members.contains(me) {
             self.replica.unmark(effects);
         }
     }
 
-    /// Takes a heartbeat of another node.
+    /// Handles another node's heartbeat.
     fn heard(&mut self, now: Moment, beat: Beat, effects: &mut Vec<Effect>) {
         if Some(beat.node) == self.node() {
             return;
         }
         if let Some(known) = self.nodes.get_mut(&beat.node) {
             if known.disk_id != beat.disk_id && !known.is_expected() {
-                // Another disk under this node id is not that node (INV-9).
+                // A different disk under this node id is not the same node (INV-9).
                 return;
             }
             if known.address != beat.address || known.disk_id != beat.disk_id {
@@ -326,7 +329,7 @@ impl Core {
                 effects.push(Effect::Peers(self.nodes.clone()));
             }
         } else {
-            // A node that registered after us. The server has not announced it to us yet.
+            // The node registered after this one, and the server has not announced it here yet.
             let mut nodes = self.nodes.clone();
             let address = beat.address.clone();
             let disk_id = beat.disk_id;
@@ -392,7 +395,7 @@ impl Core {
         &self.nodes
     }
 
-    /// The log and the state, as far as the protocol sees them.
+    /// Returns the protocol's view of the log and the state.
     #[must_use]
     pub fn replica(&self) -> &Replica {
         &self.replica
@@ -402,7 +405,7 @@ impl Core {
         &self.detector
     }
 
-    /// The settings in force, as far as this node knows.
+    /// Returns the newest settings that this node knows.
     pub(crate) fn settings(&self) -> &Settings {
         &self.settings
     }

@@ -1,7 +1,7 @@
 //! Reconciles the log and the newest checkpoint at startup.
 //!
-//! The log has the promises; the newest checkpoint is where the state begins. If the log does not continue from
-//! there, the state is copied from another node.
+//! The log stores the promises, and the newest checkpoint provides the initial state. If the log does not continue from
+//! the checkpoint, the node fetches a snapshot from another node.
 
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::Incarnation;
@@ -9,8 +9,8 @@ use quorate_protocol::ids::Incarnation;
 use crate::log::epoch_index::EpochIndex;
 use crate::log::{LogOp, Meta};
 
-/// What must be written to the log so that it agrees with the newest checkpoint; `None` if it lacks what follows the
-/// checkpoint. Without a checkpoint, `applied` is zero.
+/// Returns the operations that make the log consistent with the newest checkpoint, or `None` if the log lacks the
+/// entries that follow the checkpoint. Without a checkpoint, `applied` is zero.
 #[must_use]
 pub fn reconcile(
     meta: &Meta,
@@ -19,15 +19,15 @@ pub fn reconcile(
     applied: EntryId,
 ) -> Option<Vec<LogOp>> {
     if incarnation > meta.incarnation && applied > EntryId::ZERO {
-        // A copy of a newer incarnation was finished, but the process ended before it replaced the log.
+        // A snapshot transfer from a newer incarnation finished, but the process exited before it replaced the log.
         return Some(vec![LogOp::Incarnation(incarnation), LogOp::Rebase(applied)]);
     }
     if applied.index < epochs.base().index {
         return None;
     }
     if !epochs.holds(applied) {
-        // The log ends before the checkpoint, or has entries of a dead coordinator there. An empty log after the
-        // checkpoint replaces it.
+        // The log ends before the checkpoint, or has a failed coordinator's entry at that index. Replace it with an
+        // empty log that starts after the checkpoint.
         return Some(vec![LogOp::Rebase(applied)]);
     }
     // The process may have ended before the log recorded the checkpoint.
@@ -39,7 +39,7 @@ pub fn reconcile(
 mod tests {
     use super::*;
 
-    /// A log with this base, that ends in entries of these epochs.
+    /// Returns a log with the given base, followed by one entry for each of the given epochs.
     fn log(base: EntryId, epochs: &[u64]) -> EpochIndex {
         let mut log = EpochIndex::empty(base);
         for (epoch, index) in epochs.iter().zip(base.index.0 + 1..) {

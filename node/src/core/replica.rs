@@ -1,12 +1,12 @@
-//! The replica: promises, appends, applying.
+//! The replica: makes promises, accepts appends and applies entries.
 //!
-//! A reply leaves only once everything that it depends on is durable (INV-2). Replies wait in one queue, each for its
-//! durable step and all steps before that.
+//! A reply is sent only once everything that it depends on is durable (INV-2). Replies wait in one queue, each for its
+//! own durable step (an atomic log write) and all earlier steps.
 //!
-//! * `append`: entries, from a coordinator into the log and from the log into the state; read rounds.
-//! * `incarnation`: registration, marks, incarnations and state copies.
+//! * `append`: moves entries from a coordinator into the log and from the log into the state, and answers read rounds.
+//! * `incarnation`: registration, lost-data marks, incarnations and snapshot transfers.
 //!
-//! This file holds what they share: durable steps, promises, and refusals.
+//! This file contains the parts that both modules share: durable steps, promises, and refusals.
 
 mod append;
 mod incarnation;
@@ -25,49 +25,50 @@ use super::event::{CallId, Ticket};
 use crate::log::epoch_index::EpochIndex;
 use crate::log::{LogOp, LogState};
 
-/// How many rounds may wait for the state. Beyond that the answer is a gap, and the coordinator asks again.
+/// The maximum number of read rounds that can wait for the state. Further rounds are answered with a gap, and the
+/// coordinator retries them.
 pub const ROUNDS_WAITING_MAX: usize = 1_024;
 
-/// What a node finds in its data directory.
+/// The data that a node recovers from its data directory.
 #[derive(Clone, Debug, Default)]
 pub struct Recovered {
     /// The log's entry ids and metadata.
     pub log: LogState,
-    /// The last entry in the newest checkpoint, which is where the state begins.
+    /// The last entry in the newest checkpoint, from which the state starts.
     pub applied: EntryId,
-    /// The log does not continue from the checkpoint, so the state must be copied.
+    /// The log does not continue from the checkpoint, so the node needs a snapshot transfer.
     pub needs_copy: bool,
 }
 
-/// The log and the state of one node, as far as the protocol sees them.
+/// The protocol's view of one node's log and state.
 #[derive(Clone, Debug, Default)]
 pub struct Replica {
-    /// The log as it is once every submitted step is durable. Its promise only rises, and is written before any reply
-    /// that depends on it (INV-3).
+    /// The log as it will be once every submitted step is durable. The promise in it never decreases, and is written
+    /// before any reply that depends on it (INV-3).
     log: LogState,
-    /// The last entry known durable.
+    /// The last entry that is known to be durable.
     durable: EntryId,
-    /// The epoch promised at startup. An earlier process may have coordinated it.
+    /// The promised epoch at startup. An earlier process may have coordinated that epoch.
     epoch_at_start: Epoch,
     /// The last applied entry. A node that starts without a state begins at the log's base, which was committed.
     applied: EntryId,
-    /// The last entry of the newest checkpoint. After a state copy, it may be older than the one that the log
-    /// recorded.
+    /// The last entry of the newest checkpoint. After a snapshot transfer, this may be older than the entry that the
+    /// log recorded.
     durable_applied: EntryId,
     /// The last committed entry, according to the coordinator that we promised to follow.
     committed: EntryId,
-    /// The last entry that this coordinator's appends proved to be equal to its own.
+    /// The last entry up to which the current coordinator's appends have proved that the two logs match.
     proven: EntryId,
-    /// Set once the node has registered. Replies still wait until the server's answer is durable.
+    /// Set once the node has registered. Replies still wait until the server's response is durable.
     ready: bool,
-    /// A state copy runs, ordered under this promise.
+    /// Set while a snapshot transfer runs, to the promise under which it was ordered.
     copying: Option<Promise>,
-    /// The state is missing or damaged, and no copy runs.
+    /// The state is missing or corrupt, and no snapshot transfer is running.
     needs_copy: bool,
     /// Steps in flight, each with the last entry that it makes durable.
     steps: VecDeque<(Ticket, EntryId)>,
     last_ticket: Ticket,
-    /// The last step known done.
+    /// The last step that is known to be complete.
     done: Ticket,
     /// The step that makes the newest promise durable.
     promised_at: Ticket,
@@ -78,7 +79,7 @@ pub struct Replica {
 }
 
 impl Replica {
-    /// A replica with what was found on disk.
+    /// Creates a replica from the data recovered from disk.
     #[must_use]
     pub fn new(found: Recovered) -> Self {
         let Recovered { log, applied: durable_applied, needs_copy } = found;
@@ -95,13 +96,13 @@ impl Replica {
         }
     }
 
-    /// The ids of the log, every submitted step included.
+    /// Returns the log's entry ids, including those of steps that are not durable yet.
     #[must_use]
     pub fn epochs(&self) -> &EpochIndex {
         &self.log.epochs
     }
 
-    /// The last entry known durable.
+    /// Returns the last entry that is known to be durable.
     #[must_use]
     pub fn position(&self) -> EntryId {
         self.durable
@@ -123,7 +124,7 @@ impl Replica {
         self.log.meta.incarnation
     }
 
-    /// Whether it lost data that it had acknowledged.
+    /// Whether this replica has lost data that it had acknowledged.
     #[must_use]
     pub fn lost_data(&self) -> bool {
         self.log.meta.lost_data
@@ -140,7 +141,7 @@ impl Replica {
         self.durable_applied
     }
 
-    /// Whether there is a state. If not, a copy runs or must be ordered.
+    /// Whether the replica has a state. If not, a snapshot transfer is running or must be ordered.
     #[must_use]
     pub fn has_state(&self) -> bool {
         !self.needs_copy && !self.is_copying()
@@ -151,8 +152,8 @@ impl Replica {
         self.copying.is_some()
     }
 
-    /// Asks for a durable step, if there are any `ops`. If they raise the promise, rounds of the last coordinator are
-    /// refused.
+    /// Requests a durable step, unless `ops` is empty. If the operations raise the promise, the previous coordinator's
+    /// read rounds are refused.
     fn submit(&mut self, ops: Vec<LogOp>, frames: Vec<Frame>, effects: &mut Vec<Effect>) {
         if ops.is_empty() {
             return;
@@ -169,7 +170,7 @@ impl Replica {
         self.answer_rounds(effects);
     }
 
-    /// Answers once everything submitted so far is durable.
+    /// Sends the reply once everything submitted so far is durable.
     fn reply_durably(&mut self, call: CallId, reply: ReplicaResponse, effects: &mut Vec<Effect>) {
         match self.steps.back() {
             Some((ticket, _)) => self.replies.push_back((*ticket, call, reply)),
@@ -177,7 +178,7 @@ impl Replica {
         }
     }
 
-    /// The log has finished a step and every one before it.
+    /// Handles the completion of a durable step and all earlier ones.
     pub(super) fn persisted(&mut self, done: Ticket, effects: &mut Vec<Effect>) {
         self.done = self.done.max(done);
         while let Some((_, last)) = self.steps.pop_front_if(|(ticket, _)| *ticket <= done) {
@@ -190,8 +191,8 @@ impl Replica {
         self.answer_rounds(effects);
     }
 
-    /// Adds the op that raises the promise, if it is new. What the last coordinator proved does not count for the new
-    /// one. The caller must [`submit`](Self::submit) the ops.
+    /// Adds the operation that raises the promise, if the promise is new. A log match that the previous coordinator
+    /// proved does not count for the new one. The caller must [`submit`](Self::submit) the operations.
     fn raise_promise(&mut self, promise: Promise, ops: &mut Vec<LogOp>) {
         if promise != self.log.meta.promised {
             assert!(self.log.meta.promised.admits(&promise), "promises rise only (INV-3)");
@@ -202,13 +203,13 @@ impl Replica {
         }
     }
 
-    /// Its promise, unless it would refuse that coordinator's appends.
+    /// Returns the replica's promise, or `None` if the replica would refuse that coordinator's appends.
     pub(crate) fn follows(&self) -> Option<Promise> {
         let promised = self.log.meta.promised;
         self.refusal(self.incarnation(), promised).is_none().then_some(promised)
     }
 
-    /// Why this node refuses what a coordinator asks under `promise`, if it does.
+    /// Returns the reason for refusing a coordinator's call under `promise`, if there is one.
     fn refusal(&self, incarnation: Incarnation, promise: Promise) -> Option<ReplicaRefused> {
         if !self.ready {
             Some(ReplicaRefused::NotReady)
@@ -224,7 +225,7 @@ impl Replica {
     }
 
     pub(super) fn prepare(&mut self, call: CallId, prepare: Prepare, effects: &mut Vec<Effect>) {
-        // With the data of an older incarnation we hold nothing of this one. That is an answer too.
+        // A node with data from an older incarnation holds no entries of this one, which is a valid response too.
         let is_outdated = self.incarnation() < prepare.incarnation;
         let incarnation = prepare.incarnation.min(self.incarnation());
         if let Some(refused) = self.refusal(incarnation, prepare.promise) {
@@ -248,13 +249,14 @@ impl Replica {
         effects.push(if let Some(refused) = self.refusal(pull.incarnation, pull.promise) {
             answer(Pulled::Refused(refused))
         } else if pull.promise != self.log.meta.promised {
-            // Only the coordinator that we promised to may read entries that are not committed.
+            // Only the coordinator that we promised to follow may read uncommitted entries.
             answer(Pulled::Refused(ReplicaRefused::NotReady))
         } else if pull.after.index < self.log.epochs.base().index {
             answer(Pulled::TooOld { base: self.log.epochs.base() })
         } else if !self.log.epochs.holds(pull.after) {
             let hint = self.log.epochs.hint(pull.after);
-            // Our base is of a later epoch than their last entry, so our log has no common entry any more.
+            // If our base is from a later epoch than the caller's last entry, the two logs no longer have an entry in
+            // common.
             answer(if hint.epoch > pull.after.epoch {
                 Pulled::TooOld { base: self.log.epochs.base() }
             } else {

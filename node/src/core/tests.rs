@@ -1,8 +1,8 @@
 //! Runs the golden scripts in `testscripts/`. Each file checks one claim, which is its name.
 //!
-//! A script plays everything around one node (n2 by default): the server, the coordinators, its own log, state and
-//! clock. Calls are named `c1`, `c2`, ..., and so are their answers. An entry is written `3.6`, a run of them
-//! `3.6..3.8`. Times are in milliseconds. A list with a comma is in quotes.
+//! A script simulates everything around one node (n2 by default): the server, the coordinators, and the node's log,
+//! state and clock. Calls are named `c1`, `c2`, ..., and so are their responses. An entry is written as `3.6`, and a
+//! range of entries as `3.6..3.8`. Times are in milliseconds. A list that contains a comma must be quoted.
 //!
 //! ```text
 //! new [node=n2] [base=1.3] [log="1.4..1.5,2.6"] [applied=] [promised=e1/n1] [incarnation=inc1]
@@ -27,8 +27,8 @@
 //! stop, state
 //! ```
 //!
-//! Without an argument, `persisted` and `applied` complete everything asked for. `incarnation` is by default the node's
-//! own. Views print their incarnation unless it is 0.
+//! Without an argument, `persisted` and `applied` complete everything that was requested. `incarnation` defaults to the
+//! node's own. Views print their incarnation unless it is 0.
 
 mod print;
 
@@ -100,7 +100,7 @@ impl Runner {
         output
     }
 
-    /// Starts another node with what it found on disk.
+    /// Starts a new node with the disk contents that the arguments describe.
     fn start(&mut self, args: &mut Args<'_>) -> ScriptResult<()> {
         let me = args.key("node")?.unwrap_or(ME);
         let base = args.key("base")?.unwrap_or_default();
@@ -193,12 +193,12 @@ impl Runner {
         Ok(Event::Appoint(call, appointment))
     }
 
-    /// `e4/n1 n1 n2`, as words of the command.
+    /// Parses a view that is given as separate arguments, such as `e4/n1 n1 n2`.
     fn view(&self, args: &mut Args<'_>) -> ScriptResult<View> {
         Ok(view(self.incarnation(args)?, args.take_as(promise)?, args.rest()?))
     }
 
-    /// What coordinators ask, as events.
+    /// Parses a coordinator's call into an event.
     fn call(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult<Event> {
         if name == "append" {
             return self.append(args);
@@ -310,13 +310,13 @@ fn call(args: &mut Args<'_>) -> ScriptResult<CallId> {
     args.take_as(|text| Ok(CallId(parse(text.trim_start_matches('c'))?)))
 }
 
-/// `e3/n1 n1,n2,n3`, as one argument.
+/// Parses a view that is given as one argument, such as `e3/n1 n1,n2,n3`.
 fn one_view(incarnation: Incarnation, text: &str) -> ScriptResult<View> {
     let (by, of) = text.split_once(' ').ok_or("a view is EPOCH/NODE MEMBERS")?;
     Ok(view(incarnation, promise(by)?, members(of)?))
 }
 
-/// `3.6`, `3.6..3.8`, or several of them.
+/// Parses `3.6`, `3.6..3.8`, or a list of such items.
 fn entry_ids(text: &str) -> ScriptResult<Vec<EntryId>> {
     let mut entry_ids = Vec::new();
     for run in list::<String, Vec<_>>(text)? {
@@ -328,7 +328,7 @@ fn entry_ids(text: &str) -> ScriptResult<Vec<EntryId>> {
     Ok(entry_ids)
 }
 
-/// Entries that mutate nothing.
+/// Returns a batch of entries that change nothing.
 fn batch(prev: EntryId, entry_ids: &[EntryId]) -> ScriptResult<(Bytes, Vec<Frame>)> {
     let mut bytes = BytesMut::new();
     for entry_id in entry_ids {

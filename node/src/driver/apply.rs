@@ -1,8 +1,8 @@
-//! Applies entries to the state, and passes on the answers.
+//! Applies entries to the state, and forwards the results.
 //!
-//! Entries stay in memory from when they are written until they are applied. Those that were written before the process
-//! started, or while there was no state, are read from the log. Entries that take very long, alone or together, are
-//! applied in slices, with other work in between.
+//! Entries stay in memory from when they are written until they are applied. Entries that were written before the
+//! process started, or while there was no state, are read from the log. Entries that take very long to apply, alone or
+//! together, are applied in slices, with other work in between.
 
 use std::collections::VecDeque;
 
@@ -21,10 +21,10 @@ use super::message::CoordinatorEvent;
 use super::{Driver, Output, Probe, QueuedEvent, ReadPurpose};
 use crate::core::event::Event;
 
-/// How much of the log is read at once to be applied.
+/// The number of bytes that are read from the log at a time to be applied.
 const READ_BYTES: usize = 8 << 20;
 
-/// Where applying stands.
+/// The progress of applying entries.
 #[derive(Debug, Default)]
 pub(super) struct Applying {
     /// The last entry that may be applied.
@@ -32,21 +32,22 @@ pub(super) struct Applying {
     /// Frames that were read from the log. Each is decoded just before it is applied, so that it is still in the
     /// processor's cache then.
     read: Bytes,
-    /// The last entry that was committed when they were requested. Later ones may have been replaced since.
+    /// The last committed entry at the time when the frames in `read` were requested. Later entries may have been
+    /// replaced since.
     read_through: Index,
-    /// The last entries that were given to the log.
+    /// The entries that were most recently submitted to the log.
     pub(super) written: VecDeque<Entry>,
     /// The log is being read for the entries after this one.
     waits_for_log: Option<EntryId>,
     progress: ApplyLoop,
-    /// Applying goes on at the next `ApplyMore`, after other work.
+    /// Applying resumes at the next `ApplyMore`, after other work.
     pub(super) is_paused: bool,
-    /// Something was applied since the process started, or since the state was copied.
+    /// An entry has been applied since the process started, or since the last snapshot transfer.
     has_begun: bool,
 }
 
 impl Driver {
-    /// What our own coordinator reads of this node.
+    /// Returns the data that this node's coordinator reads from the replica.
     pub(super) fn own_replica(&self) -> OwnReplica<'_> {
         let replica = self.node.replica();
         OwnReplica {
@@ -61,7 +62,8 @@ impl Driver {
         }
     }
 
-    /// The end of this process, if it does not know this version of the rules. It would compute other answers.
+    /// Returns the output that ends this process, if it does not support the given state machine version. The process
+    /// would otherwise compute different results.
     pub(super) fn unknown_state_machine_version(&self, rules: u32) -> Option<Output> {
         let known = self.rules_known;
         (rules > known).then(|| {
@@ -73,16 +75,16 @@ impl Driver {
         })
     }
 
-    /// Whether the log takes more entries. Its limit does not count in two cases where the log cannot be
-    /// shortened yet. After a restart of all nodes, nothing is applied before the first entry of the new
-    /// epoch. And a node without a state needs the whole log before it can copy one.
+    /// Whether the log accepts more entries. The size limit is ignored in two cases in which the log cannot be
+    /// shortened yet. After a restart of all nodes, nothing is applied before the first entry of the new epoch. And a
+    /// node without a state needs the whole log before it can fetch a snapshot.
     pub(super) fn has_room(&self) -> bool {
         let is_within = self.log_bytes <= self.node.settings().log_bytes_max;
         is_within || !self.applying.has_begun || self.store.is_none()
     }
 
-    /// How large the state may become: as the settings say, or as large as the smallest machine can
-    /// keep it.
+    /// Returns the maximum size of the state: the configured limit, or else the size that the smallest machine can
+    /// hold.
     pub(crate) fn state_room(&self) -> u64 {
         match self.node.settings().state_bytes_max {
             0 => self.node.least_state_bytes_max().min(self.state_bytes_max),
@@ -99,7 +101,7 @@ impl Driver {
         has_work && !is_paused
     }
 
-    /// Gives reading and applying their full share again.
+    /// Resets the work budgets for reading and applying.
     pub(super) fn begin_turn(&mut self) {
         self.applying.progress.begin_turn();
         if let Some(store) = &mut self.store {
@@ -107,7 +109,7 @@ impl Driver {
         }
     }
 
-    /// Applies entries until there are no more, or they take too long.
+    /// Applies entries until none are left or the work budget is used up.
     pub(super) fn apply(&mut self, probe: &mut impl Probe) {
         let Some(mut store) = self.store.take() else { return };
         let before = store.applied();
@@ -127,7 +129,7 @@ impl Driver {
         }
         let applied = store.applied();
         if store.is_damaged() {
-            // The answers may be wrong.
+            // The results may be wrong.
             replies.iter_mut().for_each(|applied| applied.reply = ChangeReply::Unknown);
         }
         self.store = Some(store);
@@ -135,7 +137,7 @@ impl Driver {
             self.applying.has_begun = true;
             probe.after_batch(before, applied);
             if progress.is_within_entry() {
-                // The long entry is measured by itself.
+                // The unfinished entry is measured separately.
                 probe.before_batch(applied);
             }
             self.work.push_back(QueuedEvent::Node(Event::Applied(applied)));
@@ -145,20 +147,20 @@ impl Driver {
         }
     }
 
-    /// Keeps entries that go into the log until they are applied. Without a state that may take long, so they are read
-    /// from the log then.
+    /// Keeps the entries that are written to the log in memory until they are applied. Without a state, the wait may be
+    /// long, so the entries are read back from the log instead.
     pub(super) fn keep_until_applied(&mut self, frames: Vec<Frame>) {
         let written = &mut self.applying.written;
         if self.store.is_none() {
             return written.clear();
         }
         let Some(first) = frames.first().map(|frame| frame.entry.id.index) else { return };
-        // These are cut from the log.
+        // These entries are being truncated from the log.
         while written.pop_back_if(|entry| entry.id.index >= first).is_some() {}
         written.extend(frames.into_iter().map(|frame| frame.entry));
     }
 
-    /// The entry after `after`. `None`: the log is being read.
+    /// Returns the entry that follows `after`, or `None` while it is being read from the log.
     fn next_entry(&mut self, after: EntryId) -> Option<Entry> {
         let Applying { read, read_through, written, .. } = &mut self.applying;
         while written.pop_front_if(|entry| entry.id.index <= after.index).is_some() {}
@@ -178,10 +180,10 @@ impl Driver {
         entry
     }
 
-    /// The log was read for entries that are not in memory.
+    /// Handles a completed log read for entries that are not in memory.
     pub(super) fn read_to_apply(&mut self, after: EntryId, through: Index, batch: Option<Bytes>) {
         if self.applying.waits_for_log.take_if(|waits_for| *waits_for == after).is_none() {
-            // Requested before a state copy.
+            // The read was requested before a snapshot transfer.
             return;
         }
         let Some(batch) = batch.filter(|batch| first_frame(batch, after).is_some()) else {
@@ -231,7 +233,7 @@ impl Entries for Batch<'_> {
     }
 }
 
-/// The first frame of a batch, if it is intact and follows `after`.
+/// Returns the first frame of a batch, if the frame is intact and follows `after`.
 fn first_frame(batch: &[u8], after: EntryId) -> Option<Frame> {
     let frame = decode_frames(batch).next()?.ok()?;
     let EntryId { epoch, index } = frame.entry.id;

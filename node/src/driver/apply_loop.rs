@@ -6,7 +6,7 @@ use quorate_store::{ApplyResult, Store};
 
 use super::Probe;
 
-/// Applying pauses for reads after this much cost for each byte of [`part_bytes`](super::InitialState::part_bytes).
+/// Applying yields to reads after this much cost per byte of [`part_bytes`](super::InitialState::part_bytes).
 const COST_PER_PART_BYTE: u64 = 256;
 
 /// Supplies committed entries in order, and receives their results.
@@ -14,7 +14,7 @@ pub(crate) trait Entries {
     /// Whether a committed entry follows the last one that `store` has applied.
     fn has_next(&self, store: &Store) -> bool;
 
-    /// Takes that entry. `None` if it cannot be applied now.
+    /// Takes the next committed entry. Returns `None` if it cannot be applied now.
     fn take_next(&mut self, store: &Store) -> Option<Entry>;
 
     /// Receives the result of a finished entry.
@@ -33,7 +33,7 @@ pub(crate) enum Stopped {
 /// The progress of applying, between two runs of the loop.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ApplyLoop {
-    /// The entry that is applied in slices, and is not finished.
+    /// The unfinished entry that is being applied in slices.
     unfinished: Option<EntryId>,
     /// The [cost](Store::cost) of applying in this turn.
     cost: u64,
@@ -44,7 +44,7 @@ impl ApplyLoop {
         self.unfinished.is_some()
     }
 
-    /// Gives applying its full share of time again.
+    /// Resets the work budget for applying.
     pub(crate) fn begin_turn(&mut self) {
         self.cost = 0;
     }

@@ -1,8 +1,8 @@
-//! When the state is saved, and when the log is shortened.
+//! Decides when to write a checkpoint and when to shorten the log.
 //!
-//! A checkpoint is due when the log after the last one is longer than half of the state (on some nodes three quarters),
-//! so that a start never takes much longer than reading the state. The log keeps whatever the newest checkpoint lacks,
-//! and a tail for members that lag.
+//! A checkpoint is due when the log since the last checkpoint is larger than half of the state (on some nodes, up to
+//! three quarters), so that startup never takes much longer than reading the state. The log keeps every entry that the
+//! newest checkpoint lacks, plus a tail for lagging members.
 
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::time::{Millis, Moment};
@@ -12,25 +12,25 @@ use super::{CheckpointReply, CheckpointStep, Driver, LogJob, Output, QueuedEvent
 use crate::core::event::Event;
 use crate::log::Retention;
 
-/// The shortest log that a checkpoint is made for.
+/// The minimum amount of log that triggers a checkpoint.
 const LOG_BYTES_MIN: u64 = 64 << 20;
-/// How often to check whether the log can be shortened.
+/// The interval between checks of whether the log can be shortened.
 const CHECK_INTERVAL: Millis = Millis(500);
 
-/// Checkpoints of our own state.
+/// The checkpoints of the local state.
 #[derive(Debug, Default)]
 pub(super) struct Checkpoints {
     /// The checkpoint being written.
     saving: Option<(SnapshotId, EntryId)>,
-    /// Incremented when a checkpoint begins or is given up. Replies for older numbers are ignored.
+    /// Incremented when a checkpoint starts or is abandoned. Replies for older numbers are ignored.
     number: u64,
-    /// How much was written to the log since the last one began.
+    /// The number of bytes written to the log since the last checkpoint started.
     pub(super) log_bytes: u64,
     checked_at: Moment,
 }
 
 impl Driver {
-    /// Begins a checkpoint if one is due, and drops what the log need not keep.
+    /// Starts a checkpoint if one is due, and drops the entries that the log no longer needs.
     pub(super) fn maintain_log(&mut self) {
         if self.now < self.checkpoints.checked_at + CHECK_INTERVAL {
             return;
@@ -44,7 +44,7 @@ impl Driver {
             return;
         }
         let durable = self.node.replica().durable_applied().index;
-        // Nodes that copy our state need the log after it. Keep that, up to half of the log's limit.
+        // Nodes that fetch our snapshot need the entries after it. Keep those, up to half of the log's limit.
         let pinned = self.copies.pinned().filter(|_| self.log_bytes <= keep.bytes_max / 2);
         let through = pinned.map_or(durable, |entry_id| entry_id.index.min(durable));
         self.out.push(Output::Log(LogJob::Shorten { through, keep }));
@@ -55,7 +55,7 @@ impl Driver {
         let applied = store.applied();
         let log_bytes_max = self.node.settings().log_bytes_max;
         let earliest = LOG_BYTES_MIN.max(store.bytes() as u64 / 2);
-        // Nodes take turns, because commits need only the disks of a majority.
+        // Stagger the checkpoints of different nodes, because a commit needs only the disks of a majority.
         let turn = self.node.node().map_or(0, |node| u64::from(node.0 % 3));
         let due_at = (earliest + turn * earliest / 4).min(log_bytes_max / 2);
         let is_due = self.checkpoints.log_bytes > due_at || self.log_bytes > log_bytes_max / 2;
@@ -70,7 +70,7 @@ impl Driver {
         }
     }
 
-    /// Asks for a step of the checkpoint that is being written.
+    /// Requests a step of the checkpoint that is being written.
     pub(super) fn save(&mut self, step: CheckpointStep) {
         if matches!(step, CheckpointStep::Begin | CheckpointStep::GiveUp) {
             self.checkpoints.number += 1;
@@ -111,7 +111,7 @@ impl Driver {
         }
     }
 
-    /// The last part is written. Continues with the next one, of our own state or of a copy.
+    /// Continues with the next part of the local state or of a snapshot transfer, after the previous part was written.
     fn continue_checkpoint(&mut self) {
         let (Some((snapshot, at)), Some(store)) = (self.checkpoints.saving, &mut self.store) else {
             return self.continue_copy();

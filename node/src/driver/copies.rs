@@ -1,5 +1,6 @@
-//! State copies, both ends. The receiver drives: it asks for the next page when it has written the last one. A copy is
-//! written to disk and loaded as it arrives. Then it becomes our checkpoint and our state.
+//! Both ends of a snapshot transfer (state copy). The receiver drives the transfer: it requests the next page once it
+//! has written the previous one. The snapshot is written to disk and loaded as it arrives, and then becomes the
+//! receiver's checkpoint and state.
 
 use std::collections::BTreeMap;
 
@@ -18,16 +19,16 @@ use super::message::CoordinatorEvent;
 use super::{CallId, CallPurpose, CheckpointStep, Driver, Output, QueuedEvent, Response};
 use crate::core::event::{CopyDone, Event};
 
-/// How many nodes may copy from here at once.
+/// The maximum number of concurrent outgoing snapshot transfers.
 const OUTGOING_MAX: usize = 4;
-/// How many of them may be observers. The others are kept for members.
+/// The maximum number of concurrent transfers to observers. The remaining slots are reserved for members.
 const OBSERVERS_COPYING_MAX: usize = 2;
-/// For how many ended copies the log is kept. Observers are the first to go.
+/// The maximum number of finished transfers for which the log is retained. Transfers to observers are dropped first.
 const ENDED_MAX: usize = 64;
-/// A copy is closed if its receiver requests nothing for this long.
+/// A transfer is closed if its receiver requests nothing for this long.
 const OUTGOING_IDLE_MAX: Millis = Millis(30_000);
 
-/// A node that copies from here.
+/// A snapshot transfer from this node to another.
 #[derive(Debug)]
 struct OutgoingCopy {
     node: NodeId,
@@ -38,15 +39,15 @@ struct OutgoingCopy {
     last: Option<(u64, Page)>,
 }
 
-/// A copy that this node receives.
+/// A snapshot transfer to this node.
 #[derive(Debug, Default)]
 struct IncomingCopy {
-    /// Incremented with each copy. Replies for older numbers are ignored.
+    /// Incremented with each transfer. Replies for older numbers are ignored.
     number: u64,
     address: String,
     disk_id: DiskId,
     incarnation: Incarnation,
-    /// Zero until the source has opened the copy.
+    /// Zero until the source has opened the transfer.
     session: u64,
     snapshot: EntryId,
     /// The number of the next page.
@@ -55,19 +56,20 @@ struct IncomingCopy {
     is_complete: bool,
 }
 
-/// All copies.
+/// All incoming and outgoing snapshot transfers.
 #[derive(Debug, Default)]
 pub(super) struct Copies {
     sessions: BTreeMap<u64, OutgoingCopy>,
     next_session: u64,
-    /// The last entries of copies that ended recently, and when. Their receivers need the log from there.
+    /// The last entry and the end time of each recently finished transfer. The receivers need the log from that entry
+    /// on.
     ended: BTreeMap<NodeId, (EntryId, Moment)>,
     copying: Option<IncomingCopy>,
     count: u64,
 }
 
 impl Copies {
-    /// The log after this entry must stay for nodes that copy from here.
+    /// Returns the entry after which the log must be retained for the receivers of snapshots.
     pub(super) fn pinned(&self) -> Option<EntryId> {
         let open = self.sessions.values().map(|session| session.applied);
         open.chain(self.ended.values().map(|(applied, _)| *applied)).min()
@@ -78,7 +80,7 @@ impl Copies {
     }
 }
 
-// The source.
+// The sending side.
 impl Driver {
     pub(super) fn take_bulk(&mut self, call: CallId, request: &BulkRequest) {
         let response = match *request {
@@ -96,7 +98,7 @@ impl Driver {
         if let Some(OutgoingCopy { node, applied, snapshot, .. }) =
             self.copies.sessions.remove(&session)
         {
-            // One for each node, however often it asks.
+            // Keep one record per node, however many transfers it requests.
             self.copies.ended.insert(node, (applied, self.now));
             self.close(snapshot);
         }
@@ -137,7 +139,7 @@ impl Driver {
         }
     }
 
-    /// Drops our own state, and all copies from it.
+    /// Drops the local state, and all outgoing transfers of it.
     pub(super) fn drop_store(&mut self) {
         self.store = None;
         self.copies.sessions.clear();
@@ -172,7 +174,7 @@ impl Driver {
         Ok(CopyOpened { session, snapshot: applied })
     }
 
-    /// The next page of a snapshot. The last one may be asked for again.
+    /// Returns the next page of a snapshot. The previous page may be requested again.
     fn page(&mut self, session: u64, page: u64) -> Result<Page, CopyError> {
         let session = self.copies.sessions.get_mut(&session).ok_or(CopyError::NoSession)?;
         session.used_at = self.now;
@@ -203,7 +205,7 @@ impl Driver {
         Ok(made)
     }
 
-    /// Closes copies whose receiver is gone, and forgets those that ended long ago.
+    /// Closes transfers whose receiver is gone, and forgets those that ended long ago.
     pub(super) fn expire_copies(&mut self) {
         let now = self.now;
         let is_idle = |_: &u64, copy: &mut OutgoingCopy| now >= copy.used_at + OUTGOING_IDLE_MAX;
@@ -215,7 +217,7 @@ impl Driver {
     }
 }
 
-// The receiver.
+// The receiving side.
 impl Driver {
     pub(super) fn copy_from(&mut self, order: CopyOrder) {
         // Two states may not fit into memory.
@@ -225,10 +227,10 @@ impl Driver {
         self.copies.count += 1;
         let number = self.copies.count;
         let Some(known) = self.node.nodes().get(&order.source) else {
-            // We do not know the source's disk yet. The coordinator orders the copy again.
+            // The source's disk id is not known yet. The coordinator will order the transfer again.
             return self.copy_ended(None);
         };
-        // The order has the newest address, the directory has the disk.
+        // The order has the newest address, and the directory has the disk id.
         let is_named = !order.address.is_empty();
         let address = if is_named { order.address } else { known.address.clone() };
         let disk_id = known.disk_id;
@@ -248,7 +250,7 @@ impl Driver {
         }
     }
 
-    /// The source answered, or did not.
+    /// Handles the source's response, or its absence.
     pub(super) fn copy_answered(&mut self, number: u64, answer: Option<Response>) {
         let copying = self.copies.copying.as_mut().filter(|copying| copying.number == number);
         let Some(copying) = copying else { return };
@@ -273,7 +275,7 @@ impl Driver {
         }
     }
 
-    /// All parts so far are written. Asks for the next page, or completes the copy.
+    /// Requests the next page or completes the transfer, once all parts so far are written.
     pub(super) fn continue_copy(&mut self) {
         let Some(copying) = &self.copies.copying else { return };
         let session = copying.session;
@@ -288,7 +290,7 @@ impl Driver {
         }
     }
 
-    /// Aborts the incoming copy, unless all of it has arrived.
+    /// Aborts the incoming transfer, unless all of its data has arrived.
     pub(super) fn abort_copy(&mut self, why: &str) {
         if let Some(copying) = self.copies.copying.as_ref().filter(|copying| !copying.is_complete) {
             tracing::warn!(
@@ -303,7 +305,8 @@ impl Driver {
         }
     }
 
-    /// The copy is on disk and loaded, or it failed (`None`).
+    /// Handles the end of an incoming transfer. The snapshot is on disk and loaded, or `made` is `None` after a
+    /// failure.
     pub(super) fn copy_saved(&mut self, made: Option<(EntryId, Store)>) {
         let Some(copying) = self.copies.copying.take() else { return };
         let outcome = made.map(|(snapshot, store)| {

@@ -22,7 +22,7 @@ use crate::core::event::Event;
 use crate::log::LogOp;
 
 impl Driver {
-    /// Answers a call, perhaps one that this node made to itself.
+    /// Responds to a call, which may be one that this node made to itself.
     pub(super) fn answer(&mut self, call: CallId, response: Response) {
         match self.own_calls.remove(&call) {
             Some(then) => self.answered(then, Some(response)),
@@ -30,7 +30,7 @@ impl Driver {
         }
     }
 
-    /// Calls a node. Our own coordinator treats this node like any other.
+    /// Calls a node. The local coordinator treats this node like any other.
     pub(super) fn call(&mut self, to: NodeId, request: ReplicaRequest, then: CallPurpose) {
         if to != self.me() {
             return self.out.push(Output::Call { to, request, then });
@@ -102,12 +102,12 @@ impl Driver {
         }
     }
 
-    /// Answers a read round with the fingerprint of our state as of its entry.
+    /// Answers a read round with the fingerprint of the local state as of the round's entry.
     fn answer_round(&mut self, round: RoundRequest) {
         let RoundRequest { call, promise, number, at, last, room } = round;
         let fingerprint = self.store.as_ref().map(|store| store.fingerprint_at(at.index));
         let holds = match fingerprint {
-            // The copy will be there soon.
+            // A snapshot transfer will provide a state soon.
             None if self.copies.is_copying() => Holds::Unknown,
             None => Holds::Nothing,
             Some(None) => Holds::Unknown,
@@ -122,7 +122,7 @@ impl Driver {
         self.out.push(Output::Log(LogJob::Read { after, bytes_max, then }));
     }
 
-    /// The log was read, or cannot be read.
+    /// Handles a completed log read. `batch` is `None` if the entries could not be read.
     pub(super) fn log_read(&mut self, then: ReadPurpose, batch: Option<Bytes>) {
         match (then, batch) {
             (ReadPurpose::Pull(call), Some(batch)) => {

@@ -1,16 +1,16 @@
-//! The write gate: every change passes it on its way to the coordinator. It is open unless a [hook](super::hooks) has
-//! closed it.
+//! The write gate, through which every change passes on its way to the coordinator. The gate is open unless a
+//! [hook](super::hooks) has closed it.
 
 use quorate_protocol::command::Command;
 
 use super::message::CoordinatorEvent;
 
-/// Holds back some changes while it is closed.
+/// Holds back selected changes while the gate is closed.
 #[derive(Debug, Default)]
 pub(super) struct WriteGate {
     /// Selects the commands to hold back. `None` while the gate is open.
     holds: Option<fn(&Command) -> bool>,
-    /// Bounded, because each caller has a bound on its unanswered calls.
+    /// The held changes. Their number is bounded, because each caller has a limit on its outstanding calls.
     held: Vec<CoordinatorEvent>,
 }
 

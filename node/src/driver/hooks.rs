@@ -4,8 +4,8 @@
 //! | --- | --- | --- |
 //! | [`WriteGate`](super::gate::WriteGate) | for each change, before it is ordered | delays writes for a reader of several shards |
 //! | [`after_state_change`](Driver::after_state_change) | after entries were applied, or the state was replaced | wakes the shard recovery task |
-//! | [`on_tick`](Driver::on_tick) | at each tick | ends waits and pauses whose time is up |
-//! | [`long_polls_in_hooks`](Driver::long_polls_in_hooks) | before the node rests | counts the calls that only wait for news |
+//! | [`on_tick`](Driver::on_tick) | on each tick | ends waits and pauses that have timed out |
+//! | [`long_polls_in_hooks`](Driver::long_polls_in_hooks) | before the node reduces its tick rate | counts the waiting long polls |
 //!
 //! In addition, `requests` passes on the calls that exist only for shards: `Shard`, `Pause` and `Steward`.
 
@@ -21,7 +21,8 @@ impl Driver {
         self.end_pause();
     }
 
-    /// The number of calls that wait for news in a hook. They do not keep the node from resting.
+    /// Returns the number of long polls that wait in a hook. They do not prevent an idle node from reducing its tick
+    /// rate.
     #[must_use]
     pub fn long_polls_in_hooks(&self) -> usize {
         self.waiting_recovery_calls()

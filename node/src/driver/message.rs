@@ -1,4 +1,4 @@
-//! What goes into a driver and what comes out of it.
+//! The inputs and outputs of a driver.
 
 use bytes::Bytes;
 use quorate_coordinator::event::{self as coordination, Sequence};
@@ -27,13 +27,13 @@ pub enum Request {
     Appoint(Box<AppointeeRequest>),
     /// From a client.
     Kv(Author, KvRequest),
-    /// From a node that copies our state.
+    /// From a node that is fetching a snapshot.
     Bulk(BulkRequest),
-    /// From an observer. What it forwards comes as `Kv`.
+    /// From an observer. Client requests that an observer forwards arrive as `Kv`.
     Source(SourceRequest),
 }
 
-/// The answer to a [`Request`].
+/// The response to a [`Request`].
 #[derive(Clone, Debug)]
 pub enum Response {
     /// To a coordinator, or another node.
@@ -42,7 +42,7 @@ pub enum Response {
     Appoint(AppointeeResponse),
     /// To a client.
     Kv(KvResponse),
-    /// To a node that copies our state.
+    /// To a node that is fetching a snapshot.
     Bulk(BulkResponse),
     /// To an observer.
     Source(SourceResponse),
@@ -55,15 +55,15 @@ pub enum Input {
     Registered(Box<Registered>),
     /// A call to this node. After the deadline, the caller no longer waits.
     Request { call: CallId, request: Request, deadline: Moment },
-    /// A call that this node made was answered, or failed.
+    /// A call that this node made has completed or failed.
     Answered { then: CallPurpose, answer: Option<Response> },
-    /// The server answered this request, or did not.
+    /// The server responded to this request, or the call failed.
     ServerAnswered(RegistryRequest, Option<Box<RegistryResponse>>),
     /// The log was written or shortened.
     LogChanged {
         /// This write and all earlier ones are durable.
         persisted: Option<Ticket>,
-        /// The log was shortened and now begins here.
+        /// The log was shortened, and now starts after this entry.
         dropped: Option<EntryId>,
         /// The current size of the log.
         bytes: u64,
@@ -74,26 +74,27 @@ pub enum Input {
     CheckpointReply(u64, CheckpointReply),
     /// Another node's heartbeat arrived, or its address refuses connections, or a gateway knows of a commit.
     Heard(Event),
-    /// The answer to [`Output::ApplyMore`].
+    /// Resume applying entries, as requested by [`Output::ApplyMore`].
     ApplyMore,
     /// Time has passed.
     Tick,
 }
 
-/// An action for the shell. It performs them in order.
+/// An action for the shell. The shell performs actions in order.
 #[derive(Debug)]
 pub enum Output {
-    /// Answer a call.
+    /// Respond to a call.
     Answer { call: CallId, response: Response },
-    /// Drop a call without an answer.
+    /// Drop a call without a response.
     Forget(CallId),
     /// Call another node. Calls to one node arrive in the order they were made. Answered by `Answered`.
     Call { to: NodeId, request: ReplicaRequest, then: CallPurpose },
-    /// Ask the node with this disk for part of its state. Answered by `Answered`.
+    /// Request part of a snapshot from the node with this disk id. Answered by `Answered`.
     CallBulk { address: String, disk_id: DiskId, request: BulkRequest, then: CallPurpose },
-    /// Ask the server. Only a resignation is repeated until a server answers. Answered by `ServerAnswered`.
+    /// Send a request to the server. Only a resignation is retried until a server responds. Answered by
+    /// `ServerAnswered`.
     AskServer(RegistryRequest),
-    /// Use the log, after the jobs before this one.
+    /// Run a log job, after all earlier jobs.
     Log(LogJob),
     /// Do a step of the checkpoint with this number.
     CheckpointStep(u64, CheckpointStep),
@@ -104,18 +105,18 @@ pub enum Output {
     /// Answer with the input `ApplyMore`, but only after all inputs that are ready now, so that a long entry does not
     /// delay them.
     ApplyMore,
-    /// End the process: going on would break a promise.
+    /// Exit the process. Continuing would violate a guarantee.
     Fail(String),
-    /// Restart from what is on disk: something in memory is damaged.
+    /// Restart from the data on disk, because data in memory is corrupt.
     Reopen(String),
 }
 
-/// Something to do with the log.
+/// An operation on the log.
 #[derive(Debug)]
 pub enum LogJob {
-    /// One durable step: all of it, or nothing. Answered by `LogChanged`.
+    /// Perform one durable step, atomically. Answered by `LogChanged`.
     Write { ticket: Ticket, ops: Vec<LogOp> },
-    /// Read about `bytes_max` of what follows this entry. Answered by `LogRead`.
+    /// Read about `bytes_max` bytes of the entries that follow `after`. Answered by `LogRead`.
     Read { after: Index, bytes_max: usize, then: ReadPurpose },
     /// Shorten the log, up to this entry at most. Answered by `LogChanged`.
     Shorten { through: Index, keep: Retention },
@@ -126,9 +127,9 @@ pub enum LogJob {
 pub enum CheckpointReply {
     /// The step is done, and the next one may follow.
     More,
-    /// The checkpoint is on disk, up to this entry. If it was a copy, this is the loaded state.
+    /// The checkpoint as of entry `at` is on disk. After a snapshot transfer, `copied` is the loaded state.
     Done { at: EntryId, copied: Option<Box<Store>> },
-    /// It was given up, for this reason.
+    /// The checkpoint was abandoned for the given reason.
     Failed(String),
 }
 
@@ -136,51 +137,52 @@ pub enum CheckpointReply {
 /// step says otherwise.
 #[derive(Debug)]
 pub enum CheckpointStep {
-    /// Begin a new checkpoint beside the old one.
+    /// Start a new checkpoint next to the old one.
     Begin,
-    /// Write this part of our own state. `urgent`: the log is nearly full, so other disk accesses must wait.
+    /// Write this part of the local state. `urgent` means that the log is nearly full, so other disk accesses must
+    /// wait.
     Part { part: Part, urgent: bool },
     /// Write these parts of another node's state, and load them.
     Copied(Bytes),
-    /// Complete it, and replace the old one. Answered by `Done` or `Failed`.
+    /// Complete the new checkpoint, and replace the old one. Answered by `Done` or `Failed`.
     End(EntryId),
-    /// Give it up. Not answered.
+    /// Abandon the new checkpoint. Not answered.
     GiveUp,
-    /// Keep the old one under a second name. It is the last of an older history.
+    /// Keep the old checkpoint under a second name, because it is the last one of an older history.
     Keep,
-    /// Set the old one aside, so that it is never used again. Not answered.
+    /// Set the old checkpoint aside, so that it is never used again. Not answered.
     Discard,
 }
 
-/// What a call was made for.
+/// The purpose of an outgoing call, which determines how its response is handled.
 #[derive(Clone, Copy, Debug)]
 pub enum CallPurpose {
-    /// Nothing depends on the answer.
+    /// The response is ignored.
     Nothing,
-    /// A promise.
+    /// A request for a promise.
     Prepared(NodeId, Epoch),
     /// An append.
     Appended(NodeId, Sequence, Epoch),
-    /// Entries that we lack.
+    /// A pull of entries that the local log lacks.
     Pulled(NodeId, Epoch),
     /// The coordinator's confirmation of nearby reads.
     Confirmed(u64),
-    /// The state copy with this number.
+    /// The snapshot transfer with this number.
     Copy(u64),
 }
 
-/// What the log is read for.
+/// The purpose of a log read.
 #[derive(Debug)]
 pub enum ReadPurpose {
     /// To answer a pull.
     Pull(CallId),
-    /// To fill this empty append with entries, and send it to a node that lags.
+    /// To fill this empty append with entries, and send it to a lagging node.
     Feed { to: NodeId, sequence: Sequence, epoch: Epoch, append: Box<Append> },
-    /// To answer an observer. The entries after the position in the answer may not be committed.
+    /// To respond to an observer. Entries after the position in `answer` may be uncommitted.
     Follow { call: CallId, after: Index, answer: Box<Followed> },
-    /// To apply the entries between these two.
+    /// To apply the entries after `after`, up to `through`.
     Apply { after: EntryId, through: Index },
 }
 
-/// An alias that tells the coordinator's events from the node's.
+/// An alias that distinguishes the coordinator's events from the node's.
 pub(super) type CoordinatorEvent = coordination::Event;

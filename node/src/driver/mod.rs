@@ -1,24 +1,25 @@
-//! The driver: runs the two cores of a process over its state, and decides what happens in which order.
+//! The driver runs the two cores of a process against its state, and decides the order in which things happen.
 //!
 //! ```text
 //!  Input ──▶ Driver ──▶ Output
 //!            node core, coordinator core, state
 //! ```
 //!
-//! It is nearly as pure as the cores: it takes the time and an [`Input`], and leaves [`Output`]s. The shell runs it
-//! with sockets, threads and files, the simulator with a simulated network and disks. So both run the same node.
+//! The driver is nearly as pure as the cores: it takes the time and an [`Input`], and produces [`Output`]s. The shell
+//! runs it with sockets, threads and files, and the simulator with a simulated network and disks, so both run the same
+//! node code.
 //!
 //! * `message`: inputs and outputs.
 //! * `requests`: incoming calls.
-//! * `effects`: carries out what the cores ask for.
-//! * `apply_loop`: applies entries to a state, also an observer's. `apply`: feeds it from the log.
-//! * `reads`: passes reads and watches to the module `reader`.
-//! * `observers`: calls of observers.
-//! * `gate`, `hooks`: the only points at which the paths above meet shards.
-//! * `shard`: the calls of the steward, and pauses for readers of several shards.
-//! * `copies`: state copies, both ends.
-//! * `checkpoints`: when the state is saved, and when the log is shortened.
-//! * `rest`: when few ticks are enough.
+//! * `effects`: performs the effects that the cores request.
+//! * `apply_loop`: applies entries to a node's or an observer's state. `apply` feeds it from the log.
+//! * `reads`: passes reads and watches to the `reader` module.
+//! * `observers`: calls from observers.
+//! * `gate`, `hooks`: the only points at which the modules above interact with shards.
+//! * `shard`: calls from the shard recovery task, and write pauses for readers of several shards.
+//! * `copies`: both ends of snapshot transfers.
+//! * `checkpoints`: decides when to write a checkpoint and when to shorten the log.
+//! * `rest`: decides when an idle node can tick less often.
 
 mod message;
 mod requests;
@@ -66,24 +67,24 @@ pub use message::{
     Response,
 };
 
-/// The usual [`InitialState::part_bytes`].
+/// The default for [`InitialState::part_bytes`].
 pub const PART_BYTES: usize = 256 << 10;
 
 /// This bit marks the calls that this node makes to itself.
 const OWN_CALLS: u64 = 1 << 63;
 
-/// Watches what a driver does, for traces and checks. It changes nothing.
+/// Observes a driver, for traces and checks. A probe changes nothing.
 pub trait Probe {
-    /// The node's core takes a step.
+    /// Called before the node's core handles an event.
     fn node(&mut self, _event: &Event) {}
 
-    /// An effect of that step.
+    /// Called for each effect of the node's core.
     fn node_effect(&mut self, _effect: &Effect) {}
 
-    /// The coordinator's core takes a step.
+    /// Called when the coordinator's core handles an event.
     fn coordinator(&mut self, _core: &Coordinator, _event: &CoordinatorEvent) {}
 
-    /// An effect of that step.
+    /// Called for each effect of the coordinator's core.
     fn coordinator_effect(&mut self, _core: &Coordinator, _effect: &CoordinatorEffect) {}
 
     /// The entries after this one are about to be applied. Not repeated for each slice of a long entry.
@@ -95,7 +96,7 @@ pub trait Probe {
     /// An entry is about to be applied.
     fn applies(&mut self, _store: &Store, _entry: &Entry) {}
 
-    /// It was applied.
+    /// An entry was applied.
     fn applied(&mut self, _store: &Store, _result: &ApplyResult) {}
 }
 
@@ -105,18 +106,19 @@ enum QueuedEvent {
     Coordinator(CoordinatorEvent),
 }
 
-/// What a driver begins with.
+/// The initial state of a driver.
 pub struct InitialState {
-    /// The node's core, with what was found on disk.
+    /// The node's core, created from the data on disk.
     pub node: Core,
-    /// The state of the newest checkpoint; an empty one without any.
+    /// The state from the newest checkpoint, or an empty state if there is no checkpoint.
     pub store: Store,
-    /// How many bytes of memory the machine has for a state.
+    /// The number of bytes of memory that the machine has available for a state.
     pub state_bytes_max: u64,
     pub log_bytes: u64,
-    /// About how much of the state is given at once to a checkpoint, a peer or a watch. It blocks the core meanwhile.
+    /// The approximate number of bytes of the state that are handed to a checkpoint, a peer or a watch at a time.
+    /// Producing one such part blocks the core.
     pub part_bytes: usize,
-    /// The newest version of the rules that this node applies. Only tests have another one than the program.
+    /// The newest state machine version that this node supports. Only tests use a different version than the program's.
     pub rules_known: u32,
 }
 
@@ -126,7 +128,7 @@ pub struct Driver {
     node: Core,
     /// `None` before the node has registered.
     coordinator: Option<Coordinator>,
-    /// `None` while it is missing, damaged or being copied.
+    /// `None` while the state is missing, corrupt or being replaced by a snapshot transfer.
     store: Option<Store>,
     state_bytes_max: u64,
     work: VecDeque<QueuedEvent>,
@@ -143,17 +145,17 @@ pub struct Driver {
     log_bytes: u64,
     part_bytes: usize,
     rules_known: u32,
-    /// The time of day at some moment.
+    /// A reference point that maps a monotonic time to the wall-clock time.
     clock: (Moment, Timestamp),
-    /// When a planned stop began, and the epoch to hand over first, if this node coordinates it.
+    /// When a planned stop started, and, if this node is the coordinator, the epoch that it must hand over first.
     stopping: Option<(Moment, Option<Epoch>)>,
-    /// Something in memory is damaged, so the node begins again with what is on disk.
+    /// Data in memory is corrupt, so the node restarts from the data on disk.
     reopens: bool,
     out: Vec<Output>,
 }
 
 impl Driver {
-    /// A node that has not registered yet.
+    /// Creates the driver for a node that has not registered yet.
     #[must_use]
     pub fn new(now: Moment, initial: InitialState) -> Self {
         let InitialState { node, store, state_bytes_max, log_bytes, part_bytes, rules_known } =
@@ -185,7 +187,7 @@ impl Driver {
         }
     }
 
-    /// Takes one input. [`settle`](Self::settle) returns what is to be done.
+    /// Handles one input. [`settle`](Self::settle) returns the resulting outputs.
     pub fn take(&mut self, now: Moment, input: Input, probe: &mut impl Probe) {
         self.now = now;
         match input {
@@ -213,15 +215,15 @@ impl Driver {
         self.run_cores(probe);
     }
 
-    /// Says what time of day it is at a moment. Entries that this node orders carry it.
+    /// Sets the wall-clock time at `now`. Entries that this node orders get their timestamps from this clock.
     pub fn set_clock(&mut self, now: Moment, time: Timestamp) {
         self.clock = (now, time);
     }
 
-    /// Sends the batches and read rounds that are due, and returns what is to be done. Call it once no more inputs are
+    /// Sends the batches and read rounds that are due, and returns the outputs. Call this once no more inputs are
     /// ready, so that batches are as large as possible.
     pub fn settle(&mut self, probe: &mut impl Probe) -> Vec<Output> {
-        // Before and after, so that neither the reads of rounds nor other reads can starve the other kind.
+        // Reset the work budget before and after, so that reads in rounds and other reads cannot starve each other.
         self.begin_turn();
         self.work.push_back(QueuedEvent::Coordinator(CoordinatorEvent::Drained));
         self.run_cores(probe);
@@ -229,7 +231,7 @@ impl Driver {
         std::mem::take(&mut self.out)
     }
 
-    /// Returns what is to be done so far, while more inputs are ready.
+    /// Returns the outputs so far. Use this while more inputs are ready.
     pub fn outputs(&mut self) -> Vec<Output> {
         std::mem::take(&mut self.out)
     }
@@ -244,7 +246,7 @@ impl Driver {
                 self.reopens = true;
             }
             if self.reopens {
-                // Our files are intact. Nothing that follows from the damage may change them.
+                // The files on disk are intact, and no consequence of the corruption may be allowed to change them.
                 return self.work.clear();
             }
             match self.work.pop_front() {
@@ -256,7 +258,7 @@ impl Driver {
         }
     }
 
-    /// A call of this node was answered, or failed.
+    /// Handles the response to one of this node's calls, or its failure.
     fn answered(&mut self, then: CallPurpose, answer: Option<Response>) {
         let event = match then {
             CallPurpose::Nothing => return,
@@ -287,7 +289,7 @@ impl Driver {
         self.work.push_back(QueuedEvent::Coordinator(event));
     }
 
-    /// The server answered, or did not. Its answer may contain the settings, which both cores need.
+    /// Handles the server's response, or its absence. The response may contain the settings, which both cores need.
     fn server_answered(&mut self, request: RegistryRequest, answer: Option<Box<RegistryResponse>>) {
         match answer.as_deref() {
             Some(RegistryResponse::CheckIn(Ok(announcement))) => {
@@ -327,7 +329,7 @@ impl Driver {
         }
     }
 
-    /// Begins a planned stop.
+    /// Starts a planned stop.
     pub fn stop(&mut self, now: Moment, probe: &mut impl Probe) {
         self.now = now;
         let coordinator = self.coordinator.as_ref();
@@ -340,13 +342,13 @@ impl Driver {
         self.stopping = Some((now, hands_over));
     }
 
-    /// Whether a planned stop is over: nothing is left to hand over, or the time for it is up. A
-    /// coordinator answers its successor's prepare and pull until that one is active.
+    /// Whether a planned stop is complete: nothing is left to hand over, or the handover has timed out. A coordinator
+    /// answers its successor's prepare and pull calls until the successor is active.
     #[must_use]
     pub fn may_end(&self, now: Moment) -> bool {
         let Some((begun_at, hands_over)) = self.stopping else { return false };
         let settings = self.node.settings();
-        // By then the others know of it from our heartbeats.
+        // After two heartbeat intervals, the other nodes know that this node is stopping.
         let is_announced = now >= begun_at + settings.heartbeat_ms.times(2);
         let Some(epoch) = hands_over else { return is_announced };
         let taken_over = self.node.view().is_some_and(|view| view.epoch > epoch);
@@ -391,14 +393,15 @@ impl Driver {
         self.store.as_ref()
     }
 
-    /// The state, if it has been complete since this node started. That of a checkpoint may lack users, or their removal.
+    /// Returns the state, if it has been up to date at some point since this node started. A state that was only loaded
+    /// from a checkpoint may lack new users, or still contain removed ones.
     #[must_use]
     pub fn caught_up_store(&self) -> Option<&Store> {
         let serves = self.coordinator.as_ref().is_some_and(Coordinator::is_serving);
         self.store.as_ref().filter(|_| serves || self.node.staleness(self.now).is_some())
     }
 
-    /// Flips a bit of a value in memory, for simulations. `false`: there is no such key.
+    /// Flips a bit of a value in memory, for simulations. Returns `false` if the key does not exist.
     pub fn damage(&mut self, key: &Key) -> bool {
         self.store.as_mut().is_some_and(|store| store.damage(key))
     }

@@ -1,4 +1,5 @@
-//! Calls of observers. They get entries from the log, but only those that our state has applied (INV-15).
+//! Calls from observers. Observers receive entries from the log, but only entries that the local state has applied
+//! (INV-15).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,29 +13,30 @@ use quorate_protocol::time::{Millis, Moment};
 
 use super::{CallId, Driver, Output, ReadPurpose, Response};
 
-/// After this long, a call that waits for entries is answered without any. So the observer learns its age.
+/// A call that waits for entries gets an empty response after this long, so that the observer learns the age of its
+/// state.
 const WAIT_MAX: Millis = Millis(200);
 
-/// The shortest time between two batches for one observer that keeps up. It bounds what an observer costs us.
+/// The shortest time between two batches for an observer that keeps up. This bounds the load that one observer causes.
 const BATCH_INTERVAL_MIN: Millis = Millis(5);
 
-/// The most that is read for one answer, unless a single entry is longer.
+/// The maximum number of bytes that are read for one response, unless a single entry is larger.
 const BATCH_BYTES_MAX: u32 = 4 << 20;
 
-/// How long a silent observer stays in the status.
+/// The time for which a silent observer stays in the status.
 const REPORT_LASTS: Millis = Millis(600_000);
 
-/// How long a confirmation may take.
+/// The timeout for a confirmation.
 const CONFIRM_TIMEOUT: Millis = Millis(2_000);
 
-/// The longest text of a report that is kept.
+/// The maximum number of characters that are kept of each text in a report.
 const TEXT_CHARS_MAX: usize = 400;
 
 /// The observers that have checked in here.
 #[derive(Debug, Default)]
 pub(super) struct Observers {
     known: BTreeMap<NodeId, KnownObserver>,
-    /// The calls for a confirmation that the coordinator's core has.
+    /// The confirmation calls that are pending in the coordinator's core.
     pub(super) confirming: BTreeSet<CallId>,
 }
 
@@ -42,9 +44,9 @@ pub(super) struct Observers {
 struct KnownObserver {
     report: ObserverReport,
     heard_at: Moment,
-    /// Its call that waits for entries, and when it came.
+    /// The observer's call that is waiting for entries, and its arrival time.
     waiting: Option<(CallId, Follow, Moment)>,
-    /// It gets no entries before this time.
+    /// The observer receives no entries before this time.
     paused_until: Moment,
 }
 
@@ -63,7 +65,7 @@ impl Observers {
 }
 
 impl Driver {
-    /// How many calls of observers wait for entries.
+    /// Returns the number of observer calls that are waiting for entries.
     #[must_use]
     pub fn waiting_observers(&self) -> usize {
         self.observers.waiting()
@@ -88,7 +90,7 @@ impl Driver {
                     return self.query(call, Query::Confirm(None), self.now + CONFIRM_TIMEOUT);
                 }
             },
-            // The shell unwraps those that an observer may forward.
+            // The shell has already unwrapped the requests that an observer is allowed to forward.
             SourceRequest::Forward { .. } => return self.out.push(Output::Forget(call)),
         };
         self.answer(call, Response::Source(response));
@@ -126,7 +128,7 @@ impl Driver {
 
     fn follow(&mut self, call: CallId, follow: Follow) {
         let Some(known) = self.observers.known.get_mut(&follow.observer) else {
-            // We have restarted since it checked in.
+            // This node has restarted since the observer checked in.
             return self.answer_follow(call, Err(Refused::Behind));
         };
         // A report is up to a second old, which would look like lag under load.
@@ -141,7 +143,7 @@ impl Driver {
         self.answer(call, Response::Source(SourceResponse::Follow(answer)));
     }
 
-    /// Answers the calls that have waited for entries, or for long enough.
+    /// Responds to the waiting calls for which entries are available, or that have waited long enough.
     pub(super) fn answer_observers(&mut self) {
         let now = self.now;
         let known = &mut self.observers.known;
@@ -156,7 +158,7 @@ impl Driver {
         let Some(known) = self.observers.known.get_mut(&observer) else { return };
         let Some((call, Follow { after, bytes_max, .. }, came_at)) = known.waiting else { return };
         let log = self.node.replica().epochs();
-        // Right after a copy, the log may still have the entries of a dead coordinator.
+        // Right after a snapshot transfer, the log may still contain a failed coordinator's entries.
         let Some(store) = self.store.as_ref().filter(|store| log.holds(store.applied())) else {
             known.waiting = None;
             return self.answer_follow(call, Err(Refused::Damaged));
@@ -167,7 +169,7 @@ impl Driver {
         let may_wait = waited < WAIT_MAX;
         let differs = log.id_at(index).is_some_and(|ours| ours != after.applied)
             || store.fingerprint_at(index).is_some_and(|ours| ours != after.fingerprint);
-        // `None`: the entries must be read.
+        // `None` means that the entries must be read from the log.
         let offer = if index >= last && may_wait {
             return;
         } else if index > last {
@@ -196,7 +198,7 @@ impl Driver {
         }
     }
 
-    /// The log was read for an observer, or was shortened first.
+    /// Handles a completed log read for an observer. `batch` is `None` if the log was shortened first.
     pub(super) fn read_for_observer(
         &mut self,
         call: CallId,

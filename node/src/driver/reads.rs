@@ -18,7 +18,7 @@ impl Answers for Vec<Output> {
 }
 
 impl Driver {
-    /// Whether our state may be too old to wait for its next change.
+    /// Whether the local state may be too stale for a watch to wait for its next change.
     #[must_use]
     pub fn is_behind(&self) -> bool {
         self.is_too_old(self.node.staleness(self.now))
@@ -29,7 +29,7 @@ impl Driver {
         age.is_none_or(|age| age > age_max)
     }
 
-    /// How many watches wait for changes.
+    /// Returns the number of watches that are waiting for changes.
     #[must_use]
     pub fn watchers(&self) -> usize {
         self.waiting.watches.len()
@@ -58,7 +58,7 @@ impl Driver {
                 self.reader().read(call, who, read, deadline);
                 self.ask_coordinator();
             }
-            // These wait at the coordinator's core, which has a limit of its own.
+            // These reads wait in the coordinator's core, which has its own limit.
             (_, redirect) => match read.validation_error().or(redirect) {
                 Some(refused) => self.reader().refuse_read(call, refused),
                 None => self.query(call, Query::Read(who, read.txn), deadline),
@@ -75,21 +75,21 @@ impl Driver {
         }
     }
 
-    /// The coordinator has confirmed reads, or has not.
+    /// Handles the coordinator's confirmation of nearby reads, or its absence.
     pub(super) fn confirmed(&mut self, ask: u64, answer: Option<Response>) {
         let answer = match answer {
             Some(Response::Replica(ReplicaResponse::Confirm(answer))) => answer,
             _ => Err(Refused::NotServing),
         };
         if let Ok(confirmed) = &answer {
-            // Without a round, no append may have said so yet.
+            // If the coordinator confirmed without a round, no append may have reported this entry as committed yet.
             self.work.push_back(QueuedEvent::Node(Event::Committed(confirmed.applied)));
         }
         self.reader().confirmed(ask, answer);
         self.ask_coordinator();
     }
 
-    /// Our state has applied more, or was replaced.
+    /// Called after the local state has applied more entries, or was replaced.
     pub(super) fn state_changed(&mut self) {
         self.reader().state_changed();
         self.ask_coordinator();

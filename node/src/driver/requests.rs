@@ -46,7 +46,7 @@ impl Driver {
                              node"
                         )));
                     }
-                    // Nothing of a damaged batch is used; the sender asks again.
+                    // Discard a corrupt batch entirely. The sender will retry.
                     Err(_) => return self.out.push(Output::Forget(call)),
                 };
                 Event::Append { call, append, frames, room: is_own || self.has_room() }
@@ -127,13 +127,13 @@ impl Driver {
             KvRequest::Committed {} => KvResponse::Committed(self.committed(&author.who)),
             KvRequest::Coordinator {} => KvResponse::Coordinator(self.coordinator_info()),
             KvRequest::Status {} => KvResponse::Status(Box::new(self.status())),
-            // The shell fills them in.
+            // The shell fills in the metrics.
             KvRequest::Metrics { .. } => KvResponse::Metrics(Box::default()),
         };
         self.answer(call, Response::Kv(response));
     }
 
-    /// The coordinator and its state, if this node serves and knows `who`.
+    /// Returns the coordinator and its state, if this node is the active coordinator and `who` is authorized.
     pub(super) fn serving(&self, who: &Principal) -> Result<(&Coordinator, &Store), Refused> {
         let coordinator = self.coordinator.as_ref().filter(|it| it.is_serving());
         let serving = coordinator.zip(self.store.as_ref());
@@ -143,7 +143,8 @@ impl Driver {
         Ok((coordinator, store))
     }
 
-    /// One lease with its keys, or all of the caller's, by expiry. Either may be long, so it takes turns with reads.
+    /// Returns one lease with its keys, or all of the caller's leases in order of expiry. Either list may be long, so
+    /// it is charged to the user's share like a read.
     fn leases(
         &mut self,
         who: &Principal,
@@ -189,7 +190,7 @@ impl Driver {
         vec![LeaseInfo { lease, ttl: found.ttl, keys: keys.filter(may_read).cloned().collect() }]
     }
 
-    /// Asks our own coordinator for something that a majority must confirm.
+    /// Sends the local coordinator a query that a majority must confirm.
     pub(super) fn query(&mut self, call: CallId, query: Query, deadline: Moment) {
         let event = CoordinatorEvent::Query { call, query, deadline };
         self.work.push_back(QueuedEvent::Coordinator(event));
@@ -199,7 +200,8 @@ impl Driver {
         self.serving(who).map(|(coordinator, _)| coordinator.committed().index)
     }
 
-    /// The refusal that sends clients to the coordinator; `None` if this node coordinates or is about to.
+    /// Returns the refusal that redirects clients to the coordinator, or `None` if this node is the coordinator or is
+    /// taking over.
     pub(super) fn redirect(&self) -> Option<Refused> {
         let coordinator = self.coordinator.as_ref();
         if coordinator.is_some_and(|it| it.is_serving() || it.is_taking_over()) {
@@ -212,7 +214,7 @@ impl Driver {
         Some(Refused::NotCoordinator { hint })
     }
 
-    /// Where clients should go, when the server is away.
+    /// Returns where clients can find the coordinator, for use when the server is unreachable.
     fn coordinator_info(&self) -> CoordinatorInfo {
         let nodes = self.node.nodes();
         let coordinator = self.node.view().map(|view| view.coordinator);

@@ -1,4 +1,5 @@
-//! When a node needs few ticks. On an idle machine, waking up costs more than all the work.
+//! Decides when an idle node can *rest*, that is, tick less often. On an idle machine, waking up costs more than the
+//! work itself.
 
 use quorate_protocol::rpc::registry::RegistryRequest;
 use quorate_protocol::rpc::replica::{Appended, ReplicaResponse};
@@ -8,15 +9,15 @@ use super::Driver;
 use super::message::{Input, Response};
 
 impl Driver {
-    /// The longest time between two ticks of a node at rest. A coordinator sends its empty appends at ticks.
+    /// Returns the longest time between two ticks of an idle node. A coordinator sends its empty appends on ticks.
     #[must_use]
     pub fn rest(&self) -> Millis {
         let serves = self.coordinator.as_ref().is_some_and(quorate_coordinator::Core::is_serving);
         self.node.settings().heartbeat_ms.times(if serves { 1 } else { 2 })
     }
 
-    /// Whether the cluster is whole, and no timeout that must be exact runs out by `until`: that for a silent node, a
-    /// lease or a watch. Calls that wait and recent inputs are for the shell to judge.
+    /// Whether all nodes are live members, and no precise timeout (for a silent node, a lease or a watch) expires by
+    /// `until`. The shell is responsible for checking waiting calls and recent inputs.
     #[must_use]
     pub fn may_rest(&self, until: Moment) -> bool {
         let node = &self.node;
@@ -38,7 +39,7 @@ impl Driver {
 }
 
 impl Input {
-    /// Whether an idle node gets this all the time, and it leaves nothing for a tick to do.
+    /// Whether an idle node receives this input regularly, and the input leaves no work for a tick.
     #[must_use]
     pub fn is_routine(&self) -> bool {
         match self {

@@ -1,4 +1,5 @@
-//! What a shard's coordinator does outside the log: it answers its steward, and pauses writes for readers.
+//! The work of a shard's coordinator outside the log: it answers the shard recovery task, and pauses writes for readers
+//! of several shards.
 //!
 //! The rest of the driver calls this module only as [`hooks`](super::hooks) describes.
 
@@ -11,28 +12,29 @@ use quorate_store::Store;
 
 use super::{CallId, Driver, QueuedEvent, Response};
 
-/// How long the steward's call waits for news. It notices old parts only when it is answered.
+/// The maximum time that the shard recovery task's call waits for a change. The task notices old prepared transactions
+/// only when the call returns.
 const RECOVERY_POLL_WAIT: Millis = Millis(250);
 
-/// A slice has about this many times [`part_bytes`](super::InitialState::part_bytes).
+/// The approximate size of a slice, as a multiple of [`part_bytes`](super::InitialState::part_bytes).
 const PARTS_OF_SLICE: u64 = 4;
 
 const PAUSE_MAX: Millis = Millis(200);
 
-/// After a pause, writes run this many times as long.
+/// After a pause, writes run for this multiple of the pause's duration before the next pause can start.
 const RUN_FACTOR: u64 = 9;
 
 #[derive(Debug, Default)]
 pub(super) struct ShardWaits {
-    /// The steward's call, the version that it has seen, and when it came.
+    /// The shard recovery task's waiting call, the version that the task has seen, and the call's arrival time.
     recovery_call: Option<(CallId, u64, Moment)>,
-    /// When the pause began, and when it ends.
+    /// The start and end of the current pause.
     pause: Option<(Moment, Moment)>,
     next_pause_at: Moment,
 }
 
 impl Driver {
-    /// How many calls of the steward wait for news.
+    /// Returns the number of waiting calls from the shard recovery task.
     pub(super) fn waiting_recovery_calls(&self) -> usize {
         usize::from(self.shard.recovery_call.is_some())
     }
@@ -105,7 +107,8 @@ impl Driver {
     }
 }
 
-/// Commands that finish a transaction across shards pass during a pause, because readers wait for its locks.
+/// Whether a command is held back during a pause. Commands that finish a cross-shard transaction are not, because
+/// readers wait for that transaction's locks.
 fn waits_during_pause(command: &Command) -> bool {
     match command {
         Command::Shard(command) => {

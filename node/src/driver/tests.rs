@@ -1,4 +1,5 @@
-//! What a simulation would not notice, or only rarely: measurements, memory that is never freed, narrow races.
+//! Tests for problems that a simulation would miss or find only rarely: wrong measurements, memory leaks and narrow
+//! races.
 
 mod watches;
 
@@ -17,7 +18,7 @@ use super::*;
 use crate::core::NodeIdentity;
 use crate::core::replica::Recovered;
 
-/// When applying begins and ends.
+/// Records when applying starts and ends.
 #[derive(Default)]
 struct Times(Vec<(&'static str, EntryId)>);
 

@@ -1,8 +1,8 @@
-//! What any copy of the state answers: reads, watches and a few lists. Nodes and observers share it.
+//! Serves reads, watches and a few listings from any replica of the state. Nodes and observers share this module.
 //!
 //! A driver keeps the calls that wait in [`WaitingCalls`], and lends them to a [`Reader`] together with its state.
 //!
-//! * `reads`: weak reads, and those that the coordinator confirms.
+//! * `reads`: weak reads, and reads that the coordinator confirms.
 //! * `watches`: calls that wait for changes.
 
 mod reads;
@@ -24,10 +24,10 @@ use crate::core::event::CallId;
 #[cfg(test)]
 pub(crate) use reads::WaitingRead;
 
-/// A state is behind if it may be older than this many times `suspect_after`. A normal failover takes less.
+/// A state is behind if it may be older than this multiple of `suspect_after`. A normal failover takes less time.
 pub(crate) const BEHIND_AFTER_SUSPECTS: u64 = 2;
 
-/// The calls that wait, and what each user has cost.
+/// The waiting calls, and the cost that each user has incurred.
 #[derive(Debug, Default)]
 pub(crate) struct WaitingCalls {
     pub(crate) reads: reads::Reads,
@@ -35,7 +35,7 @@ pub(crate) struct WaitingCalls {
     pub(crate) shares: Shares,
 }
 
-/// Where answers go: a driver's outputs.
+/// The destination of responses, which is a driver's list of outputs.
 pub(crate) trait Answers {
     fn answer(&mut self, call: CallId, response: KvResponse);
 }
@@ -44,41 +44,43 @@ pub(crate) trait Answers {
 pub(crate) struct Reader<'a> {
     pub(crate) now: Moment,
     pub(crate) me: NodeId,
-    /// `None` while it is missing or damaged.
+    /// `None` while the state is missing or corrupt.
     pub(crate) store: Option<&'a Store>,
-    /// How old the state may be. Without an age, it answers no weak read.
+    /// The maximum age of the state. Weak reads are refused if this is `None`.
     pub(crate) age: Option<Millis>,
-    /// The state knows the users well enough to let them in.
+    /// The state is recent enough to authenticate users.
     pub(crate) has_caught_up: bool,
-    /// The state may be too old to wait for its next change.
+    /// The state may be too stale for a watch to wait for its next change.
     pub(crate) is_behind: bool,
-    /// About how many bytes of changes a watch gets at once.
+    /// The approximate maximum size of the changes in one watch response.
     pub(crate) part_bytes: usize,
     pub(crate) waiting: &'a mut WaitingCalls,
     pub(crate) out: &'a mut dyn Answers,
 }
 
 impl<'a> Reader<'a> {
-    /// The state has applied more, or was replaced. Reads may then need another [`ask`](Self::ask).
+    /// Wakes reads and watches after the state has applied more entries or was replaced. Reads may then need another
+    /// [`ask`](Self::ask).
     pub(crate) fn state_changed(&mut self) {
         self.wake_reads();
         self.wake_watchers();
     }
 
-    /// Ends the calls whose time is up.
+    /// Ends the calls that have timed out.
     pub(crate) fn tick(&mut self) {
         self.expire_reads();
         self.expire_watches();
     }
 
-    /// The state, if it lets `who` do this.
+    /// Returns the state, if it authorizes `who` to perform `action`.
     fn store_for(&self, who: &Principal, action: Action<'_>) -> Result<&'a Store, Refused> {
         let store = self.store.filter(|_| self.has_caught_up).ok_or(Refused::NotServing)?;
         store.authorize(who, action)?;
         Ok(store)
     }
 
-    /// The cursors that the caller may change. The list may be long, so it takes turns with reads.
+    /// Returns the cursors that the caller may change. The list may be long, so it is charged to the user's share like
+    /// a read.
     pub(crate) fn cursors(&mut self, who: &Principal) -> Result<Cursors, Refused> {
         let store = self.store_for(who, Action::Inquire)?;
         self.waiting.shares.admit(store, who, self.now)?;
@@ -107,7 +109,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// The part of a status that describes a state with this limit.
+/// Returns the fields of a node's status that describe the state. `bytes_max` is the state's size limit.
 pub(crate) fn status_of(store: Option<&Store>, settings: &Settings, bytes_max: u64) -> NodeStatus {
     let live_bytes = store.map_or(0, Store::live_bytes) as u64;
     NodeStatus {

@@ -1,10 +1,12 @@
 //! Reads that any node or observer answers.
 //!
-//! A *weak* read is answered from our own state, as soon as that has applied the revision asked for. A *nearby* read is
-//! as strong as one at the coordinator: the coordinator confirms an entry and its fingerprint, and we answer once our
-//! own state has applied that entry with the same fingerprint. Reads that arrive meanwhile share the next confirmation.
+//! A *weak* read is answered from the local state, as soon as that state has applied the requested revision. A *nearby*
+//! read is linearizable, like a read at the coordinator: the coordinator confirms an entry and its fingerprint, and the
+//! read is answered once the local state has applied that entry with the same fingerprint. Reads that arrive in the
+//! meantime share the next confirmation.
 //!
-//! Rights are checked against the state that answers. So nobody sees what was written after their right had ended.
+//! Permissions are checked against the state that answers the read, so no user sees data that was written after their
+//! permission was revoked.
 
 use std::mem;
 
@@ -18,10 +20,10 @@ use quorate_store::{Action, Store};
 use super::Reader;
 use crate::core::event::CallId;
 
-/// How many reads may wait here. Others are refused with `Busy`.
+/// The maximum number of waiting reads. Further reads are refused with `Busy`.
 const WAITING_MAX: usize = 1 << 16;
 
-/// A read that waits.
+/// A read that is waiting for the local state or for a confirmation.
 #[derive(Debug)]
 pub(crate) struct WaitingRead {
     pub(crate) call: CallId,
@@ -33,23 +35,24 @@ pub(crate) struct WaitingRead {
 /// Reads that wait together.
 type Group = Vec<WaitingRead>;
 
-/// The reads that wait.
+/// All waiting reads, grouped by what they wait for.
 #[derive(Debug, Default)]
 pub(crate) struct Reads {
-    /// Weak reads, until our own state has the revision.
+    /// Weak reads that wait for the local state to reach their revision.
     weak: Group,
-    /// Nearby reads, until the next call to the coordinator.
+    /// Nearby reads that wait for the next call to the coordinator.
     nearby: Group,
     /// Nearby reads whose call to the coordinator is in flight.
     asked: Option<(NodeId, Group)>,
-    /// The number of the last call. Answers to earlier ones were confirmed before its reads arrived.
+    /// The number of the last call. Responses to earlier calls are ignored, because they were confirmed before this
+    /// call's reads arrived.
     last_ask: u64,
-    /// Nearby reads, until our own state has applied the confirmed entry.
+    /// Nearby reads that wait for the local state to apply the confirmed entry.
     pub(crate) confirmed: Vec<(Confirmed, Group)>,
 }
 
 impl Reads {
-    /// How many reads wait.
+    /// Returns the number of waiting reads.
     fn waiting(&self) -> usize {
         let asked = self.asked.as_ref().map_or(0, |(_, waiting)| waiting.len());
         let confirmed: usize = self.confirmed.iter().map(|(_, waiting)| waiting.len()).sum();
@@ -58,7 +61,7 @@ impl Reads {
 }
 
 impl Reader<'_> {
-    /// Takes a weak read, or one that the coordinator must confirm. After the latter, call [`ask`](Self::ask).
+    /// Handles a weak read, or a read that the coordinator must confirm. After the latter, call [`ask`](Self::ask).
     pub(crate) fn read(&mut self, call: CallId, who: Principal, read: Read, deadline: Moment) {
         let waiting = WaitingRead { call, who, read, deadline };
         if let Some(refused) = waiting.read.validation_error() {
@@ -79,16 +82,16 @@ impl Reader<'_> {
     fn read_weakly(&mut self, waiting: WaitingRead) {
         match self.store {
             None => self.refuse_read(waiting.call, Refused::Damaged),
-            // After a start the state is that of the last checkpoint, and may be empty.
+            // After startup, the state comes from the last checkpoint, and may be empty.
             Some(_) if self.age.is_none() => {
                 self.refuse_read(waiting.call, Refused::Behind);
             }
-            // The revision may be that of another shard, which has the keys.
+            // Wait only if this shard owns the keys. Otherwise the revision may belong to the shard that does.
             Some(store)
                 if store.revision() < waiting.read.at_least
                     && store.admits_weakly(&waiting.read.txn).is_ok() =>
             {
-                // It may wait for long, which only a user may.
+                // The read may wait for a long time, which only an authenticated user is allowed to do.
                 match store.authorize(&waiting.who, Action::Inquire) {
                     Ok(()) => self.waiting.reads.weak.push(waiting),
                     Err(denial) => self.refuse_read(waiting.call, denial.into()),
@@ -98,7 +101,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Answers from our own state, as it is.
+    /// Answers a read from the current local state.
     fn answer_read(&mut self, waiting: &WaitingRead, agreement: Agreement) {
         let WaitingRead { call, who, read, .. } = waiting;
         let Some(store) = self.store else { return self.refuse_read(*call, Refused::Damaged) };
@@ -115,10 +118,11 @@ impl Reader<'_> {
         self.out.answer(*call, KvResponse::Read(reply));
     }
 
-    /// The call for a confirmation to make now, with its number: reads wait for one, and none is in flight.
+    /// Returns the recipient and number of the confirmation call to make now, if reads are waiting for one and none is
+    /// in flight.
     #[must_use]
     pub(crate) fn ask(&mut self, coordinator: Option<NodeId>) -> Option<(NodeId, u64)> {
-        // A coordinator that was replaced may hang, and its call would hold up all reads until it times out.
+        // A replaced coordinator may hang, and the call to it would block all reads until it times out.
         let superseded = self.waiting.reads.asked.take_if(|(asked, _)| Some(*asked) != coordinator);
         self.waiting.reads.nearby.extend(superseded.into_iter().flat_map(|(_, waiting)| waiting));
         if self.waiting.reads.asked.is_some() || self.waiting.reads.nearby.is_empty() {
@@ -141,7 +145,7 @@ impl Reader<'_> {
         }
     }
 
-    /// The coordinator has confirmed reads, or has not.
+    /// Handles the coordinator's confirmation of reads, or its refusal.
     pub(crate) fn confirmed(&mut self, ask: u64, answer: Result<Confirmed, Refused>) {
         let reads = &mut self.waiting.reads;
         let is_current = ask == reads.last_ask;
@@ -155,27 +159,27 @@ impl Reader<'_> {
         }
     }
 
-    /// Answers the confirmed reads whose entry our own state has applied.
+    /// Answers the confirmed reads whose entry the local state has applied.
     fn answer_confirmed(&mut self) {
         for (confirmed, waiting) in mem::take(&mut self.waiting.reads.confirmed) {
             let Some(store) = self.store else {
                 self.refuse_reads(waiting, &Refused::Damaged);
                 continue;
             };
-            // An observer's state may have more entries, of a history that was given up.
+            // Compare whole entry ids, because an observer's state may have more entries, from an abandoned history.
             if store.applied() < confirmed.applied {
                 self.waiting.reads.confirmed.push((confirmed, waiting));
                 continue;
             }
             match store.fingerprint_at(confirmed.applied.index) {
-                // Our state is far ahead, and no longer knows its fingerprint at that entry.
+                // The local state is far ahead, and no longer knows its fingerprint at that entry.
                 None => self.waiting.reads.nearby.extend(waiting),
                 Some(ours) if ours == confirmed.fingerprint => {
                     for read in &waiting {
                         self.answer_read(read, confirmed.agreement.clone());
                     }
                 }
-                // Our state differs. The next round of the coordinator notices that, and has it replaced.
+                // The local state differs. The coordinator's next round detects that, and has the state replaced.
                 Some(_) => self.refuse_reads(waiting, &Refused::Damaged),
             }
         }
@@ -200,7 +204,7 @@ impl Reader<'_> {
         for waiting in confirmed.chain([&mut reads.weak, &mut reads.nearby]) {
             late.extend(waiting.extract_if(.., |it| now >= it.deadline).map(|it| it.call));
         }
-        // While our state lags, every confirmation adds an item.
+        // Drop empty groups, because every confirmation adds a group while the local state lags.
         reads.confirmed.retain(|(_, waiting)| !waiting.is_empty());
         for call in late {
             self.refuse_read(call, Refused::NotServing);

@@ -1,12 +1,13 @@
 //! Watches: calls that wait for the changes of a range.
 //!
-//! A watch only sees applied entries, and those are committed. If our state is behind, no watch
-//! waits here: the changes may never come.
+//! A watch sees only applied entries, which are committed. If the local state is behind, no watch waits here, because
+//! the changes may never arrive.
 //!
-//! The waiting watches are indexed by their ranges. A change wakes those of its key, and costs the others nothing. They
-//! are all at one revision, so a compaction cannot overtake a watch that has missed nothing.
+//! Waiting watches are indexed by their ranges. A change wakes the watches of its key, and costs the others nothing.
+//! All waiting watches are at the same revision, so a compaction cannot overtake a watch that has missed nothing.
 //!
-//! Rights are checked against the state that answers. So nobody sees what was written after their right had ended.
+//! Permissions are checked against the state that answers the watch, so no user sees data that was written after their
+//! permission was revoked.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,40 +22,42 @@ use quorate_store::{Action, Store};
 use super::Reader;
 use crate::core::event::CallId;
 
-/// How many watches may wait here. Others are refused with `Busy`, unless they are a machine's own.
+/// The maximum number of waiting watches. Further watches are refused with `Busy`, unless they come from a machine
+/// itself.
 const WAITING_MAX: usize = 1 << 16;
 
-/// No change is freed for this long after it was applied, even if it is compacted. A feed fetches it in that time.
+/// A change stays in memory for at least this long after it was applied, even if it is compacted. A gateway's feed
+/// fetches it within that time.
 const KEEP_CHANGES: Millis = Millis(1_000);
 
-/// A watch that waits.
+/// A waiting watch.
 #[derive(Debug)]
 struct Watcher {
     who: Principal,
     watch: Watch,
     deadline: Moment,
-    /// The revision of the state in which its rights were last checked.
+    /// The revision at which the watch's permissions were last checked.
     checked_at: Option<Revision>,
 }
 
-/// The watches that wait.
+/// All waiting watches.
 #[derive(Debug, Default)]
 pub(crate) struct Watches {
     waiting: BTreeMap<CallId, Watcher>,
-    /// By the keys that wake them.
+    /// The waiting watches, indexed by the keys that wake them.
     index: RangeIndex<CallId>,
     deadlines: BTreeSet<(Moment, CallId)>,
-    /// None of them lacks a change up to this revision.
+    /// No waiting watch has missed a change up to this revision.
     revision: Revision,
-    /// What `revision` was at some time in the last [`KEEP_CHANGES`].
+    /// A sample of `revision`, taken within the last [`KEEP_CHANGES`].
     sample: (Moment, Revision),
-    /// The sample before that one. The store keeps the changes after it.
+    /// The previous sample. The store keeps the changes after this revision.
     kept_after: Revision,
 }
 
 impl Watcher {
-    /// Whether it is answered at the next revision, even if nothing has changed in its range. One that has part of a
-    /// revision may wait for the rest.
+    /// Whether the watch is answered at the next revision, even if nothing has changed in its range. A watch that has
+    /// received part of a revision may be waiting for the remainder.
     fn wants_any_revision(&self) -> bool {
         self.watch.eager || self.watch.scope == WatchScope::Layers || self.watch.after.changes > 0
     }
@@ -69,7 +72,7 @@ impl Watches {
         self.waiting.len()
     }
 
-    /// Lets the store free what watchers have had time to fetch. Call it at each tick.
+    /// Lets the store free the changes that watchers have had time to fetch. Call this on each tick.
     pub(crate) fn free_history(&mut self, now: Moment, store: &mut Store) {
         if now >= self.sample.0 + KEEP_CHANGES {
             self.kept_after = self.sample.1;
@@ -89,7 +92,7 @@ impl Watches {
         self.waiting.insert(call, watcher);
     }
 
-    /// Takes a watcher out, with its position brought up to date.
+    /// Removes a watcher, and returns it with its position brought up to date.
     fn remove(&mut self, call: CallId) -> Watcher {
         let mut watcher = self.waiting.remove(&call).expect("only waiting watches are indexed");
         self.index.remove(&watcher.woken_by(), call);
@@ -99,7 +102,7 @@ impl Watches {
         watcher
     }
 
-    /// The watches for which a new state may have something. `None` for all of them.
+    /// Returns the watches that the new state may affect, or `None` if it may affect all of them.
     fn concerned(&self, store: &Store) -> Option<BTreeSet<CallId>> {
         if store.access_changed().max(store.owners_changed()) > self.revision {
             return None;
@@ -114,7 +117,7 @@ impl Watches {
             if calls.len() == self.waiting.len() {
                 break;
             }
-            // Many changes that each match many watches: it is cheaper to look at every watch once.
+            // If many changes each match many watches, it is cheaper to check every watch once.
             if matches > 16 * WAITING_MAX {
                 return None;
             }
@@ -129,7 +132,7 @@ impl Reader<'_> {
         let refused = if watch.range.first().is_system() {
             Some(Refused::Invalid { why: SYSTEM_KEYS_ARE_RESERVED.to_owned() })
         } else if who == Principal::Machine {
-            // Its rights do not depend on the state, and a feed serves many users.
+            // A machine's permissions do not depend on the state, and its feed serves many users.
             None
         } else if watch.scope == WatchScope::Layers {
             Some(Refused::Invalid { why: SYSTEM_KEYS_ARE_RESERVED.to_owned() })
@@ -143,9 +146,9 @@ impl Reader<'_> {
         if let Some(refused) = refused {
             return self.answer_watch(call, WatchReply::Refused(refused));
         }
-        // An empty answer must arrive before the caller's timeout.
+        // An empty response must arrive before the caller's timeout.
         let deadline = self.now + Millis(deadline.since(self.now).0 * 4 / 5);
-        // It pays for searching the past. Later changes cost it little.
+        // Charge the user for searching the history. Later changes cost little.
         let cost = |reader: &Self| reader.store.map_or(0, Store::cost);
         let cost_before = cost(self);
         let pays = who != Principal::Machine;
@@ -167,7 +170,7 @@ impl Reader<'_> {
         }
     }
 
-    /// The reply to a watch, if there is anything new for it. Advances its position.
+    /// Returns the reply to a watch if there is anything new for it, and advances the watch's position.
     fn changes(&self, watcher: &mut Watcher) -> Result<Option<WatchReply>, Refused> {
         let store = self.store.ok_or(Refused::Damaged)?;
         let wants_any_revision = watcher.wants_any_revision();
@@ -211,12 +214,12 @@ impl Reader<'_> {
         if !watch.previous {
             changes.iter_mut().for_each(|change| change.previous = None);
         }
-        // A long search ends early. Then the watcher continues from there.
+        // A long search stops early, and the watcher then continues from where it stopped.
         let is_due = !changes.is_empty() || wants_any_revision || store.revision() > up_to.revision;
         Ok(is_due.then_some(WatchReply::Changes { changes, up_to, access_changed }))
     }
 
-    /// Our state has applied more, or was replaced.
+    /// Wakes the affected watches after the local state has applied more entries or was replaced.
     pub(super) fn wake_watchers(&mut self) {
         let watches = &mut self.waiting.watches;
         if !watches.waiting.is_empty() {

@@ -1,5 +1,5 @@
-//! Appends: what is written, cut, proven and applied. Each read round waits until the state has applied the entry that
-//! it is about.
+//! Appends: decides which entries are written, truncated, proven to match the coordinator's, and applied. Each read
+//! round waits until the state has applied the round's entry.
 
 use std::collections::VecDeque;
 
@@ -42,7 +42,7 @@ impl Replica {
         };
         let room = room || self.has_older_tail(append);
         if !room && !fresh.is_empty() {
-            // Still acknowledge what the log holds.
+            // Still acknowledge the entries that the log holds.
             last = prev;
             fresh.clear();
         }
@@ -62,8 +62,8 @@ impl Replica {
         }
     }
 
-    /// A client was told that an entry is committed. If that is an entry of the coordinator that we follow, this says the
-    /// same as its next append will.
+    /// Handles an entry that was reported to a client as committed. If the entry is from the coordinator that this
+    /// replica follows, the report is equivalent to that coordinator's next append.
     pub(in crate::core) fn learn_committed(
         &mut self,
         entry_id: EntryId,
@@ -76,22 +76,22 @@ impl Replica {
 
     fn commit(&mut self, committed: EntryId, effects: &mut Vec<Effect>) {
         if self.log.epochs.holds(committed) {
-            // The log holds the committed entry itself, so everything up to it is equal, even if it was not sent again.
+            // The log holds the committed entry itself, so all entries up to it match, even if they were not sent
+            // again.
             self.proven = self.proven.max(committed);
         }
         self.committed = self.committed.max(committed);
         self.apply(effects);
     }
 
-    /// Whether entries of an earlier coordinator follow `append.prev`. They may be what fills the log, and they are
-    /// neither applied nor cut until this coordinator sends its own.
+    /// Whether entries of an earlier coordinator follow `append.prev`. Those entries may be filling the log, and they
+    /// are neither applied nor truncated until this coordinator sends its own.
     fn has_older_tail(&self, append: &Append) -> bool {
         let last = self.log.epochs.last();
         last.index > append.prev.index && last.epoch < append.promise.epoch
     }
 
-    /// Queues a round if the log holds the entry that it asks about. Otherwise answers with a gap, which confirms
-    /// nothing.
+    /// Queues a read round if the log holds the round's entry. Otherwise responds with a gap, which confirms nothing.
     fn queue_round(&mut self, round: RoundRequest, effects: &mut Vec<Effect>) {
         if !self.holds(round.at) || self.rounds.len() >= ROUNDS_WAITING_MAX {
             let gap = Appended::Gap { hint: self.log.epochs.hint(round.at) };
@@ -102,8 +102,8 @@ impl Replica {
         self.answer_rounds(effects);
     }
 
-    /// Answers the rounds whose entry is applied, once the promise that they are answered under is durable. Refuses
-    /// those of a superseded coordinator. Without a state there is nothing to wait for.
+    /// Answers the read rounds whose entry is applied, once the promise under which they are answered is durable.
+    /// Refuses the rounds of a superseded coordinator. A replica without a state does not wait for the entry.
     pub(super) fn answer_rounds(&mut self, effects: &mut Vec<Effect>) {
         let applied = self.applied;
         let durable = self.durable;
@@ -126,8 +126,8 @@ impl Replica {
         self.rounds = waiting;
     }
 
-    /// Whether the log holds this entry, or has dropped it. Below the log the index is enough, because applied entries
-    /// are committed and equal everywhere.
+    /// Whether the log holds this entry, or has dropped it. For a dropped entry, comparing the index is enough, because
+    /// applied entries are committed and identical on all nodes.
     fn holds(&self, entry_id: EntryId) -> bool {
         match self.log.epochs.id_at(entry_id.index) {
             Some(ours) => ours == entry_id,
@@ -135,8 +135,8 @@ impl Replica {
         }
     }
 
-    /// Why this node must stop, if an entry differs from one that is applied here. That happens only if the data of two
-    /// clusters have the same incarnation number.
+    /// Returns the reason why this node must stop, if an entry differs from one that it has applied. This happens only
+    /// if the data of two clusters has the same incarnation number.
     fn find_contradiction(&self, frames: &[Frame]) -> Option<String> {
         let theirs = frames.iter().map(|frame| frame.entry.id);
         let (ours, theirs) = theirs
@@ -150,8 +150,8 @@ impl Replica {
         ))
     }
 
-    /// The entries that the log lacks, and the entry that they follow. `None` if they do not follow the log, which only
-    /// a faulty coordinator sends.
+    /// Returns the entries that the log lacks, and the entry that precedes them. Returns `None` if they do not continue
+    /// the log, which happens only with a faulty coordinator.
     fn missing_entries(&self, mut frames: Vec<Frame>) -> Option<(EntryId, Vec<Frame>)> {
         let held = frames
             .iter()
@@ -187,7 +187,8 @@ impl Replica {
         self.submit(ops, fresh, effects);
     }
 
-    /// The entries after `prev` are about to be cut. Steps in flight no longer make them durable.
+    /// Prepares for truncating the log after `prev`, so that steps in flight no longer count the truncated entries as
+    /// durable.
     fn forget_after(&mut self, prev: EntryId) {
         if prev == self.log.epochs.last() {
             return;
@@ -199,8 +200,8 @@ impl Replica {
         }
     }
 
-    /// Applies what is committed and proven, even before it is on our own disk: a majority has it, and after a crash we
-    /// get it again.
+    /// Applies the entries that are committed and proven to match, even before they are on the local disk. A majority
+    /// has them, so this node receives them again after a crash.
     pub(super) fn apply(&mut self, effects: &mut Vec<Effect>) {
         let last = self.log.epochs.last().index;
         let index = self.committed.index.min(self.proven.index).min(last);
@@ -218,20 +219,20 @@ impl Replica {
         self.answer_rounds(effects);
     }
 
-    /// A checkpoint is on disk: records that in the log's metadata.
+    /// Records in the log's metadata that a checkpoint is on disk.
     pub(in crate::core) fn checkpointed(&mut self, entry_id: EntryId, effects: &mut Vec<Effect>) {
         if entry_id <= self.durable_applied || entry_id > self.applied || !self.has_state() {
             return;
         }
         self.durable_applied = entry_id;
-        // The checkpoint of a copied state may be older than the one before.
+        // The checkpoint from a snapshot transfer may be older than the previous checkpoint.
         if entry_id > self.log.meta.durable_applied {
             self.submit(vec![LogOp::DurableApplied(entry_id)], Vec::new(), effects);
         }
     }
 
     pub(in crate::core) fn log_dropped(&mut self, base: EntryId) {
-        // Ignore a drop from before a copy replaced the log.
+        // Ignore a drop that happened before a snapshot transfer replaced the log.
         if self.log.epochs.holds(base) {
             assert!(base <= self.durable_applied, "the log keeps what the state may lose (INV-7)");
             self.log.epochs.drop_through(base.index);

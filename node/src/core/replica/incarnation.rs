@@ -1,4 +1,4 @@
-//! Incarnations, marks and state copies: where a replica's data comes from.
+//! Incarnations, lost-data marks and snapshot transfers, which determine where a replica's data comes from.
 
 use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::Incarnation;
@@ -11,7 +11,7 @@ use crate::core::event::{CallId, CopyDone};
 use crate::log::LogOp;
 
 impl Replica {
-    /// Persists what the server said at registration. Every later reply waits for that.
+    /// Persists the server's response to the registration. Every later reply waits for this write.
     pub(in crate::core) fn registered(
         &mut self,
         newest: Promise,
@@ -34,16 +34,16 @@ impl Replica {
         self.submit(ops, Vec::new(), effects);
     }
 
-    /// Lifts the mark. A view without this node is active, so nothing depends on what it lost.
+    /// Clears the lost-data mark. A view without this node is active, so nothing depends on the lost data.
     pub(in crate::core) fn unmark(&mut self, effects: &mut Vec<Effect>) {
         if self.log.meta.lost_data {
             self.submit(vec![LogOp::Mark(false)], Vec::new(), effects);
         }
     }
 
-    /// Begins a new incarnation with this node's log and state, after data was abandoned on purpose. The mark and the
-    /// waiting calls belong to the old incarnation: the mark is lifted, and the calls are refused, so that nobody counts
-    /// them.
+    /// Starts a new incarnation from this node's log and state, after data was deliberately abandoned. The lost-data
+    /// mark and the waiting calls belong to the old incarnation, so the mark is cleared, and the calls are refused so
+    /// that they count towards no quorum.
     pub(in crate::core) fn adopt_incarnation(
         &mut self,
         incarnation: Incarnation,
@@ -75,7 +75,7 @@ impl Replica {
         effects: &mut Vec<Effect>,
     ) {
         let refused = match self.refusal(order.incarnation, order.promise) {
-            // The copy brings the newer incarnation.
+            // The snapshot brings the newer incarnation with it.
             Some(ReplicaRefused::OtherIncarnation { mine }) if order.incarnation > mine => None,
             refused => refused,
         };
@@ -97,15 +97,15 @@ impl Replica {
         effects.push(Effect::Reply(call, reply));
     }
 
-    /// Aborts a copy that another coordinator ordered. That one was replaced, and the copy's source may have died with
-    /// it. The new coordinator's copy cannot begin before this one has ended.
+    /// Aborts a snapshot transfer that a previous coordinator ordered, because the transfer's source may have failed
+    /// together with that coordinator. The new coordinator's transfer cannot start before this one has ended.
     pub(super) fn abort_superseded_copy(&self, promise: Promise, effects: &mut Vec<Effect>) {
         if self.copying.is_some_and(|under| under.coordinator != promise.coordinator) {
             effects.push(Effect::AbortCopy);
         }
     }
 
-    /// Discards our state, which is wrong or damaged.
+    /// Discards the local state, which has diverged or is corrupt.
     pub(in crate::core) fn damaged(&mut self, effects: &mut Vec<Effect>) {
         if self.has_state() {
             self.needs_copy = true;
@@ -114,10 +114,11 @@ impl Replica {
         }
     }
 
-    /// Ends a copy. If it succeeded, it is our state now and its checkpoint is on disk, so the log's base may move.
+    /// Ends a snapshot transfer. On success, the snapshot is now the local state and its checkpoint is on disk, so the
+    /// log's base may move.
     pub(in crate::core) fn copied(&mut self, outcome: Option<CopyDone>, effects: &mut Vec<Effect>) {
         self.copying = None;
-        // The old state was dropped from memory when the copy began.
+        // The old state was dropped from memory when the transfer started.
         self.needs_copy = true;
         let Some(CopyDone { snapshot, incarnation }) = outcome else { return };
         assert!(
@@ -126,18 +127,20 @@ impl Replica {
         );
         let other = incarnation > self.log.meta.incarnation;
         if !other && snapshot.index < self.log.epochs.base().index {
-            // The log begins after the snapshot. Keep the log, because others may count on it, and discard the copy.
+            // The log starts after the snapshot. Keep the log, because other nodes may depend on it, and discard the
+            // snapshot.
             return;
         }
         self.needs_copy = false;
         let mut ops = Vec::new();
         if other {
             ops.push(LogOp::Incarnation(incarnation));
-            // What the old incarnation has committed says nothing about the entries that follow.
+            // The old incarnation's last committed entry says nothing about the entries that follow the snapshot.
             self.committed = snapshot;
         }
         if other || !self.log.epochs.holds(snapshot) {
-            // An empty log after the snapshot replaces ours. Steps in flight make no entry of the new one durable.
+            // Replace the log with an empty one that starts after the snapshot. Steps in flight make no entry of the
+            // new log durable.
             self.durable = snapshot;
             self.proven = EntryId::ZERO;
             self.steps.iter_mut().for_each(|(_, last)| *last = snapshot);

@@ -1,4 +1,4 @@
-//! What waiting watches cost, and that compactions do not overtake them.
+//! Tests the cost of waiting watches, and that compactions do not overtake them.
 
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::WatchScope;
@@ -44,12 +44,12 @@ fn apply(driver: &mut Driver, commands: impl IntoIterator<Item = Command>) {
     driver.take(driver.now, Input::ApplyMore, &mut Times::default());
 }
 
-/// No watch may wait during a tick, because this node has no coordinator.
+/// Sends a tick. No watch may be waiting during a tick, because this node has no coordinator.
 fn tick(driver: &mut Driver, ms: u64) {
     driver.take(Moment(0) + Millis(ms), Input::Tick, &mut Times::default());
 }
 
-/// The answers to watches since the last call.
+/// Returns the responses to watches since the last call.
 fn answers(driver: &mut Driver) -> Vec<String> {
     let show = |output| {
         let Output::Answer { call: CallId(call), response } = output else { return None };
