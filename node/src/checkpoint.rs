@@ -1,4 +1,4 @@
-//! Checkpoints: the state as of one entry, in one file.
+//! Checkpoints: snapshots of the state as of one entry, each stored in a single file.
 //!
 //! ```text
 //! DIR/checkpoint            the newest one
@@ -10,9 +10,9 @@
 //! magic 8 bytes "quorckp1" | disk id u128 LE | crc32c of both u32 LE | the parts of a snapshot
 //! ```
 //!
-//! The crate `store` describes the parts. Each has a checksum, and the last one marks the end. A new checkpoint
-//! replaces the old one when it is complete and synced. It is synced piece by piece, because one long sync would delay
-//! the log's. For the same reason the old one is freed piece by piece.
+//! The `store` crate defines the parts. Each part has a checksum, and the last part marks the end. A new checkpoint
+//! replaces the old one once it is complete and synced. The file is synced incrementally, because one long sync would
+//! delay the log's syncs. For the same reason, the old checkpoint is freed incrementally.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
@@ -34,19 +34,20 @@ const NAME: &str = "checkpoint";
 const MAGIC: &[u8; 8] = b"quorckp1";
 const HEADER_BYTES: usize = 28;
 
-/// How much is written between two syncs.
+/// The number of bytes that are written between two syncs.
 const SYNC_BYTES: usize = 1 << 20;
-/// How much of a replaced checkpoint is freed at once.
+/// The number of bytes of a replaced checkpoint that are freed at a time.
 const FREE_BYTES: u64 = 4 << 20;
-/// How much is read at once.
+/// The number of bytes that are read at a time.
 const READ_BYTES: usize = 1 << 20;
 
-/// Loads the state of the newest checkpoint; `None` if there is none.
+/// Loads the state from the newest checkpoint. Returns `None` if there is no checkpoint.
 pub fn load(dir: &Path, disk_id: DiskId) -> Result<Option<Store>, OpenError> {
     load_file(&dir.join(NAME), Some(disk_id))
 }
 
-/// Loads the checkpoint in a file; `None` if there is none. It must be of the disk `disk_id`, if that is given.
+/// Loads a checkpoint file. Returns `None` if the file does not exist. If `disk_id` is given, the checkpoint must
+/// belong to that disk.
 pub fn load_file(path: &Path, disk_id: Option<DiskId>) -> Result<Option<Store>, OpenError> {
     let name = path.display().to_string();
     let failed = |source| io_error(&name, source);
@@ -83,14 +84,14 @@ pub fn set_aside(dir: &Path) -> io::Result<Option<PathBuf>> {
     Ok(Some(aside))
 }
 
-/// Gives the newest checkpoint a second name, under which it outlives the next one. Returns that. It never
-/// replaces one that was kept before.
+/// Hard-links the newest checkpoint under a second name, so that it outlives the next checkpoint. Returns the new path.
+/// Never replaces a checkpoint that was kept earlier.
 pub fn keep(dir: &Path) -> io::Result<PathBuf> {
     let path = dir.join(NAME);
     let inode = path.metadata()?.ino();
     let mut kept = dir.join(format!("{NAME}.older"));
     let mut number = 1;
-    // An attempt that was interrupted may have kept this very file.
+    // An interrupted attempt may already have linked this file.
     while kept.symlink_metadata().is_ok_and(|other| other.ino() != inode) {
         number += 1;
         kept = dir.join(format!("{NAME}.older-{number}"));
@@ -102,7 +103,7 @@ pub fn keep(dir: &Path) -> io::Result<PathBuf> {
     Ok(kept)
 }
 
-/// Makes a log agree with the state of the newest checkpoint, and returns what the node starts with.
+/// Reconciles the log with the state from the newest checkpoint, and returns the data that the node starts with.
 pub fn reconcile_log(log: &mut DiskLog<impl Files>, state: &Store) -> io::Result<Recovered> {
     let applied = state.applied();
     let incarnation = state.incarnation();
@@ -125,13 +126,14 @@ fn header(disk_id: DiskId) -> [u8; HEADER_BYTES] {
     head
 }
 
-/// The disk that a header names; `None` if the header is damaged.
+/// Returns the disk id in a header, or `None` if the header is corrupt.
 fn owner(head: &[u8; HEADER_BYTES]) -> Option<DiskId> {
     let disk_id = DiskId(u128::from_le_bytes(*head[8..].first_chunk()?));
     (*head == header(disk_id)).then_some(disk_id)
 }
 
-/// Writes a checkpoint, either of our own state or of another node's. The latter is also loaded into memory on the way.
+/// Writes a checkpoint of the local state or of another node's snapshot. Another node's snapshot is also loaded into
+/// memory as it is written.
 pub struct Writer {
     dir: PathBuf,
     file: File,
@@ -169,7 +171,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Makes it the newest checkpoint, durably. Returns the loaded state if it was a copy, and the old checkpoint.
+    /// Durably installs the file as the newest checkpoint. Returns the loaded state if it came from another node, and
+    /// the old checkpoint.
     pub fn end(self) -> io::Result<(Option<Store>, Option<Replaced>)> {
         let store = self.copied.map(Loading::finish).transpose().map_err(io::Error::other)?;
         self.file.sync_all()?;
@@ -180,13 +183,14 @@ impl Writer {
     }
 }
 
-/// A checkpoint that has lost its name to a newer one. Dropping it frees all its blocks at once, and a disk that is told
-/// of freed blocks (`discard`) then stalls the log: by a tenth of a second for 250 MiB. Another program that still
-/// reads it sees it cut short.
+/// A checkpoint file that a newer one has replaced. Dropping this value frees all of the file's blocks at once. On a
+/// disk that is notified of freed blocks (`discard`), that stalls the log, by a tenth of a second for 250 MiB. Another
+/// program that is still reading the file sees it truncated.
 pub struct Replaced(File);
 
 impl Replaced {
-    /// Frees a piece, and returns the rest. Gives up after an error, and spares a file to which somebody made a link.
+    /// Frees part of the file, and returns the remainder. Gives up after an error, and does not truncate a file that
+    /// has a hard link.
     pub fn shrink(self) -> Option<Self> {
         let unnamed = self.0.metadata().ok().filter(|it| it.nlink() == 0)?;
         self.0.set_len(unnamed.len().checked_sub(FREE_BYTES)?).ok()?;

@@ -1,17 +1,17 @@
 //! A node of Quorate: a durable log, the state in memory, heartbeats, and a coordinator that waits to be appointed.
 //!
-//! * [`core`]: what a node decides: promises, appends, applying, which nodes to suspect, and its vote.
-//!   Pure: it takes time and events, and returns effects.
-//! * [`log`]: entries and promises, durable before they are acknowledged.
-//! * [`checkpoint`]: the state on disk.
-//! * `reader`: reads and watches, from a state.
-//! * [`driver`]: runs the cores over the state. The simulator runs it too.
-//! * [`observer`]: a second, smaller driver, which has the state and no vote.
-//! * [`shell`]: sockets, threads and files around either driver. The simulator builds without it.
+//! * [`core`]: a node's decisions about promises, appends, applying entries, which nodes to suspect, and its vote. The
+//!   core is pure: it takes the time and events, and returns effects.
+//! * [`log`]: stores entries and promises durably before they are acknowledged.
+//! * [`checkpoint`]: stores the state on disk.
+//! * `reader`: serves reads and watches from a state.
+//! * [`driver`]: runs the cores against the state. The simulator runs the driver too.
+//! * [`observer`]: a second, smaller driver, for a process that has the state but no vote.
+//! * [`shell`]: sockets, threads and files around either driver. The simulator builds without the shell.
 //!
-//! Deliberately absent: elections and membership (the server decides), the order of requests (the crate
-//! `coordinator`), what a request does (the crate `store`), and process-wide state, so that one process may host
-//! several stores one day.
+//! This crate deliberately leaves out elections and membership (the server decides those), the ordering of requests
+//! (the `coordinator` crate), and the execution of requests (the `store` crate). It has no process-wide state, so that
+//! one process may host several stores in the future.
 
 pub mod core;
 pub mod log;

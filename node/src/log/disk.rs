@@ -16,39 +16,41 @@ use super::recover::{self, OpenReport, RecoveredLog, Segment};
 use super::segment::{self, FileName, SegmentHeader};
 use super::{LogOp, Meta, ReadError, Retention, frame, group, state};
 
-/// How many dropped segments are kept to be overwritten; others are removed. Reuse saves writing the blocks of a new
-/// file twice, and a busy log drops many segments at once after a checkpoint.
+/// The maximum number of dropped segments that are kept as spares for reuse. Further segments are deleted. Reuse avoids
+/// writing the blocks of a new file twice, and a busy log drops many segments at once after a checkpoint.
 pub const SPARES_MAX: usize = 16;
 
-/// The shortest segment: a header and as much again.
+/// The minimum length of a segment: twice the length of its header.
 pub const SEGMENT_BYTES_MIN: u64 = 2 * segment::HEADER_BYTES as u64;
 
-/// The longest segment to ask for. A large group may still get a longer one.
+/// The maximum configurable length of a segment. A large group may still get a longer segment.
 pub const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 
 /// The default length of a segment.
 pub const SEGMENT_BYTES_DEFAULT: u64 = 16 << 20;
 
-/// About how much one call drops. Each dropped segment costs a sync, during which no entry is written.
+/// The approximate maximum number of bytes that one call drops. Each dropped segment costs a sync, during which no
+/// entry is written.
 const DROPPED_BYTES_MAX: u64 = 48 << 20;
 
-/// How many zeros are written behind a group that reaches a new part of a new file. The first write to a block also
-/// changes the file's metadata, and the sync then takes three writes instead of one. So only one of many small groups
-/// pays.
+/// The number of zeros that are written after a group that reaches an unwritten part of a new file. The first write to
+/// a block also changes the file's metadata, so the sync takes three writes instead of one. Zeroing ahead means that
+/// only one of many small groups pays this cost.
 const TOUCH_BYTES: u64 = 256 << 10;
 
-/// The length of a segment for one large group is a multiple of this.
+/// The length of a segment for a single large group is rounded up to a multiple of this value.
 const ROUND_BYTES: u64 = 4096;
 
-/// How a log is kept on disk.
+/// Options for storing a log on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskOptions {
     /// The disk the log belongs to.
     pub disk_id: DiskId,
-    /// The length of a segment, from [`SEGMENT_BYTES_MIN`] to [`SEGMENT_BYTES_MAX`]. A group that
-    /// is longer gets a longer segment. May differ from the last time.
+    /// The length of a segment, from [`SEGMENT_BYTES_MIN`] to [`SEGMENT_BYTES_MAX`]. A group that does not fit gets a
+    /// longer segment. The value may change between runs.
     pub segment_bytes: u64,
-    /// A log was begun here before. If there is none, the node lost data that it had acknowledged.
+    /// A log was created in this directory before. If no log exists now, the node has lost data that it had
+    /// acknowledged.
     pub begun: bool,
 }
 
@@ -81,16 +83,16 @@ pub struct DiskLog<F: Files> {
 }
 
 impl<F: Files> DiskLog<F> {
-    /// Opens the log in a directory, or begins one if there is none.
+    /// Opens the log in a directory, or creates one if none exists.
     ///
-    /// If the report has rot, the log ends before the damage and is marked, because the node lost data that it had
-    /// acknowledged.
+    /// If the report contains corruption (`rot`), the log ends before the corruption and is marked, because the node
+    /// has lost data that it had acknowledged.
     ///
     /// # Errors
-    /// If the directory is foreign, of another format, incomplete, or the disk fails.
+    /// Fails if the directory belongs to something else, has another format or is incomplete, or if the disk fails.
     ///
     /// # Panics
-    /// If the segment length is out of bounds.
+    /// Panics if the segment length is out of bounds.
     pub fn open(files: F, options: DiskOptions) -> Result<(Self, OpenReport), OpenError> {
         let bounds = SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX;
         assert!(bounds.contains(&options.segment_bytes), "segments of {bounds:?} bytes");
@@ -100,7 +102,7 @@ impl<F: Files> DiskLog<F> {
             .map_err(|source| OpenError::Io { file: place, source })
     }
 
-    /// Makes what was found durable, sets invalid segments aside, and prepares for writing.
+    /// Makes the recovered data durable, sets invalid segments aside, and prepares for writing.
     fn finish_open(
         files: F,
         options: DiskOptions,
@@ -118,7 +120,7 @@ impl<F: Files> DiskLog<F> {
             failed: false,
         };
         if let (Some(last), Some((at, group))) = (log.segments.back(), &found.last_group) {
-            // Its sync may be missing, or may have failed.
+            // The last group may never have been synced, or its sync may have failed.
             last.file.write_at(*at, group)?;
             last.file.sync()?;
         }
@@ -127,37 +129,39 @@ impl<F: Files> DiskLog<F> {
         if log.segments.is_empty() || report.rot.is_some() || report.torn_bytes > 0 {
             log.start_segment(0)?;
         }
-        // Not earlier: only the header of the new segment excludes the invalid ones from the chain.
+        // This must not happen earlier, because only the new segment's header excludes the invalid segments from the
+        // chain.
         log.set_aside(&invalid, &others, report.rot.is_some())?;
         Ok((log, report))
     }
 
-    /// Which ids it holds.
+    /// Returns the ids of the entries that the log holds.
     #[must_use]
     pub fn epochs(&self) -> &EpochIndex {
         &self.index.state.epochs
     }
 
-    /// Its metadata.
+    /// Returns the log's metadata.
     #[must_use]
     pub fn meta(&self) -> &Meta {
         &self.index.state.meta
     }
 
-    /// The total length of its segments, without the spares (up to [`SPARES_MAX`]).
+    /// Returns the total length of the log's segments, excluding the spares (up to [`SPARES_MAX`]).
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.segments.iter().map(|segment| segment.bytes).sum()
     }
 
-    /// Makes all of `ops` durable, in order and atomically: after a crash, all or none of them are there. Without ops
-    /// it does nothing.
+    /// Makes all of `ops` durable, in order and atomically: either all or none of them survive a crash. Does nothing if
+    /// `ops` is empty.
     ///
     /// # Errors
-    /// If the disk fails. Whether the ops are durable is then unknown.
+    /// Fails if the disk fails. Whether the operations are durable is then unknown.
     ///
     /// # Panics
-    /// If an op breaks a rule of [`LogOp`], or the group is longer than [`GROUP_BYTES_MAX`](super::GROUP_BYTES_MAX).
+    /// Panics if an operation violates a rule of [`LogOp`], or the group is longer than
+    /// [`GROUP_BYTES_MAX`](super::GROUP_BYTES_MAX).
     pub fn write(&mut self, ops: &[LogOp]) -> io::Result<()> {
         self.check_usable()?;
         if ops.is_empty() {
@@ -170,8 +174,8 @@ impl<F: Files> DiskLog<F> {
         Ok(())
     }
 
-    /// The frames of the entries after `after`: at most `bytes_max` bytes, but at least one entry. Empty at the end of
-    /// the log.
+    /// Returns the frames of the entries that follow `after`: at most `bytes_max` bytes, but at least one entry. The
+    /// result is empty at the end of the log.
     pub fn read(&self, after: Index, bytes_max: usize) -> Result<Bytes, ReadError> {
         self.check_usable()?;
         let base = self.epochs().base();
@@ -187,7 +191,8 @@ impl<F: Files> DiskLog<F> {
         Ok(frames.freeze())
     }
 
-    /// Adds the frames of the entries after `after`, and checks each. `false`: there are enough.
+    /// Verifies and adds the frames of the entries that follow `after`. Returns `false` once enough frames have been
+    /// read.
     fn read_extent(
         &self,
         extent: &Extent,
@@ -222,14 +227,14 @@ impl<F: Files> DiskLog<F> {
         Ok(frames.len() < bytes_max)
     }
 
-    /// Drops segments whose entries are all at or below `through`, except for the tail to keep. If there is much to
-    /// drop, one call drops only some of it, unless the log is over its limit.
+    /// Drops segments whose entries are all at or below `through`, except for the tail that `keep` specifies. One call
+    /// drops only a limited amount, unless the log is over its size limit.
     ///
-    /// A log over its limit keeps no tail. When large groups alternate with small ones, segments are mostly empty. Then
-    /// even a short tail can exceed the limit, and would block writes for ever.
+    /// A log that is over its size limit keeps no tail. When large groups alternate with small ones, segments are
+    /// mostly empty, so even a short tail could exceed the limit and block writes permanently.
     ///
     /// # Panics
-    /// If `through` is beyond durable applied.
+    /// Panics if `through` is beyond `durable_applied`.
     pub fn shorten(&mut self, through: Index, keep: Retention) -> io::Result<()> {
         self.check_usable()?;
         let applied = self.meta().durable_applied.index;
@@ -255,8 +260,8 @@ impl<F: Files> DiskLog<F> {
         Ok(())
     }
 
-    /// Sets invalid segments aside for the operator. Keeps only those of the latest damage, so that they do not fill
-    /// the disk.
+    /// Sets invalid segments aside for the operator. Keeps only the segments from the latest corruption, so that they
+    /// do not fill the disk.
     fn set_aside(&self, invalid: &[u64], others: &[FileName], damaged: bool) -> io::Result<()> {
         if invalid.is_empty() {
             return Ok(());
@@ -272,7 +277,7 @@ impl<F: Files> DiskLog<F> {
         self.files.sync_names()
     }
 
-    /// Removes unfinished files, and spares that are too many or of another length.
+    /// Removes unfinished files, surplus spares, and spares of a different length.
     fn clean_up(&mut self, others: &[FileName]) -> io::Result<()> {
         for name in others {
             match *name {
@@ -329,7 +334,7 @@ impl<F: Files> DiskLog<F> {
         Ok(())
     }
 
-    /// Begins the next segment, with room for a group of this length.
+    /// Starts the next segment, with space for a group of `group_bytes`.
     fn start_segment(&mut self, group_bytes: u64) -> io::Result<()> {
         let needed = (segment::HEADER_BYTES as u64 + group_bytes).next_multiple_of(ROUND_BYTES);
         let number = self.highest_number.checked_add(1).ok_or_else(no_number_left)?;
@@ -355,8 +360,8 @@ impl<F: Files> DiskLog<F> {
         Ok(())
     }
 
-    /// Makes the file for a segment. It gets its name last, when its header is durable. Also returns whether its blocks
-    /// were never written.
+    /// Creates the file for a segment. The file gets its final name only once its header is durable. Also returns
+    /// whether its blocks have never been written.
     fn make_segment(&mut self, header: &SegmentHeader) -> io::Result<(F::File, bool)> {
         let fits = header.bytes == self.options.segment_bytes;
         let (was, file, is_new) = match self.spares.pop_if(|_| fits) {
@@ -386,13 +391,13 @@ impl<F: Files> DiskLog<F> {
             let name = FileName::Segment(number);
             self.files.remove(&name.to_string()).map_err(|error| at(name, &error))?;
         }
-        // Sync each one, so that a crash leaves no gap between segments, and no spare is overwritten under its old
-        // name.
+        // Sync after each segment, so that a crash leaves no gap between segments, and no spare is overwritten under
+        // its old name.
         self.files.sync_names()
     }
 }
 
-/// Only a forged file can bring a log to its last number.
+/// Returns the error for exhausted segment or sequence numbers, which only a forged file can cause.
 fn no_number_left() -> io::Error {
     io::Error::other(
         "the log has run out of sequence numbers; start the node with an empty directory",

@@ -14,17 +14,17 @@ pub trait Files: Send {
     /// An open file.
     type File: LogFile;
 
-    /// What the directory is called in messages.
+    /// Returns the directory's name, for use in messages.
     fn place(&self) -> String;
 
     /// The names of the files, in any order.
     fn list(&self) -> io::Result<Vec<String>>;
 
-    /// Creates a file of this length that reads as zeros. It is durable once it is synced, its name after `sync_names`.
-    /// After an error, part of the file may be there.
+    /// Creates a zero-filled file of the given length. The file is durable once it is synced, and its name after
+    /// `sync_names`. After an error, a partial file may remain.
     ///
     /// # Errors
-    /// If there is such a file, or no room.
+    /// Fails if the file already exists, or the disk is full.
     fn create(&self, name: &str, bytes: u64) -> io::Result<Self::File>;
 
     /// Opens a file, for reading and for overwriting.
@@ -36,28 +36,28 @@ pub trait Files: Send {
     /// Removes a file; not durable before `sync_names`.
     fn remove(&self, name: &str) -> io::Result<()>;
 
-    /// Makes every name durable.
+    /// Makes all file names durable.
     fn sync_names(&self) -> io::Result<()>;
 }
 
 /// A file of fixed length.
 pub trait LogFile: Send {
-    /// Its length.
+    /// Returns the length of the file.
     fn bytes(&self) -> io::Result<u64>;
 
-    /// Fills `buffer` with what is at `offset`.
+    /// Fills `buffer` with the bytes at `offset`.
     ///
     /// # Errors
-    /// If it cannot be read, or the file is shorter.
+    /// Fails if the file cannot be read, or is too short.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
 
-    /// Overwrites what is at `offset`, all of it within the file; not durable before `sync`.
+    /// Overwrites the bytes at `offset`, which must all lie within the file. The write is not durable before `sync`.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
 
-    /// Makes what was written durable (fdatasync).
+    /// Makes all writes durable (fdatasync).
     ///
     /// # Errors
-    /// If the disk fails. What was written since the last sync may be lost, and another sync proves nothing.
+    /// Fails if the disk fails. Data written since the last sync may then be lost, and another sync proves nothing.
     fn sync(&self) -> io::Result<()>;
 }
 
@@ -65,8 +65,8 @@ pub trait LogFile: Send {
 #[derive(Debug)]
 pub struct RealFiles {
     path: PathBuf,
-    /// Locked in addition to the data directory: somebody may delete the lock file there, and the log thread may
-    /// outlive the core.
+    /// This directory is locked in addition to the data directory, because someone may delete the lock file there, and
+    /// the log thread may outlive the core.
     directory: fs::File,
 }
 
@@ -74,12 +74,13 @@ impl RealFiles {
     /// Opens the directory at `path`, or creates it. Its parent must exist.
     ///
     /// # Errors
-    /// If it cannot be created, or another process uses it.
+    /// Fails if the directory cannot be created, or another process is using it.
     pub fn create(path: &Path) -> io::Result<Self> {
         if !path.is_dir() {
             fs::DirBuilder::new().mode(0o700).create(path)?;
         }
-        // Even if it exists: the process that created it may have ended before the sync.
+        // Sync even if the directory already existed, because the process that created it may have exited before
+        // syncing.
         quorate_disk::sync(quorate_disk::parent(path))?;
         let directory = fs::File::open(path)?;
         if !quorate_disk::lock(&directory)? {
@@ -99,7 +100,7 @@ impl Files for RealFiles {
     fn list(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(&self.path)? {
-            // All names of the log are UTF-8. Skip others.
+            // All of the log's file names are UTF-8. Skip other names.
             names.extend(entry?.file_name().into_string());
         }
         Ok(names)
@@ -113,10 +114,11 @@ impl Files for RealFiles {
             .create_new(true)
             .mode(0o600)
             .open(path)?;
-        // Not left to fallocate: ZFS does not log the length that it sets, so a power cut would shorten a synced file.
+        // Do not rely on fallocate for this. ZFS does not journal the length that fallocate sets, so a power failure
+        // would truncate a synced file.
         file.set_len(bytes)?;
         match retry_on_intr(|| rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, bytes)) {
-            // This file system cannot reserve room. If there is too little, a later write fails.
+            // This file system cannot reserve space. If space runs out, a later write fails.
             Err(Errno::OPNOTSUPP) => {}
             reserved => reserved?,
         }

@@ -1,4 +1,4 @@
-//! Groups: what one `write` becomes on disk.
+//! Groups: the on-disk record of one `write`.
 //!
 //! ```text
 //! magic "QGRP"          4
@@ -20,7 +20,7 @@ use super::LogOp;
 const MAGIC: [u8; 4] = *b"QGRP";
 const HEADER_BYTES: usize = 32;
 
-/// The longest group, and so the most that one call may write.
+/// The maximum length of a group, and therefore of one write.
 pub const GROUP_BYTES_MAX: usize = 128 << 20;
 
 impl<Batch> LogOp<Batch> {
@@ -37,8 +37,8 @@ impl<Batch> LogOp<Batch> {
     }
 }
 
-/// Encodes a group without the fields that depend on its place, which [`seal`] adds. Also returns where the batches
-/// begin.
+/// Encodes a group without the fields that depend on its position, which [`seal`] adds. Also returns the offset of the
+/// batches.
 pub(super) fn encode(ops: &[LogOp]) -> (Vec<u8>, usize) {
     let mut group = vec![0; HEADER_BYTES];
     for op in ops {
@@ -79,7 +79,7 @@ pub(super) struct Header {
 }
 
 impl Header {
-    /// The header at the beginning of `bytes`, if there is one of this segment.
+    /// Returns the header at the start of `bytes`, if there is one that belongs to the segment with this `salt`.
     pub(super) fn find(bytes: &[u8], salt: u64) -> Option<Self> {
         let header = bytes.first_chunk::<HEADER_BYTES>()?;
         if !header.starts_with(&MAGIC) || u64_at(&header[8..]) != salt {
@@ -93,24 +93,24 @@ impl Header {
         })
     }
 
-    /// How long the group is.
+    /// Returns the length of the group.
     pub(super) fn group_bytes(&self) -> u64 {
         HEADER_BYTES as u64 + u64::from(self.items) + u64::from(self.batches)
     }
 
-    /// Where the batches begin, counted from the group's beginning.
+    /// Returns the offset of the batches within the group.
     pub(super) fn batches_at(&self) -> u64 {
         HEADER_BYTES as u64 + u64::from(self.items)
     }
 
-    /// The group with this header at the beginning of `bytes`, if all of it is undamaged.
+    /// Returns the group with this header at the start of `bytes`, if the whole group is intact.
     pub(super) fn whole<'a>(&self, bytes: &'a [u8]) -> Option<&'a [u8]> {
         let length = usize::try_from(self.group_bytes()).ok()?;
         let group = bytes.get(..length).filter(|group| group.len() <= GROUP_BYTES_MAX)?;
         (crc32c::crc32c(&group[8..]) == self.checksum).then_some(group)
     }
 
-    /// The ops of an undamaged group. `None`: no log of this format wrote it.
+    /// Returns the operations of an intact group, or `None` if the group was not written by a log of this format.
     pub(super) fn ops(&self, group: &Bytes) -> Option<Vec<LogOp>> {
         let batches_at = usize::try_from(self.batches_at()).ok()?;
         let mut items = group.get(HEADER_BYTES..batches_at)?;
@@ -128,8 +128,7 @@ impl Header {
     }
 }
 
-/// Whether a whole group of this segment, with this sequence number or a higher one, begins
-/// anywhere in `bytes`.
+/// Whether an intact group of this segment, with this sequence number or a higher one, starts anywhere in `bytes`.
 pub(super) fn any_within(bytes: &[u8], salt: u64, sequence: u64) -> bool {
     let mut rest = bytes;
     while let Some(at) = rest.iter().position(|byte| *byte == MAGIC[0]) {

@@ -1,11 +1,12 @@
-//! The log: a node's entries and promises, durable before they are acknowledged.
+//! The write-ahead log, which makes a node's entries and promises durable before they are acknowledged.
 //!
-//! A log holds entries with contiguous indexes after its *base* (the last entry not in it, which counts as held), and
-//! some metadata ([`Meta`]). It is written in *groups*: [`DiskLog::write`](disk::DiskLog::write) makes a
-//! slice of [`LogOp`]s durable atomically, with one fdatasync. So a promise and the entries that raise it are one step.
+//! A log holds some metadata ([`Meta`]), and entries with contiguous indexes after its *base*. The base is the last
+//! entry before the log, and counts as held. The log is written in *groups*: [`DiskLog::write`](disk::DiskLog::write)
+//! makes a slice of [`LogOp`]s durable atomically, with one fdatasync. A promise and the entries that raise it
+//! therefore become durable together.
 //!
-//! A failed write or sync is never retried. The log refuses every later call, and the caller ends the process. The next
-//! open finds out what is on disk.
+//! A failed write or sync is never retried. The log refuses every later call, and the caller exits the process. The
+//! next open determines what reached the disk.
 //!
 //! # On disk
 //!
@@ -16,64 +17,65 @@
 //! lost-000000000005.seg   a segment after damage, set aside for the operator; safe to delete
 //! ```
 //!
-//! Segments have their full length from the beginning and never change it. Dropped ones are overwritten, and new ones
-//! are filled with zeros a little ahead. So the sync of a group rarely has metadata to write. A segment's header has
-//! everything needed to start reading there: the disk, the segment's number and length, the number of the segment
-//! before it, the sequence number of its first group, `Meta`, and the log's last id at that point. It is synced
-//! before the file gets its `log-` name, so a `log-` file without a good header was damaged later. The encodings are in
-//! `segment.rs` and `group.rs`.
+//! Segments are created with their full length, which never changes. Dropped segments are reused, and new ones are
+//! filled with zeros slightly ahead of the writes, so syncing a group rarely has to write file system metadata. A
+//! segment's header contains everything that is needed to start reading there: the disk id, the segment's number and
+//! length, the number of the previous segment, the sequence number of its first group, `Meta`, and the log's last entry
+//! id at that point. The header is synced before the file gets its `log-` name, so a `log-` file without a valid header
+//! was corrupted later. The encodings are in `segment.rs` and `group.rs`.
 //!
 //! # What counts at open
 //!
-//! 1. Segments form a *chain*: each header names the segment before it. Files outside the chain are ignored.
-//! 2. A segment's header has the sequence number of its first group, so it also fixes where the groups of the segment
-//!    before it end. Only the end of the newest segment must be searched for.
+//! 1. Segments form a *chain*: each header identifies the previous segment. Files outside the chain are ignored.
+//! 2. A segment's header contains the sequence number of its first group, so it also determines where the groups of the
+//!    previous segment end. Recovery has to search only for the end of the newest segment.
 //! 3. A group is valid if it has its segment's salt, the next sequence number and a correct checksum.
-//! 4. If no valid group of the newest segment begins at *any* byte after its last one, the rest is empty, or the
-//!    *torn tail* of a write that was never acknowledged.
-//! 5. Otherwise acknowledged groups are damaged: that is *rot*. So is a segment that ends too early for the next one,
-//!    or has a bad header. The log then ends before the damage. One durable step sets the rest aside and sets
-//!    `marked`, and the report names the place.
-//! 6. A log that begins after durable applied has lost the group that recorded it, or its oldest segments. That is
-//!    rot, too.
-//! 7. If the caller knows that a log was begun, and no file is left, that is rot, too. The new first segment carries
-//!    the mark.
-//! 8. If a segment between two others is missing, somebody removed it: an error.
+//! 4. If no valid group starts at *any* byte after the last group of the newest segment, the remainder of that segment
+//!    is either empty or the *torn tail* of a write that was never acknowledged.
+//! 5. Otherwise, acknowledged groups are corrupt, which the code calls *rot*. A segment with an invalid header, or one
+//!    that ends too early for the next segment, is also rot. The log then ends before the corruption. One durable step
+//!    sets the remainder aside and sets `lost_data`, and the report gives the location.
+//! 6. A log that starts after `durable_applied` has lost the group that recorded that value, or its oldest segments.
+//!    This is also rot.
+//! 7. If the caller knows that a log was created, and no file is left, this is also rot. The new first segment carries
+//!    the lost-data mark.
+//! 8. If a segment between two others is missing, someone has removed it, and opening fails.
 //!
 //! # Why stale bytes are never taken for a group
 //!
-//! Segment numbers only rise, and the salt is a hash of disk and number. So groups that an overwritten file held
-//! before have the wrong salt.
+//! Segment numbers only increase, and the salt is a hash of the disk id and the segment number. Groups that remain from
+//! a reused file's earlier contents therefore have the wrong salt.
 //!
-//! Within a segment, a group is written only when the one before it is durable, and directly after it. So if a valid
-//! group does not follow another, its predecessor is damaged: rot by rule 5. After rot or a torn tail, writing
-//! continues in a *new* segment. Its header fixes the end of the old one (rule 2), so nothing after that end is read
-//! again, even if it becomes readable. Without a torn tail, writing continues in place: the search of rule 4 has just
-//! shown that no later group is there.
+//! Within a segment, a group is written directly after the previous group, and only once that group is durable. So if a
+//! valid group does not directly follow another, its predecessor is corrupt, which is rot by rule 5. After rot or a
+//! torn tail, writing continues in a *new* segment. The new header determines the end of the old segment (rule 2), so
+//! nothing after that end is read again, even if it becomes readable. Without a torn tail, writing continues in place,
+//! because the search of rule 4 has just shown that no later group exists.
 //!
-//! A value may contain bytes of the log. They cannot deceive the search, because groups in them have lower sequence
-//! numbers than the group that holds the value.
+//! A stored value may contain bytes of the log itself. Those bytes cannot mislead the search, because any group in them
+//! has a lower sequence number than the group that holds the value.
 //!
-//! A group that was written but not synced may be readable at the next open and still be lost later. So open writes
-//! the last group again, and syncs it and the directory, before the log is used.
+//! A group that was written but not synced may be readable at the next open, and still be lost later. Opening therefore
+//! rewrites the last group, and syncs it and the directory, before the log is used.
 //!
 //! # Limits
 //!
-//! * Damage to the last group looks like a torn write: the group is cut, and counted in the report's `torn_bytes` if
-//!   its header is still readable. Removal of the newest segment is not noticed. The server's floor for the node
-//!   catches both.
-//! * An overwrite may tear at any byte, but is assumed not to change bytes outside it.
-//! * Nothing here decides what to promise, append or drop, or when: that is the node's core.
+//! * Corruption of the last group looks like a torn write: the group is truncated, and is counted in the report's
+//!   `torn_bytes` if its header is still readable. Removal of the newest segment goes unnoticed. The server detects
+//!   both cases with the node's floor, the last entry that the node acknowledged.
+//! * An overwrite may tear at any byte, but is assumed not to change bytes outside its range.
+//! * This module does not decide what to promise, append or drop, or when. The node's core decides that.
 //!
 //! # Modules
 //!
-//! * [`epoch_index`], `state`: which ids the log holds; what an op does to them and to the metadata.
+//! * [`epoch_index`], `state`: the entry ids that the log holds, and the effect of each operation on them and on the
+//!   metadata.
 //! * [`files`]: the directory. `testing/faulty-disk` simulates one for tests.
-//! * [`error`]: why a log cannot be opened.
+//! * [`error`]: errors from opening a log.
 //! * `frame`, `group`, `segment`: the encodings.
-//! * `offset_index`: where each entry is on disk.
-//! * [`recover`]: what is found at open.
-//! * [`disk`]: reading, writing and dropping.
+//! * `offset_index`: the location of each entry on disk.
+//! * [`recover`]: recovery when the log is opened.
+//! * [`disk`]: reading, writing and dropping entries.
 
 use std::io;
 
@@ -105,54 +107,55 @@ pub struct Meta {
     pub promised: Promise,
     /// The last entry of the newest checkpoint that was recorded here.
     pub durable_applied: EntryId,
-    /// The node lost data that it had acknowledged: it counts in no quorum.
+    /// The node has lost data that it had acknowledged, so it counts towards no quorum.
     pub lost_data: bool,
 }
 
-/// One change of the log. On disk it has the length of a batch in place of the batch, and the order of the variants and
-/// fields is part of the format.
+/// One change to the log. On disk, the length of a batch takes the place of the batch. The order of the variants and
+/// fields is part of the file format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LogOp<Batch = Bytes> {
-    /// A promise; only ever upward.
+    /// Records a promise. Promises never decrease.
     Promise(Promise),
-    /// Entries after `prev`.
+    /// Appends entries after `prev`.
     ///
-    /// The log must hold `prev`, and `prev` must not be below durable applied. Entries after `prev` are cut first, even
-    /// if the batch is empty (then `last` is `prev`).
+    /// The log must hold `prev`, and `prev` must not be below `durable_applied`. Entries after `prev` are truncated
+    /// first, even if the batch is empty (in which case `last` is `prev`).
     Append {
-        /// The entry they follow.
+        /// The entry that precedes the batch.
         prev: EntryId,
-        /// The last of them.
+        /// The last entry of the batch.
         last: EntryId,
-        /// Their frames, checked by the caller (`decode_batch`) and kept verbatim.
+        /// The frames of the entries, verified by the caller (`decode_batch`) and stored verbatim.
         batch: Batch,
     },
-    /// A copied state is on disk up to exactly here. The log becomes empty with this base, and durable applied moves to
-    /// it, even downward.
+    /// Records that a transferred snapshot as of exactly this entry is on disk. The log becomes empty, with this entry
+    /// as its base, and `durable_applied` is set to it, even if that is a decrease.
     Rebase(EntryId),
-    /// The state is on disk up to here; only ever upward, and not beyond the log's last entry.
+    /// Records that the state is on disk up to this entry. The value never decreases, and must not be beyond the log's
+    /// last entry.
     DurableApplied(EntryId),
-    /// The mark is set or lifted.
+    /// Sets or clears the lost-data mark.
     Mark(bool),
-    /// A higher incarnation begins, and everything else stays. A node that copied the incarnation also writes a `Rebase`; one
-    /// that begins it keeps its entries.
+    /// Starts a higher incarnation, and changes nothing else. A node that received the incarnation by snapshot transfer
+    /// also writes a `Rebase`. A node that starts the incarnation keeps its entries.
     Incarnation(Incarnation),
 }
 
-/// Why entries cannot be read.
+/// The reason why entries cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// They were dropped.
+    /// The entries were dropped from the log.
     #[error("the log starts after {0}; older entries need a snapshot transfer")]
     Dropped(EntryId),
-    /// An entry was damaged since it was written. Nothing of it was returned.
+    /// An entry was corrupted after it was written. No part of it was returned.
     #[error("entry {index} is damaged at byte {offset} of {file}; it must be copied from a peer")]
     Damaged {
         /// The entry.
         index: Index,
-        /// The file it is in.
+        /// The file that contains the entry.
         file: String,
-        /// Where its frame begins, or should.
+        /// The offset at which the entry's frame starts, or should start.
         offset: u64,
     },
     /// The disk failed, now or at an earlier write.
@@ -160,11 +163,11 @@ pub enum ReadError {
     Io(#[from] io::Error),
 }
 
-/// How much of a log is kept.
+/// Limits on how much of a log is retained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retention {
-    /// The tail for peers that lag.
+    /// The size of the tail that is retained for lagging peers.
     pub tail_bytes: u64,
-    /// The limit of the log. Beyond it no tail is kept.
+    /// The size limit of the log. No tail is retained while the log exceeds it.
     pub bytes_max: u64,
 }

@@ -1,4 +1,4 @@
-//! Where each entry is in the segment files.
+//! Maps entries to their locations in the segment files.
 
 use std::collections::VecDeque;
 
@@ -10,18 +10,18 @@ use super::LogOp;
 use super::epoch_index::EpochIndex;
 use super::state::{BrokenRule, LogState};
 
-/// Consecutive entries in one segment: those of one append, or what later cuts left of them.
+/// Consecutive entries in one segment: the entries of one append, minus any that were truncated later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Extent {
     /// The first entry.
     pub(super) first: Index,
     /// The number of the segment.
     pub(super) segment: u64,
-    /// Where its frames begin in the file.
+    /// The file offset of the extent's first frame.
     pub(super) offset: u32,
-    /// How long the frames were when written; a cut leaves this as it is.
+    /// The length of the frames when they were written. Truncation does not change this value.
     pub(super) bytes: u32,
-    /// How many entries there are.
+    /// The number of entries.
     pub(super) count: u32,
 }
 
@@ -32,7 +32,7 @@ impl Extent {
     }
 }
 
-/// The state of a log, and where its entries are.
+/// The state of a log, and the locations of its entries.
 ///
 /// The extents cover the entries from base to last without gap or overlap, ordered by segment and offset.
 #[derive(Debug, Default)]
@@ -42,14 +42,14 @@ pub(super) struct OffsetIndex {
 }
 
 impl OffsetIndex {
-    /// Drops all entries and begins after `base`. The metadata stays.
+    /// Drops all entries, and restarts the log after `base`. The metadata is kept.
     pub(super) fn restart(&mut self, base: EntryId) {
         self.state.epochs = EpochIndex::empty(base);
         self.extents.clear();
     }
 
-    /// Applies an op of a group in this segment. The batch of an append is at `at`, which then moves to its end. The
-    /// result is unusable after an error.
+    /// Applies an operation from a group in this segment. For an append, `at` is the offset of the batch, and is
+    /// advanced to its end. The index is unusable after an error.
     pub(super) fn apply(
         &mut self,
         op: &LogOp,
@@ -81,7 +81,7 @@ impl OffsetIndex {
         end.checked_sub(1).and_then(|at| self.extents.get(at)).map(Extent::last)
     }
 
-    /// Forgets what is in this segment or an earlier one.
+    /// Forgets the entries in this segment and all earlier ones.
     pub(super) fn drop_segments(&mut self, segment: u64) {
         if let Some(index) = self.last_within(segment) {
             self.state.epochs.drop_through(index);
@@ -104,7 +104,7 @@ impl OffsetIndex {
         }
     }
 
-    /// Adds the extent of a batch that the state has just taken.
+    /// Adds the extent of a batch that was just applied to `state`.
     fn extend(&mut self, batch: &Bytes, segment: u64, at: u64) {
         if batch.is_empty() {
             return;

@@ -1,4 +1,4 @@
-//! Finds out what a directory holds, without changing it.
+//! Recovers the contents of a log directory, without changing it.
 //!
 //! The rules are in [`super`] ("What counts at open").
 
@@ -15,26 +15,26 @@ use super::segment::{self, FileName, SegmentHeader};
 use super::state::{BrokenRule, LogState};
 use super::{LogOp, group};
 
-/// What was found at open.
+/// The problems that were found when the log was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OpenReport {
-    /// How many bytes of an unfinished write were cut off.
+    /// The number of bytes of an unfinished write that were truncated.
     pub torn_bytes: u64,
-    /// The first damage to acknowledged data. The log ends before it, and `lost_data` is set.
+    /// The first corruption of acknowledged data. The log ends before it, and `lost_data` is set.
     pub rot: Option<Corruption>,
     /// The new names of the segments that were set aside.
     pub set_aside: Vec<String>,
 }
 
-/// Damage to acknowledged data.
+/// Corruption of acknowledged data.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{what}")]
 pub struct Corruption {
     /// The file.
     pub file: String,
-    /// Where in it the damage begins.
+    /// The offset in the file at which the corruption starts.
     pub offset: u64,
-    /// What is damaged, as a sentence that names the file.
+    /// A sentence that describes the corruption and identifies the file.
     pub what: String,
 }
 
@@ -44,20 +44,20 @@ pub(super) struct Segment<File> {
     pub(super) number: u64,
     pub(super) file: File,
     pub(super) bytes: u64,
-    /// Where its last group ends.
+    /// The offset at which the segment's last group ends.
     pub(super) used: u64,
     /// Every block before this offset has been written at least once, or is assumed to have been.
     pub(super) touched: u64,
 }
 
-/// What a directory holds.
+/// The recovered contents of a log directory.
 pub(super) struct RecoveredLog<File> {
     pub(super) index: OffsetIndex,
     /// The valid segments, oldest first.
     pub(super) segments: Vec<Segment<File>>,
     /// The sequence number of the next group.
     pub(super) sequence: u64,
-    /// The last group of the last segment, and where it begins.
+    /// The last group of the last segment, and its offset.
     pub(super) last_group: Option<(u64, Vec<u8>)>,
     /// The highest number that any file has.
     pub(super) highest: u64,
@@ -99,12 +99,12 @@ pub(super) fn recover<F: Files>(
         }
     }
 
-    // The chain, newest first. A bad header discards all newer segments.
+    // Build the chain, newest segment first. An invalid header discards all newer segments.
     let mut chain: Vec<(Segment<F::File>, SegmentHeader)> = Vec::new();
     let mut bad_header = None;
     for (segment, header) in found.into_iter().rev() {
         if chain.last().is_some_and(|(_, next)| next.previous != segment.number) {
-            // The next segment names another predecessor.
+            // The next segment specifies a different predecessor.
             continue;
         }
         match header {
@@ -125,8 +125,8 @@ pub(super) fn recover<F: Files>(
 
     let LogState { meta, epochs } = &mut log.index.state;
     let lost = match log.segments.first() {
-        // A log never begins after durable applied. This one lost the acknowledged group that recorded it, or its
-        // oldest segments.
+        // A log never starts after `durable_applied`. This log has lost the acknowledged group that recorded that
+        // value, or its oldest segments.
         Some(oldest) if epochs.base() > meta.durable_applied => {
             let file = FileName::Segment(oldest.number).to_string();
             let what =
@@ -143,7 +143,7 @@ pub(super) fn recover<F: Files>(
     if log.report.rot.is_some() {
         // The next segment's header carries this flag, so it is as durable as the loss.
         meta.lost_data = true;
-        // The base never passes durable applied, so the group that recorded the higher value was lost.
+        // The base never passes `durable_applied`, so the group that recorded the higher value was lost.
         meta.durable_applied = meta.durable_applied.max(epochs.base());
     }
     numbers.retain(|it| log.segments.binary_search_by_key(it, |valid| valid.number).is_err());
@@ -189,8 +189,8 @@ fn open_segment<F: Files>(
     Ok((Segment { number, file, bytes, used: 0, touched: bytes }, header))
 }
 
-/// Fails if a segment is missing, given the header of the oldest one in the chain, and all numbers. Segments are
-/// dropped oldest first, so one that is missing between others was not dropped.
+/// Fails if a segment is missing, given the header of the oldest segment in the chain and the numbers of all segments.
+/// Segments are dropped oldest first, so a segment that is missing between two others was not dropped.
 fn check_start(
     oldest: Option<&SegmentHeader>,
     numbers: &[u64],
@@ -198,8 +198,8 @@ fn check_start(
 ) -> Result<(), OpenError> {
     let missing = match oldest {
         Some(oldest) if numbers[0] < oldest.number && oldest.previous != 0 => oldest.previous,
-        // An unfinished first start leaves only `new-` files. With any other file there was a log.
-        // Its newest segment had a higher number than all of these files, and is missing.
+        // An unfinished first start leaves only `new-` files. Any other file shows that a log existed. That log's
+        // newest segment had a higher number than all of these files, and is missing.
         None if numbers.is_empty() => {
             let leftovers = others.iter().filter(|name| !matches!(name, FileName::New(_)));
             match leftovers.map(|name| name.number()).max() {
@@ -217,8 +217,8 @@ fn check_start(
 }
 
 impl<File: LogFile> RecoveredLog<File> {
-    /// Reads the groups of the next segment. `end` is the sequence number of the first group after it, if there is a
-    /// segment after it.
+    /// Reads the groups of the next segment. `end` is the sequence number of the following segment's first group, if a
+    /// segment follows.
     fn read_segment(
         &mut self,
         mut segment: Segment<File>,
@@ -257,7 +257,7 @@ impl<File: LogFile> RecoveredLog<File> {
             let rest = &content[at..];
             let next = group::Header::find(rest, salt).filter(|it| it.sequence == self.sequence);
             let Some((next, whole)) = next.and_then(|next| Some((next, next.whole(rest)?))) else {
-                // Rot, a torn write, or just the end.
+                // This is corruption, a torn write, or simply the end of the log.
                 if end.is_some() || group::any_within(rest, salt, self.sequence) {
                     let what = format!("{name} is damaged at byte {at}");
                     self.report.rot =
@@ -272,7 +272,7 @@ impl<File: LogFile> RecoveredLog<File> {
             last_group = Some((at as u64, group));
             at += whole.len();
         }
-        // A copy, so that it does not keep the whole segment in memory.
+        // Copy the group, so that it does not keep the whole segment in memory.
         self.last_group = last_group.map(|(at, group)| (at, group.to_vec()));
         segment.used = at as u64;
         self.segments.push(segment);
@@ -291,8 +291,8 @@ impl<File: LogFile> RecoveredLog<File> {
             if let LogOp::Append { prev, .. } = op
                 && prev.index < self.index.state.epochs.base().index
             {
-                // It cuts the log back to an entry of a segment that was dropped later. Then the log begins at the cut.
-                // `recover` finds out whether it begins too late.
+                // The append truncates the log back to an entry in a segment that was dropped later. The log then
+                // starts at that entry. `recover` checks whether it starts too late.
                 self.index.restart(*prev);
             }
             self.index.apply(op, segment, &mut at)?;

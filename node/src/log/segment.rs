@@ -1,4 +1,4 @@
-//! Segment files: their names, and the header that stands before their groups.
+//! Segment files: their names, and the header that precedes their groups.
 //!
 //! ```text
 //! magic "QUORLOG" 0     8
@@ -22,31 +22,31 @@ use serde::{Deserialize, Serialize};
 use super::Meta;
 use super::error::OpenError;
 
-/// Where the groups begin.
+/// The length of a segment's header, which is the offset of its first group.
 pub(super) const HEADER_BYTES: usize = 4096;
 
-/// The one format this program knows.
+/// The only format version that this program supports.
 const FORMAT: u32 = 4;
 
 const MAGIC: [u8; 8] = *b"QUORLOG\0";
 const BODY_AT: usize = 20;
 
-/// Everything needed to start at a segment.
+/// Everything that is needed to start reading the log at a segment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SegmentHeader {
     /// The disk the log belongs to.
     pub(super) disk_id: DiskId,
     /// The segment's number, also in its name.
     pub(super) number: u64,
-    /// The segment before it in the chain; zero is none.
+    /// The number of the previous segment in the chain, or zero if there is none.
     pub(super) previous: u64,
     /// The file's length.
     pub(super) bytes: u64,
-    /// The sequence number of its first group.
+    /// The sequence number of the segment's first group.
     pub(super) sequence: u64,
-    /// The metadata at its beginning.
+    /// The metadata at the start of the segment.
     pub(super) meta: Meta,
-    /// The log's last entry at its beginning.
+    /// The log's last entry at the start of the segment.
     pub(super) last: EntryId,
 }
 
@@ -65,7 +65,7 @@ impl SegmentHeader {
         header
     }
 
-    /// `None`: it is damaged. An error: it is undamaged, and of another format.
+    /// Decodes a header. Returns `None` if the header is corrupt, and an error if it is intact but has another format.
     pub(super) fn decode(header: &[u8], file: &str) -> Result<Option<Self>, OpenError> {
         let Some(fixed) = header.first_chunk::<BODY_AT>() else { return Ok(None) };
         let [format, length, sum] = [8, 12, 16].map(|at| {
@@ -87,12 +87,12 @@ impl SegmentHeader {
     }
 }
 
-/// The checksum of a header, given without the zeros after its body.
+/// Returns the checksum of a header. `header` must not include the zeros after the body.
 fn checksum(header: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&header[8..16]), &header[BODY_AT..])
 }
 
-/// The value that marks the groups of a segment; every segment has its own.
+/// Returns the value that identifies the groups of a segment. Every segment has a different salt.
 pub(super) fn salt(disk_id: DiskId, number: u64) -> u64 {
     let mut name = [0; 24];
     name[..16].copy_from_slice(&disk_id.0.to_le_bytes());
@@ -105,7 +105,7 @@ pub(super) fn salt(disk_id: DiskId, number: u64) -> u64 {
 pub(super) enum FileName {
     /// A segment.
     Segment(u64),
-    /// A dropped segment, to be overwritten. The number is that of the segment it was.
+    /// A dropped segment that is kept for reuse, with its former number.
     Spare(u64),
     /// An unfinished file.
     New(u64),
@@ -114,11 +114,11 @@ pub(super) enum FileName {
 }
 
 impl FileName {
-    /// `None`: not a file of the log.
+    /// Parses a file name. Returns `None` if the file does not belong to the log.
     pub(super) fn parse(name: &str) -> Option<Self> {
         let number = name.strip_suffix(".seg")?.split_once('-')?.1.parse().ok()?;
         let kinds = [Self::Segment, Self::Spare, Self::New, Self::Lost];
-        // Refuses other spellings of a number, too: the log could not open the file by its name.
+        // Also reject other spellings of a number, because the log could not open such a file by its name.
         kinds.into_iter().map(|kind| kind(number)).find(|it| it.to_string() == name)
     }
 

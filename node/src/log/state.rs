@@ -1,4 +1,4 @@
-//! Applies ops to a log's epochs and metadata, and checks the rules of the log.
+//! Applies operations to a log's entry ids and metadata, and checks the log's invariants.
 
 use quorate_protocol::entry::{FRAME_HEADER_BYTES, decode_batch};
 use quorate_protocol::entry_id::EntryId;
@@ -8,7 +8,7 @@ use super::{LogOp, Meta, frame};
 
 /// The epochs and the metadata of a log.
 ///
-/// Between ops, the base is at or below durable applied, and that is at or below the last entry.
+/// Between operations, the base is at or below `durable_applied`, which is at or below the last entry.
 #[derive(Clone, Debug, Default)]
 pub struct LogState {
     /// The metadata.
@@ -17,11 +17,12 @@ pub struct LogState {
     pub epochs: EpochIndex,
 }
 
-/// The rule that an op breaks. In a write that is a bug; in a file it means that no log wrote it.
+/// The invariant that an operation violates. During a write, a violation is a bug. In a file, it means that no log
+/// wrote the file.
 pub(crate) type BrokenRule = &'static str;
 
 impl LogState {
-    /// Applies one op. The result is unusable after an error.
+    /// Applies one operation. The state is unusable after an error.
     pub(crate) fn apply(&mut self, op: &LogOp) -> Result<(), BrokenRule> {
         match op {
             LogOp::Promise(promise) => {
@@ -53,8 +54,8 @@ impl LogState {
         Ok(())
     }
 
-    /// Checks that durable applied is at or below the last entry. Whether the base is below it can only be checked when
-    /// the whole log is read.
+    /// Checks that `durable_applied` is at or below the last entry. Whether the base is at or below `durable_applied`
+    /// can be checked only after the whole log has been read.
     pub(super) fn check(&self) -> Result<(), BrokenRule> {
         let applied = self.meta.durable_applied;
         let last = self.epochs.last();
@@ -76,7 +77,7 @@ impl LogState {
         if last.epoch != prev.epoch {
             return self.extend_by_frames(batch, last);
         }
-        // Epochs never fall, so everything in between is of this epoch too. Each entry has a frame.
+        // Epochs never decrease, so all entries in between have this epoch too. Each entry takes one frame.
         let count = last.index.0.saturating_sub(prev.index.0);
         let frames_max = (batch.len() / FRAME_HEADER_BYTES) as u64;
         ensure((1..=frames_max).contains(&count), "an append must specify its last entry")?;
@@ -102,7 +103,7 @@ impl LogState {
     }
 }
 
-/// In debug builds, asserts that the caller checked what it appends.
+/// In debug builds, asserts that the caller verified the batches that it appends.
 pub(super) fn debug_check(ops: &[LogOp]) {
     if cfg!(debug_assertions) {
         for op in ops {

@@ -1,7 +1,9 @@
-//! Saves the state from time to time, and copies the state of a source whose log does not continue ours.
+//! Periodically writes a checkpoint, and fetches a snapshot from a source whose log does not continue the observer's
+//! state.
 //!
-//! A copy replaces neither the state nor the checkpoint before it is complete. If it is of a newer history, our state
-//! may have acknowledged writes that the cluster has given up. So that is saved first, and its checkpoint is kept.
+//! A snapshot replaces neither the state nor the checkpoint until it is complete. If the snapshot is from a newer
+//! history, the observer's state may contain acknowledged writes that the cluster has abandoned. The observer therefore
+//! saves its state first, and keeps that checkpoint.
 
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::Revision;
@@ -18,25 +20,26 @@ use crate::reader::Reader;
 /// The shortest time between two checkpoints.
 const SAVE_INTERVAL_MIN: Millis = Millis(10_000);
 
-/// A large state is saved less often, so that the disk gets about this many bytes for each millisecond.
+/// A large state is saved less often, so that the disk receives at most about this many bytes per millisecond on
+/// average.
 const BYTES_PER_MS: u64 = 1 << 10;
 
-/// A change of users or roles is saved this many times sooner: a restart must not bring back a right that has ended.
+/// A change of users or roles is saved this many times sooner, because a restart must not restore a revoked permission.
 const ACCESS_SAVE_SPEEDUP: u64 = 10;
 
 #[derive(Debug)]
 pub(super) struct Checkpoints {
-    /// Rises when a checkpoint begins or is given up. Replies for older numbers are ignored.
+    /// Incremented when a checkpoint starts or is abandoned. Replies for older numbers are ignored.
     number: u64,
     writing: Option<CheckpointWrite>,
     /// The last entry in the checkpoint on disk.
     saved: EntryId,
     saved_revision: Revision,
-    /// When the last one ended, or failed.
+    /// When the last checkpoint finished or failed.
     ended_at: Moment,
-    /// The next one is due at once, and the state stays as it is until then.
+    /// The next checkpoint is due immediately, and the state does not change until it is written.
     is_wanted: bool,
-    /// Why the last one failed, if it did.
+    /// The reason why the last checkpoint failed, if it did.
     failure: Option<String>,
 }
 
@@ -50,7 +53,7 @@ enum CheckpointWrite {
 struct IncomingCopy {
     session: u64,
     snapshot: EntryId,
-    /// Our checkpoint is of an older history, and has not got its second name yet.
+    /// The current checkpoint is from an older history, and has not been linked under its second name yet.
     must_keep: bool,
     /// The number of the next page.
     page: u64,
@@ -61,7 +64,7 @@ struct IncomingCopy {
 enum CopyProgress {
     Paging,
     HasLastPage,
-    /// It may be on disk already, so it cannot be given up.
+    /// The snapshot may already be on disk, so the transfer cannot be abandoned.
     Ending,
 }
 
@@ -99,12 +102,13 @@ impl Driver {
         self.out.push(Output::CheckpointStep(self.checkpoints.number, step));
     }
 
-    /// A state that was never complete is not saved: it would answer weak reads after a restart.
+    /// Whether the state needs saving. A state that was never up to date is not saved, because it would answer weak
+    /// reads after a restart.
     fn has_unsaved_state(&self) -> bool {
         self.age().is_some() && self.store.applied() != self.checkpoints.saved
     }
 
-    /// A planned stop does not try again after a failure.
+    /// Whether a planned stop has nothing left to save. A planned stop does not retry after a failure.
     pub(super) fn is_done_saving(&self) -> bool {
         let Checkpoints { writing, failure, .. } = &self.checkpoints;
         let must_save = self.has_unsaved_state() && failure.is_none();
@@ -143,7 +147,7 @@ impl Driver {
                 self.checkpoints.writing = Some(own);
                 match self.store.part(snapshot, self.part_bytes) {
                     _ if self.store.is_damaged() => self.step(CheckpointStep::GiveUp),
-                    // No log needs the disk.
+                    // An observer has no log that competes for the disk.
                     Some(part) => self.step(CheckpointStep::Part { part, urgent: true }),
                     None => self.step(CheckpointStep::End(at)),
                 }
@@ -227,7 +231,7 @@ impl Driver {
 
     fn begin_copy(&mut self, session: u64, theirs: &Position) {
         let ours = self.store.position();
-        // An empty state has no checkpoint, even if it was complete.
+        // An empty state has no checkpoint, even if it was up to date.
         let has_state = self.age().is_some() && ours.applied != EntryId::ZERO;
         let must_keep = theirs.has_newer_history_than(&ours) && has_state;
         let problem = if !self.may_copy(theirs) {
@@ -262,7 +266,7 @@ impl Driver {
         self.call_source(close, Purpose::Nothing, self.following.timeout);
     }
 
-    /// The last step is done.
+    /// Continues a snapshot transfer after its previous checkpoint step has finished.
     fn continue_copy(&mut self, mut copy: IncomingCopy) {
         if std::mem::take(&mut copy.must_keep) {
             self.step(CheckpointStep::Keep);
@@ -289,7 +293,7 @@ impl Driver {
     }
 
     fn replace_state(&mut self, store: Store) {
-        // The calls that wait know positions in the old state. Their clients ask again.
+        // Waiting calls refer to positions in the old state. Refuse them, so that their clients retry.
         Reader { store: None, ..self.reader() }.state_changed();
         self.store = store;
         self.following.applied_at = self.now;

@@ -1,7 +1,7 @@
 //! Follows a source: checks in, asks for entries, applies them, and asks again.
 //!
-//! Any failure ends the *attempt*, and the next one begins with the best source. Nothing that a source says ends the
-//! process or costs the state: on the day when the cluster is gone, this copy may be the last one.
+//! Any failure ends the current *attempt*, and the next attempt starts with the best source. No response from a source
+//! can end the process or destroy the state, because if the cluster is lost, this may be the last copy of the data.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -21,22 +21,23 @@ use crate::driver::Probe;
 use crate::driver::apply_loop::{ApplyLoop, Entries, Stopped};
 
 const CHECK_IN_INTERVAL: Millis = Millis(1_000);
-/// The same after a sign that there is another coordinator.
+/// The interval between check-ins after a sign that the coordinator has changed.
 const CHECK_IN_INTERVAL_MIN: Millis = Millis(50);
 const CHECK_IN_TIMEOUT: Millis = Millis(3_000);
 
-/// How often the operator's addresses are asked for the nodes, while the state is behind.
+/// The interval at which the configured addresses are asked for the list of nodes, while the state is behind.
 const FIND_INTERVAL: Millis = Millis(500);
 
-/// The timeout of a call for entries or a page. It doubles when one runs out, because the link may just be slow.
+/// The initial timeout of a call for entries or a page. The timeout doubles each time it expires, because the link may
+/// just be slow.
 const CALL_TIMEOUT_MIN: Millis = Millis(1_500);
 const CALL_TIMEOUT_MAX: Millis = Millis(24_000);
 
-/// How much is asked for at once. It doubles while answers come quickly.
+/// The initial number of bytes that one call requests. The size doubles while responses arrive quickly.
 const BATCH_BYTES_MIN: u32 = 64 << 10;
 const BATCH_BYTES_MAX: u32 = 4 << 20;
 
-/// How many different errors are logged in one outage.
+/// The maximum number of distinct errors that are logged during one outage.
 const LOGGED_MAX: usize = 16;
 
 const OLDER_HISTORY: &str = "the cluster is missing changes that this observer has seen, so the \
@@ -50,12 +51,12 @@ pub(super) fn unknown_state_machine_version(rules: u32, known: u32) -> String {
     )
 }
 
-/// Why the observer does not follow.
+/// The reason why the observer is not following a source.
 #[derive(Debug)]
 pub(super) enum Problem {
-    /// It may pass by itself.
+    /// The problem may be temporary.
     Transient(String),
-    /// It needs an operator.
+    /// The problem needs an operator.
     Permanent(String),
 }
 
@@ -72,7 +73,7 @@ impl From<CallFailed> for Problem {
 #[derive(Debug)]
 pub(super) struct SourceNode {
     pub(super) address: String,
-    /// `None` until it has answered a check-in.
+    /// `None` until the source has responded to a check-in.
     pub(super) node: Option<NodeId>,
     is_checking_in: bool,
 }
@@ -85,17 +86,17 @@ pub(super) struct Following {
     check_in_after: Millis,
     /// When a node last answered a check-in, or a call for entries.
     pub(super) heard_at: Option<Moment>,
-    /// When the next [`Output::Find`] may be made; `None` while one is under way.
+    /// The earliest time for the next [`Output::Find`]. `None` while one is in progress.
     find_at: Option<Moment>,
     /// When the last call for entries or a page was made.
     asked_at: Moment,
     pub(super) timeout: Millis,
     batch_bytes: u32,
-    /// Entries that are not applied yet, and the age that the state has once they are.
+    /// The entries that are not applied yet, and the age that the state will have once they are.
     entries: VecDeque<Entry>,
     aged_then: Option<(Moment, Millis)>,
     progress: ApplyLoop,
-    /// The next call for entries waits until these are applied.
+    /// The next call for entries waits until the received entries are applied.
     is_applying: bool,
     /// When the state last changed, or was loaded.
     pub(super) applied_at: Moment,
@@ -138,7 +139,8 @@ impl Following {
         self.check_in_after = CHECK_IN_INTERVAL_MIN;
     }
 
-    /// Whether the state had not changed for so long when the last call was made. Its answer may have been late.
+    /// Whether the state had been unchanged for longer than `span` when the last call was made. The time of the call
+    /// counts, because its response may have been delayed.
     fn was_idle_for(&self, span: Millis) -> bool {
         self.asked_at > self.applied_at + span
     }
@@ -169,7 +171,7 @@ impl Entries for VecDeque<Entry> {
 }
 
 impl Driver {
-    /// Begins an attempt if there is none, and makes the calls that are due.
+    /// Starts an attempt if none is running, and makes the calls that are due.
     pub(super) fn keep_following(&mut self) {
         let now = self.now;
         if self.is_behind() && self.following.find_at.take_if(|at| now >= *at).is_some() {
@@ -208,7 +210,7 @@ impl Driver {
         }
     }
 
-    /// Calls the source for entries or a part of a copy. Only one such call is under way.
+    /// Calls the source for entries or for part of a snapshot. Only one such call is in flight at a time.
     pub(super) fn fetch(&mut self, request: SourceRequest, purpose: fn(u64) -> Purpose) {
         self.following.asked_at = self.now;
         self.call_source(request, purpose(self.following.attempt), self.following.timeout);
@@ -218,7 +220,7 @@ impl Driver {
         self.following.find_at = Some(self.now + FIND_INTERVAL);
         match found {
             Ok(addresses) => self.sources.set_found(addresses),
-            // The nodes that it knows may answer, although the machine that it was given is gone.
+            // The known nodes may still respond, even if the configured machine is gone.
             Err(_) if self.following.source.as_ref().is_some_and(|it| it.node.is_some()) => {}
             Err(failed) => self.note_problem(failed.into()),
         }
@@ -239,7 +241,7 @@ impl Driver {
         self.note_problem(problem);
     }
 
-    /// Logs each lasting problem once, and only the first of those that may pass.
+    /// Logs each lasting problem once, and only the first of the temporary problems.
     fn note_problem(&mut self, problem: Problem) {
         let is_behind = self.is_behind();
         let Following { problem: known, logged, .. } = &mut self.following;
@@ -267,7 +269,7 @@ impl Driver {
         let is_first = source.node.is_none();
         let news = match answer {
             Ok(SourceResponse::CheckIn(Ok(news))) => *news,
-            // The answer may be behind a long one. The call for entries has a timeout of its own.
+            // The check-in's response may be queued behind a large one. The call for entries has its own timeout.
             _ if !is_first => return,
             Ok(_) => {
                 return self.fail(Problem::Transient("the source node is not ready".to_owned()));
@@ -290,7 +292,7 @@ impl Driver {
         }
     }
 
-    /// Takes what is newer than ours.
+    /// Adopts the source's information about the cluster, where it is newer than the observer's.
     fn learn(&mut self, mut news: News) {
         let epoch = |it: &News| it.view.as_ref().map(|view| (view.incarnation, view.epoch));
         let theirs = epoch(&news);
@@ -326,7 +328,7 @@ impl Driver {
         self.fetch(SourceRequest::Follow { follow }, Purpose::Follow);
     }
 
-    /// Whether the source coordinates, although another node could be the source.
+    /// Whether the source is the coordinator, although another node could be the source.
     fn follows_coordinator_needlessly(&self) -> bool {
         let (Some(source), Some((coordinator, address))) =
             (&self.following.source, self.coordinator())
@@ -358,7 +360,7 @@ impl Driver {
             Err(failed) => return self.fail(failed.into()),
         };
         self.following.heard_at = Some(self.now);
-        // Counted from when we asked, so that a slow link makes the state look older, never younger.
+        // Measure from when the request was sent, so that a slow link makes the state look older, never younger.
         let aged = age.map(|age| ((self.following.asked_at + waited).min(self.now), age));
         let is_current = age.is_some_and(|age| age <= self.source_age_max());
         let ours = self.store.position();
@@ -385,7 +387,7 @@ impl Driver {
                 Problem::Transient("the source node has an outdated history".to_owned())
             }
             _ if self.may_copy(&source) => return self.open_copy(),
-            // It was complete well after we had our last entry, and lacks that.
+            // The source was up to date well after we received our last entry, yet it lacks that entry.
             _ if is_current && self.following.was_idle_for(self.source_age_max().times(3)) => {
                 Problem::Permanent(OLDER_HISTORY.to_owned())
             }
@@ -394,7 +396,7 @@ impl Driver {
         self.fail(problem);
     }
 
-    /// Whether a snapshot of this state may replace ours.
+    /// Whether a snapshot at the position `theirs` may replace the local state.
     pub(super) fn may_copy(&self, theirs: &Position) -> bool {
         theirs.is_ahead_of(&self.store.position())
     }
@@ -416,7 +418,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Applies entries until there are no more, or they take too long. Then reads get their turn.
+    /// Applies entries until none are left or the work budget is used up. Reads then get their turn.
     pub(super) fn apply(&mut self, probe: &mut impl Probe) {
         let store = &mut self.store;
         let following = &mut self.following;
@@ -443,7 +445,7 @@ impl Driver {
         }
     }
 
-    /// The state has all that a source of this age had.
+    /// Records that the state has caught up with a source whose state had the given age.
     fn note_age(&mut self, aged: Option<(Moment, Millis)>) {
         let Some((at, age)) = aged else { return };
         let now_old = Millis(age.0.saturating_add(self.now.since(at).0));
@@ -457,7 +459,7 @@ impl Driver {
         self.following.problem = None;
         if is_first || !self.following.logged.is_empty() {
             self.following.logged.clear();
-            // So that `quorate status` shows it at once.
+            // Check in soon, so that `quorate status` shows the change immediately.
             self.following.check_in_soon();
             let source = self.following.source.as_ref().map(|source| source.address.as_str());
             tracing::info!(revision = %self.store.revision(), source, "caught up with the cluster");

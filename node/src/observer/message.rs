@@ -1,4 +1,4 @@
-//! What goes into an observer and what comes out of it.
+//! The inputs and outputs of an observer.
 
 use quorate_protocol::access::Author;
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
@@ -14,28 +14,28 @@ use crate::reader::Answers;
 pub enum Input {
     /// A client's call. After the deadline, the caller no longer waits.
     Request { call: CallId, author: Author, request: KvRequest, deadline: Moment },
-    /// A call to a node was answered, or failed.
+    /// A call to a node has completed or failed.
     Answered(Purpose, Result<SourceResponse, CallFailed>),
-    /// The answer to [`Output::Find`]: addresses of nodes, or why there are none.
+    /// The result of [`Output::Find`]: the addresses of nodes, or the reason why none were found.
     Found(Result<Vec<String>, CallFailed>),
     /// The result of a step of the checkpoint with this number.
     CheckpointReply(u64, CheckpointReply),
-    /// The answer to [`Output::ApplyMore`].
+    /// Resume applying entries, as requested by [`Output::ApplyMore`].
     ApplyMore,
     /// Time has passed.
     Tick,
 }
 
-/// An action for the shell. It performs them in order.
+/// An action for the shell. The shell performs actions in order.
 #[derive(Debug)]
 pub enum Output {
-    /// Answer a client's call.
+    /// Respond to a client's call.
     Answer { call: CallId, response: KvResponse },
     /// Call the node at this address. Answered by `Answered`, within the timeout.
     Call { address: String, request: SourceRequest, purpose: Purpose, timeout: Millis },
-    /// Ask the addresses that the operator gave for those of the nodes. Answered by `Found`.
+    /// Ask the configured addresses for the addresses of the nodes. Answered by `Found`.
     Find,
-    /// Make this durable, before anything else is done. From now on, call only nodes of this cluster.
+    /// Persist this cluster information before doing anything else. From now on, call only nodes of this cluster.
     Remember(Box<News>),
     /// Do a step of the checkpoint with this number.
     CheckpointStep(u64, CheckpointStep),
@@ -43,32 +43,33 @@ pub enum Output {
     ApplyMore,
     /// End the process.
     Fail(String),
-    /// Restart from what is on disk: something in memory is damaged.
+    /// Restart from the data on disk, because data in memory is corrupt.
     Reopen(String),
 }
 
-/// What a call was made for. An *attempt* is the time with one source; answers of earlier ones are ignored.
+/// The purpose of an outgoing call. An *attempt* is the period during which the observer follows one source. Responses
+/// from earlier attempts are ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// Nothing depends on the answer.
+    /// The response is ignored.
     Nothing,
     CheckIn(u64),
     Follow(u64),
     Copy(u64),
     /// The confirmation of reads with this number.
     Confirm(u64),
-    /// This call of a client.
+    /// The forwarding of this client call.
     Forward(CallId),
 }
 
-/// Why a call has no answer, in words for the operator.
+/// The reason why a call has no response, worded for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CallFailed {
-    /// It was not sent, because there is no connection.
+    /// The call was not sent, because there is no connection.
     NotSent(String),
-    /// It was not sent, because the other end refuses us. That lasts until an operator does something.
+    /// The call was not sent, because the other end rejects this observer. Only an operator can fix that.
     Rejected(String),
-    /// It may have been executed.
+    /// The call may have been executed.
     Unanswered(String),
 }
 

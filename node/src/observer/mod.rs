@@ -1,21 +1,22 @@
-//! An observer: the whole state, and no vote.
+//! An observer: a replica that has the whole state, but no vote.
 //!
 //! ```text
 //!  clients ──▶ observer ──▶ source         committed entries, or a snapshot
 //!                      └──▶ coordinator    confirmations of reads; writes
 //! ```
 //!
-//! The cluster does not count on an observer for anything, so it needs no log, no heartbeats and no place in the
-//! registry. Like the node's driver, this one takes the time and an [`Input`], and leaves [`Output`]s.
+//! The cluster does not depend on an observer for anything, so an observer needs no log, no heartbeats and no entry in
+//! the registry. Like the node's driver, the observer's driver takes the time and an [`Input`], and produces
+//! [`Output`]s.
 //!
 //! * `message`: inputs and outputs.
-//! * `sources`: which node to follow.
-//! * `follow`: fetches entries, applies them, and knows the age of the state.
-//! * `checkpoints`: saves the state, and copies one.
-//! * `requests`: the calls of clients.
+//! * `sources`: chooses the node to follow.
+//! * `follow`: fetches and applies entries, and tracks the age of the state.
+//! * `checkpoints`: saves the state, and fetches snapshots.
+//! * `requests`: calls from clients.
 //!
-//! Deliberately absent: retries of forwarded requests, which only the client can decide on, and following another
-//! observer.
+//! An observer deliberately does not retry forwarded requests, because only the client can decide to retry. It also
+//! does not follow other observers.
 
 mod message;
 mod sources;
@@ -45,21 +46,22 @@ use sources::Sources;
 
 pub use message::{CallFailed, Input, Output, Purpose};
 
-/// An observer may be this much older than a node before it is behind. It has time to find another source.
+/// An observer's state may be this much older than a node's before it counts as behind. This gives the observer time to
+/// find another source.
 const BEHIND_LATER: Millis = Millis(2_500);
 
-/// What an observer begins with.
+/// The initial state of an observer.
 pub struct InitialState {
     pub disk_id: DiskId,
-    /// The address for its clients.
+    /// The address that the observer's clients use.
     pub address: String,
-    /// What it last knew of its cluster, if it has ever reached one.
+    /// The last saved information about the cluster, if the observer has ever reached one.
     pub news: Option<News>,
-    /// The state of its checkpoint; an empty one without any.
+    /// The state from the observer's checkpoint, or an empty state if there is no checkpoint.
     pub store: Store,
-    /// How many bytes of memory the machine has for a state.
+    /// The number of bytes of memory that the machine has available for a state.
     pub state_bytes_max: u64,
-    /// As for a [node](crate::driver::InitialState).
+    /// The approximate size of one part of the state, as for a [node](crate::driver::InitialState).
     pub part_bytes: usize,
     pub rules_known: u32,
 }
@@ -70,12 +72,13 @@ pub struct Driver {
     me: NodeId,
     disk_id: DiskId,
     address: String,
-    /// It has the zero cluster until the first check-in.
+    /// The latest information about the cluster. The cluster id is zero until the first check-in.
     news: News,
     store: Store,
-    /// The state had this age at this moment. `None`: it has not been complete since this process started.
+    /// A point in time, and the age of the state at that time. `None` if the state has not been up to date since this
+    /// process started.
     aged: Option<(Moment, Millis)>,
-    /// The state comes from a checkpoint, so it answers weak reads even without an age.
+    /// The state was loaded from a checkpoint, so it answers weak reads even though its age is unknown.
     was_loaded: bool,
     sources: Sources,
     following: Following,
@@ -131,7 +134,7 @@ impl Driver {
         }
     }
 
-    /// Takes one input. [`outputs`](Self::outputs) returns what is to be done.
+    /// Handles one input. [`outputs`](Self::outputs) returns the resulting actions.
     pub fn take(&mut self, now: Moment, input: Input, probe: &mut impl Probe) {
         self.now = now;
         if self.store.is_damaged() {
@@ -152,12 +155,12 @@ impl Driver {
         }
     }
 
-    /// Returns what is to be done so far.
+    /// Returns the outputs so far.
     pub fn outputs(&mut self) -> Vec<Output> {
         std::mem::take(&mut self.out)
     }
 
-    /// Call it once no more inputs are ready. Reads then get their full share of time again.
+    /// Resets the work budget for reads. Call this once no more inputs are ready.
     pub fn settle(&mut self) {
         self.store.begin_turn();
     }
@@ -187,7 +190,7 @@ impl Driver {
         }
     }
 
-    /// Begins a planned stop: it stops following, and saves its state.
+    /// Starts a planned stop: the observer stops following, and saves its state.
     pub fn stop(&mut self, now: Moment) {
         self.now = now;
         self.is_stopping = true;
@@ -200,13 +203,13 @@ impl Driver {
         self.is_stopping
     }
 
-    /// Whether a planned stop is over.
+    /// Whether a planned stop is complete.
     #[must_use]
     pub fn may_end(&self) -> bool {
         self.is_stopping && self.is_done_saving()
     }
 
-    /// How old the state may be. `None`: it answers nothing yet.
+    /// Returns how stale the state may be, or `None` if the observer cannot answer reads yet.
     #[must_use]
     pub fn age(&self) -> Option<Millis> {
         match self.aged {
@@ -215,7 +218,7 @@ impl Driver {
         }
     }
 
-    /// Whether the state may be too old to wait for its next change.
+    /// Whether the state may be too stale for a watch to wait for its next change.
     #[must_use]
     pub fn is_behind(&self) -> bool {
         self.age().is_none_or(|age| age.0 > self.source_age_max().0 + BEHIND_LATER.0)
@@ -263,13 +266,13 @@ impl Driver {
         self.me
     }
 
-    /// Its cluster, once it has reached one.
+    /// Returns the observer's cluster id, once it has reached a cluster.
     #[must_use]
     pub fn cluster(&self) -> Option<ClusterId> {
         Some(self.news.cluster).filter(|cluster| *cluster != ClusterId::default())
     }
 
-    /// What it knows of its cluster, besides the state.
+    /// Returns the observer's information about its cluster, other than the state.
     #[must_use]
     pub fn news(&self) -> &News {
         &self.news
@@ -285,18 +288,18 @@ impl Driver {
         &self.store
     }
 
-    /// Flips a bit of a value in memory, for simulations. `false`: there is no such key.
+    /// Flips a bit of a value in memory, for simulations. Returns `false` if the key does not exist.
     pub fn damage(&mut self, key: &Key) -> bool {
         self.store.damage(key)
     }
 
-    /// How many watches wait for changes.
+    /// Returns the number of watches that are waiting for changes.
     #[must_use]
     pub fn watchers(&self) -> usize {
         self.waiting.watches.len()
     }
 
-    /// How many bytes of memory its machine has for the state.
+    /// Returns the number of bytes of memory that the machine has available for the state.
     #[must_use]
     pub fn state_room(&self) -> u64 {
         self.state_bytes_max

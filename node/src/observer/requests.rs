@@ -1,4 +1,4 @@
-//! The calls of clients. To them an observer is a cluster of one node, which coordinates.
+//! Calls from clients. To a client, an observer looks like a cluster of one node, which is the coordinator.
 
 use quorate_protocol::access::Author;
 use quorate_protocol::ids::NodeId;
@@ -13,22 +13,23 @@ use super::{CallFailed, Driver, Output, Purpose};
 use crate::core::event::CallId;
 use crate::reader::{Answers as _, status_of};
 
-/// An observer that has heard no node for so long is cut off. It forwards nothing, so its clients know the outcome.
+/// An observer that has heard from no node for this long is cut off. It then forwards nothing, so that its clients get
+/// a definite outcome.
 const CUT_OFF_AFTER: Millis = Millis(5_000);
 
-/// The longest wait for the coordinator. The client then tries again, on a connection that may be a new one.
+/// The timeout for a call to the coordinator. The client then retries, possibly over a new connection.
 const COORDINATOR_TIMEOUT: Millis = Millis(3_000);
 
 /// A client's call that waits for the coordinator.
 #[derive(Debug)]
 pub(super) struct Forwarded {
     to: NodeId,
-    /// The answer if it certainly did not run.
+    /// The response to send if the call certainly was not executed.
     refusal: KvResponse,
 }
 
 impl Forwarded {
-    /// The answer if it may have run.
+    /// Returns the response to send if the call may have been executed.
     fn unknown(self) -> KvResponse {
         match self.refusal {
             KvResponse::Change(_) => KvResponse::Change(ChangeReply::Unknown),
@@ -71,13 +72,14 @@ impl Driver {
             KvRequest::Settings {} => KvResponse::Settings(Box::new(self.settings().clone())),
             KvRequest::Coordinator {} => KvResponse::Coordinator(self.coordinator_info()),
             KvRequest::Status {} => KvResponse::Status(Box::new(self.status())),
-            // The shell fills them in.
+            // The shell fills in the metrics.
             KvRequest::Metrics { .. } => KvResponse::Metrics(Box::default()),
         };
         self.out.answer(call, response);
     }
 
-    /// Also if nodes answer, and it cannot follow them: a client would never see its own writes here.
+    /// Whether the observer is cut off. This is also true if nodes respond but the observer cannot follow them, because
+    /// a client would then never see its own writes here.
     fn is_cut_off(&self) -> bool {
         let is_silent = self.following.heard_at.is_none_or(|at| self.now >= at + CUT_OFF_AFTER);
         is_silent || self.following.needs_operator()
@@ -94,7 +96,7 @@ impl Driver {
         self.out.push(Output::Call { address: address.to_owned(), request, purpose, timeout });
     }
 
-    /// Sends one attempt, once.
+    /// Forwards one attempt of a client's call to the coordinator, without retrying.
     fn forward(&mut self, call: CallId, author: Author, request: KvRequest, deadline: Moment) {
         let refusal = |why| request.refusal(why).expect("the coordinator may refuse it");
         let to = match self.coordinator() {
@@ -116,7 +118,7 @@ impl Driver {
         let Some(forwarded) = self.forwarded.remove(&call) else { return };
         let response = match answer {
             Ok(SourceResponse::Forward(response)) => match response.refused() {
-                // Its hint would send the client to an address that it may not reach.
+                // The hint would redirect the client to an address that it may be unable to reach.
                 Some(Refused::NotCoordinator { .. }) => forwarded.refusal,
                 _ => return self.out.answer(call, *response),
             },
@@ -127,7 +129,8 @@ impl Driver {
         self.out.answer(call, response);
     }
 
-    /// A coordinator that was replaced may hang. Its clients should try again now.
+    /// Ends the calls that were forwarded to a replaced coordinator. That coordinator may hang, so the clients should
+    /// retry now.
     pub(super) fn coordinator_may_have_changed(&mut self) {
         let coordinator = self.coordinator().map(|(node, _)| node);
         for (call, forwarded) in self.forwarded.extract_if(.., |_, it| Some(it.to) != coordinator) {
@@ -162,13 +165,13 @@ impl Driver {
         self.ask_coordinator();
     }
 
-    /// The client puts in the address at which it has reached us.
+    /// Returns this observer as the coordinator. The client substitutes the address at which it reached the observer.
     fn coordinator_info(&self) -> CoordinatorInfo {
         let me = (self.me, self.address.clone());
         CoordinatorInfo {
             coordinator: Some(me.clone()),
             epoch: self.news.view.as_ref().map(|view| view.epoch).unwrap_or_default(),
-            // A client that knows other addresses too prefers those.
+            // If this is set, a client that knows other addresses prefers those.
             electing: self.is_cut_off() || self.is_behind(),
             nodes: vec![me],
         }

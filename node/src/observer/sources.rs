@@ -1,4 +1,4 @@
-//! Which node to follow: a member that does not coordinate, unless all of those have failed lately.
+//! Chooses the node to follow: a member other than the coordinator, unless all such members have failed recently.
 
 use std::collections::BTreeMap;
 
@@ -7,16 +7,16 @@ use quorate_protocol::rpc::source::News;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_protocol::view::NODES_MAX;
 
-/// For so long after a failure, any other source is preferred.
+/// For this long after a source fails, any other source is preferred.
 const AVOIDED_FOR: Millis = Millis(60_000);
 
-/// For so long after a failure, a source is not called at all.
+/// For this long after a source fails, it is not called at all.
 const RETRY_AFTER: Millis = Millis(500);
 
 #[derive(Debug)]
 pub(super) struct Sources {
     me: NodeId,
-    /// The nodes that the operator's addresses have named.
+    /// The node addresses that the configured addresses returned.
     found: Vec<String>,
     failed_at: BTreeMap<String, Moment>,
 }
@@ -36,7 +36,7 @@ impl Sources {
         self.failed_at.insert(address, now);
     }
 
-    /// Whether it has not failed lately.
+    /// Whether the source at `address` has not failed recently.
     pub(super) fn is_trusted(&self, address: &str, now: Moment) -> bool {
         self.failed_at.get(address).is_none_or(|at| now >= *at + AVOIDED_FOR)
     }
@@ -51,7 +51,7 @@ impl Sources {
         let known = news.nodes.iter().map(|(node, known)| (rank(*node), known.for_clients()));
         let found = self.found.iter().map(|address| (3, address.as_str()));
         let failed_at = |address| self.failed_at.get(address).filter(|at| now < **at + AVOIDED_FOR);
-        // Among equals, each observer has its own favourite.
+        // Each observer breaks ties differently, which spreads observers across the sources.
         let spread = |address: &str| crc32c::crc32c(address.as_bytes()).wrapping_mul(self.me.0 | 1);
         let all = known.chain(found).filter(|(_, address)| !address.is_empty());
         let (_, best) = all.min_by_key(|&(rank, at)| (failed_at(at), rank, spread(at)))?;

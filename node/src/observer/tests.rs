@@ -1,8 +1,9 @@
 //! Runs the golden scripts in `testscripts/`. Each file checks one claim, which is its name.
 //!
-//! A script plays everything around one observer. A real node answers at every address. Check-ins
-//! and steps of checkpoints are done at once; other calls wait for the script. An entry is written `1.3`, a run of them
-//! `1.3..1.5`. The first entry of an epoch is its barrier, and any other puts its id into the key `k`.
+//! A script simulates everything around one observer. A real node responds at every address. Check-ins and checkpoint
+//! steps complete immediately, and other calls wait for the script. An entry is written as `1.3`, and a range of
+//! entries as `1.3..1.5`. The first entry of an epoch is its barrier, and every other entry writes its id to the key
+//! `k`.
 //!
 //! ```text
 //! source ENTRIES... [committed=] [base=] [incarnation=] [cluster=] [coordinator=n1] [raise=1.4] [prefix=] [small-pages=]
@@ -131,7 +132,7 @@ impl Runner {
         }
     }
 
-    /// Gives the driver an input, and all that follow from it at once.
+    /// Gives the driver an input, followed by all inputs that result from it immediately.
     fn take(&mut self, input: Input) {
         let mut inputs = VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {
@@ -191,7 +192,7 @@ impl Runner {
         }
     }
 
-    /// The source answers the oldest call. Returns what it has said.
+    /// Lets the source respond to the oldest call. Returns a description of the response.
     fn answer(&mut self, age: Option<Millis>, waited: Millis) -> ScriptResult<String> {
         let (request, purpose) = self.calls.pop_front().ok_or("no call waits")?;
         let mut answer = self.source.as_mut().ok_or("there is no source")?.answer(request);

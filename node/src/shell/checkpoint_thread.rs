@@ -1,4 +1,4 @@
-//! What the checkpoint thread does: it writes checkpoints, and loads those that are copied from another node.
+//! The checkpoint thread, which writes checkpoints and loads the snapshots that are transferred from another node.
 
 use std::path::Path;
 use std::sync::mpsc::RecvTimeoutError;
@@ -13,14 +13,14 @@ use super::job_thread::Jobs;
 use crate::checkpoint::{self, Replaced, Writer};
 use crate::driver::{CheckpointReply, CheckpointStep};
 
-/// After writing a part of our own state, the thread pauses this many times as long, unless it is urgent. That leaves
-/// the disk to the log.
+/// After writing a part of the local state, the thread pauses for this multiple of the write's duration, unless the
+/// checkpoint is urgent. The pause leaves the disk to the log.
 const PAUSE_FACTOR: u32 = 3;
 
-/// The longest pause. A disk that hung for a while must not delay the next steps for longer.
+/// The longest pause, so that a temporary disk stall does not delay the next steps any longer.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// Does the steps until there are no more. An unfinished checkpoint is given up.
+/// Performs checkpoint steps until the queue closes. An unfinished checkpoint is abandoned.
 pub(super) fn run<D>(
     steps: &Jobs<(u64, CheckpointStep)>,
     dir: &Path,
@@ -32,7 +32,7 @@ pub(super) fn run<D>(
     let mut replaced = None;
     let more = |()| CheckpointReply::More;
     while let Some((number, step)) = next_step(steps, replaced.take()) {
-        // Without a writer, the checkpoint has failed. Ignore the parts that were still on their way.
+        // If there is no writer, the checkpoint has failed. Ignore the parts that were still queued.
         let result = match step {
             CheckpointStep::Begin => {
                 Writer::begin(dir, disk_id).map(|begun| writer = Some(begun)).map(more)
@@ -85,7 +85,8 @@ pub(super) fn run<D>(
     }
 }
 
-/// Waits for a step, and meanwhile frees the old checkpoint. A step frees the rest at once, as it may need the room.
+/// Waits for the next step, and meanwhile frees the old checkpoint incrementally. When a step arrives, the remainder is
+/// freed at once, because the step may need the space.
 fn next_step<T>(steps: &Jobs<T>, mut replaced: Option<Replaced>) -> Option<T> {
     while let Some(rest) = replaced {
         let begun = Instant::now();
@@ -98,7 +99,7 @@ fn next_step<T>(steps: &Jobs<T>, mut replaced: Option<Replaced>) -> Option<T> {
     steps.recv().ok()
 }
 
-/// How long to leave the disk alone after work that began at this time.
+/// Returns how long to leave the disk idle after work that started at `begun`.
 fn pause(begun: Instant) -> Duration {
     (begun.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)
 }

@@ -1,6 +1,6 @@
-//! Calls from clients: each user's share of them, what the shell adds to the answers, and the audit log.
+//! Calls from clients: per-user limits, the data that the shell adds to responses, and the audit log.
 //!
-//! Rights are not decided here, but by the store.
+//! The store checks permissions, not this module.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -24,13 +24,15 @@ use super::Config;
 use super::meter::{Meter, PendingRequest};
 use crate::driver::Driver;
 
-/// How much the unanswered calls of one user may take, from all connections and gateways. More are refused as busy.
+/// The maximum memory for one user's outstanding calls, across all connections and gateways. Further calls are refused
+/// as busy.
 const USER_BYTES_MAX: usize = 64 << 20;
 
-/// The least that a call counts. So a user has at most 8,192, an eighth of what may wait in any queue of a node.
+/// The minimum size that a call is counted as. This limits a user to 8,192 calls, an eighth of the capacity of any of a
+/// node's queues.
 const CALL_BYTES_MIN: usize = 8 << 10;
 
-/// The most changes of one command that the audit log names.
+/// The maximum number of changes of one command that the audit log lists.
 const AUDITED_MAX: usize = 8;
 
 /// A node or an observer, as its clients and gateways see it.
@@ -40,7 +42,7 @@ pub(super) trait Host {
     fn nodes(&self) -> &Directory;
     fn settings(&self) -> &Settings;
     fn store(&self) -> Option<&Store>;
-    /// The state, if it knows the users well enough to let them in.
+    /// Returns the state, if it is recent enough to authenticate users.
     fn caught_up_store(&self) -> Option<&Store>;
     fn is_behind(&self) -> bool;
     fn watchers(&self) -> usize;
@@ -85,7 +87,7 @@ impl Host for Driver {
     }
 }
 
-/// Where the answer to a client's call goes.
+/// The destination of the response to a client's call.
 pub(super) enum Caller {
     Client(Responder<KvResponse>),
     /// An observer has forwarded the call.
@@ -93,7 +95,7 @@ pub(super) enum Caller {
 }
 
 impl Caller {
-    /// Whether there is room for a long answer, and how much memory the request takes.
+    /// Returns whether the connection has capacity for a large response, and how much memory the request uses.
     fn room_and_bytes(&self) -> (bool, usize) {
         match self {
             Self::Client(to) => (to.has_room(), to.request_bytes()),
@@ -109,24 +111,25 @@ impl Caller {
     }
 }
 
-/// A client's call that waits for its answer.
+/// A client's call that is waiting for its response.
 pub(super) struct ClientCall {
     caller: Caller,
     asked: PendingRequest,
     author: Author,
-    /// What to write to the audit log if it is applied.
+    /// The text to write to the audit log if the request is applied.
     audited: Option<String>,
     _share: Option<Held>,
 }
 
-/// For how long a count of the cursors is used. Anybody can ask for the status, and counting reads all of them.
+/// The time for which a count of the cursors is cached. Any client can request the status, and counting reads all
+/// cursors.
 const CURSORS_COUNTED_FOR: Duration = Duration::from_secs(1);
 
-/// What a process keeps for all its clients.
+/// The state that a process keeps for all its clients.
 pub(super) struct Clients {
-    /// What the pending calls of each user take.
+    /// The memory that each user's pending calls use.
     budgets: PerKey<Option<Name>, Budget>,
-    /// The last count for the status, and its time.
+    /// The last count of the cursors for the status, and its time.
     cursor_counts: (Instant, CursorCounts),
     cluster: KnownCluster,
     own: OwnNode,
@@ -151,7 +154,7 @@ impl Clients {
         }
     }
 
-    /// Counts a call for its user. `None`: it was refused or dropped.
+    /// Charges a call to its user's budget. Returns `None` if the call was refused or dropped.
     pub(super) fn admit(
         &mut self,
         author: &Author,
@@ -159,7 +162,7 @@ impl Clients {
         caller: Caller,
         meter: &mut Meter,
     ) -> Option<ClientCall> {
-        // Answers may be long. Drop the request if the client does not read its earlier ones.
+        // Responses may be large. Drop the request if the client is not reading its earlier responses.
         let is_long = matches!(
             request,
             KvRequest::Read { .. }
@@ -243,7 +246,7 @@ impl Clients {
         };
         audit::refusal(&who, format_args!("denied: {}", denial.brief()));
         match (denial, caller) {
-            // The connection is of no use any more. On the next one, the client logs in again.
+            // The login has ended, so close the connection. The client logs in again on its next connection.
             (Denial::LoginEnded { .. }, Caller::Client(to)) if via == Via::Direct => {
                 to.send_and_close(response);
             }
@@ -277,7 +280,7 @@ fn may_see_metrics(host: &impl Host, who: &Principal) -> bool {
     }
 }
 
-/// Describes a request that changes users, roles or rules.
+/// Describes a request that changes users, roles or the state machine version.
 fn audited(request: &KvRequest) -> Option<String> {
     let KvRequest::Change { change, .. } = request else { return None };
     match &change.command {

@@ -22,13 +22,13 @@ use quorate_transport::tls::{OURS_IS_REVOKED, Tls};
 
 use super::identity::{parse, print};
 
-/// Why a data directory cannot be used. Nothing in it was changed.
+/// The reason why a data directory cannot be used. Nothing in the directory was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
-    /// The directory, or a file in it.
+    /// The directory, or a file in it, cannot be used.
     #[error(transparent)]
     Dir(#[from] DirError),
-    /// Its identity cannot be read.
+    /// The identity file cannot be read.
     #[error(
         "cannot use {file}: {why}. If the file is damaged, and only then, start the node with an \
          empty directory to join as a new node"
@@ -54,12 +54,12 @@ pub(crate) struct DataDirectory {
     pub(crate) disk_id: DiskId,
     pub(crate) identity: Option<(ClusterId, NodeId)>,
     pub(crate) revoked: Vec<Serial>,
-    /// Our own certificate was not looked for in that list yet.
+    /// This machine's certificate has not been checked against `revoked` yet.
     may_be_revoked: bool,
 }
 
 impl DataDirectory {
-    /// Opens the directory of a node or an observer, or creates one for the disk `new_disk` if there is none.
+    /// Opens the directory of a node or an observer. If none exists, creates one with the disk id `new_disk`.
     pub(super) fn open(
         owner: DirectoryOwner,
         dir: &Path,
@@ -87,7 +87,7 @@ impl DataDirectory {
         };
         let (disk_id, identity) =
             parse(&text).map_err(|why| DirectoryError::Unreadable { file, why })?;
-        // The registry has the list too, so damage here loses nothing.
+        // The registry has the list too, so nothing is lost if this file is corrupt.
         let revoked = fs::read_to_string(dir.join(REVOKED)).unwrap_or_default();
         let revoked = revoked.lines().filter_map(|line| line.parse().ok()).collect();
         Ok(Self {
@@ -101,14 +101,15 @@ impl DataDirectory {
         })
     }
 
-    /// Keeps the revoked certificates on disk: they must outlive the registry. Fails if our own is among them.
+    /// Saves the list of revoked certificates, which must survive a loss of the registry. Fails if this machine's
+    /// certificate is in the list.
     pub(super) fn follow_revocations(&mut self, tls: Option<&Tls>) -> Result<(), String> {
         let Some(tls) = tls else { return Ok(()) };
         if tls.revoked_count() != self.revoked.len() {
             self.save_revoked(tls.revoked()).map_err(|error| error.to_string())?;
             self.may_be_revoked = true;
         }
-        // Reading the serial looks at the files, so it is not done at every tick.
+        // Reading the serial accesses the certificate files, so do not do it on every tick.
         let is_ours = |ours| self.revoked.contains(&ours);
         if std::mem::take(&mut self.may_be_revoked) && tls.serial().is_some_and(is_ours) {
             return Err(OURS_IS_REVOKED.to_owned());
@@ -116,7 +117,8 @@ impl DataDirectory {
         Ok(())
     }
 
-    /// What an observer has last saved of its cluster; nothing if that cannot be read. Its next source has it too.
+    /// Returns the cluster information that an observer last saved, or the default if it cannot be read. The observer's
+    /// next source provides it again.
     pub(super) fn news(&self) -> News {
         saved_news(&self.dir).unwrap_or_default()
     }
@@ -161,7 +163,8 @@ impl DataDirectory {
     }
 }
 
-/// What the observer of this directory has last saved of its cluster, if that can be read. It takes no lock.
+/// Returns the cluster information that the observer in this directory last saved, if it can be read. Does not lock the
+/// directory.
 #[must_use]
 pub fn saved_news(dir: &Path) -> Option<News> {
     let bytes = fs::read(dir.join(NEWS)).ok()?;
@@ -169,7 +172,7 @@ pub fn saved_news(dir: &Path) -> Option<News> {
     with_protocol_version(PROTOCOL_VERSION_OF_FILES, || exact::decode(intact?.1))
 }
 
-/// It covers the version of the protocol, which decides the encoding.
+/// Returns a checksum that also covers the protocol version, which determines the encoding.
 fn news_checksum(encoded: &[u8]) -> [u8; 4] {
     crc32c::crc32c_append(PROTOCOL_VERSION_OF_FILES.into(), encoded).to_le_bytes()
 }

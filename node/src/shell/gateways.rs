@@ -1,4 +1,4 @@
-//! The gateways of this process: what they may know of the node without a call.
+//! Publishes the node's status to the gateways of this process, so that they can read it without a call.
 
 use quorate_store::Store;
 use quorate_transport::own_node::{OwnNode, Standing};

@@ -1,11 +1,11 @@
-//! Heartbeats: a thread, a runtime and connections of their own.
+//! Heartbeats, which have their own thread, runtime and connections.
 //!
 //! Nothing here waits for the core, the log or the state, so a slow disk or a busy core delays no heartbeat. The core
-//! thread publishes this node's beat after its steps, and collects the beats of others at each tick. Only if the
-//! process is traced does a beat wait for its line of the trace: see `docs/guides/tracing.md`.
+//! thread publishes this node's heartbeat after its steps, and collects the heartbeats of other nodes on each tick.
+//! Only if the process is traced does a heartbeat wait, for its line in the trace: see `docs/guides/tracing.md`.
 //!
-//! A core that hangs must not look alive. If it has published nothing for `suspect_after`, this thread sends nothing
-//! either, so that the others go on without the node.
+//! A hung core must not appear alive. If the core has published nothing for `suspect_after`, this thread stops sending
+//! heartbeats, so that the other nodes continue without this one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,25 +37,25 @@ const TIMEOUT_BEATS: u32 = 3;
 /// The shortest timeout of a call. A late answer still shows that the node is alive.
 const TIMEOUT_MIN: Duration = Duration::from_millis(200);
 
-/// How soon to call again after a connection broke. By then a process that is ending has closed its port, too.
+/// The delay before reconnecting after a connection broke. By then, an exiting process has also closed its port.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What the core thread and the heartbeat thread share.
+/// The state that the core thread and the heartbeat thread share.
 pub(crate) struct SharedBeats {
     own: Mutex<OwnBeat>,
     /// The last beat of each other node.
     heard: DashMap<NodeId, HeardBeat>,
-    /// A beat differs from the one before. This wakes a core thread that rests.
+    /// Signals that a heartbeat differs from the previous one. This wakes an idle core thread.
     pub(crate) news: Notify,
 }
 
 struct HeardBeat {
     beat: Beat,
-    /// `None` once the core thread has taken it.
+    /// The arrival time, or `None` once the core thread has taken the heartbeat.
     came_at: Option<Instant>,
 }
 
-/// A beat that the core thread has taken is forgotten if there are more than this many.
+/// Heartbeats that the core thread has taken are dropped when more than this many are stored.
 const HEARD_MAX: usize = 64;
 
 /// This node's beat.
@@ -63,7 +63,7 @@ struct OwnBeat {
     /// `None` before the node has registered.
     beat: Option<Beat>,
     published_at: Instant,
-    /// How long after that the core counts as alive.
+    /// The core counts as alive for this long after `published_at`.
     valid_for: Duration,
     /// Whether the core was alive when the beat was last read.
     was_alive: bool,
@@ -87,7 +87,7 @@ impl SharedBeats {
     }
 
     fn own(&self) -> MutexGuard<'_, OwnBeat> {
-        // A panic while it is locked leaves it consistent: only values are copied.
+        // A panic while the lock is held leaves the data consistent, because values are only copied.
         self.own.lock()
     }
 
@@ -100,14 +100,14 @@ impl SharedBeats {
         own.published_at = Instant::now();
     }
 
-    /// Sets how often to send the beat, and how long the core may publish nothing.
+    /// Sets the heartbeat interval, and how long the core counts as alive without publishing.
     pub(crate) fn set_pace(&self, interval: Duration, valid_for: Duration) {
         let mut own = self.own();
         own.interval = interval;
         own.valid_for = valid_for;
     }
 
-    /// The beat to send now; `None` if there is none yet, or the core hangs.
+    /// Returns the heartbeat to send now, or `None` if there is none yet or the core is hung.
     fn beat(&self) -> Option<Beat> {
         let mut own = self.own();
         let silent_for = own.published_at.elapsed();
@@ -135,7 +135,7 @@ impl SharedBeats {
         }
     }
 
-    /// The beats that came since the last time, each with its time, the oldest first.
+    /// Returns the heartbeats that arrived since the last call, oldest first, each with its arrival time.
     pub(crate) fn take_heard(&self) -> Vec<(Instant, Beat)> {
         let heard = self.heard.iter_mut();
         let new = heard.filter_map(|mut it| Some((it.came_at.take()?, it.beat.clone())));
@@ -148,7 +148,7 @@ impl SharedBeats {
     }
 }
 
-/// Where a node listens, and the disk that must answer there.
+/// A node's address, and the disk id that must respond there.
 type PeerAddress = (String, DiskId);
 
 /// The core's end of the heartbeat thread. The thread ends when this is dropped.
@@ -215,7 +215,7 @@ pub(crate) async fn serve(beats: Arc<SharedBeats>, mut accepted: Accepted) {
     let inbox = |request, responder: Responder<_>| {
         let HeartbeatRequest::Beat { beat } = request;
         beats.hear(beat);
-        // Without a beat to answer with, the call is dropped.
+        // If there is no heartbeat to respond with, drop the call.
         if let Some(beat) = beats.beat() {
             responder.send(HeartbeatResponse::Beat(beat));
         }
@@ -225,7 +225,7 @@ pub(crate) async fn serve(beats: Arc<SharedBeats>, mut accepted: Accepted) {
     }
 }
 
-/// Sends heartbeats to one node for ever.
+/// Sends heartbeats to one node indefinitely.
 async fn call(
     node: NodeId,
     link: Link<HeartbeatRequest, HeartbeatResponse>,
@@ -238,8 +238,8 @@ async fn call(
         let begun = Instant::now();
         let time_of_day = SystemTime::UNIX_EPOCH.elapsed();
         let Some(beat) = beats.beat() else {
-            // It has not registered yet, or its core hangs. Look again soon, so that others hear at once when it has
-            // registered.
+            // This node has not registered yet, or its core is hung. Check again soon, so that other nodes hear from it
+            // as soon as it has registered.
             tokio::time::sleep(RETRY_INTERVAL).await;
             continue;
         };
@@ -256,7 +256,7 @@ async fn call(
             Ok(Err(CallError::NotSent(ConnectError::NoListener { .. }))) => {
                 inbox.drive(Input::Heard(Event::RefusedBy(node)));
             }
-            // The connection broke. Call again at once, to see whether the address refuses another one.
+            // The connection broke. Retry promptly, to see whether the address refuses a new connection.
             Ok(Err(CallError::Lost { .. })) if answered => {
                 answered = false;
                 tokio::time::sleep(RETRY_INTERVAL).await;
@@ -266,20 +266,21 @@ async fn call(
         }
         let pause = until_next_beat(time_of_day.unwrap_or_default(), beats.own().interval);
         let rest = pause.saturating_sub(begun.elapsed());
-        // Hurry only once in a row, in case the node answers and hangs up every time.
+        // Retry early only once in a row, in case the node responds and then disconnects every time.
         if !answered || hurried {
             hurried = false;
             tokio::time::sleep(rest).await;
         } else if timeout(rest, link.broken()).await.is_ok() {
-            // It hung up between two beats.
+            // The node disconnected between two heartbeats.
             hurried = true;
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 }
 
-/// Beats leave at multiples of the interval, by the time of day. So those of all nodes come together, and a thread wakes
-/// less often. Whatever that clock does, the pause is at most one interval.
+/// Returns the time until the next heartbeat. Heartbeats are sent at multiples of the interval by the wall clock, so
+/// that those of all nodes arrive together and threads wake less often. Even if that clock jumps, the pause is at most
+/// one interval.
 fn until_next_beat(time_of_day: Duration, interval: Duration) -> Duration {
     let past_us = time_of_day.as_micros() % interval.as_micros().max(1);
     interval - Duration::from_micros(past_us as u64)

@@ -11,7 +11,7 @@ use quorate_protocol::ids::{ClusterId, DiskId, NodeId};
 /// The format of the directory. Any other is refused.
 const FORMAT: &str = "quorate-node-3";
 
-/// The text of the file. A node has a cluster and an id once it has registered.
+/// Returns the text of the file. A node has a cluster id and a node id once it has registered.
 #[must_use]
 pub fn print(disk_id: DiskId, identity: Option<(ClusterId, NodeId)>) -> String {
     let line = match identity {
@@ -22,7 +22,7 @@ pub fn print(disk_id: DiskId, identity: Option<(ClusterId, NodeId)>) -> String {
     format!("{line} {checksum:08x}\n")
 }
 
-/// Reads the text of the file, or says what is wrong with it.
+/// Parses the text of the file. An error describes what is wrong with the text.
 pub fn parse(text: &str) -> Result<(DiskId, Option<(ClusterId, NodeId)>), String> {
     let line = text.trim_end_matches('\n');
     let (rest, checksum) = line.rsplit_once(' ').ok_or("it is empty or truncated")?;

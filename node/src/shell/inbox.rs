@@ -1,7 +1,7 @@
-//! The one queue into the core thread.
+//! The single queue into the core thread.
 //!
-//! The channel is unbounded, but its senders are not: connections have a bound on unanswered requests, a gateway has
-//! one on its clients' calls, our own calls have a timeout, and threads send one answer at a time.
+//! The channel is unbounded, but each sender is bounded: connections limit their outstanding requests, a gateway limits
+//! its clients' calls, this node's own calls have a timeout, and threads send one result at a time.
 
 use std::time::Instant;
 
@@ -14,19 +14,19 @@ use tokio::sync::{mpsc, oneshot};
 use super::{Error, PendingCall};
 use crate::driver;
 
-/// One thing for the core thread. `D` is the input of its driver.
+/// An input for the core thread. `D` is the input type of its driver.
 pub(super) enum Input<D = driver::Input> {
     /// From a client.
     Kv(Principal, KvRequest, Responder<KvResponse>),
     /// From an observer.
     Source(SourceRequest, Responder<SourceResponse>),
-    /// From a handshake: who has this name?
+    /// From a handshake: look up the user with this name.
     Login(Name, oneshot::Sender<Option<User>>),
-    /// From the server or another node, with the time until which it waits.
+    /// From the server or another node, with the caller's deadline.
     Call(driver::Request, Instant, PendingCall),
     /// From our own threads and calls.
     Driver(D),
-    /// The node cannot go on.
+    /// The node cannot continue.
     Failed(Error),
 }
 
@@ -46,11 +46,11 @@ impl<D> Inbox<D> {
     }
 
     pub(super) fn put(&self, input: Input<D>) {
-        // Fails if the core thread has ended. Then nobody needs the input.
+        // Sending fails if the core thread has exited, in which case the input is not needed.
         let _ = self.0.send(input);
     }
 
-    /// Puts an input for the driver.
+    /// Queues an input for the driver.
     pub(crate) fn drive(&self, input: D) {
         self.put(Input::Driver(input));
     }
@@ -64,7 +64,7 @@ impl<D> Inbox<D> {
         Box::new(move |name, found| inbox.put(Input::Login(name, found)))
     }
 
-    /// A [`Sentinel`] for a thread, to be kept as long as it runs.
+    /// Returns a [`Sentinel`], which a thread must keep for as long as it runs.
     pub(crate) fn sentinel(&self, of: impl Into<String>) -> Sentinel<D> {
         Sentinel { inbox: self.clone(), of: of.into() }
     }

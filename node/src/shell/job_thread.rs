@@ -15,8 +15,8 @@ pub(crate) struct JobThread<Job> {
 }
 
 impl<Job: Send + 'static> JobThread<Job> {
-    /// Starts the thread. `work` takes the jobs until there are no more, and reports a failure itself. A panic is
-    /// reported here.
+    /// Starts the thread. `work` processes jobs until the queue closes, and reports its own failures. This function
+    /// reports panics.
     pub(crate) fn start<D: Send + 'static>(
         name: &'static str,
         inbox: Inbox<D>,
@@ -33,11 +33,11 @@ impl<Job: Send + 'static> JobThread<Job> {
     }
 
     pub(crate) fn take(&self, job: Job) {
-        // Fails if the thread has ended. It has reported why, and the process is ending.
+        // Sending fails if the thread has exited. The thread has then reported the reason, and the process is exiting.
         let _ = self.jobs.send(job);
     }
 
-    /// Waits until the thread has done everything that was asked.
+    /// Waits until the thread has finished all queued jobs.
     pub(crate) fn close(self) {
         drop(self.jobs);
         let _ = self.thread.join();

@@ -1,6 +1,7 @@
-//! What the log thread does: it reads and writes the log, so that nothing else waits for its disk.
+//! The log thread, which reads and writes the log so that no other thread waits for the log's disk.
 //!
-//! Steps that arrive during a sync share the next one. A failed write or sync is never retried: it ends the process.
+//! Writes that arrive during a sync share the next sync (group commit). A failed write or sync is never retried, and
+//! ends the process.
 
 use std::io;
 use std::mem;
@@ -16,7 +17,7 @@ use crate::log::disk::DiskLog;
 use crate::log::files::Files;
 use crate::log::{GROUP_BYTES_MAX, LogOp, ReadError};
 
-/// How large a group of several steps may be. A single step may be larger.
+/// The maximum size of a group that merges several steps. A single step may be larger.
 const MERGED_BYTES_MAX: usize = GROUP_BYTES_MAX / 4;
 
 const _: () = assert!(
@@ -24,7 +25,7 @@ const _: () = assert!(
     "a log of one segment, however long, has room for what is written next"
 );
 
-/// Does the jobs until there are no more, or the log fails.
+/// Runs jobs until the queue closes or the log fails.
 pub(super) fn run(mut log: DiskLog<impl Files>, jobs: &Jobs<LogJob>, inbox: &Inbox) {
     let mut base = log.epochs().base();
     let mut held_back = None;
@@ -40,7 +41,7 @@ pub(super) fn run(mut log: DiskLog<impl Files>, jobs: &Jobs<LogJob>, inbox: &Inb
                 if let Err(error @ ReadError::Damaged { .. }) = &read {
                     inbox.put(Input::Failed(Error::Damaged(error.to_string())));
                 }
-                // A node that lags may ask for entries that were just dropped. It then copies the state.
+                // A lagging node may request entries that were just dropped. It then gets a snapshot instead.
                 if let Err(error) = &read
                     && !matches!(error, ReadError::Dropped(_))
                 {

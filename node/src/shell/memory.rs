@@ -1,16 +1,17 @@
-//! How much memory this machine has.
+//! Determines how much memory this machine has.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-/// The share of it that a state may take, in percent. The rest is for answers, batches and the system.
+/// The percentage of the memory that a state may use. The remainder is for responses, batches and the operating system.
 const STATE_PERCENT_MAX: u64 = 60;
 
-/// The limit of a container, on a host with version 1 of control groups.
+/// The file that holds a container's memory limit, on a host with cgroup v1.
 const CONTAINER_LIMIT_V1: &str = "/sys/fs/cgroup/memory/memory.limit_in_bytes";
 
-/// How many bytes of memory a state may take here. Unlimited if the system does not say how much there is.
+/// Returns the number of bytes of memory that a state may use on this machine. Unlimited if the system does not report
+/// its memory.
 pub(crate) fn state_bytes_max() -> u64 {
     static BYTES: OnceLock<u64> = OnceLock::new();
     *BYTES.get_or_init(|| {
@@ -24,7 +25,7 @@ pub(crate) fn state_bytes_max() -> u64 {
     })
 }
 
-/// The directories of the control group of this process and of those around it, each of which may have a limit.
+/// Returns the directories of this process's cgroup and of its ancestors, each of which may set a limit.
 fn groups(cgroup: &str) -> Vec<PathBuf> {
     let own = cgroup.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
     let root = Path::new("/sys/fs/cgroup");

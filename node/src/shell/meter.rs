@@ -15,13 +15,13 @@ use quorate_transport::Traced as _;
 
 use crate::core::event::Ticket;
 
-/// How many batches, and how many log writes, are tracked at once.
+/// The maximum number of batches, and of log writes, that are tracked at a time.
 const TRACKED_MAX: usize = 1 << 12;
 
 /// A slow request is forgotten after this long.
 const SLOW_LASTS_MS: u64 = 600_000;
 
-/// How much of a long key is shown.
+/// The maximum number of characters that are shown of a key.
 const KEY_CHARS_MAX: usize = 48;
 
 /// A request that waits for its answer.
@@ -44,7 +44,7 @@ struct Batch {
     committed: Option<Instant>,
 }
 
-/// The results, and what is being measured.
+/// The collected metrics, and the measurements in progress.
 #[derive(Default)]
 pub(super) struct Meter {
     meters: Metrics,
@@ -64,7 +64,7 @@ impl Meter {
         }
     }
 
-    /// The log has this write and all before it.
+    /// Records that this write and all earlier ones are durable.
     pub(super) fn log_is_written(&mut self, ticket: Ticket) {
         while let Some((_, began)) = self.log_writes.pop_front_if(|(at, _)| *at <= ticket) {
             record(&mut self.meters.log, began.elapsed());
@@ -78,7 +78,7 @@ impl Meter {
         self.batches.push_back(Batch { last, ordered: Instant::now(), committed: None });
     }
 
-    /// Everything up to here is committed.
+    /// Records that all entries up to `through` are committed.
     pub(super) fn committed(&mut self, through: EntryId) {
         let last_committed = self.batches.iter().rposition(|batch| batch.committed.is_some());
         for batch in self.batches.range_mut(last_committed.map_or(0, |at| at + 1)..) {
@@ -112,7 +112,7 @@ impl Meter {
         self.meters.counts.elections += u64::from(before.is_some_and(|it| it != coordinator));
     }
 
-    /// The results, with figures of the node and the machine.
+    /// Returns the collected metrics, together with statistics about the node and the machine.
     pub(super) fn results(
         &mut self,
         store: Option<&Store>,
@@ -145,7 +145,7 @@ impl Meter {
         }
     }
 
-    /// A request is answered.
+    /// Records that a request was answered.
     pub(super) fn answered(&mut self, asked: PendingRequest, response: &KvResponse) {
         *self.requests.entry((asked.what, outcome(response))).or_default() += 1;
         if let Some(why) = response.refused() {
@@ -164,7 +164,8 @@ impl Meter {
         let mut queue = Duration::ZERO;
         let mut commit = Duration::ZERO;
         if let KvResponse::Change(ChangeReply::Applied { entry_id, .. }) = response {
-            // Changes are answered in order. A retry names the entry of its first attempt, so its phases are rough.
+            // Changes are answered in order. A retry reports the entry of its first attempt, so its phase timings are
+            // approximate.
             while self.batches.pop_front_if(|batch| batch.last < *entry_id).is_some() {}
             if let Some(Batch { ordered, committed: Some(committed), .. }) = self.batches.front() {
                 queue = ordered.saturating_duration_since(asked.at).min(total);
@@ -202,7 +203,8 @@ impl Meter {
     }
 }
 
-/// How a request ended, in one word. A transaction whose condition is not met has run, so it is "ok".
+/// Returns a one-word label for a request's outcome. A transaction whose condition is not met has still run, so it is
+/// "ok".
 fn outcome(response: &KvResponse) -> &'static str {
     match response {
         KvResponse::Read(ReadReply::Served { answer: Answer::Failed(_), .. })

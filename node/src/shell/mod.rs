@@ -7,19 +7,19 @@
 //!  checkpoints ─┘                          └─▶ published beat ─▶ heartbeat thread
 //! ```
 //!
-//! One current-thread runtime runs the driver and the sockets. It takes all inputs that are ready in the inbox, lets
-//! the driver settle once, and carries out the outputs in order.
+//! One current-thread runtime runs the driver and the sockets. The main loop takes all inputs that are ready in the
+//! inbox, calls the driver's `settle` once, and performs the outputs in order.
 //!
-//! * `process`: what a node and an observer share, from start to stop.
-//! * `inbox`: the one queue in.
-//! * `directory`, `identity`, `open`: the data directory, and opening what is in it.
+//! * `process`: the lifecycle that a node and an observer share, from start to stop.
+//! * `inbox`: the single input queue.
+//! * `directory`, `identity`, `open`: the data directory, and opening its contents.
 //! * `job_thread`, `log_thread`, `checkpoint_thread`: the threads that write the log and checkpoints.
-//! * `heartbeats`: heartbeats, on a thread of their own.
-//! * `ticks`: how often the driver gets a tick.
+//! * `heartbeats`: heartbeats, on their own thread.
+//! * `ticks`: decides how often the driver gets a tick.
 //! * `registry`: calls to the server.
-//! * `serve`: incoming connections; `clients`: the calls of clients; `gateways`: those of this process.
-//! * [`observer`]: an observer's main loop and calls. This file has those of a node.
-//! * `trace`: spans, events and log lines; `meter`: how long things take.
+//! * `serve`: incoming connections. `clients`: calls from clients. `gateways`: the gateways of this process.
+//! * [`observer`]: an observer's main loop and calls. This file has a node's main loop and calls.
+//! * `trace`: spans, events and log lines. `meter`: latency measurements.
 
 mod heartbeats;
 pub(crate) mod directory;
@@ -88,58 +88,62 @@ pub use self::open::OpenFailed;
 pub use self::registry::RegisterFailed;
 pub use crate::log::disk::SEGMENT_BYTES_DEFAULT as LOG_SEGMENT_BYTES_DEFAULT;
 
-/// How many inputs are taken at once, before batches leave.
+/// The maximum number of inputs that are handled before batches are sent.
 const BURST_MAX: usize = 4_096;
 /// The timeout of a call to another node. After a timeout the call may still have been carried out.
 const CALL_TIMEOUT: Duration = Duration::from_millis(2_000);
-/// The same for calls that wait for a large read or write.
+/// The timeout of a call that waits for a large read or write.
 const LONG_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How to run a node, or an observer.
+/// The configuration of a node or an observer.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub servers: Vec<String>,
-    /// The address that others use for this node, and the way to it for the gateways of this process.
+    /// The address that others use for this node, and the handle through which this process's gateways reach it.
     pub own: OwnNode,
-    /// The address that clients from outside use, if that is another one.
+    /// The address that external clients use, if it differs from the internal one.
     pub public_address: Option<String>,
     pub data: PathBuf,
-    /// What the process knows of its cluster, with the certificates it uses.
+    /// The process's knowledge of its cluster, including the certificates that it uses.
     pub cluster: KnownCluster,
-    /// The length of a segment of the log. Tests make it small, so that a short run has many.
+    /// The length of a log segment. Tests use a small value, so that a short run creates many segments.
     pub log_segment_bytes: u64,
-    /// The newest version of the rules that it applies. Only tests have another one than the program.
+    /// The newest state machine version that the process supports. Only tests use a different version than the
+    /// program's.
     pub rules_known: u32,
-    /// Whether this process can run the shard recovery task. If not, it refuses the commands that make a shard.
+    /// Whether this process can run the shard recovery task. If not, it refuses the commands that turn a cluster into a
+    /// shard.
     pub may_be_shard: bool,
-    /// Takes the clients that want to reach another process through this port. An observer has none.
+    /// Relays the connections of clients that want to reach another process through this port. An observer has no
+    /// relay.
     pub relay: Option<Relay>,
 }
 
-/// Why a node ended.
+/// The reason why a node stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Its data cannot be used.
+    /// The node's data cannot be used.
     #[error(transparent)]
     Open(#[from] OpenFailed),
-    /// It was refused.
+    /// The node's registration was refused.
     #[error(transparent)]
     Register(#[from] RegisterFailed),
-    /// It could not go on without breaking a promise.
+    /// The node could not continue without violating a guarantee.
     #[error("the node stopped itself: {0}")]
     Failed(String),
-    /// Its log or its memory is damaged. [`run`] never returns this: it opens the files again, which cuts off what is
-    /// lost.
+    /// The node's log or memory is corrupt. [`run`] never returns this error. It reopens the files instead, which
+    /// truncates the lost data.
     #[error("damaged data: {0}")]
     Damaged(String),
-    /// The system refuses something it needs.
+    /// The operating system refused a resource that the node needs.
     #[error("cannot start a thread: {0}")]
     Thread(#[from] std::io::Error),
 }
 
 /// Runs a node until `stop` completes, then stops it gracefully.
 ///
-/// If its log or its memory is damaged, the node begins again with what is on disk, and gets the rest from its peers.
+/// If its log or memory is corrupt, the node restarts from the data on disk, and fetches the missing data from its
+/// peers.
 ///
 /// Must be called on a current-thread runtime: the driver shares its thread with the sockets.
 #[boxed]
@@ -151,7 +155,7 @@ pub async fn run(
     process::run::<Node>(config, listener, stop).await
 }
 
-/// Where to send the answer to a call.
+/// The destination of the response to a call.
 enum PendingCall {
     Replica(Responder<ReplicaResponse>),
     Appoint(Responder<AppointeeResponse>),
@@ -163,7 +167,7 @@ enum PendingCall {
 /// One running node.
 struct Node {
     ticked_at: Instant,
-    /// When the last input came that was not routine.
+    /// The arrival time of the last input that was not routine.
     last_activity_at: Instant,
     driver: Driver,
     log_thread: JobThread<LogJob>,
@@ -171,9 +175,9 @@ struct Node {
     server: Servers,
     /// The connections for calls to other nodes.
     links: BTreeMap<NodeId, Link<ReplicaRequest, ReplicaResponse>>,
-    /// The connection to the node that a state is copied from, or was last.
+    /// The connection to the source of the current or last snapshot transfer.
     source: Option<Link<BulkRequest, BulkResponse>>,
-    /// The state takes more memory than this machine has for it.
+    /// The state uses more memory than this machine has available for it.
     is_short_of_memory: bool,
     /// Dropped last, because it holds the lock of the data directory.
     shell: Shell<Self>,
@@ -254,7 +258,7 @@ impl Process for Node {
         Some(driver::Input::Heard(Event::Committed(entry_id)))
     }
 
-    /// The first input is the registration.
+    /// Runs the main loop. The driver's first input is the registration.
     async fn serve(
         &mut self,
         mut inputs: mpsc::UnboundedReceiver<Input>,
@@ -290,7 +294,7 @@ impl Process for Node {
                     }
                     for input in burst.drain(..) {
                         self.take(input);
-                        // Send answers at once, so that `Responder::has_room` counts them for the next request.
+                        // Send responses immediately, so that `Responder::has_room` counts them for the next request.
                         let outputs = self.driver.outputs();
                         outputs.into_iter().for_each(|output| self.carry_out(output));
                     }
@@ -306,7 +310,8 @@ impl Process for Node {
             if self.driver.may_end(self.shell.now()) {
                 return Ok(());
             }
-            // Only a tick begins a rest. Under load, moving the timer back and forth would cost more.
+            // Move the timer later only after a tick. Under load, moving it back and forth would cost more than it
+            // saves.
             let next = self.next_tick().into();
             if next < tick.deadline() || tick.is_elapsed() {
                 tick.as_mut().reset(next);
@@ -348,7 +353,7 @@ impl Node {
             }
             Input::Source(request, responder) => self.observer_call(request, responder),
             Input::Login(name, found) => {
-                // Without an answer, the client is told to come back later.
+                // If the lookup gets no response, the client is told to retry later.
                 if let Some(store) = self.driver.caught_up_store() {
                     let _ = found.send(store.user(&name));
                 }
@@ -383,7 +388,7 @@ impl Node {
                     Caller::Observer(responder),
                 );
             }
-            // It does not read its answers.
+            // Drop the call, because the observer is not reading its responses.
             SourceRequest::Follow { .. } | SourceRequest::Page { .. } if !responder.has_room() => {}
             request => {
                 self.request(Request::Source(request), deadline, PendingCall::Source(responder));
@@ -457,8 +462,8 @@ impl Node {
         });
     }
 
-    /// The connection to a node; `None` if its address is unknown. It only reaches the disk that the directory binds
-    /// to the node, never another one at that address.
+    /// Returns the connection to a node, or `None` if its address is unknown. The connection reaches only the disk that
+    /// the directory binds to the node, never another disk at that address.
     fn link(&mut self, to: NodeId) -> Option<&Link<ReplicaRequest, ReplicaResponse>> {
         if !self.links.contains_key(&to) {
             let Registration { address, disk_id, .. } = self.driver.node().nodes().get(&to)?;
@@ -488,8 +493,8 @@ impl Node {
             return inbox.drive(driver::Input::Answered { then, answer: None });
         };
         let answer = link.call(request, timeout);
-        // The runtime has one thread, and polls new tasks in the order in which they were spawned. So the requests
-        // leave in order. An append that overtook another would be answered with a gap, and sent again.
+        // The runtime has one thread, and polls new tasks in the order in which they were spawned, so the requests are
+        // sent in order. An append that overtook another would be answered with a gap, and sent again.
         tokio::spawn(essential("a call to a node", async move {
             let answer = answer.await.ok().map(Response::Replica);
             drop(span);
@@ -520,7 +525,8 @@ impl Node {
         }));
     }
 
-    /// Gives the driver each new heartbeat with the time at which it came, so that a rest delays no suspicion.
+    /// Gives the driver each new heartbeat with its arrival time, so that long intervals between ticks do not delay
+    /// failure detection.
     fn take_beats(&mut self) {
         for (came_at, beat) in self.heartbeats.beats.take_heard() {
             let at = self.shell.at(came_at).max(self.driver.now());
@@ -529,7 +535,7 @@ impl Node {
         }
     }
 
-    /// Passes on the heartbeats that came and then a tick, so that no node is suspected that was just heard.
+    /// Gives the driver the new heartbeats and then a tick, so that a node that was just heard from is not suspected.
     fn tick(&mut self) {
         self.take_beats();
         let Settings { heartbeat_ms, suspect_after_ms, .. } = *self.driver.node().settings();

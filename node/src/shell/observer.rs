@@ -42,16 +42,16 @@ use super::{BURST_MAX, Config, Error, gateways, memory, open};
 use crate::driver::PART_BYTES;
 use crate::observer::{self, CallFailed, Driver, InitialState, Output, Purpose};
 
-/// No timeout of an observer needs to be more exact.
+/// The interval between ticks. No timeout of an observer needs more precision.
 const TICK: Duration = Duration::from_millis(50);
 
-/// How long a given address may take to name the nodes.
+/// The timeout for asking a configured address for the list of nodes.
 const FIND_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The most links that are kept. Nodes come and go.
+/// The maximum number of cached links. A limit is needed because nodes come and go.
 const LINKS_MAX: usize = 64;
 
-/// Runs an observer until `stop` completes, then saves its state. It follows the cluster of `config.servers`.
+/// Runs an observer until `stop` completes, then saves its state. The observer follows the cluster of `config.servers`.
 ///
 /// Must be called on a current-thread runtime.
 #[boxed]
@@ -111,7 +111,8 @@ impl Host for Observing {
 /// One running observer.
 struct Observer {
     host: Observing,
-    /// By address, and whether it is for the calls of clients. Those must not wait behind entries.
+    /// The links, keyed by address and by whether they carry client calls. Client calls have separate links, so that
+    /// they do not wait behind entries.
     links: BTreeMap<(String, bool), Link<SourceRequest, SourceResponse>>,
     shell: Shell<Self>,
 }
@@ -234,7 +235,7 @@ impl Observer {
             }
             Input::Driver(input) => self.drive(input),
             Input::Failed(error) => self.shell.failed = Some(error),
-            // Its listener accepts only clients.
+            // An observer's listener accepts only clients.
             Input::Call(..) | Input::Source(..) => {}
         }
     }
@@ -245,7 +246,8 @@ impl Observer {
         mut request: KvRequest,
         responder: Responder<KvResponse>,
     ) {
-        // Our own gateways have such a certificate, and call for their users. The coordinator limits what passes.
+        // This observer's own gateways have an observer certificate, and call on behalf of their users. The coordinator
+        // limits what such calls may do.
         let peer = if peer == Principal::Observer { Principal::Machine } else { peer };
         let author = Author::of(&peer, request.take_user());
         let deadline = self.shell.at(responder.deadline());
@@ -300,7 +302,7 @@ impl Observer {
         }
         self.shell.config.cluster.set_id(news.cluster);
         self.shell.config.cluster.apply_settings(&news.settings);
-        // It only helps after a restart, so a full disk need not stop the observer.
+        // The saved information is only useful after a restart, so a full disk need not stop the observer.
         if let Err(error) = self.shell.directory.save_news(news) {
             tracing::warn!(%error, "cannot save the list of nodes and the settings");
         }
@@ -334,7 +336,7 @@ impl Observer {
         let inbox = self.shell.inbox.clone();
         tokio::spawn(essential("a call to the source", async move {
             let answer = answer.await;
-            // No source tells us the list any more, so we would never learn of other revocations either.
+            // No source sends us the revocation list any more, so we would never learn of other revocations either.
             if matches!(answer, Err(CallError::Rejected(ConnectError::Revoked))) {
                 return inbox.put(Input::Failed(Error::Failed(OURS_IS_REVOKED.to_owned())));
             }
@@ -343,7 +345,7 @@ impl Observer {
         }));
     }
 
-    /// A given address may be that of a server, which names the nodes, or of a node.
+    /// Looks up the nodes. A configured address may belong to a server, which lists the nodes, or to a node.
     fn find(&self) {
         let cluster = &self.shell.config.cluster;
         let inbox = self.shell.inbox.clone();

@@ -1,4 +1,4 @@
-//! Opens what is in a data directory: the newest checkpoint and the log.
+//! Opens the contents of a data directory: the newest checkpoint and the log.
 
 use std::path::PathBuf;
 
@@ -11,13 +11,13 @@ use crate::log::disk::{DiskLog, DiskOptions};
 use crate::log::error::OpenError;
 use crate::log::files::RealFiles;
 
-/// Why the data cannot be used.
+/// The reason why the data cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenFailed {
-    /// The directory.
+    /// The directory cannot be used.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
-    /// The log, or the checkpoint.
+    /// The log or the checkpoint cannot be opened.
     #[error(transparent)]
     Files(#[from] OpenError),
     /// The directory was opened and then could not be written.
@@ -33,8 +33,8 @@ pub(super) struct Opened {
     pub(super) found: Recovered,
 }
 
-/// The state of the newest checkpoint; an empty one if there is none, or it is damaged. `outlook` tells the operator
-/// what follows from damage.
+/// Returns the state from the newest checkpoint, or an empty state if the checkpoint is missing or corrupt. `outlook`
+/// tells the operator the consequences of corruption.
 pub(super) fn load_checkpoint(
     directory: &DataDirectory,
     outlook: &str,
@@ -52,7 +52,7 @@ pub(super) fn load_checkpoint(
     }
 }
 
-/// Opens what is in a data directory.
+/// Opens the checkpoint and the log in a data directory.
 pub(super) fn open(directory: DataDirectory, log_segment_bytes: u64) -> Result<Opened, OpenFailed> {
     let disk_id = directory.disk_id;
     let identity = directory.identity;
@@ -63,7 +63,7 @@ pub(super) fn open(directory: DataDirectory, log_segment_bytes: u64) -> Result<O
     let options = DiskOptions {
         disk_id,
         segment_bytes: log_segment_bytes,
-        // A node begins its log before it gets an id, so one with an id must have a log.
+        // A node creates its log before it gets an id, so a node with an id must have a log.
         begun: identity.is_some(),
     };
     let (mut log, report) = DiskLog::open(files, options)?;

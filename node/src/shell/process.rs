@@ -2,7 +2,7 @@
 //! and the pending calls, and the order in which they start and stop.
 //!
 //! Each [`Process`] adds its driver and its main loop. The loops differ: a node registers, exchanges heartbeats and
-//! skips ticks while it is idle, and an observer does none of that.
+//! skips ticks while it is idle, and an observer does none of these.
 
 use std::collections::BTreeMap;
 use std::pin::{Pin, pin};
@@ -27,18 +27,18 @@ use super::trace::Timeline;
 use super::{Config, Error, OpenFailed, checkpoint_thread, random_u128, serve};
 use crate::driver::{CallId, CheckpointReply, CheckpointStep};
 
-/// A node or an observer: what it adds to the [`Shell`].
+/// The parts that a node or an observer adds to the [`Shell`].
 pub(super) trait Process: Sized {
-    /// The input of its driver.
+    /// The input type of the process's driver.
     type Input: Send + 'static;
-    /// Where the answer to a call goes.
+    /// The destination of the response to a call.
     type PendingCall;
 
-    /// The kind of its data directory.
+    /// The kind of the process's data directory.
     const OWNER: DirectoryOwner;
-    /// The services that its listener accepts.
+    /// The services that the process's listener accepts.
     const SERVICES: &[Service];
-    /// The log message when it starts again because its data is damaged.
+    /// The message that is logged when the process restarts because its data is corrupt.
     const AFTER_DAMAGE: &str;
 
     /// Loads the data, and starts the threads.
@@ -50,10 +50,10 @@ pub(super) trait Process: Sized {
 
     fn shell(&self) -> &Shell<Self>;
 
-    /// Takes each connection that carries heartbeats.
+    /// Returns the handler for connections that carry heartbeats.
     fn heartbeat_handler(&self) -> Box<dyn Fn(Accepted) + Send>;
 
-    /// The input for a commit that a gateway reports; `None` if the driver has no use for it.
+    /// Returns the input for a commit that a gateway reports, or `None` if the driver has no use for it.
     fn committed(entry_id: EntryId) -> Option<Self::Input>;
 
     /// The main loop. Returns when a planned stop is over, or the process cannot continue.
@@ -67,7 +67,7 @@ pub(super) trait Process: Sized {
     fn close(self);
 }
 
-/// Runs a process until `stop` completes. After damage, the process starts again from its files, on the same port.
+/// Runs a process until `stop` completes. After corruption, the process restarts from its files, on the same port.
 pub(super) async fn run<P: Process>(
     config: Config,
     listener: TcpListener,
@@ -125,14 +125,15 @@ async fn run_once<P: Process>(
 
 /// The state that every running process has besides its driver.
 pub(super) struct Shell<P: Process> {
-    /// The driver counts its time from here.
+    /// The origin of the driver's clock.
     started: Instant,
     pub(super) config: Config,
     pub(super) clients: Clients,
     pub(super) checkpoint_thread: JobThread<(u64, CheckpointStep)>,
     pub(super) inbox: Inbox<P::Input>,
     pub(super) directory: DataDirectory,
-    /// Bounded, because each connection has a bound on its unanswered requests.
+    /// The calls that wait for a response. Their number is bounded, because each connection limits its outstanding
+    /// requests.
     pub(super) pending_calls: BTreeMap<CallId, P::PendingCall>,
     next_call: u64,
     pub(super) timeline: Timeline,
@@ -171,7 +172,7 @@ impl<P: Process> Shell<P> {
         })
     }
 
-    /// An instant in the driver's time.
+    /// Converts an instant to the driver's time.
     pub(super) fn at(&self, instant: Instant) -> Moment {
         let micros = instant.saturating_duration_since(self.started).as_micros();
         Moment(u64::try_from(micros).unwrap_or(u64::MAX))
@@ -203,7 +204,7 @@ impl<P: Process> Shell<P> {
         }
     }
 
-    /// Records in the data directory whose data it holds.
+    /// Records the cluster id and node id in the data directory.
     pub(super) fn identify(&mut self, cluster: ClusterId, node: NodeId) {
         if let Err(error) = self.directory.identify(cluster, node) {
             self.failed = Some(Error::Failed(error.to_string()));

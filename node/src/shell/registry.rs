@@ -13,16 +13,16 @@ use quorate_transport::{CallError, KnownCluster, Link, Service};
 
 /// The timeout of one call to a server.
 const TIMEOUT: Duration = Duration::from_millis(1_000);
-/// How long the last known leader may take before all servers are asked.
+/// The time to wait for the last known leader before all servers are asked.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
 /// The first delay between two attempts to register. It doubles with each attempt.
 const REGISTER_AGAIN_MIN: Duration = Duration::from_millis(50);
 /// The longest delay between two attempts to register.
 const REGISTER_AGAIN_MAX: Duration = Duration::from_millis(1_000);
-/// How often a resignation is sent until the server answers.
+/// The maximum number of times that a resignation is sent while no server responds.
 const RESIGN_ATTEMPTS_MAX: u32 = 20;
 
-/// A client of the registry, which is one server, or several of which one leads.
+/// A client of the registry, which consists of one server, or of several with one leader.
 #[derive(Clone)]
 pub(crate) struct Servers {
     /// The servers from the configuration.
@@ -39,11 +39,12 @@ impl Servers {
         Self { given, leader: Arc::default(), cluster: cluster.clone() }
     }
 
-    /// Asks the last known leader, then all servers at once. So a request may arrive twice.
+    /// Asks the last known leader, and then all servers at once. A request may therefore arrive twice.
     async fn ask(&self, request: RegistryRequest) -> Result<RegistryResponse, CallError> {
         let leader = self.leader().clone();
         if let Some(leader) = leader {
-            // A cluster may have grown beyond the list, so a single given server need not be the leader.
+            // The cluster may have grown beyond the configured list, so a single configured server need not be the
+            // leader.
             let is_only = self.given.iter().all(|given| given.address() == leader.address());
             let call_timeout = if is_only { TIMEOUT } else { ATTEMPT_TIMEOUT };
             match leader.call(request.clone(), call_timeout).await {
@@ -72,8 +73,8 @@ impl Servers {
         self.leader.lock()
     }
 
-    /// Sends a request of the driver. Only a resignation is repeated here until a server answers:
-    /// the cores repeat the others while they matter.
+    /// Sends a request from the driver. Only a resignation is retried here until a server responds. The cores retry the
+    /// other requests for as long as they matter.
     pub(crate) async fn send(&self, request: &RegistryRequest) -> Option<RegistryResponse> {
         let is_repeated = matches!(request, RegistryRequest::Resign { .. });
         let mut attempts = if is_repeated { RESIGN_ATTEMPTS_MAX } else { 1 };
@@ -148,13 +149,13 @@ fn link(address: &str, cluster: &KnownCluster) -> RegistryLink {
     Link::new(address, Service::Registry, cluster.clone())
 }
 
-/// Why a node cannot register. Trying again does not help.
+/// The reason why a node cannot register. Retrying does not help.
 #[derive(Debug, thiserror::Error)]
 pub enum RegisterFailed {
     /// The server refuses.
     #[error("the server refused this node: {0}")]
     Refused(RegistryError),
-    /// What listens there is not the server of this cluster.
+    /// The process at the address is not a server of this cluster.
     #[error("cannot register: {0}")]
     Rejected(CallError),
 }

@@ -7,7 +7,7 @@ use super::PendingCall;
 use super::inbox::{Inbox, Input};
 use crate::driver::Request;
 
-/// Accepts connections for ever. Each is served by its own task, which ends when this future is dropped.
+/// Accepts connections indefinitely. Each is served by its own task, which ends when this future is dropped.
 pub(super) async fn accept<D: Send + 'static>(
     mut listener: Listener,
     inbox: Inbox<D>,
@@ -18,7 +18,7 @@ pub(super) async fn accept<D: Send + 'static>(
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok(accepted) => route(accepted, &inbox, &heartbeat, &mut connections),
-                // Port scans and health checks cause these all the time.
+                // Port scans and health checks cause such errors all the time.
                 Err(error) => tracing::trace!(%error, "a connection failed"),
             },
             Some(_) = connections.join_next() => {}
@@ -59,7 +59,7 @@ fn route<D: Send + 'static>(
     }
 }
 
-/// Makes an input of a call.
+/// Returns a function that turns a call into an input.
 fn call<Req, Resp, D>(
     request: fn(Req) -> Request,
     caller: fn(Responder<Resp>) -> PendingCall,

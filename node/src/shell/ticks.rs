@@ -1,4 +1,4 @@
-//! The time of the next tick: soon while anything happens, and rarely while the node is at rest.
+//! Schedules the next tick. Ticks are frequent while the node is busy, and rare while it is idle (*at rest*).
 
 use std::time::{Duration, Instant};
 
@@ -8,13 +8,14 @@ use super::Node;
 use super::inbox::Input;
 use crate::driver::Request;
 
-/// The time between two ticks of a node that is not at rest.
+/// The interval between ticks while the node is busy.
 const TICK: Duration = Duration::from_millis(10);
 
-/// A node rests only after so long with nothing but routine.
+/// A node counts as idle only after it has received nothing but routine inputs for this long.
 const QUIET_MIN: Duration = Duration::from_secs(1);
 
-/// The longest rest, whatever the setting `heartbeat` is. The settings and the history are looked after at ticks.
+/// The longest interval between ticks, regardless of the `heartbeat` setting. The settings and the history are
+/// maintained on ticks.
 const REST_MAX: Duration = Duration::from_millis(250);
 
 impl Node {
@@ -35,7 +36,8 @@ impl Node {
     }
 }
 
-/// Whether an input lets a node rest. What a call changes comes back as an input from the log, which does not.
+/// Whether an input lets the node stay idle. A call that changes something leads to an input from the log, which is not
+/// routine.
 pub(super) fn is_routine(input: &Input) -> bool {
     match input {
         Input::Kv(..) | Input::Login(..) | Input::Source(..) => true,

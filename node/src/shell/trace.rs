@@ -1,9 +1,9 @@
-//! Traces and logs of a node: spans for what takes time, events for the steps of each request, and log lines for the
-//! operator.
+//! A node's traces and logs: spans for operations that take time, events for the steps of each request, and log lines
+//! for the operator.
 //!
 //! Nine span names are fixed: order, append, fsync, commit, apply, read round, takeover, state copy and heartbeat.
-//! Details are in the fields. The spans of calls are opened in `shell/mod.rs`, those of the log and of heartbeats on
-//! their threads. Every span is a root, because the trace's writer merges spans with a common root into one bar.
+//! Details are in the fields. The spans of calls are opened in `shell/mod.rs`, and those of the log and of heartbeats
+//! on their own threads. Every span is a root, because the trace writer merges spans with a common root into one bar.
 //!
 //! If the process is not traced, nothing is stored here, and each span costs only the check of a flag.
 
@@ -29,18 +29,18 @@ use crate::core::effect::Effect;
 use crate::core::event::Event;
 use crate::driver::Probe;
 
-/// How many spans of each kind may be open. Beyond that, there are no new ones.
+/// The maximum number of open spans of each kind. At the limit, no new spans are opened.
 const OPEN_SPANS_MAX: usize = 1 << 16;
 
 /// Observes the driver: writes log lines, measures, and keeps the open spans if the process is traced.
 #[derive(Default)]
 pub(super) struct Timeline {
     on: bool,
-    /// From the arrival of a change until it is ordered.
+    /// The spans from the arrival of a change until it is ordered.
     ordering: BTreeMap<TokenId, Span>,
     /// Changes that are not answered yet.
     unanswered: BTreeMap<CallId, TokenId>,
-    /// From when a batch is ordered until its last entry is committed.
+    /// The spans from when a batch is ordered until its last entry is committed.
     committing: VecDeque<(EntryId, Span)>,
     /// The nodes reported as silent in an epoch; `None` is the coordinator.
     silent: BTreeSet<(Epoch, Option<NodeId>)>,
@@ -48,7 +48,7 @@ pub(super) struct Timeline {
     copy: Option<Span>,
     apply: Option<Span>,
     has_warned_of_clock: bool,
-    /// Measures whether or not the process is traced.
+    /// Collects metrics, whether or not the process is traced.
     pub(super) meter: Meter,
 }
 
@@ -176,7 +176,7 @@ impl Timeline {
         Self { on: trace_context::recorder().is_some(), ..Self::default() }
     }
 
-    /// Whether this silence was not logged yet in this epoch.
+    /// Whether this silent node has not been logged yet in this epoch.
     fn is_news(&mut self, epoch: Epoch, silent: Option<NodeId>) -> bool {
         self.silent.retain(|(reported, _)| *reported >= epoch);
         self.silent.insert((epoch, silent))
@@ -201,7 +201,7 @@ impl Timeline {
         }
     }
 
-    /// A batch was ordered: our own replica is about to take it.
+    /// Records that a batch was ordered and is about to be appended to the local replica.
     fn ordered(&mut self, batch: &Bytes, last: EntryId) {
         let mut entries = 0;
         for Frame { entry, .. } in decode_frames(batch).flatten() {
@@ -219,7 +219,7 @@ impl Timeline {
         }
     }
 
-    /// Everything up to here is committed.
+    /// Closes the spans of the batches that are committed up to `through`.
     fn committed(&mut self, through: EntryId) {
         let done = self.committing.iter().take_while(|(last, _)| *last <= through).count();
         if done > 0 {
@@ -228,7 +228,7 @@ impl Timeline {
         }
     }
 
-    /// The node no longer coordinates, so it will not see the end of what is in flight.
+    /// Closes the spans in flight, because a node that is no longer the coordinator will not see them finish.
     fn stepped_down(&mut self) {
         self.meter.stepped_down();
         self.takeover = None;

@@ -1,4 +1,4 @@
-//! Acknowledged groups survive every crash. Others are there as a whole or not at all.
+//! Acknowledged groups survive every crash. Unacknowledged groups survive completely or not at all.
 
 use proptest::prelude::*;
 use quorate_faulty_disk::{TornDisk, TornFiles};
@@ -9,34 +9,34 @@ use quorate_protocol::seeded::SeededRng;
 
 use super::model::{Model, NO_TAIL, OPTIONS, Op, open, ops, plain_writes};
 
-/// A log under test, and what it must hold.
+/// A log under test, with its expected contents.
 struct Subject {
     disk: TornDisk,
     log: Option<DiskLog<TornFiles>>,
     acknowledged: Model,
-    /// What it may hold instead after a failed write.
+    /// The contents that the log may have instead, after a failed write.
     unknown: Option<Model>,
     rng: SeededRng,
-    /// How often a call failed.
+    /// The number of failed calls.
     failures: u32,
 }
 
 #[derive(Clone, Debug)]
 enum Act {
     Write(Vec<Op>),
-    /// Drops entries up to so many before durable applied.
+    /// Drops entries up to the given distance before `durable_applied`.
     Drop(u8),
-    /// Reads in pieces of so many bytes.
+    /// Reads in pieces of the given number of bytes.
     Read(u16),
     /// The process ends and starts again. Unsynced writes are kept for now.
     Kill,
-    /// The power fails and comes back, with this seed, and fails again after so many changes.
+    /// The power fails and returns, using the given seed, and fails again after the given number of changes.
     Crash(u64, u8),
-    /// The power fails after so many changes.
+    /// The power fails after the given number of changes.
     FailPower(u8),
-    /// A sync fails after so many others.
+    /// A sync fails after the given number of successful syncs.
     FailSync(u8),
-    /// The disk has room for this many segments.
+    /// The disk has space for the given number of segments.
     Full(u8),
 }
 
@@ -156,7 +156,7 @@ impl Subject {
         self.open();
     }
 
-    /// Opens the log, again and again if the power fails meanwhile, and checks what it holds.
+    /// Opens the log, retrying if the power fails in the meantime, and checks its contents.
     fn open(&mut self) {
         let (log, report) = loop {
             self.log = None;
@@ -171,7 +171,7 @@ impl Subject {
         };
         assert_eq!(report.rot, None);
         assert!(report.set_aside.is_empty());
-        // An unacknowledged group is there wholly or not at all.
+        // An unacknowledged group survives completely or not at all.
         match self.unknown.take() {
             Some(unknown) if unknown.differs(&log).is_none() => self.acknowledged = unknown,
             _ => self.acknowledged.check(&log),
@@ -189,7 +189,7 @@ proptest! {
         for act in &acts {
             subject.act(act);
         }
-        // What was readable at an open must survive later crashes.
+        // Data that was readable when the log was opened must survive later crashes.
         subject.crash(None);
         for bytes_max in [0, 100, 5000] {
             subject.act(&Act::Read(bytes_max));
@@ -258,7 +258,7 @@ fn after_a_torn_group_another_segment_begins() {
     subject.write(&[Op::Append { cut: 0, entries: vec![(true, 100)] }]);
     let mut next = subject.acknowledged.clone();
     let ops = [Op::Append { cut: 0, entries: vec![(false, 100)] }.on(&mut next)];
-    // Half of it is written.
+    // Half of the group is written.
     subject.disk.fail_power_after(0);
     subject.log().write(&ops).unwrap_err();
     subject.disk.kill();

@@ -1,5 +1,5 @@
-//! Damaged bytes are noticed or harmless. The log never holds what it never held before, and only the last group may be
-//! lost without notice.
+//! Corrupt bytes are either detected or harmless. The log never contains data that it did not contain before, and only
+//! the last group may be lost undetected.
 
 use std::collections::BTreeMap;
 
@@ -56,7 +56,7 @@ impl Closed {
         &self.states[self.states.len() - 1]
     }
 
-    /// Checks that a log with rot holds what it once held, and that it is marked.
+    /// Checks that a corrupt log matches one of its earlier states, and has the lost-data mark.
     fn check_rotten(&self, log: &DiskLog<TornFiles>) {
         assert!(log.epochs().base() <= log.meta().durable_applied);
         assert!(log.meta().durable_applied <= log.epochs().last());
@@ -72,12 +72,12 @@ impl Closed {
     }
 
     /// Flips bits of one byte of the closed log, and checks what the next open finds.
-    fn flip(&self, name: &str, at: usize, bits: u8) -> TxnResult {
+    fn flip(&self, name: &str, at: usize, bits: u8) -> DamageKind {
         let disk = self.disk();
         assert!(disk.flip(name, at, bits));
         let (mut log, report) = open(&disk);
         let outcome = self.outcome(&log, &report, name, at);
-        // The log must take writes, and hold the same after a crash.
+        // The log must accept writes, and have the same contents after a crash.
         log.write(&[LogOp::Mark(true), LogOp::DurableApplied(log.epochs().last())]).unwrap();
         let meta = *log.meta();
         let epochs = log.epochs().clone();
@@ -95,26 +95,26 @@ impl Closed {
         report: &OpenReport,
         name: &str,
         at: usize,
-    ) -> TxnResult {
+    ) -> DamageKind {
         if let Some(rot) = &report.rot {
             self.check_rotten(log);
             if rot.what.contains("older than") {
-                // The damaged last group had recorded the durable applied up to which the log was dropped.
+                // The corrupt last group had recorded the `durable_applied` up to which the log was dropped.
                 assert!(self.last.0 == name && self.last.1.contains(&at));
-                return TxnResult::Rot;
+                return DamageKind::Rot;
             }
             assert_eq!(rot.file, name, "the damage was at {at}");
             assert!(rot.offset <= at as u64, "the damage was at {at}, not after {}", rot.offset);
-            return TxnResult::Rot;
+            return DamageKind::Rot;
         }
         if self.end().differs(log).is_none() {
             // A torn last group may have changed nothing.
             assert!(report.torn_bytes == 0 || self.last.0 == name);
-            return TxnResult::Harmless;
+            return DamageKind::Harmless;
         }
         assert!(self.last.0 == name && self.last.1.contains(&at), "lost silently: {name} {at}");
         assert!(holds(&self.states[self.states.len() - 2], log));
-        TxnResult::Torn
+        DamageKind::Torn
     }
 }
 
@@ -124,13 +124,13 @@ fn holds(state: &Model, log: &DiskLog<TornFiles>) -> bool {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum TxnResult {
+enum DamageKind {
     Rot,
     Torn,
     Harmless,
 }
 
-/// Where two directories differ.
+/// Returns the file and byte range in which two directories differ.
 fn difference(before: &Contents, after: &Contents) -> (String, std::ops::Range<usize>) {
     let empty = Vec::new();
     for (name, bytes) in after.iter().rev() {
@@ -138,7 +138,7 @@ fn difference(before: &Contents, after: &Contents) -> (String, std::ops::Range<u
         let differs = |at: &usize| old.get(*at) != Some(&bytes[*at]) && *at >= 4096;
         let changed: Vec<usize> = (0..bytes.len()).filter(differs).collect();
         if let (Some(first), Some(last)) = (changed.first(), changed.last()) {
-            // The bytes around may happen to be equal.
+            // Widen the range, because the surrounding bytes may be equal by chance.
             return (name.clone(), first.saturating_sub(8)..last + 8);
         }
     }
@@ -153,7 +153,7 @@ fn any_one_byte_may_be_damaged() {
     for (name, bytes) in &closed.contents {
         let used = bytes.iter().rposition(|byte| *byte != 0).unwrap();
         for at in 0..=used {
-            // Every byte of headers and of the beginnings of groups; of values, some.
+            // Test every byte of the headers and of the starts of groups, but only some bytes of the values.
             if bytes[at] == 0 || (at > 200 && at % 37 != 0) {
                 continue;
             }
@@ -192,7 +192,7 @@ fn rot_is_reported_with_its_place_and_the_rest_is_set_aside() {
     assert_eq!(lost.collect::<Vec<_>>(), report.set_aside);
 }
 
-/// The mark and the loss are one durable step, so no crash separates them.
+/// The lost-data mark and the truncation are one durable step, so no crash can separate them.
 #[test]
 fn rot_marks_whenever_the_power_fails() {
     let closed = Closed::after(&plain_writes(24, 900), false);
@@ -234,13 +234,13 @@ fn a_log_that_is_gone_is_marked_from_its_first_byte_on() {
     assert_eq!(report.rot.unwrap().what, "all log files are missing");
     assert!(log.meta().lost_data);
     drop(log);
-    // The mark is in the header of its first segment.
+    // The lost-data mark is in the header of the log's first segment.
     let (log, report) = DiskLog::open(disk.files(), begun).unwrap();
     assert_eq!(report.rot, None);
     assert!(log.meta().lost_data && log.epochs().last() == EntryId::ZERO);
 }
 
-/// A missing oldest file is noticed if the next one begins after durable applied.
+/// A missing oldest file is detected if the next file starts after `durable_applied`.
 #[test]
 fn a_log_that_begins_too_late_is_noticed() {
     let writes = vec![vec![Op::Append { cut: 0, entries: vec![(true, 3000)] }]; 6];
@@ -301,7 +301,7 @@ proptest! {
         closed.flip(name, at.index(closed.contents[name].len()), bits);
     }
 
-    /// Whatever is damaged, the log only holds what it once held.
+    /// Regardless of which bytes are corrupt, the log contains only data that it once contained.
     #[test]
     fn many_flips_in_any_log(
         writes in prop::collection::vec(ops(), 2..30),

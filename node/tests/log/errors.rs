@@ -57,7 +57,7 @@ fn foreign_files_are_refused() {
 fn a_file_of_another_log_is_noticed() {
     let disk = closed(900).disk();
     disk.put(&name(2), &closed(500).contents[&name(2)]);
-    // It may count as broken or as rot, but it must be noticed.
+    // The log may fail to open or report corruption, but it must detect the problem.
     match DiskLog::open(disk.files(), OPTIONS) {
         Ok((_, report)) => assert!(report.rot.is_some()),
         Err(error) => assert!(error.to_string().contains("has invalid contents"), "{error}"),

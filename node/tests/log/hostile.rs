@@ -1,5 +1,5 @@
-//! Forged directories with correct checksums, such as `testing/fuzz/` finds. Each once made the log panic, or open with
-//! impossible content.
+//! Forged directories with correct checksums, like those that `testing/fuzz/` finds. Each once made the log panic, or
+//! open with impossible contents.
 
 use quorate_faulty_disk::TornDisk;
 use quorate_node::log::disk::DiskLog;
@@ -90,7 +90,7 @@ fn the_highest_sequence_number() {
     let mark = group(u64::MAX, &[4, 1], &[]);
     let last = segment(u64::MAX, Meta::default(), EntryId::ZERO, &mark);
     breaks(&last, "sequence numbers must not wrap");
-    // A log that has not used it yet opens, but refuses to use it.
+    // A log that has not used the last sequence number yet opens, but refuses to use that number.
     let disk = TornDisk::default();
     disk.put(FIRST, &segment(u64::MAX, Meta::default(), EntryId::ZERO, &[]));
     let (mut log, _) = open(&disk);

@@ -1,4 +1,4 @@
-//! The log against a simple model: crashes at any byte, flipped bytes, failing disks, real files.
+//! Tests the log against a simple model, with crashes at any byte, flipped bytes, failing disks and real files.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

@@ -1,4 +1,4 @@
-//! A simple model of a log, and random ops that every log must take.
+//! A simple model of a log, and random operations that every log must accept.
 
 use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
@@ -25,7 +25,7 @@ pub(crate) fn open(disk: &TornDisk) -> (DiskLog<TornFiles>, OpenReport) {
     DiskLog::open(disk.files(), OPTIONS).unwrap()
 }
 
-/// What a log must hold. The model never drops entries.
+/// The expected contents of a log. The model never drops entries.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Model {
     pub(crate) meta: Meta,
@@ -74,7 +74,7 @@ impl Model {
         self.dropped = Index(0);
     }
 
-    /// How a log differs from this, apart from its metadata.
+    /// Describes how a log's entries differ from the model's, if they do. Ignores the metadata.
     pub(crate) fn entries_differ(&self, log: &DiskLog<impl Files>) -> Option<String> {
         let base = log.epochs().base();
         if log.epochs().last() != self.last() {
@@ -96,7 +96,7 @@ impl Model {
             .then(|| "has other entries".to_owned())
     }
 
-    /// How a log differs from this.
+    /// Describes how a log differs from the model, if it does.
     pub(crate) fn differs(&self, log: &DiskLog<impl Files>) -> Option<String> {
         if *log.meta() != self.meta {
             return Some(format!("says {:?}, not {:?}", log.meta(), self.meta));
@@ -135,14 +135,14 @@ impl Model {
         assert!(log.read(Index(u64::MAX), bytes_max).unwrap().is_empty());
     }
 
-    /// How far a log may be told to drop.
+    /// Returns an index up to which a log may be told to drop entries.
     pub(crate) fn drop_at(&self, back: u8) -> Index {
         let applied = self.meta.durable_applied.index.0;
         Index(applied.saturating_sub(u64::from(back) % 8).max(self.base.index.0))
     }
 }
 
-/// A change that fits any log, whatever it holds.
+/// A change that is valid for any log, regardless of its contents.
 #[derive(Clone, Debug)]
 pub(crate) enum Op {
     Append { cut: u8, entries: Vec<(bool, u16)> },
@@ -154,7 +154,7 @@ pub(crate) enum Op {
 }
 
 impl Op {
-    /// The op for this log, carried out in the model.
+    /// Applies this change to the model, and returns the equivalent log operation.
     pub(crate) fn on(&self, model: &mut Model) -> LogOp {
         let applied = model.meta.durable_applied;
         let op = match self {
@@ -183,7 +183,7 @@ impl Op {
 fn append(model: &mut Model, cut: u8, entries: &[(bool, u16)]) -> LogOp {
     let kept = model.meta.durable_applied.index.0.max(model.base.index.0);
     let behind = model.last().index.0 - kept;
-    // Most appends cut nothing.
+    // Most appends truncate nothing.
     let cut = if cut < 200 { 0 } else { u64::from(cut) % (behind + 1) };
     let prev = model.id_at(model.last().index.0 - cut);
     let mut at = prev;
@@ -227,7 +227,7 @@ pub(crate) fn ops() -> impl Strategy<Value = Vec<Op>> {
     prop::collection::vec(op, 1..4)
 }
 
-/// Appends of entries with `bytes` each. Durable applied follows.
+/// Returns appends of entries of `bytes` bytes each. `durable_applied` advances periodically.
 pub(crate) fn plain_writes(count: u64, bytes: u16) -> Vec<Vec<Op>> {
     let write = |nth: u64| {
         let mut ops = vec![Op::Append { cut: 0, entries: vec![(nth == 0, bytes), (false, 10)] }];

@@ -50,7 +50,7 @@ fn a_log_is_found_again_and_reuses_its_files() {
     model.check_reads(&log, 10_000);
     let names = names(&path);
     let spares = names.iter().filter(|name| name.starts_with("spare-")).count();
-    // Each new segment takes one. Without that, there would be more than ten.
+    // Each new segment reuses a spare. Otherwise there would be more than ten spares.
     assert!((1..=3).contains(&spares), "{names:?}");
     let segments = names.len() - spares;
     assert!(segments < 6, "{names:?}");
@@ -93,7 +93,7 @@ fn much_is_dropped_in_parts_unless_the_log_is_full() {
     }
 }
 
-/// Writes wait while a log is over its limit, so it must be possible to shorten it below that.
+/// Writes wait while a log is over its limit, so it must be possible to shorten the log below the limit.
 #[test]
 fn a_log_has_room_at_the_smallest_bound_whatever_is_written() {
     let place = tempfile::tempdir().unwrap();
@@ -102,7 +102,7 @@ fn a_log_has_room_at_the_smallest_bound_whatever_is_written() {
     let mut last = EntryId::ZERO;
     for (tail_bytes, rounds) in [(1 << 20, 2), (LOG_BYTES_MAX_MIN / 2, 4)] {
         for nth in 0..2 * rounds {
-            // A small group, then the largest there is: each has a segment of its own.
+            // Alternate a small group with the largest possible one, so that each gets its own segment.
             let entry_bytes = if nth % 2 == 0 { 5_000 } else { 15 << 20 };
             last = write_two(&mut log, last, entry_bytes);
             let keep = Retention { tail_bytes, bytes_max: LOG_BYTES_MAX_MIN };

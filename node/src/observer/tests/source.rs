@@ -1,4 +1,4 @@
-//! The source of the scripts: the real driver of a node, with a log in memory.
+//! The source node for the scripts: a real node driver with an in-memory log.
 
 use bytes::BytesMut;
 use quorate_golden_scripts::{Args, ScriptResult, directory, parse};
@@ -37,7 +37,7 @@ pub(super) struct TestSource {
 }
 
 impl TestSource {
-    /// A node at which this observer has checked in.
+    /// Creates a node at which this observer has checked in.
     pub(super) fn new(args: &mut Args<'_>, report: ObserverReport) -> ScriptResult<Self> {
         let ids = entry_ids(args)?;
         let last = *ids.last().ok_or("a source has entries")?;
@@ -118,7 +118,7 @@ impl TestSource {
     }
 }
 
-/// Parses the words `1.1..1.3 2.4`.
+/// Parses arguments such as `1.1..1.3 2.4`.
 fn entry_ids(args: &mut Args<'_>) -> ScriptResult<Vec<EntryId>> {
     let mut ids = Vec::new();
     while let Some(run) = args.word() {
@@ -129,7 +129,7 @@ fn entry_ids(args: &mut Args<'_>) -> ScriptResult<Vec<EntryId>> {
     Ok(ids)
 }
 
-/// Only the last barrier has the view, and so the incarnation.
+/// Builds the entries. Only the last barrier carries the view, and therefore the incarnation.
 fn entries(ids: &[EntryId], view: &View, args: &mut Args<'_>) -> ScriptResult<Vec<Entry>> {
     let raise = args.key("raise")?;
     let prefix = args.text("prefix").unwrap_or_default();
@@ -151,7 +151,7 @@ fn entries(ids: &[EntryId], view: &View, args: &mut Args<'_>) -> ScriptResult<Ve
     Ok([EntryId::ZERO].iter().chain(ids).zip(ids).map(entry).collect())
 }
 
-/// An answer in a few words.
+/// Returns a short description of a response.
 pub(super) fn describe(answer: &SourceResponse) -> String {
     match answer {
         SourceResponse::Follow(Ok(Followed { offer, source, .. })) => match offer {

@@ -1,4 +1,4 @@
-//! Starts on files that are intact, missing, damaged or foreign.
+//! Tests startup with files that are intact, missing, corrupt or from another disk.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
@@ -76,7 +76,7 @@ fn node() -> tempfile::TempDir {
     root
 }
 
-/// Every file and directory below `dir`, with what is in it and when it was changed.
+/// Returns every file and directory below `dir`, with its contents and modification time.
 fn tree(dir: &Path) -> BTreeMap<PathBuf, (Vec<u8>, std::time::SystemTime)> {
     let mut found = BTreeMap::new();
     for entry in fs::read_dir(dir).unwrap() {
@@ -168,7 +168,7 @@ fn a_log_that_was_never_begun_is_no_loss() {
 fn a_checkpoint_of_another_disk_keeps_everything_as_it_is() {
     let root = node();
     save(root.path(), DiskId(8), APPLIED);
-    // A start would remove this.
+    // A successful start would remove this file.
     fs::write(root.path().join("log/new-000000000099.seg"), "unfinished").unwrap();
     let before = tree(root.path());
     let error = try_start(root.path()).err().unwrap();
