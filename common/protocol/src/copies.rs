@@ -1,8 +1,9 @@
-//! How many machines must have a write, and so how small a view may get.
+//! The minimum number of copies of each write, and the resulting minimum size of a view.
 //!
-//! A write needs a majority of the *members*. If failed nodes could be voted out without a limit, that majority would
-//! shrink to one disk. So a view has a minimum number of members, which follows from the *size* of the cluster. The
-//! server enforces it. The coordinator computes the same, so that it proposes only what the server accepts.
+//! A write needs a majority of the *members*. If any number of failed nodes could be voted out, that majority could
+//! shrink to one disk. A view therefore has a minimum number of members, derived from the *size* of the cluster. The
+//! server enforces this minimum. The coordinator computes it too, so that it only proposes views that the server
+//! accepts.
 
 use crate::ids::NodeId;
 use crate::settings::Settings;
@@ -31,7 +32,8 @@ impl<'a> Copies<'a> {
         self.nodes.iter().filter(counts).count()
     }
 
-    /// On how many machines a write of that view must be: half of them, rounded up.
+    /// Returns the number of machines that must store each write in a view with these members: half the cluster size,
+    /// rounded up.
     #[must_use]
     pub fn needed(self, members: &Members) -> usize {
         if self.one_copy {
@@ -40,14 +42,15 @@ impl<'a> Copies<'a> {
         self.size(members).div_ceil(2).clamp(1, MEMBERS_MAX / 2)
     }
 
-    /// Whether a majority of these members is enough copies (INV-12).
+    /// Returns whether a majority of these members provides enough copies (INV-12).
     #[must_use]
     pub fn allows(self, members: &Members) -> bool {
         members.write_quorum() >= self.needed(members)
     }
 
-    /// The members of a view in which the `live` nodes commit. If they alone would be too few, other machines fill it
-    /// up: marked ones last, and `old` members first. `None` if the live nodes cannot make enough copies.
+    /// Returns the members of a view in which the `live` nodes can commit. If the live nodes alone are too few for a
+    /// view, other machines are added: `old` members first, and nodes that have lost data last. Returns `None` if the
+    /// live nodes cannot provide enough copies.
     #[must_use]
     pub fn fill(
         self,

@@ -22,12 +22,12 @@ use crate::time::Timestamp;
 /// The length and checksum before an entry's body.
 pub const FRAME_HEADER_BYTES: usize = 8;
 
-/// The longest body of an entry. The largest key and value that the settings allow fit.
+/// The maximum length of an entry's body. It fits the largest key and value that the settings allow.
 pub const FRAME_BODY_BYTES_MAX: usize = 24 << 20;
 
-/// The most memory that the decoded entries of a batch may take, besides their keys and values (which
-/// are no longer than the batch itself). Enough for 8 MiB of the smallest entries; a coordinator sends
-/// shorter batches, or a single large entry.
+/// The maximum memory for the decoded entries of a batch, excluding their keys and values (which are no longer than the
+/// batch itself). This is enough for 8 MiB of the smallest entries. A coordinator sends shorter batches, or a single
+/// large entry.
 pub const BATCH_MEMORY_MAX: usize = 128 << 20;
 
 /// Identifies a request through all its retries.
@@ -35,10 +35,11 @@ pub const BATCH_MEMORY_MAX: usize = 128 << 20;
 pub struct Token {
     pub client: ClientId,
     pub request: RequestNumber,
-    /// The client no longer needs the answers to requests below this one: it has them, or has given up.
+    /// The client no longer needs the results of requests below this number, because it has received them or has given
+    /// up.
     pub done: RequestNumber,
-    /// The newest committed index the client knew when it first sent the request. A request that
-    /// may belong to a session that was forgotten since then gets `Expired`, never a second execution.
+    /// The start index: the newest committed index that the client knew when it first sent the request. If the request
+    /// may belong to a session that was evicted since then, it gets `Expired` and is never executed a second time.
     pub born: Index,
 }
 
@@ -50,7 +51,7 @@ impl Token {
     }
 }
 
-/// Shows 8 digits of the client id: enough to tell the clients in a trace apart.
+/// Shows 8 digits of the client id, which is enough to distinguish the clients in a trace.
 impl fmt::Display for TokenId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:08x}.{}", (self.client.0 >> 96) as u32, self.request.0)
@@ -68,17 +69,17 @@ pub struct TokenId {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     pub id: EntryId,
-    /// When it was ordered, by the clock of the coordinator.
+    /// The time when the entry was ordered, by the coordinator's clock.
     pub time: Timestamp,
     pub author: Author,
-    /// The client request behind it; `None` for the coordinator's own commands.
+    /// The client request that produced this entry. `None` for the coordinator's own commands.
     pub token: Option<Token>,
-    /// What every node executes when it applies the entry.
+    /// The command that every node executes when it applies the entry.
     pub command: Command,
 }
 
 impl Entry {
-    /// An entry of the coordinator itself, without a time.
+    /// Creates an entry whose author is the coordinator itself. Its time is zero.
     #[must_use]
     pub fn of(id: EntryId, command: Command) -> Self {
         Self { id, time: Timestamp(0), author: Author::MACHINE, token: None, command }
@@ -93,7 +94,7 @@ impl Entry {
     /// Appends this entry's frame to a batch.
     ///
     /// # Panics
-    /// If the entry is longer than [`FRAME_BODY_BYTES_MAX`]: the coordinator checks sizes before ordering.
+    /// Panics if the entry is longer than [`FRAME_BODY_BYTES_MAX`]. The coordinator checks sizes before ordering.
     pub fn encode(&self, batch: &mut BytesMut) {
         let start = batch.len();
         batch.put_bytes(0, FRAME_HEADER_BYTES);
@@ -108,11 +109,11 @@ impl Entry {
     }
 }
 
-/// Why a batch is invalid.
+/// The reason why a batch is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{why}, at byte {at} of the batch")]
 pub struct BadBatch {
-    /// Where the first bad frame begins.
+    /// The offset of the first bad frame.
     at: usize,
     why: String,
 }
@@ -121,15 +122,14 @@ pub struct BadBatch {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
     pub entry: Entry,
-    /// Where its frame begins in the batch.
+    /// The offset in the batch at which the frame starts.
     pub start: usize,
-    /// Where its frame ends in the batch.
+    /// The offset in the batch at which the frame ends.
     pub end: usize,
 }
 
-/// Decodes the frames of a batch one by one, and checks each. Keys and values are copied, so that the
-/// state can keep them without keeping the batch. A bad frame is the last one, because the positions of
-/// all later ones are unknown.
+/// Decodes and checks the frames of a batch one by one. Keys and values are copied, so that the state can keep them
+/// without keeping the batch. Iteration stops after a bad frame, because the positions of all later frames are unknown.
 pub fn decode_frames(batch: &[u8]) -> impl Iterator<Item = Result<Frame, BadBatch>> {
     let mut at = 0;
     std::iter::from_fn(move || {
@@ -163,7 +163,7 @@ pub fn split_header(header: [u8; FRAME_HEADER_BYTES]) -> (usize, u32) {
     (u32::from_le_bytes([a, b, c, d]) as usize, u32::from_le_bytes([e, f, g, h]))
 }
 
-/// Where each whole frame of `batch` ends, by their length fields alone.
+/// Returns the end offset of each complete frame in `batch`, using only the length fields.
 fn frame_ends(batch: &[u8]) -> impl Iterator<Item = usize> {
     let mut rest = batch;
     std::iter::from_fn(move || {
@@ -189,12 +189,12 @@ pub fn first_frames(batch: &[u8], count: u64) -> &[u8] {
 /// Decodes a batch, and checks that its entries follow `prev` without gaps.
 ///
 /// # Errors
-/// The first problem found. No entry of an invalid batch may be used.
+/// Returns the first problem found. No entry of an invalid batch may be used.
 pub fn decode_batch(prev: EntryId, batch: &Bytes) -> Result<Vec<Frame>, BadBatch> {
     let mut before = prev;
     let count = count_frames(batch);
     let mut memory = count.saturating_mul(size_of::<Frame>());
-    // If the count is cut off here, the loop fails at its first entry.
+    // If `count` exceeds this cap, the loop below fails on its first entry.
     let mut frames = Vec::with_capacity(count.min(BATCH_MEMORY_MAX / size_of::<Frame>()));
     for frame in decode_frames(batch) {
         let frame = frame?;

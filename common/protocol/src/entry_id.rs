@@ -1,4 +1,4 @@
-//! Entry ids and promises: positions in the log, and which coordinator may write there.
+//! Entry ids, which are positions in the log, and promises, which determine the coordinator that may write to the log.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,8 +9,8 @@ use crate::ids::{Epoch, Index};
 
 /// The position of an entry: compared by epoch first, then by index.
 ///
-/// No two entries ever share an id (INV-1). Within one log neither part ever falls: the
-/// index rises by one per entry, the epoch at each barrier.
+/// No two entries ever share an id (INV-1). Within one log, neither field ever decreases: the index increases by one
+/// per entry, and the epoch increases at each barrier.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -21,7 +21,7 @@ pub struct EntryId {
 }
 
 impl EntryId {
-    /// Before every entry.
+    /// The position before the first entry.
     pub const ZERO: Self = Self { epoch: Epoch(0), index: Index(0) };
 
     #[must_use]
@@ -51,12 +51,12 @@ impl FromStr for EntryId {
     }
 }
 
-/// A node's promise to refuse lower epochs, and this epoch from any other coordinator (INV-3). It only
-/// rises, and it is durable before any answer that depends on it.
+/// A node's promise to refuse lower epochs, and to refuse this epoch from any other coordinator (INV-3). A promise only
+/// increases, and it is durable before the node sends any response that depends on it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Promise {
     pub epoch: Epoch,
-    /// The only coordinator that may use it.
+    /// The only coordinator that may use the epoch.
     pub coordinator: crate::ids::NodeId,
 }
 

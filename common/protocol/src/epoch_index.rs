@@ -1,15 +1,16 @@
-//! Which entries a log holds, by their ids.
+//! A compact index of the ids of the entries in a log.
 
 use crate::entry_id::EntryId;
 use crate::ids::Index;
 
 /// The ids of a log's entries.
 ///
-/// Indexes are contiguous and epochs never fall, so the first id of each epoch is enough. The base is the last
-/// entry *not* in the log. It counts as held, because everything up to it was applied.
+/// Indexes are contiguous and epochs never decrease, so storing the first id of each epoch is enough. The base is the
+/// last entry *not* in the log. The log is considered to hold the base, because everything up to the base has been
+/// applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EpochIndex {
-    /// The base, and the first entry of each later epoch. Strictly rising in both parts.
+    /// The base, and the first entry of each later epoch. Both epochs and indexes are strictly increasing.
     firsts: Vec<EntryId>,
     last: EntryId,
 }
@@ -39,7 +40,7 @@ impl EpochIndex {
         self.last
     }
 
-    /// The id at `index`, from the base to the last entry.
+    /// Returns the id of the entry at `index`, or `None` if `index` is before the base or after the last entry.
     #[must_use]
     pub fn id_at(&self, index: Index) -> Option<EntryId> {
         let run = self.firsts.partition_point(|first| first.index <= index).checked_sub(1)?;
@@ -52,8 +53,8 @@ impl EpochIndex {
         self.id_at(entry_id.index) == Some(entry_id)
     }
 
-    /// The last entry that may be common with a log that ends in `other`: neither its epoch nor its index is higher.
-    /// Each exchange of such hints steps back by at least one epoch.
+    /// Returns the last entry that this log may share with a log that ends in `other`. Neither its epoch nor its index
+    /// is higher than that of `other`. Each exchange of such hints steps back by at least one epoch.
     #[must_use]
     pub fn hint(&self, other: EntryId) -> EntryId {
         let later = self.firsts.iter().find(|first| first.epoch > other.epoch);
@@ -64,7 +65,7 @@ impl EpochIndex {
     /// Adds entries of one epoch at the end, up to `last`.
     ///
     /// # Panics
-    /// If `last` is not after the last entry, or is of a lower epoch.
+    /// Panics if `last` is not after the last entry, or has a lower epoch.
     pub fn extend(&mut self, last: EntryId) {
         assert!(last.index > self.last.index, "new entries follow the last one");
         assert!(last.epoch >= self.last.epoch, "log epochs never fall");
@@ -74,10 +75,10 @@ impl EpochIndex {
         self.last = last;
     }
 
-    /// Cuts off everything after `index`.
+    /// Removes all entries after `index`.
     ///
     /// # Panics
-    /// If that would cut below the base.
+    /// Panics if `index` is below the base.
     pub fn cut_after(&mut self, index: Index) {
         assert!(index >= self.base().index, "what is applied is never cut");
         if let Some(entry_id) = self.id_at(index) {
@@ -112,7 +113,7 @@ mod tests {
     #[test]
     fn hints_step_back_by_epochs() {
         let log = epochs(EntryId::new(1, 2), &[(1, 3), (1, 4), (3, 5), (3, 6), (4, 7)]);
-        // (what the other has, what may be common)
+        // (the last entry of the other log, the last entry that both logs may share)
         let table = [
             ((4, 9), (4, 7)),
             ((4, 7), (4, 7)),

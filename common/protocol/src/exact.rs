@@ -1,7 +1,7 @@
 //! Decoding that rejects trailing bytes.
 //!
-//! `postcard::from_bytes` ignores them. Under a checksum the length is exact, so any bytes left over mean
-//! that another version wrote the data, or that it is damaged.
+//! `postcard::from_bytes` ignores trailing bytes. Checksummed data has an exact length, so leftover bytes mean that
+//! another version wrote the data, or that it is damaged.
 
 use serde::Deserialize;
 

@@ -29,7 +29,7 @@ macro_rules! number {
             /// The number after this one.
             ///
             /// # Panics
-            /// On overflow. No cluster lives long enough for that. For numbers from a peer, use
+            /// Panics on overflow, which no cluster runs long enough to reach. For numbers from a peer, use
             /// [`follows`](Self::follows).
             #[must_use]
             pub fn next(self) -> Self {
@@ -61,19 +61,20 @@ number!(
     without Display
 );
 number!(
-    /// The number of a proposed configuration. Only the server issues it, strictly rising. Zero is before
-    /// the first.
+    /// The number of a proposed view. Only the server issues epochs, in strictly increasing order. Zero means that none
+    /// has been issued.
     Epoch(u64),
     "e"
 );
 number!(
-    /// An entry's index in the log: rises by one per entry, also across epochs. Zero is before the first.
+    /// An entry's index in the log. It increases by one per entry, even across epochs. Zero is the position before the
+    /// first entry.
     Index(u64),
     "i"
 );
 number!(
-    /// The number of the cluster's incarnation. It rises when an operator gives up data on purpose. Nodes with data of
-    /// another incarnation must copy the new state.
+    /// The number of the cluster's incarnation. It increases when an operator deliberately abandons data. Nodes with
+    /// data from another incarnation must copy the new state.
     Incarnation(u64),
     "inc"
 );
@@ -95,16 +96,17 @@ number!(
 );
 
 number!(
-    /// The number of a shard. The first one has 1, and none is used twice.
+    /// The number of a shard. The first shard is number 1, and numbers are never reused.
     ShardId(u32),
     "shard "
 );
 
 impl ShardId {
-    /// It keeps the map and the users. A cluster that is sharded becomes this one.
+    /// The first shard, which stores the shard map and the users. A cluster becomes this shard when it is first
+    /// sharded.
     pub const FIRST: Self = Self(1);
 
-    /// A client's id has room for numbers up to this one.
+    /// The highest shard number that fits in a client id.
     pub const LAST: Self = Self(u16::MAX as u32);
 }
 
@@ -133,8 +135,8 @@ impl fmt::Display for NodeId {
 }
 
 impl Epoch {
-    /// How many epochs a rebuilt registry skips above the highest known one: the lost registry may have issued more. A
-    /// state knows a rebuild by this gap.
+    /// The number of epochs that a rebuilt registry skips above the highest known epoch, because the lost registry may
+    /// have issued more. The state machine detects a rebuild by this gap.
     pub const SKIPPED_BY_REBUILD: u64 = 1 << 20;
 }
 
@@ -172,28 +174,28 @@ macro_rules! name128 {
 }
 
 name128!(
-    /// The random name of one try of a transaction across shards.
+    /// The random id of one attempt at a cross-shard transaction.
     AttemptId
 );
 name128!(
-    /// The random name of a data directory. An emptied directory gets a new one, so its node never returns under its
-    /// old node id.
+    /// The random id of a data directory. An emptied directory gets a new id, so its node never returns under its old
+    /// node id.
     DiskId
 );
 name128!(
-    /// The random name of a cluster, created with its registry. Processes of other clusters are refused.
+    /// The random id of a cluster, created with its registry. Processes of other clusters are refused.
     ClusterId
 );
 name128!(
-    /// A random name for each process start. Tells a repeated message from a new one, and from one that
+    /// A random id for each process start. It distinguishes a repeated message from a new one, and from one that
     /// another process sent.
     ProcessId
 );
 name128!(
-    /// A random name for each start of a client.
+    /// A random id for each start of a client.
     ClientId
 );
 name128!(
-    /// A hash of the whole state. Equal contents have equal fingerprints, however they came about.
+    /// A hash of the whole state. States with equal contents have equal fingerprints, regardless of their history.
     Fingerprint
 );

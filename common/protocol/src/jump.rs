@@ -1,18 +1,21 @@
 //! The revision with which a cluster continues after it has lost data, or has taken the data of another cluster.
 //!
-//! Fencing tokens and conditions on revisions are safe only if no revision comes twice. Whoever recovers cannot know how
-//! far the lost history went. But no cluster makes a million revisions a second, so the time in microseconds is beyond it.
+//! Fencing tokens and conditions on revisions are safe only if no revision is ever reused. A recovering cluster cannot
+//! know the last revision of the lost history. But no cluster creates a million revisions per second, so the current
+//! time in microseconds is higher than any lost revision.
 
 use crate::ids::Revision;
 use crate::time::Timestamp;
 
-/// How far the revision jumps if the clock is wrong.
+/// The amount by which the revision jumps if the clock is wrong.
 pub const REVISION_GAP: u64 = 1_000_000_000;
 
-/// A clock beyond this, in the year 2112, is wrong. Revisions must stay exact in JavaScript's numbers.
+/// A clock reading beyond this value, in the year 2112, is treated as wrong. Revisions must stay exactly representable
+/// as JavaScript numbers.
 const CLOCK_REVISION_MAX: u64 = 1 << 52;
 
-/// The time as a revision. `None` if the clock is wrong: far in the future, or not beyond the `old` revision.
+/// Converts the time to a revision. Returns `None` if the clock is wrong: far in the future, or not beyond the `old`
+/// revision.
 #[must_use]
 pub fn by_clock(old: Revision, now: Timestamp) -> Option<Revision> {
     let micros = now.0.checked_mul(1_000).filter(|micros| *micros <= CLOCK_REVISION_MAX)?;

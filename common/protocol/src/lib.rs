@@ -6,19 +6,19 @@
 //! The modules, in reading order:
 //!
 //! * [`ids`], [`entry_id`], [`quorum`], [`view`]: nodes, log positions, majorities and configurations.
-//! * [`epoch_index`]: which entries a log holds.
-//! * [`record`], `range`: keys, values, and ranges of keys; [`range_index`]: the ranges that contain a key.
-//! * [`range_map`], [`shard`]: a value for each range; which shard owns which.
-//! * [`access`]: who calls, and which users and roles there are.
+//! * [`epoch_index`]: the ids of the entries in a log.
+//! * [`record`], `range`: keys, values, and ranges of keys; [`range_index`]: finds the ranges that contain a key.
+//! * [`range_map`], [`shard`]: a map from key ranges to values; the ownership of ranges by shards.
+//! * [`access`]: callers, users and roles.
 //! * [`command`], [`entry`]: requests to the state machine, and their encoding in the log and on the wire.
-//! * [`exact`], [`list`]: strict decoding: no trailing bytes, and bounded lists.
-//! * [`since`]: fields that older protocol versions lack; `protocol_21`: the refusals of release 1.0.
-//! * [`settings`]: what an operator can change at run time.
+//! * [`exact`], [`list`]: strict decoding, which rejects trailing bytes and overlong lists.
+//! * [`since`]: fields that older protocol versions lack; `protocol_21`: the error formats of release 1.0.
+//! * [`settings`]: the settings that an operator can change at run time.
 //! * [`time`], [`seeded`]: time and randomness as plain values, for the pure cores.
 //! * [`jump`]: the revision after a loss of data.
 //! * [`units`]: durations and sizes as people type them.
 //! * [`invariant!`]: asserts an invariant of the protocol.
-//! * [`metrics`]: a node's measurements of itself.
+//! * [`metrics`]: the metrics that a node reports.
 //! * [`rpc`]: the messages, by service.
 
 pub mod ids;

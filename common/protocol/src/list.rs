@@ -1,7 +1,8 @@
 //! Bounded decoding of lists from peers.
 //!
-//! One byte of a frame can become an element of a hundred bytes in memory. So the frame's length bounds
-//! its memory only if its lists are bounded too. Each list has a limit far above what honest peers send.
+//! One byte of a frame can decode to an element that takes a hundred bytes of memory. The length of a frame therefore
+//! bounds its memory use only if its lists are bounded too. Each list has a limit far above what well-behaved peers
+//! send.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -12,7 +13,7 @@ use serde::{Deserialize, Deserializer};
 /// Decodes a list of at most `MAX` elements. A longer one fails before memory is allocated for it.
 ///
 /// # Errors
-/// If it is longer, or not a list.
+/// Fails if the input is not a list, or has more than `MAX` elements.
 pub fn at_most<'de, D, T, const MAX: usize>(from: D) -> Result<Vec<T>, D::Error>
 where
     D: Deserializer<'de>,

@@ -1,4 +1,4 @@
-//! A node's measurements of itself: latencies, refusals, slow requests.
+//! The metrics that a node reports: latencies, refusals and slow requests.
 
 use std::time::SystemTime;
 
@@ -7,19 +7,19 @@ use serde::{Deserialize, Serialize};
 use crate::access::Name;
 use crate::list;
 
-/// The upper bounds of the buckets of a [`Histogram`], in microseconds. One more bucket takes the rest.
+/// The upper bounds of the buckets of a [`Histogram`], in microseconds. One additional bucket counts all larger values.
 pub const BUCKETS_US: [u64; 16] = [
     100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000,
     1_000_000, 2_500_000, 5_000_000, 10_000_000,
 ];
 
-/// How many slow requests are kept.
+/// The number of slow requests that a node keeps.
 pub const SLOW_MAX: usize = 20;
 
-/// How many users are named as the costliest.
+/// The maximum number of users in the list of the costliest users.
 pub const COSTLIEST_MAX: usize = 5;
 
-/// More than there are pairs of an operation and an outcome.
+/// The limit on the list of request counts. It exceeds the number of possible pairs of operation and outcome.
 const REQUEST_COUNTS_MAX: usize = 256;
 
 /// The clock of this machine, in milliseconds since 1970.
@@ -45,7 +45,7 @@ impl Histogram {
         self.sum_us = self.sum_us.saturating_add(us);
     }
 
-    /// An upper bound for this quantile (0.99, say); `None` without measurements.
+    /// Returns an upper bound for a quantile such as 0.99, or `None` if there are no measurements.
     #[must_use]
     pub fn quantile_us(&self, quantile: f64) -> Option<u64> {
         let total: u64 = self.counts.iter().sum();
@@ -59,36 +59,36 @@ impl Histogram {
     }
 }
 
-/// What a node has measured since it started.
+/// The metrics that a node has collected since it started.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Metrics {
     /// This machine's clock, in milliseconds since 1970.
     pub now_ms: u64,
     pub version: String,
     pub disk_free_bytes: u64,
-    /// How much memory this machine has for the state.
+    /// The memory that this machine has available for the state.
     pub state_bytes_max: u64,
-    /// Reads, from arrival to answer.
+    /// The latency of reads, from arrival to response.
     pub reads: Histogram,
-    /// Changes, from arrival to answer.
+    /// The latency of changes, from arrival to response.
     pub changes: Histogram,
-    /// How many requests were refused, for any reason.
+    /// The number of requests that were refused, for any reason.
     pub refused: u64,
-    /// How many of those were refused for lack of permission.
+    /// The number of requests that were refused for lack of permission. `refused` includes them.
     pub denied: u64,
-    /// Log writes, including the sync.
+    /// The latency of log writes, including the sync.
     pub log: Histogram,
-    /// Batches, from being ordered here to being stored by a majority.
+    /// The time from when this node orders a batch until a majority has stored it.
     pub commit: Histogram,
-    /// Applying committed entries.
+    /// The time spent applying committed entries.
     pub apply: Histogram,
     /// The slowest recent requests, slowest first.
     #[serde(deserialize_with = "list::at_most::<_, _, SLOW_MAX>")]
     pub slow: Vec<SlowRequest>,
-    /// Changes, from arrival until they are ordered.
+    /// The time that changes wait between arriving and being ordered.
     pub queue: Histogram,
     pub counts: Counts,
-    /// The users who have cost this node most, the costliest first.
+    /// The users who have caused the most work on this node, in descending order.
     #[serde(deserialize_with = "list::at_most::<_, _, COSTLIEST_MAX>")]
     pub costliest: Vec<UserCost>,
     #[serde(with = "crate::since::Since::<22>")]
@@ -105,7 +105,7 @@ pub struct QuotaUsage {
     pub keys: u64,
 }
 
-/// What one user has cost a node since it started.
+/// The resources that one user has consumed on a node since the node started.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserCost {
     pub user: Name,
@@ -115,17 +115,17 @@ pub struct UserCost {
     pub bytes: u64,
 }
 
-/// Counters and levels for Prometheus.
+/// Counters and gauges for Prometheus.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counts {
-    /// Answered requests: the operation, the outcome, and how many.
+    /// The completed requests, as tuples of operation, outcome and count.
     #[serde(deserialize_with = "list::at_most::<_, _, REQUEST_COUNTS_MAX>")]
     pub requests: Vec<(String, String, u64)>,
-    /// How often it saw another node become the coordinator.
+    /// The number of times that this node saw another node become the coordinator.
     pub elections: u64,
-    /// The watches that wait here now.
+    /// The number of watches currently waiting on this node.
     pub watchers: u64,
-    /// The leases in its state now.
+    /// The number of leases currently in this node's state.
     pub leases: u64,
     /// The cluster's limit for the state: the setting, or the memory of the smallest machine.
     pub state_bytes_max: u64,
@@ -134,16 +134,16 @@ pub struct Counts {
 /// A slow request and its phases.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlowRequest {
-    /// When it was answered, in milliseconds since 1970.
+    /// The time of the response, in milliseconds since 1970.
     pub at_ms: u64,
     /// The kind of request and the start of its first key.
     pub what: String,
     pub total_us: u64,
-    /// The time until it was ordered.
+    /// The time from arrival until the request was ordered.
     pub queue_us: u64,
-    /// Then, until a majority had it on disk.
+    /// The time from ordering until a majority had the request on disk.
     pub commit_us: u64,
-    /// Then, until it was applied and answered.
+    /// The time from the commit until the request was applied and answered.
     pub apply_us: u64,
 }
 

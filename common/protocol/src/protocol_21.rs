@@ -91,7 +91,7 @@ mod tests {
     use crate::access::Denial;
     use crate::since::with_protocol_version;
 
-    /// Each refusal, and its bytes in release 1.0.
+    /// Returns each refusal with its encoding in release 1.0.
     fn refusals() -> Vec<(Refused, Vec<u8>)> {
         let invalid = |why: &str| postcard::to_stdvec(&(3u8, why)).unwrap();
         let value = |why: &str, is_too_large| {

@@ -1,14 +1,14 @@
 //! Quorum sizes.
 
-/// `w(n)`: how many of `n` members must store an entry before it is committed.
+/// Returns `w(n)`, the number of members out of `n` that must store an entry before it is committed.
 #[must_use]
 pub const fn write_quorum(members: usize) -> usize {
     members / 2 + 1
 }
 
-/// `r(n)`: how many of `n` members must answer a takeover. That is enough to find every committed entry,
-/// and to leave any older coordinator without a write quorum. It also takes this many reports to depose
-/// a coordinator or to evict a member. `r(0) = 0`.
+/// Returns `r(n)`, the number of members out of `n` that must respond to a takeover. This many are enough to find every
+/// committed entry, and to leave any older coordinator without a write quorum. Deposing a coordinator or evicting a
+/// member also takes this many reports. `r(0) = 0`.
 #[must_use]
 pub const fn takeover_quorum(members: usize) -> usize {
     if members == 0 { 0 } else { members - write_quorum(members) + 1 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::record::Key;
 
-/// One key, or all keys between two.
+/// A single key, or all keys between two bounds.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Range {
     Key(Key),
@@ -60,7 +60,7 @@ impl Range {
         }
     }
 
-    /// The length of its bounds.
+    /// Returns the total length of the range's bounds.
     #[must_use]
     pub fn bytes(&self) -> usize {
         match self {
@@ -82,7 +82,7 @@ impl Range {
         }
     }
 
-    /// Whether it has every key of `other`.
+    /// Returns whether this range contains every key of `other`.
     #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
         match (self, other) {
@@ -96,7 +96,7 @@ impl Range {
         }
     }
 
-    /// Whether it has only keys of layers.
+    /// Returns whether this range contains only layer keys.
     #[must_use]
     pub fn is_layer(&self) -> bool {
         match self {
@@ -105,14 +105,15 @@ impl Range {
         }
     }
 
-    /// Whether a key is in both.
+    /// Returns whether the two ranges have a key in common.
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
         let first = self.first().max(other.first());
         self.contains(first) && other.contains(first)
     }
 
-    /// The range without the system keys at the end of the key space. A range of a layer stays as it is.
+    /// Returns the range without the system keys at the end of the key space. A range of layer keys is returned
+    /// unchanged.
     #[must_use]
     pub fn before_system(&self) -> Cow<'_, Self> {
         match self {
@@ -124,7 +125,7 @@ impl Range {
         }
     }
 
-    /// Whether a key is in it.
+    /// Returns whether this range contains `key`.
     #[must_use]
     pub fn contains(&self, key: &Key) -> bool {
         match self {
@@ -133,7 +134,7 @@ impl Range {
         }
     }
 
-    /// The part that a list still has to read, if its next key is `next`.
+    /// Returns the part of the range that a paginated read has yet to cover, given that its next key is `next`.
     #[must_use]
     pub fn remaining(&self, next: Key, reverse: bool) -> Self {
         match self {

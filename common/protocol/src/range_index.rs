@@ -1,7 +1,7 @@
-//! Finds the ranges that contain a key, without looking at the others.
+//! Finds the ranges that contain a key, without scanning all ranges.
 //!
-//! An interval tree: a balanced (AVL) tree of the ranges, ordered by their first keys. Each node knows how far the ranges
-//! below it reach, so a search skips the subtrees that end before the key.
+//! The index is an interval tree: a balanced (AVL) tree of the ranges, ordered by their first keys. Each node stores
+//! the greatest end of any range in its subtree, so a search skips the subtrees that end before the key.
 
 use std::cmp::Ordering;
 
@@ -18,10 +18,10 @@ type Tree<Id> = Option<Box<Node<Id>>>;
 struct Node<Id> {
     range: Range,
     id: Id,
-    /// No range of this subtree has a greater key; `None` if one has no end.
+    /// An upper bound on the keys of all ranges in this subtree. `None` if one of the ranges is unbounded.
     reach: Option<Key>,
     height: u8,
-    /// The lesser and the greater ranges.
+    /// The left (lesser) and right (greater) subtrees.
     children: [Tree<Id>; 2],
 }
 
@@ -43,7 +43,7 @@ impl<Id: Ord + Copy> RangeIndex<Id> {
         insert(&mut self.0, Box::new(node));
     }
 
-    /// Does nothing if the range is not there with this id.
+    /// Removes a range. Does nothing if the index does not contain the range with this id.
     pub fn remove(&mut self, range: &Range, id: Id) {
         remove(&mut self.0, range, id);
     }
@@ -55,7 +55,7 @@ impl<Id: Ord + Copy> RangeIndex<Id> {
 }
 
 impl<Id: Ord + Copy> Node<Id> {
-    /// Where a range belongs, seen from this node.
+    /// Compares a range and its id with this node's, in tree order.
     fn place_of(&self, range: &Range, id: Id) -> Ordering {
         (range.first(), id).cmp(&(self.range.first(), self.id))
     }
@@ -140,7 +140,7 @@ fn balance<Id: Ord + Copy>(node: &mut Box<Node<Id>>) {
     rotate(node, high);
 }
 
-/// Puts the child on this side in the place of the node.
+/// Rotates the subtree so that the child on `side` becomes its root.
 fn rotate<Id: Ord + Copy>(node: &mut Box<Node<Id>>, side: usize) {
     let mut child = node.children[side].take().expect("the higher side has a node");
     node.children[side] = child.children[1 - side].take();

@@ -1,4 +1,4 @@
-//! A value for every key, kept by ranges.
+//! A map that assigns a value to every key, stored as contiguous ranges.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -10,10 +10,11 @@ use crate::list;
 use crate::range::Range;
 use crate::record::Key;
 
-/// The most pieces of a map that is decoded.
+/// The maximum number of pieces in a decoded map.
 const PIECES_MAX: usize = 1 << 17;
 
-/// Each piece begins at its key and ends where the next one begins. The first one begins at the empty key.
+/// A partition of the key space into *pieces*, each with a value. A piece starts at its key and ends where the next
+/// piece starts. The first piece starts at the empty key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeMap<V>(BTreeMap<Key, V>);
 
@@ -24,7 +25,7 @@ impl<V: Default> Default for RangeMap<V> {
 }
 
 impl<V> RangeMap<V> {
-    /// All keys have this value.
+    /// Creates a map in which all keys have this value.
     #[must_use]
     pub fn of(value: V) -> Self {
         Self(BTreeMap::from([(Key::default(), value)]))
@@ -39,7 +40,7 @@ impl<V> RangeMap<V> {
         self.entry(key).1
     }
 
-    /// The whole piece that has a key.
+    /// Returns the whole piece that contains `key`.
     #[must_use]
     pub fn piece(&self, key: &Key) -> (Range, &V) {
         let (first, value) = self.entry(key);
@@ -47,7 +48,8 @@ impl<V> RangeMap<V> {
         (Range::Span(first.clone(), next.map(|(end, _)| end.clone())), value)
     }
 
-    /// The values of a range, each with the first key of the range that has it. An empty range has none.
+    /// Returns the value of each piece that overlaps `range`, with the piece's first key within `range`. An empty range
+    /// yields nothing.
     pub fn values<'a>(&'a self, range: &'a Range) -> impl Iterator<Item = (&'a Key, &'a V)> {
         let first = range.first();
         let later = match range {
@@ -60,7 +62,7 @@ impl<V> RangeMap<V> {
         all.take_while(|(key, _)| range.contains(key))
     }
 
-    /// A range, cut where the pieces end.
+    /// Splits `range` at the piece boundaries, and returns each subrange with its value.
     pub fn cut<'a>(&'a self, range: &'a Range) -> impl Iterator<Item = (Range, &'a V)> {
         let mut values = self.values(range).peekable();
         std::iter::from_fn(move || {
@@ -80,7 +82,7 @@ impl<V> RangeMap<V> {
             .map(|((first, value), end)| (Range::Span(first.clone(), end.cloned()), value))
     }
 
-    /// Joins neighbours. `join` returns their common value, or `None` if they stay apart.
+    /// Merges adjacent pieces. `join` returns the value of the merged piece, or `None` to keep the two pieces separate.
     pub fn join(&mut self, join: impl Fn(&V, &V) -> Option<V>) {
         let mut pieces: Vec<(Key, V)> = Vec::new();
         for (first, value) in std::mem::take(&mut self.0) {
@@ -94,7 +96,7 @@ impl<V> RangeMap<V> {
 }
 
 impl<V: Clone + PartialEq> RangeMap<V> {
-    /// Changes the values of a range. Equal neighbours are joined.
+    /// Changes the values of a range. Adjacent pieces with equal values are merged.
     pub fn update(&mut self, range: &Range, mut change: impl FnMut(&mut V)) {
         if range.is_empty() {
             return;
@@ -124,7 +126,7 @@ impl<V: Clone + PartialEq> RangeMap<V> {
         self.update(range, |old| old.clone_from(value));
     }
 
-    /// A range, cut only where `of` gives another result.
+    /// Splits `range` into maximal runs for which `of` returns the same result.
     pub fn runs<T: PartialEq>(&self, range: &Range, of: impl Fn(&V) -> T) -> Vec<(Range, T)> {
         let mut runs: Vec<(Range, T)> = Vec::new();
         for (piece, value) in self.cut(range) {

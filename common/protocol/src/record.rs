@@ -28,7 +28,7 @@ impl Value {
     /// The value as text, unchanged.
     ///
     /// # Errors
-    /// If it is not valid UTF-8.
+    /// Fails if the value is not valid UTF-8.
     pub fn as_str(&self) -> Result<&str, Utf8Error> {
         str::from_utf8(self.as_bytes())
     }
@@ -125,13 +125,14 @@ impl fmt::Debug for Value {
 /// The size limit of [`Headers`].
 pub const HEADERS_BYTES_MAX: usize = 4 << 10;
 
-/// Bytes that the store keeps beside a value and does not read. Most values have none, so they take one word.
+/// Opaque bytes that the store keeps alongside a value. Most values have no headers, so this type is only one word
+/// wide.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Headers(Option<Arc<Value>>);
 
 impl Headers {
-    /// Empty if there are none.
+    /// Returns the headers, or an empty slice if there are none.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         self.0.as_ref().map_or(&[], |bytes| bytes.as_bytes())

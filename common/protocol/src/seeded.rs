@@ -23,7 +23,7 @@ impl SeededRng {
     /// A number below `bound`.
     ///
     /// # Panics
-    /// If `bound` is zero.
+    /// Panics if `bound` is zero.
     pub fn below(&mut self, bound: u64) -> u64 {
         assert!(bound > 0, "there is no number below zero");
         self.next_u64() % bound

@@ -1,9 +1,10 @@
 //! The cluster's settings: stored by the server, sent to every node, changed at run time.
 //!
-//! [`Settings`] is the data that is sent. Operators see it through a table with one row per setting
-//! ([`Settings::set`], [`Settings::get`], [`Settings::iter`], [`docs_table`]): a name without a unit
-//! (`suspect_after`), a value with one (`500ms`, `64MiB`), and bounds. A change must also fit the other
-//! settings. [`Patterns`] checks keys and values; the coordinator applies it, whatever the client did.
+//! [`Settings`] is the struct that is sent over the wire. Operators access it through a table with one row per setting
+//! ([`Settings::set`], [`Settings::get`], [`Settings::iter`], [`docs_table`]). Each row has a name without a unit
+//! (`suspect_after`), a value with a unit (`500ms`, `64MiB`), and bounds. A change must also be consistent with the
+//! other settings. [`Patterns`] validates keys and values. The coordinator always runs these checks, whether or not the
+//! client did.
 //!
 //! The server sends its settings with each registration and each `report_live` answer. The higher version
 //! wins.
@@ -22,7 +23,7 @@ use crate::list;
 use crate::since::wire_version;
 use crate::time::Millis;
 
-/// The most revoked certificates of machines and of root.
+/// The maximum number of revoked certificates of machines and of root.
 pub const REVOKED_MAX: usize = 4_096;
 
 /// Letters and digits only, for keys and values.
@@ -40,7 +41,8 @@ macro_rules! settings {
         pub struct Settings {
             /// Rises with each change. Nodes keep the settings with the highest version.
             pub version: u64,
-            /// The revoked certificates of machines and of root. Those of other users are in their records.
+            /// The revoked certificates of machines and of root. The revoked certificates of other users are stored in
+            /// their user records.
             #[serde(deserialize_with = "list::at_most::<_, _, REVOKED_MAX>")]
             pub revoked: Vec<Serial>,
             $(
@@ -65,8 +67,8 @@ macro_rules! settings {
     };
 }
 
-// With the defaults, a dead machine is replaced in under a second; one that is busy for a few hundred
-// milliseconds is not. The order is the one on the wire, so new settings come last.
+// With the defaults, a dead machine is replaced in under a second, but a machine that is busy for a few hundred
+// milliseconds is not. The declaration order is the wire order, so add new settings at the end.
 settings! {
     /// The interval at which each node sends a heartbeat to every other node.
     // Ten nodes make a thousand small calls per second, which is cheap.
@@ -78,7 +80,7 @@ settings! {
 
     /// The time during which the server collects reports of the same failure. Must be at least two
     /// heartbeats.
-    // All nodes notice a silent one within two heartbeats.
+    // All nodes notice an unresponsive node within two heartbeats.
     voting_window_ms: Millis = Millis(500), Time(20, 60 * SECOND);
 
     /// The time that a newly appointed coordinator has to take over. It doubles after each failed
@@ -87,12 +89,13 @@ settings! {
     activation_timeout_ms: Millis = Millis(1_500), Time(100, 600 * SECOND);
 
     /// The interval at which the coordinator reports the live nodes to the server.
-    // So a coordinator learns within half a second that it was deposed, and the server learns new floors.
+    // With this default, a coordinator learns within half a second that it was deposed, and the server learns new
+    // floors.
     update_interval_ms: Millis = Millis(500), Time(20, 60 * SECOND);
 
     /// The number of times that the coordinator tries to reach an unreachable server, once per
     /// `update_interval`, before it notifies its nodes.
-    // Five seconds at the default interval: a server restarts faster.
+    // This is five seconds at the default interval, which is longer than a server takes to restart.
     reconnect_attempts: u32 = 10, Count(1, 100_000);
 
     /// The time after which a coordinator that cannot commit resigns. Must be at least twice
@@ -101,7 +104,7 @@ settings! {
     resign_after_ms: Millis = Millis(2_000), Time(100, 600 * SECOND);
 
     /// The maximum time that a coordinator waits for its successor when it shuts down.
-    // A successor activates well within this, even at the second attempt.
+    // A successor activates well within this time, even at the second attempt.
     stop_timeout_ms: Millis = Millis(5_000), Time(0, 600 * SECOND);
 
     /// The time for which a node remains a member after it has announced its shutdown.
@@ -122,7 +125,7 @@ settings! {
 
     /// The minimum time for which old values can be read and watched before they are compacted. See
     /// also `history_bytes_min`.
-    // A watcher that lost its node reconnects well within this.
+    // A watcher that lost its node reconnects well within this time.
     history_keep_ms: Millis = Millis(600 * SECOND), Time(0, 24 * HOUR);
 
     /// The maximum memory for old values. At this limit, the oldest are compacted, even if they are
@@ -212,13 +215,14 @@ impl Settings {
         }
     }
 
-    /// Whether release 1.0 has a setting of this name.
+    /// Returns whether release 1.0 has a setting with this name.
     #[must_use]
     pub fn is_in_release_1_0(name: &str) -> bool {
         name != "history_bytes_min"
     }
 
-    /// How large the history may be in a state with this limit, of which keys and leases take `live_bytes`.
+    /// Returns the size limit of the history, given the size limit of the state and the `live_bytes` that keys and
+    /// leases use.
     #[must_use]
     pub fn history_bytes_max(&self, state_bytes_max: u64, live_bytes: u64) -> u64 {
         let bytes_max = match self.history_bytes {
@@ -231,7 +235,7 @@ impl Settings {
     /// Sets `name` to `value`, as typed, and raises the version. Setting the same value again changes nothing.
     ///
     /// # Errors
-    /// If there is no such setting, or the value is invalid. Then nothing has changed.
+    /// Fails if there is no such setting, or if the value is invalid. The settings are then unchanged.
     pub fn set(&mut self, name: &str, value: &str) -> Result<(), String> {
         let row = Row::find(name)?;
         let mut changed = self.clone();
@@ -248,7 +252,7 @@ impl Settings {
     /// Adds a certificate to the revoked ones, and raises the version.
     ///
     /// # Errors
-    /// If the list is full.
+    /// Fails if the list of revoked certificates is full.
     pub fn revoke(&mut self, serial: Serial) -> Result<(), String> {
         if self.revoked.contains(&serial) {
             return Ok(());
@@ -267,7 +271,7 @@ impl Settings {
     /// The value of the setting called `name`, as an operator types it.
     ///
     /// # Errors
-    /// If there is no such setting.
+    /// Fails if there is no such setting.
     pub fn get(&self, name: &str) -> Result<String, String> {
         Row::find(name).map(|row| row.read(self))
     }
@@ -277,7 +281,7 @@ impl Settings {
         ROWS.iter().map(|row| (row.name(), row.read(self)))
     }
 
-    /// Checks the rules between settings after a change of `row`.
+    /// Checks the constraints between settings after a change to `row`.
     fn check(&self, row: &Row) -> Result<(), String> {
         Patterns::compile(self)?;
         let Self { heartbeat_ms, suspect_after_ms, log_tail_bytes, log_bytes_max, .. } = self;

@@ -1,6 +1,7 @@
 //! Shards: ordinary clusters that each own some ranges of keys.
 //!
-//! Each shard's own state says what it owns: see [`Tenure`]. The [`ShardMap`] is a hint, which clients cache.
+//! Each shard's own state is the authority on which ranges it owns: see [`Tenure`]. The [`ShardMap`] is only a hint,
+//! which clients cache.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,19 +15,20 @@ use crate::range::Range;
 use crate::range_map::RangeMap;
 use crate::record::Key;
 
-/// The most shards of a map.
+/// The maximum number of shards in a shard map.
 pub const SHARDS_MAX: usize = 256;
 
-/// The most addresses of one shard.
+/// The maximum number of addresses per shard.
 pub const ADDRESSES_MAX: usize = 16;
 
-/// Whether each shard has a key of this name for itself. Kubernetes notes its compactions there.
+/// Returns whether every shard has its own independent copy of this key. That applies to system keys, and to the key in
+/// which Kubernetes records its compactions.
 #[must_use]
 pub fn is_of_each_shard(key: &Key) -> bool {
     key.is_system() || key.as_bytes() == b"compact_rev_key"
 }
 
-/// The same for a range.
+/// Returns whether every shard has its own independent copy of this range, so that the shard map does not apply to it.
 #[must_use]
 pub fn is_in_no_map(range: &Range) -> bool {
     match range {
@@ -35,14 +37,14 @@ pub fn is_in_no_map(range: &Range) -> bool {
     }
 }
 
-/// Which shards there are, and who probably owns which keys.
+/// The list of shards, and the last known owner of each range of keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardMap {
-    /// The entry of the first shard that changed it last.
+    /// The entry in the first shard's log that last changed the map.
     pub version: EntryId,
     #[serde(serialize_with = "write_shards", deserialize_with = "read_shards")]
     pub shards: BTreeMap<ShardId, Site>,
-    /// The highest id so far. None is used twice.
+    /// The highest shard id so far. Ids are never reused.
     pub last: ShardId,
     pub owners: RangeMap<Owner>,
 }
@@ -55,16 +57,17 @@ fn read_shards<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<ShardId, S
     Ok(list::at_most::<_, (ShardId, Site), SHARDS_MAX>(from)?.into_iter().collect())
 }
 
-/// Where a shard runs.
+/// The cluster id and addresses of a shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Site {
     pub cluster: ClusterId,
-    /// The addresses of its machines.
+    /// The addresses of the shard's machines.
     #[serde(deserialize_with = "list::at_most::<_, _, ADDRESSES_MAX>")]
     pub addresses: Vec<String>,
 }
 
-/// A shard has owned a key at one of its revisions. Each later owner has higher ones, so the higher claim is the newer.
+/// A claim that `shard` owned a key at its revision `revision`. Each later owner uses higher revisions, so the claim
+/// with the higher revision is the newer one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner {
     pub shard: ShardId,
@@ -83,7 +86,7 @@ impl ShardMap {
         self.owners.get(key).shard
     }
 
-    /// A range, cut where its owner changes.
+    /// Splits a range at the points where its owner changes.
     #[must_use]
     pub fn split(&self, range: &Range) -> Vec<(Range, ShardId)> {
         match range.is_empty() {
@@ -92,7 +95,8 @@ impl ShardMap {
         }
     }
 
-    /// Takes a claim, wherever it is the newer one. Returns whether any key has another owner now.
+    /// Applies a claim to all keys for which it is newer than the known claim. Returns whether the owner of any key
+    /// changed.
     pub fn claim(&mut self, range: &Range, owner: Owner) -> bool {
         let mut has_moved = false;
         self.owners.update(range, |known| {
@@ -104,7 +108,7 @@ impl ShardMap {
         has_moved
     }
 
-    /// Takes what is newer in another copy.
+    /// Merges the newer information from another copy of the map.
     pub fn merge(&mut self, other: &Self) {
         if other.version > self.version {
             self.version = other.version;
@@ -117,27 +121,28 @@ impl ShardMap {
     }
 }
 
-/// The last time during which a shard has owned a range.
+/// The most recent period during which a shard owned a range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tenure {
-    /// The last revision of the owner before. The changes up to it are there.
+    /// The last revision of the previous owner. That shard holds the changes up to this revision.
     pub after: Revision,
-    /// The revision at which this shard has taken the range. Nothing has changed in it between the two.
+    /// The revision at which this shard acquired the range. No key in the range changed between `after` and this
+    /// revision.
     pub from: Revision,
     pub end: TenureEnd,
-    /// The revision at which this last changed.
+    /// The revision at which this tenure last changed.
     pub changed: Revision,
 }
 
 /// Whether a shard still owns a range.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TenureEnd {
-    /// It does not, and does not know who does.
+    /// The shard does not own the range, and does not know which shard does.
     #[default]
     Unknown,
-    /// It does.
+    /// The shard still owns the range.
     Open,
-    /// It has given the range to this shard, and has all changes up to this revision.
+    /// The shard has handed the range over to shard `to`, and holds all changes up to revision `at`.
     Given { to: ShardId, at: Revision },
 }
 
@@ -155,13 +160,13 @@ impl Tenure {
     }
 }
 
-/// A shard does not own a key of a request. Nothing was done.
+/// The error for a request with a key that the shard does not own. The request was not executed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Moved {
     pub key: Key,
     /// The shard that answers.
     pub from: ShardId,
-    /// The owner as far as it knows, and for which keys around `key`.
+    /// The owner as far as the responding shard knows, and the range around `key` to which that applies.
     pub hint: Option<(Range, Owner)>,
 }
 

@@ -28,8 +28,8 @@ pub const PROTOCOL_VERSION: u16 = 22;
 /// The previous version, which is supported as well.
 pub const PROTOCOL_VERSION_BEFORE: u16 = PROTOCOL_VERSION - 1;
 
-/// The version that encodes a server's state and an observer's saved view of its cluster. It stays at that of release
-/// 1.0, because the operator may go back to that release until the upgrade is finished.
+/// The protocol version used to encode a server's state and an observer's saved view of its cluster. It stays at the
+/// version of release 1.0, because the operator may roll back to that release until the upgrade is finished.
 pub const PROTOCOL_VERSION_OF_FILES: u16 = 21;
 
 /// Whether this program supports a protocol version.

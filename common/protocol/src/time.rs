@@ -5,8 +5,8 @@ use std::ops::{Add, Sub};
 
 use serde::{Deserialize, Serialize};
 
-/// A point on a process's monotonic clock, in microseconds since its start. Other processes cannot
-/// compare it with theirs.
+/// A point on a process's monotonic clock, in microseconds since the process started. Moments from different processes
+/// are not comparable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Moment(pub u64);
 
@@ -17,7 +17,8 @@ pub struct Moment(pub u64);
 #[serde(transparent)]
 pub struct Millis(pub u64);
 
-/// A time of day, in milliseconds since 1970. It is for people, orders nothing, and steps back with a bad clock.
+/// A wall-clock time, in milliseconds since 1970. It is meant for people and is not used for ordering. It can go
+/// backwards if a clock is wrong.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -25,7 +26,7 @@ pub struct Millis(pub u64);
 pub struct Timestamp(pub u64);
 
 impl Moment {
-    /// The time since `earlier`; zero if that is later.
+    /// Returns the time since `earlier`, or zero if `earlier` is in fact later.
     #[must_use]
     pub fn since(self, earlier: Self) -> Millis {
         Millis(self.0.saturating_sub(earlier.0) / 1_000)
@@ -33,7 +34,7 @@ impl Moment {
 }
 
 impl Timestamp {
-    /// The time since `earlier`; zero if that is later.
+    /// Returns the time since `earlier`, or zero if `earlier` is in fact later.
     #[must_use]
     pub fn since(self, earlier: Self) -> Millis {
         Millis(self.0.saturating_sub(earlier.0))

@@ -11,7 +11,8 @@ pub const TIMES: &Units =
 pub const SIZES: &Units =
     &[("B", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30), ("TiB", 1 << 40)];
 
-/// Parses an integer and its unit, which a space may separate. Several are added up, as in `1h30m`.
+/// Parses an integer followed by a unit, with an optional space between them. Several such terms are added up, as in
+/// `1h30m`.
 #[must_use]
 pub fn parse(text: &str, units: &Units) -> Option<u64> {
     let mut sum = 0_u64;

@@ -12,10 +12,10 @@ use crate::ids::{DiskId, Epoch, Incarnation, NodeId};
 use crate::list;
 use crate::quorum;
 
-/// The most registered nodes, and the most nodes in a list from a peer. Real clusters have far fewer.
+/// The maximum number of registered nodes, and of nodes in a list from a peer. Real clusters have far fewer.
 pub const NODES_MAX: usize = 256;
 
-/// How many members a view may have. Further nodes keep a copy, but do not vote.
+/// The maximum number of members in a view. Further nodes keep a copy of the data, but do not vote.
 pub const MEMBERS_MAX: usize = 64;
 
 /// A sorted list of distinct nodes. Decoding accepts at most [`NODES_MAX`].
@@ -74,7 +74,7 @@ impl Members {
         self.iter().filter(|node| keep(*node)).collect()
     }
 
-    /// The nodes that are members of either.
+    /// Returns the union of the two sets of members.
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {
         self.iter().chain(other.iter()).collect()
@@ -109,7 +109,7 @@ impl fmt::Display for Members {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct View {
     pub incarnation: Incarnation,
-    /// The number of the proposal that created it.
+    /// The number of the proposal that created this view.
     pub epoch: Epoch,
     pub coordinator: NodeId,
     /// The nodes that count in quorums. The coordinator is one of them.
@@ -134,26 +134,27 @@ impl fmt::Display for View {
 /// The server's record of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registration {
-    /// Where the node listens, as `host:port`.
+    /// The address on which the node listens, as `host:port`.
     pub address: String,
-    /// The address for clients outside the cluster's network, if they need another one.
+    /// The address for clients outside the cluster's network, if it differs from `address`.
     pub public_address: Option<String>,
     /// The disk the node id is bound to; zero while the node [is expected](Self::is_expected).
     pub disk_id: DiskId,
-    /// The lowest position that the node may return with. If its log ends earlier, it lost acknowledged data.
+    /// The lowest log position that the node may report after a restart. If its log ends earlier, the node has lost
+    /// acknowledged data.
     pub floor: EntryId,
     /// The node lost data that it had acknowledged. It counts in no quorum.
     pub lost_data: bool,
     /// The node counts towards the [size](crate::copies) of the cluster: it has been a member, or its machine founded the
     /// cluster, or it took the place of such a node.
     pub counted: bool,
-    /// The operator removed the node. It is deleted as soon as no view has it.
+    /// The operator removed the node. The registration is deleted as soon as no view contains the node.
     pub removed: bool,
-    /// The certificate with which it last registered.
+    /// The certificate with which the node last registered.
     pub certificate: Option<Serial>,
 }
 
-/// The address of the node on the machine of this server: the next port.
+/// Returns the address of the node on the same machine as this server: the same host, with the next port.
 #[must_use]
 pub fn node_beside(server: &str) -> Option<String> {
     let (host, port) = server.rsplit_once(':')?;
@@ -166,7 +167,7 @@ pub fn node_beside(server: &str) -> Option<String> {
 pub struct Directory(BTreeMap<NodeId, Registration>);
 
 impl Registration {
-    /// Whether the node has not registered yet. The first one at its address gets this id.
+    /// Returns whether the node has not registered yet. The first node that registers from its address gets its id.
     #[must_use]
     pub fn is_expected(&self) -> bool {
         self.disk_id == DiskId::default()
@@ -180,7 +181,8 @@ impl Registration {
 }
 
 impl Directory {
-    /// Replaces a node's address by the one for clients outside the cluster's network, if it has one.
+    /// Replaces a node's address with its public address, if it has one. Clients outside the cluster's network need the
+    /// public address.
     pub fn use_public_addresses(&self, node: NodeId, address: &mut String) {
         if let Some(Registration { public_address: Some(public), .. }) = self.get(&node) {
             address.clone_from(public);
@@ -205,8 +207,8 @@ impl Directory {
         self.get(&node).is_some_and(|known| known.removed)
     }
 
-    /// Notes that a view with these members is active: from now on they count towards the size of the cluster. Those
-    /// of `cleared` lose their marks.
+    /// Records that a view with these members is active: from now on they count towards the size of the cluster. Also
+    /// clears `lost_data` for the members in `cleared`.
     pub fn activate(&mut self, members: &Members, cleared: &Members) {
         for node in members.iter() {
             let is_replaced = self.is_replaced(node);
@@ -217,7 +219,7 @@ impl Directory {
         }
     }
 
-    /// Whether a node that registered later has the same address. Then this node's process is gone.
+    /// Returns whether a node that registered later has the same address. If so, this node's process no longer exists.
     #[must_use]
     pub fn is_replaced(&self, node: NodeId) -> bool {
         let later = (Bound::Excluded(node), Bound::Unbounded);
@@ -247,7 +249,7 @@ impl FromIterator<(NodeId, Registration)> for Directory {
 }
 
 impl<'de> Deserialize<'de> for Directory {
-    /// A map has the same bytes as a list of pairs.
+    /// Decodes the map as a bounded list of pairs, which has the same encoding.
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         let nodes = list::at_most::<_, (NodeId, Registration), NODES_MAX>(from)?;
         Ok(nodes.into_iter().collect())

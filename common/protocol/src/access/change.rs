@@ -11,31 +11,31 @@ use crate::range::Range;
 use crate::record::{Key, Value};
 use crate::time::Timestamp;
 
-/// The most changes of one command: enough to restore 100,000 users at once.
+/// The maximum number of changes in one command. It is enough to restore 100,000 users at once.
 pub const ACCESS_CHANGES_MAX: usize = 1 << 17;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AccessChange {
-    /// Turns access control on or off. It can only be on while there is a user [`ROOT`].
+    /// Turns access control on or off. Access control can only be on while the user [`ROOT`] exists.
     Switch {
         on: bool,
     },
-    /// Without a password, only a certificate works.
+    /// Adds a user. A user without a password can only log in with a certificate.
     AddUser {
         user: Name,
         password: Option<Password>,
     },
-    /// Ends all logins with the old password.
+    /// Sets a user's password, which invalidates all logins made with the old password.
     SetPassword {
         user: Name,
         password: Option<Password>,
     },
-    /// Also revokes the user's certificates, as `RevokeAll` does.
+    /// Removes a user and, like `RevokeAll`, revokes the user's certificates.
     RemoveUser {
         user: Name,
         now: Timestamp,
     },
-    /// Gives a user a role, or takes it away.
+    /// Grants a role to a user, or revokes it.
     SetRole {
         user: Name,
         role: Name,
@@ -44,17 +44,17 @@ pub enum AccessChange {
     AddRole {
         role: Name,
     },
-    /// Sets a role's rights to a range of keys.
+    /// Sets a role's permissions for a range of keys.
     Allow {
         role: Name,
         grant: Grant,
     },
-    /// Takes a range away from a role.
+    /// Removes a role's permissions for a range of keys.
     Disallow {
         role: Name,
         keys: Range,
     },
-    /// Removes a role, and takes it from its users.
+    /// Removes a role, and revokes it from all users who have it.
     RemoveRole {
         role: Name,
     },
@@ -63,13 +63,13 @@ pub enum AccessChange {
         user: Name,
         serial: Serial,
     },
-    /// Revokes all certificates that were issued for a user so far. `now` is the operator's time: the machine that issues
-    /// certificates may be ahead of the coordinator.
+    /// Revokes all certificates issued for a user so far. `now` comes from the operator's clock, because the clock of
+    /// the machine that issues certificates may be ahead of the coordinator's.
     RevokeAll {
         user: Name,
         now: Timestamp,
     },
-    /// Writes a system key of a backup. Revoked certificates stay revoked.
+    /// Restores a system key from a backup. Revoked certificates stay revoked.
     Restore {
         key: Key,
         value: Value,
@@ -82,7 +82,8 @@ pub enum AccessChange {
 }
 
 impl AccessChange {
-    /// The first state machine version that has this change. Nodes of an older release could not even decode it.
+    /// Returns the first state machine version that supports this change. Nodes of an older release cannot even decode
+    /// the change.
     #[must_use]
     pub fn since_version(&self) -> u32 {
         match self {
@@ -109,7 +110,7 @@ impl AccessChange {
     }
 }
 
-/// For the audit log.
+/// Formats the change for the audit log.
 impl fmt::Display for AccessChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -141,7 +142,7 @@ impl fmt::Display for AccessChange {
     }
 }
 
-/// Why users or roles were not changed.
+/// The reason why a change to users or roles failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum AccessError {
     #[error("user {0} does not exist; `quorate user list` shows all users")]

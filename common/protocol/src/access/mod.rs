@@ -1,11 +1,11 @@
-//! Access control, as plain data: who calls, and which users and roles there are.
+//! The data types of access control: callers, users and roles.
 //!
-//! Users and roles are part of the state, under [system keys](SystemKey). Nothing here decides a right: the one function
-//! that does is `Store::authorize`, in the crate `store`.
+//! Users and roles are part of the state, stored under [system keys](SystemKey). This module does not check
+//! permissions. The only function that does is `Store::authorize`, in the crate `store`.
 //!
-//! * `principal`: who calls, and how they have proved it.
-//! * `records`: users, roles and their keys.
-//! * `change`: the changes that an administrator can make to them.
+//! * `principal`: the identity of a caller, and how the caller authenticated.
+//! * `records`: users, roles and their system keys.
+//! * `change`: the changes that an administrator can make to users and roles.
 
 mod principal;
 mod records;

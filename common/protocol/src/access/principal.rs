@@ -1,4 +1,4 @@
-//! Who calls, and how they have proved it.
+//! The identity of a caller, and how the caller authenticated.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,13 +10,13 @@ use crate::ids::Revision;
 use crate::record::Key;
 use crate::time::Timestamp;
 
-/// The administrator, and the role that makes any user one.
+/// The name of the administrator, and of the role that makes any user an administrator.
 pub const ROOT: &str = "root";
 
-/// Owns the sessions, leases and cursors of observers. No user can have this name.
+/// The account that owns the sessions, leases and cursors of observers. No user can have this name.
 const OBSERVER: &str = "quorate-observer";
 
-/// The longest name of a user or a role. A user's name becomes part of a DNS name in a certificate.
+/// The maximum length of a user name or role name. A user name becomes part of a DNS name in a certificate.
 pub const NAME_BYTES_MAX: usize = 32;
 
 /// The name of a user or a role: short, and safe to write to a log.
@@ -52,7 +52,7 @@ impl Name {
         byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-'
     }
 
-    /// The first state machine version that allows this name. Version 2 adds `_`.
+    /// Returns the first state machine version that allows this name. Version 2 adds `_`.
     #[must_use]
     pub fn since_version(&self) -> u32 {
         if self.0.as_bytes().contains(&b'_') { 2 } else { 1 }
@@ -99,7 +99,8 @@ impl fmt::Debug for Name {
 
 /// Identifies a certificate and all its renewals.
 ///
-/// Those of `quorate certs issue` begin with a marker byte and the time of issue, in 48 bits. The rest is random.
+/// A serial from `quorate certs issue` starts with a marker byte and the 48-bit time of issue. The remaining bytes are
+/// random.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Serial(pub [u8; 16]);
 
@@ -113,7 +114,8 @@ impl Serial {
         Self(random)
     }
 
-    /// When it was first issued. Certificates from other tools count as older than all of ours.
+    /// Returns the time when the certificate was first issued. Certificates from other tools count as older than any
+    /// that Quorate issued.
     #[must_use]
     pub fn issued(self) -> Timestamp {
         let [marker, a, b, c, d, e, f, ..] = self.0;
@@ -147,10 +149,10 @@ impl FromStr for Serial {
     }
 }
 
-/// How a user has logged in. The store compares it with the user's record at every request.
+/// The credential with which a user logged in. The store checks it against the user's record on every request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Proof {
-    /// With the password that was set at this revision.
+    /// The user logged in with the password that was set at this revision.
     Password(Revision),
     Certificate(Serial),
 }
@@ -162,18 +164,18 @@ pub struct Identity {
     pub proof: Proof,
 }
 
-/// Who makes a request.
+/// The identity of the caller that makes a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Principal {
-    /// A client without a login, on a port without TLS. It may do everything while access control is off.
+    /// An unauthenticated client on a port without TLS. It has all permissions while access control is off.
     #[default]
     Unknown,
-    /// A client without a login, on a port with TLS. It never has any right.
+    /// An unauthenticated client on a port with TLS. It never has any permission.
     Stranger,
     /// A process of the cluster.
     Machine,
     User(Arc<Identity>),
-    /// A process with the certificate of an observer. It reads everything, and acts for users.
+    /// A process with an observer's certificate. It can read everything, and can act on behalf of users.
     Observer,
 }
 
@@ -183,7 +185,7 @@ impl Principal {
         Self::User(Arc::new(Identity { name, proof }))
     }
 
-    /// The user's name, if it is a user.
+    /// Returns the user name, if this principal is a user.
     #[must_use]
     pub fn name(&self) -> Option<&Name> {
         match self {
@@ -192,7 +194,8 @@ impl Principal {
         }
     }
 
-    /// The user who owns what it makes, and pays for what it does. For a machine that is root.
+    /// Returns the account that owns what this principal creates and is charged for its work. A machine's account is
+    /// root.
     #[must_use]
     pub fn account(&self) -> Option<Name> {
         match self {
@@ -202,7 +205,8 @@ impl Principal {
         }
     }
 
-    /// Whether it gets only a share of a process's memory and calls. The others could stop the cluster anyway.
+    /// Returns whether this principal is limited to a share of a process's memory and calls. Principals without this
+    /// limit could stop the cluster anyway.
     #[must_use]
     pub fn is_limited(&self) -> bool {
         match self {
@@ -224,25 +228,25 @@ impl fmt::Display for Principal {
     }
 }
 
-/// Who is behind a request.
+/// The principal on whose behalf a request is made, and the route that the request took.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Author {
-    /// Its rights count.
+    /// The principal whose permissions apply to the request.
     pub who: Principal,
     pub via: Via,
 }
 
-/// Who has sent a request for its author.
+/// The sender of a request: the author, or a process that acts on the author's behalf.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Via {
-    /// The author has sent it.
+    /// The author sent the request directly.
     #[default]
     Direct,
-    /// A gateway of a machine. The token is the gateway's.
+    /// A machine's gateway sent the request. The token belongs to the gateway.
     Gateway,
-    /// An observer has passed it on. The token is the author's.
+    /// An observer forwarded the request. The token belongs to the author.
     Observer,
-    /// A gateway of an observer. The token is the gateway's.
+    /// An observer's gateway sent the request. The token belongs to the gateway.
     ObserverGateway,
 }
 
@@ -257,7 +261,7 @@ impl Author {
     /// The author of the coordinator's own entries.
     pub const MACHINE: Self = Self { who: Principal::Machine, via: Via::Direct };
 
-    /// The author of a request from `peer`. Only a machine can call `on_behalf` of somebody else.
+    /// Returns the author of a request from `peer`. `on_behalf` is ignored unless `peer` is a machine.
     #[must_use]
     pub fn of(peer: &Principal, on_behalf: Option<Principal>) -> Self {
         match on_behalf.filter(|_| *peer == Principal::Machine) {
@@ -266,7 +270,8 @@ impl Author {
         }
     }
 
-    /// What an observer's word counts for, if it names this author. It is no machine, and cannot speak for one.
+    /// Returns the effective author when an observer forwards a request from this author. An observer is not a machine,
+    /// and cannot act on behalf of one.
     #[must_use]
     pub fn forwarded(self) -> Self {
         let via = if self.via.is_gateway() { Via::ObserverGateway } else { Via::Observer };
@@ -274,14 +279,14 @@ impl Author {
         Self { who, via }
     }
 
-    /// Whether an observer has made the request, or passed it on.
+    /// Returns whether an observer made or forwarded the request.
     #[must_use]
     pub fn involves_observer(&self) -> bool {
         self.who == Principal::Observer || matches!(self.via, Via::Observer | Via::ObserverGateway)
     }
 }
 
-/// Why the store does not let somebody do something.
+/// The reason why the store denied a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Denial {
     #[error(
@@ -313,10 +318,11 @@ pub enum Denial {
 
 /// The action that a user has no permission for. It is displayed as the end of "user ann may not ...".
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-// The derived functions are inherent ones. The module `protocol_21` implements the traits with them.
+// `remote = "Self"` derives inherent functions instead of trait impls. The module `protocol_21` uses them to implement
+// the traits.
 #[serde(remote = "Self")]
 pub enum Forbidden {
-    /// An action that no program needs to tell from the others.
+    /// An action that no program needs to distinguish from other actions.
     #[error("{0}")]
     Other(String),
     /// Using a cursor that belongs to another user, or to the cluster.
@@ -331,7 +337,7 @@ impl From<&str> for Forbidden {
 }
 
 impl Denial {
-    /// The reason without advice, for logs.
+    /// Returns the reason for the denial without the advice, for logs.
     #[must_use]
     pub fn brief(&self) -> String {
         match self {

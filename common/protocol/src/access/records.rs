@@ -11,29 +11,29 @@ use crate::range::Range;
 use crate::record::{Key, Value};
 use crate::time::Timestamp;
 
-/// The most roles of a user, key ranges of a role, and revoked certificates of a user.
+/// The maximum numbers of roles per user, key ranges per role, and revoked certificates per user.
 pub const ROLES_MAX: usize = 64;
 pub const GRANTS_MAX: usize = 64;
 pub const SERIALS_MAX: usize = 256;
 
-/// The most quotas of a cluster.
+/// The maximum number of quotas in a cluster.
 pub const QUOTAS_MAX: usize = 1_024;
 
-/// In the prefix of a role, this stands for the name of the user who has the role.
+/// A placeholder in a role's key prefix. It expands to the name of the user who has the role.
 pub const USER_PLACEHOLDER: &str = "{user}";
 
-/// A key that the store itself uses. Clients cannot name one in a transaction.
+/// A key that the store itself uses. Clients cannot use system keys in a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SystemKey {
-    /// It exists while access control is on.
+    /// This key exists while access control is on.
     Switch,
-    /// The version of the rules, as a `u32`, once it was raised.
+    /// The state machine version, as a `u32`. This key exists once the version has been raised.
     StateMachineVersion,
     /// A [`Role`].
     Role(Name),
     /// A [`User`].
     User(Name),
-    /// The most bytes that the keys with this prefix may take, as a `u64`. Since state machine version 2.
+    /// The maximum total size of the keys with this prefix, in bytes, as a `u64`. Since state machine version 2.
     Quota(String),
 }
 
@@ -63,7 +63,7 @@ impl SystemKey {
         }
     }
 
-    /// The first state machine version that has this key.
+    /// Returns the first state machine version that supports this key.
     #[must_use]
     pub fn since_version(&self) -> u32 {
         match self {
@@ -91,20 +91,21 @@ impl SystemKey {
         Range::prefix(&Key::system(&["role/"]))
     }
 
-    /// All of these keys. Cursors and the keys of layers come after them: they belong to one cluster, and are in no backup.
+    /// Returns the range that covers all `SystemKey` variants. Cursors and layer keys sort after this range, because
+    /// they are specific to one cluster and are not included in backups.
     #[must_use]
     pub fn all() -> Range {
         Range::Span(Key::system(&[]), Some(Key::system(&["~"])))
     }
 }
 
-/// The value of a system key.
+/// Encodes a record as the value of a system key.
 #[must_use]
 pub fn encode(record: &impl Serialize) -> Value {
     postcard::to_stdvec(record).expect("encoding into memory cannot fail").into()
 }
 
-/// What the cluster stores of a password. `common/transport/src/password.rs` makes and checks it.
+/// The stored hash of a password. `common/transport/src/password.rs` computes and verifies it.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PasswordHash(pub [u8; 32]);
 
@@ -116,32 +117,33 @@ impl fmt::Debug for PasswordHash {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Password {
-    /// The cluster in which it was set. That is another one after a restore.
+    /// The id of the cluster in which the password was set. After a restore, it differs from the current cluster's id.
     pub salt: ClusterId,
     pub hash: PasswordHash,
 }
 
-/// A user, or what is left of a removed one.
+/// The record of a user, or the tombstone of a removed user.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
-    /// The user was removed. The record stays, to refuse its certificates if the name is used again.
+    /// The user was removed. The record is kept so that the user's certificates are still refused if the name is
+    /// reused.
     pub is_removed: bool,
     /// `None` if the user can only log in with a certificate.
     pub password: Option<Password>,
-    /// The revision that set the password. Logins with any other one have ended.
+    /// The revision that set the password. Logins made with a password from any other revision are invalid.
     pub password_set_at: Revision,
-    /// Sorted. The user has the rights of all of them.
+    /// The user's roles, sorted. The user has the permissions of all these roles.
     #[serde(deserialize_with = "list::at_most::<_, _, ROLES_MAX>")]
     pub roles: Vec<Name>,
     /// Certificates that were issued before this time are revoked.
     pub revoked_before: Timestamp,
-    /// And so are these.
+    /// The certificates that were revoked individually.
     #[serde(deserialize_with = "list::at_most::<_, _, SERIALS_MAX>")]
     pub revoked: Vec<Serial>,
 }
 
 impl User {
-    /// Stands for a name that was never used.
+    /// Returns the record that represents a name that was never used.
     #[must_use]
     pub fn absent() -> Self {
         Self { is_removed: true, ..Self::default() }
@@ -154,19 +156,19 @@ pub struct Role {
     pub grants: Vec<Grant>,
 }
 
-/// Rights to a range of keys.
+/// Permissions for a range of keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
     /// A key or a prefix may contain [`USER_PLACEHOLDER`].
     pub keys: Range,
-    /// Whether it may read and watch them.
+    /// Whether the grant allows reading and watching the keys.
     pub read: bool,
-    /// Whether it may write and delete them.
+    /// Whether the grant allows writing and deleting the keys.
     pub write: bool,
 }
 
 impl Grant {
-    /// What it allows, in words.
+    /// Describes the permissions of this grant in words.
     #[must_use]
     pub fn rights(&self) -> &'static str {
         match (self.read, self.write) {
@@ -177,10 +179,10 @@ impl Grant {
     }
 }
 
-/// What somebody may do with keys, as `Store::rights` has found.
+/// A principal's permissions for keys, as computed by `Store::rights`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Rights {
-    /// Those of an administrator.
+    /// All permissions, as an administrator has.
     All,
     /// The grants of a user's roles, with the user's name filled in.
     Granted(
@@ -189,19 +191,19 @@ pub enum Rights {
 }
 
 impl Rights {
-    /// Whether one grant lets all keys of the range be read.
+    /// Returns whether a single grant allows reading all keys in the range.
     #[must_use]
     pub fn may_read(&self, range: &Range) -> bool {
         self.any(|grant| grant.read && grant.keys.covers(range) && !range.first().is_system())
     }
 
-    /// Whether one grant lets all keys of the range be written.
+    /// Returns whether a single grant allows writing all keys in the range.
     #[must_use]
     pub fn may_write(&self, range: &Range) -> bool {
         self.any(|grant| grant.write && grant.keys.covers(range) && !range.first().is_system())
     }
 
-    /// Whether a grant passes the test. An administrator needs none.
+    /// Returns whether any grant satisfies `test`. Always true for an administrator.
     pub fn any(&self, test: impl Fn(&Grant) -> bool) -> bool {
         match self {
             Self::All => true,

@@ -1,4 +1,4 @@
-//! What commands and watches return.
+//! The results of commands and watches.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,14 +18,14 @@ use crate::units::{self, SIZES};
 /// nothing.
 pub const ANSWER_BYTES_MAX: usize = 16 << 20;
 
-/// About how many bytes of records the conditions and reads of one transaction may look at, returned or not. Finding a
-/// record counts as well: see `docs/internals/guarantees.md`.
+/// The approximate maximum number of record bytes that the conditions and reads of one transaction may scan, whether or
+/// not they are returned. Looking up a record counts as well: see `docs/internals/guarantees.md`.
 pub const SCANNED_BYTES_MAX: u64 = 512 << 20;
 
-/// The most leases of one user. Root has no limit.
+/// The maximum number of leases per user. Root has no limit.
 pub const LEASES_OF_USER_MAX: usize = 100_000;
 
-/// The most keys that one request of a user without full permissions deletes, and that such a user attaches to one lease.
+/// The maximum number of keys that a user without full permissions can delete in one request, or attach to one lease.
 /// Since state machine version 2.
 pub const USER_KEYS_MAX: usize = 20_000;
 
@@ -33,32 +33,32 @@ pub const USER_KEYS_MAX: usize = 20_000;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Item {
     pub key: Key,
-    /// Its value; empty if the read was `keys_only`.
+    /// The value. Empty if the read was `keys_only`.
     pub value: Value,
     pub headers: Headers,
-    /// The revision that created it.
+    /// The revision that created the key.
     pub created: Revision,
-    /// The revision of its last change.
+    /// The revision of the key's last change.
     pub modified: Revision,
-    /// How many changes it has had since it was created, the first one included.
+    /// The number of changes to the key since it was created, including the creation.
     pub changes: u64,
     pub lease: LeaseId,
-    /// The time of its last change, by the clock of the coordinator.
+    /// The time of the key's last change, by the coordinator's clock.
     pub time: Timestamp,
 }
 
 impl Item {
-    /// About how many bytes of an answer it takes.
+    /// Returns the approximate size of this item in a response.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.key.len() + self.value.len() + self.headers.len() + ITEM_BYTES
     }
 }
 
-/// The most bytes that an encoded item takes besides its key and value.
+/// The maximum size of an encoded item, excluding its key and value.
 const ITEM_BYTES: usize = 48;
 
-/// The most items of an answer.
+/// The maximum number of items in a response.
 pub const ITEMS_MAX: usize = ANSWER_BYTES_MAX / ITEM_BYTES;
 
 /// The result of a command: the same on every node, and for every retry.
@@ -73,7 +73,7 @@ pub enum Answer {
     Shard(ShardAnswer),
 }
 
-/// What some commands of shards return.
+/// The result of a shard command that returns data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ShardAnswer {
     /// Whether an attempt has committed.
@@ -81,7 +81,7 @@ pub enum ShardAnswer {
         commit: bool,
     },
     Added(ShardId),
-    /// The versions of the map and of the users that the shard has now.
+    /// The shard's current versions of the shard map and of the users.
     Synced {
         map: EntryId,
         users_at: Revision,
@@ -91,7 +91,7 @@ pub enum ShardAnswer {
 /// The result of a transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TxnResult {
-    /// The store's revision after it.
+    /// The store's revision after the transaction.
     pub revision: Revision,
     /// Whether the compares held: `then` ran, not `otherwise`.
     pub succeeded: bool,
@@ -101,7 +101,7 @@ pub struct TxnResult {
 }
 
 impl TxnResult {
-    /// The item that the first operation read, if it read a key that exists.
+    /// Returns the item that the first operation read, if it read a key that exists.
     #[must_use]
     pub fn item(&self) -> Option<&Item> {
         match self.results.first()? {
@@ -110,7 +110,7 @@ impl TxnResult {
         }
     }
 
-    /// How many keys the first operation deleted.
+    /// Returns the number of keys that the first operation deleted.
     #[must_use]
     pub fn deleted(&self) -> u64 {
         match self.results.first() {
@@ -123,9 +123,9 @@ impl TxnResult {
 /// The result of one operation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OperationResult {
-    /// The answer to a `Get`.
+    /// The result of a `Get`.
     Get(GetResult),
-    /// The key was written. Has what was there before, if asked for.
+    /// The key was written. Contains the previous item, if it was requested.
     Put {
         previous: Option<Box<Item>>,
     },
@@ -138,74 +138,75 @@ pub enum OperationResult {
     },
     /// The result of a nested transaction.
     Txn {
-        /// Whether its compares held.
+        /// Whether the compares of the nested transaction held.
         succeeded: bool,
         /// One result for each operation that ran.
         #[serde(deserialize_with = "bounded")]
         results: Vec<Self>,
     },
     Publish,
-    /// The cursor is at this revision, or was when it was removed.
+    /// The cursor's revision. For a removed cursor, this is the revision that it had when it was removed.
     Cursor(Revision),
 }
 
 /// The keys that a `Get` found.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GetResult {
-    /// The keys, in the order asked for.
+    /// The items, in the requested order.
     #[serde(deserialize_with = "list::at_most::<_, _, ITEMS_MAX>")]
     pub items: Vec<Item>,
     /// Whether a key was found beyond the limit.
     pub more: bool,
-    /// The number of keys in the range, if asked for. A page counts only those before `next`.
+    /// The number of keys in the range, if requested. A page counts only the keys before `next`.
     pub count: Option<u64>,
-    /// The key to go on from, if this is a page and it ended before the range did. The page may be empty.
+    /// The key from which to continue, if this is a page that ended before the end of the range. The page may be empty.
     pub next: Option<Key>,
 }
 
-/// A change of one key, as watchers get it.
+/// A change to one key, as delivered to watchers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyChange {
-    /// The revision that made it.
+    /// The revision that made the change.
     pub revision: Revision,
-    /// When it was made, by the clock of the coordinator.
+    /// The time of the change, by the coordinator's clock.
     pub time: Timestamp,
-    /// Who made it. `None` if that was not a user: a client without a login, a machine, or the end of a lease.
+    /// The user who made the change. `None` if an unauthenticated client, a machine, or the end of a lease caused it.
     pub user: Option<Name>,
     pub key: Key,
     /// The new state; `None` if the key was deleted.
     pub item: Option<Item>,
-    /// The state before, if asked for.
+    /// The previous state of the key, if requested.
     pub previous: Option<Item>,
-    /// The key has not changed: `item` is an event that was published.
+    /// If set, the key did not change, and `item` is a published event.
     pub is_event: bool,
 }
 
-/// What a watch returns. Each includes the one before.
+/// Selects what a watch returns. Each variant also includes everything that the previous variant returns.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum WatchScope {
-    /// The changes of its range.
+    /// The changes in the watched range.
     #[default]
     Changes,
-    /// The events of its range.
+    /// The events in the watched range.
     Events,
-    /// The changes of all keys of layers. For machines only.
+    /// The changes to all layer keys. For machines only.
     Layers,
 }
 
-/// How far a watcher has read. It may be in the middle of a revision, for one revision can change more
-/// keys than fit into an answer.
+/// The position up to which a watcher has read. It may be in the middle of a revision, because one revision can change
+/// more keys than fit in a response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct WatchPosition {
     /// The watcher has all changes up to this revision.
     pub revision: Revision,
-    /// And this many of the next one, counting changes of all keys.
+    /// The number of changes that the watcher has read from the next revision, counting changes to all keys.
     pub changes: u64,
 }
 
-/// Why a command failed.
+/// The reason why a command failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-// The derived functions are inherent ones. The module `protocol_21` implements the traits with them.
+// `remote = "Self"` derives inherent functions instead of trait impls. The module `protocol_21` uses them to implement
+// the traits.
 #[serde(remote = "Self")]
 pub enum CommandError {
     #[error(
@@ -243,15 +244,15 @@ pub enum CommandError {
     Access(AccessError),
     #[error("the cursor {0} {1}")]
     Cursor(CursorName, CursorError),
-    /// Ask the owner, with a new token.
+    /// Another shard owns a key. The client should send the request to that shard, with a new token.
     #[error("{0}")]
     Moved(Box<Moved>),
-    /// Try again, with a new token.
+    /// A key is locked. The client should retry with a new token.
     #[error("a key is locked by a cross-shard transaction; try again")]
     Locked,
     #[error(transparent)]
     Shard(Box<ShardError>),
-    /// Since state machine version 2.
+    /// The request exceeds a limit. Since state machine version 2.
     #[error(transparent)]
     Limit(Box<LimitError>),
 }
@@ -280,7 +281,7 @@ impl From<LimitError> for CommandError {
     }
 }
 
-/// Why a shard has not done something.
+/// The reason why a shard refused a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ShardError {
     #[error("this cluster is not sharded; add a second shard with `quorate shard add`")]
@@ -294,10 +295,10 @@ pub enum ShardError {
     NoShard(ShardId),
     #[error("{0} has lost data, and is unavailable until an operator runs `quorate shard resume`")]
     Suspended(ShardId),
-    /// Begin a new attempt.
+    /// The attempt took too long. The client should start a new attempt.
     #[error("the transaction took too long and was aborted")]
     TooLate,
-    /// Make a new plan.
+    /// The plan of a slice is out of date. The sender should make a new plan.
     #[error("the shard's state has changed since this slice of the move was planned")]
     Outdated,
     #[error(
@@ -349,7 +350,7 @@ impl From<ShardError> for CommandError {
 }
 
 impl CommandError {
-    /// The key that it names, if any.
+    /// Returns the key that this error refers to, if any.
     #[must_use]
     pub fn key(&self) -> Option<&Key> {
         match self {

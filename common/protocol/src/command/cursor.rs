@@ -11,15 +11,15 @@ use crate::range::Range;
 use crate::record::Key;
 use crate::time::Timestamp;
 
-/// The most cursors of a cluster. A reserved one can be created even then.
+/// The maximum number of cursors in a cluster. A reserved cursor can be created even at this limit.
 pub const CURSORS_MAX: usize = 1_024;
 
-/// The most cursors of one user. Root has no limit of its own.
+/// The maximum number of cursors per user. This limit does not apply to root.
 pub const CURSORS_OF_USER_MAX: usize = 64;
 
 const CURSOR_NAME_BYTES_MAX: usize = 64;
 
-/// The longest bounds of a cursor's range, together.
+/// The maximum combined length of the bounds of a cursor's range.
 pub(super) const CURSOR_RANGE_BYTES_MAX: usize = 4 << 10;
 
 /// The name of a cursor: short, and safe to write to a log or a metric.
@@ -39,7 +39,7 @@ impl CursorName {
         self.0.starts_with("quorate.")
     }
 
-    /// The system key that holds its [`Cursor`].
+    /// Returns the system key that stores the [`Cursor`] with this name.
     #[must_use]
     pub fn key(&self) -> Key {
         Key::system(&["~cursor/", &self.0])
@@ -87,18 +87,19 @@ impl fmt::Debug for CursorName {
     }
 }
 
-/// Creates, takes or moves a cursor. If that is not possible, the whole transaction fails.
+/// Creates, acquires or moves a cursor. If that is not possible, the whole transaction fails.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetCursor {
     pub name: CursorName,
-    /// The keys that it follows. They never change.
+    /// The keys that the cursor follows. A cursor's range never changes.
     pub range: Range,
-    /// The caller's lease, which holds the cursor from now on. No other lease can set it before this one has ended.
+    /// The caller's lease, which holds the cursor from now on. No other lease can set the cursor until this lease
+    /// expires or is revoked.
     pub holder: LeaseId,
-    /// Where the cursor must be; `None` for anywhere.
+    /// The revision at which the cursor must currently be. `None` accepts any revision.
     pub from: Option<Revision>,
-    /// The last revision that the reader is done with. `None` leaves a cursor where it is, and creates one at the current
-    /// revision.
+    /// The last revision that the reader has processed. With `None`, an existing cursor stays where it is, and a new
+    /// cursor starts at the current revision.
     pub to: Option<Revision>,
 }
 
@@ -107,39 +108,40 @@ pub struct SetCursor {
 pub struct Cursor {
     pub name: CursorName,
     pub range: Range,
-    /// Its reader needs the changes after this revision.
+    /// The cursor's reader still needs the changes after this revision.
     pub revision: Revision,
-    /// The lease of the last reader. It may have ended.
+    /// The lease of the last reader. That lease may no longer exist.
     pub holder: LeaseId,
-    /// `None`: everybody, because it was created while access control was off.
+    /// The user who owns the cursor. `None` if it was created while access control was off, in which case every user
+    /// may use it.
     pub owner: Option<Name>,
 }
 
-/// A cursor as a node sees it.
+/// A cursor and its status, as reported by a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CursorInfo {
     pub cursor: Cursor,
-    /// When it was last set.
+    /// The time when the cursor was last set.
     pub set_at: Timestamp,
-    /// The lease of its holder has not ended.
+    /// Whether the holder's lease still exists.
     pub is_held: bool,
-    /// How many revisions the state is ahead, counting those of all keys.
+    /// The number of revisions by which the cursor lags behind the state, counting revisions of all keys.
     pub behind: u64,
-    /// The size of the history after it. Once that reaches the history's limit, it loses changes.
+    /// The size of the history after the cursor. Once this reaches the history size limit, the cursor loses changes.
     pub history_bytes: u64,
-    /// The history was compacted beyond it, to this revision.
+    /// If the history was compacted past the cursor, the revision to which it was compacted.
     pub lost_through: Option<Revision>,
 }
 
 impl CursorInfo {
-    /// Whether it holds more than half of a history with this limit, and has lost nothing yet.
+    /// Returns whether the cursor retains more than half of `history_bytes_max`, but has not lost any changes yet.
     #[must_use]
     pub fn is_far_behind(&self, history_bytes_max: u64) -> bool {
         self.lost_through.is_none() && self.history_bytes > history_bytes_max / 2
     }
 }
 
-/// Why a cursor was not changed.
+/// The reason why a cursor could not be changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum CursorError {
     #[error("does not exist; `quorate cursor list` shows the cursors")]

@@ -4,12 +4,12 @@
 //! revoke leases, drop old history, change users, and open an epoch. This module has the messages only; the state
 //! machine is in the crate `store`.
 //!
-//! * `txn`: transactions, and what each operation does with which keys.
+//! * `txn`: transactions, and the keys that each operation reads or writes.
 //! * `operations`: the parameters of each operation.
 //! * `cursor`: named watch positions.
-//! * `answer`: what comes back.
-//! * `shard`: what only shards take.
-//! * `nesting`: the bounds on what a decoder accepts.
+//! * `answer`: the results of commands.
+//! * `shard`: the commands that only shards accept.
+//! * `nesting`: the limits on nesting and size that the decoder enforces.
 
 mod txn;
 mod operations;
@@ -47,11 +47,11 @@ use crate::record::Key;
 use crate::time::Millis;
 use crate::view::{Members, View};
 
-/// The newest version of the state machine's rules that this program knows. A state begins with version 1, and only
-/// [`Command::RaiseRules`] changes that.
+/// The newest state machine version that this program supports. A state starts at version 1, and only
+/// [`Command::RaiseRules`] changes the version.
 pub const STATE_MACHINE_VERSION: u32 = 2;
 
-/// How many bytes the keys and values of one command may have together.
+/// The maximum total size of the keys and values in one command.
 pub const COMMAND_BYTES_MAX: usize = 16 << 20;
 
 /// A request to the state machine.
@@ -59,39 +59,40 @@ pub const COMMAND_BYTES_MAX: usize = 16 << 20;
 pub enum Command {
     /// The first entry of an epoch. Only a coordinator makes one.
     Barrier(Box<Barrier>),
-    /// Reads and changes keys, all or nothing.
+    /// Reads and changes keys atomically.
     Txn(Txn),
     /// Creates a lease that lives for `ttl` without a keepalive. Fails if the id is in use.
     Grant {
         lease: LeaseId,
         ttl: Millis,
-        /// The lease lives in the shard of this key, and moves with it. Without one, it stays where it was granted.
+        /// The lease belongs to the shard that owns this key, and moves with the key. Without a key, the lease stays in
+        /// the shard that granted it.
         key: Option<Key>,
     },
-    /// Ends a lease and deletes its keys, in one revision.
+    /// Revokes a lease and deletes its keys, in one revision.
     Revoke {
         lease: LeaseId,
-        /// The entry that granted it; `None` for whichever lease has this id now. A coordinator sets
-        /// it, so that it never revokes a lease that was granted again in the meantime.
+        /// The entry that granted the lease. `None` matches whichever lease has this id now. The coordinator sets this
+        /// field so that it never revokes a lease that was granted again in the meantime.
         granted_at: Option<Index>,
-        /// A key of the lease. A shard that does not own it answers `Moved`.
+        /// A key of the lease. A shard that does not own this key responds with `Moved`.
         key: Option<Key>,
     },
-    /// Drops the history before a revision, but nothing that a cursor needs.
+    /// Drops the history before a revision, except for the changes that a cursor still needs.
     Compact {
         revision: Revision,
     },
-    /// Changes users and roles, all or nothing.
+    /// Changes users and roles atomically.
     Access(
         #[serde(deserialize_with = "list::at_most::<_, _, ACCESS_CHANGES_MAX>")] Vec<AccessChange>,
     ),
-    /// All later entries follow this version of the rules, unless the state has a newer one. A node that does not know
-    /// it stops here.
+    /// Raises the state machine version for all later entries, unless the state already has a newer version. A node
+    /// that does not support the version stops at this entry.
     RaiseRules {
         to: u32,
     },
-    /// Begins a new history at this revision, unless the store is there already. So clients that remember the revisions of
-    /// another store are told that those are compacted.
+    /// Starts a new history at this revision, unless the store has already reached it. Clients that remember revisions
+    /// of another store are then told that those revisions are compacted.
     SkipTo {
         revision: Revision,
     },
@@ -99,19 +100,19 @@ pub enum Command {
     Shrink {
         revision: Revision,
     },
-    /// A transaction of a layer. It may also name the keys that begin with
-    /// [`Key::LAYER_PREFIX`]. If a gateway sends it on behalf of a user, those are the gateway's, and all other keys
-    /// are checked against the user. Otherwise it needs an administrator.
+    /// A transaction of a layer, which may also use the keys that start with [`Key::LAYER_PREFIX`]. If a gateway sends
+    /// it on behalf of a user, the layer keys count as the gateway's, and all other keys are checked against the user's
+    /// permissions. Any other sender must be an administrator.
     Layer {
         txn: Txn,
-        /// A full store refuses it. Without this, its changes of layer keys pass.
+        /// If set, a full store refuses the transaction. Otherwise a full store accepts its changes to layer keys.
         needs_room: bool,
     },
     Shard(Box<ShardCommand>),
 }
 
 impl Command {
-    /// Its transaction, if it is one.
+    /// Returns the transaction in this command, if there is one.
     #[must_use]
     pub fn txn(&self) -> Option<&Txn> {
         match self {
@@ -127,7 +128,7 @@ impl Command {
         self.txn()?.first_key()
     }
 
-    /// About how many bytes its keys and values have.
+    /// Returns the approximate size of the command's keys and values.
     #[must_use]
     pub fn bytes(&self) -> usize {
         match self {
@@ -141,7 +142,7 @@ impl Command {
         }
     }
 
-    /// About how much memory it takes when it is decoded, besides its keys and values.
+    /// Returns the approximate memory use of the decoded command, excluding its keys and values.
     #[must_use]
     pub fn overhead(&self) -> usize {
         match self {
@@ -152,7 +153,7 @@ impl Command {
         }
     }
 
-    /// Whether a full store refuses it.
+    /// Returns whether the command may make the state larger, in which case a full store refuses it.
     #[must_use]
     pub fn grows(&self) -> bool {
         match self {
@@ -164,7 +165,7 @@ impl Command {
                     || command.txn().is_some_and(Txn::grows)
             }
             Self::Access(changes) => changes.iter().any(|change| match change {
-                // Access control can always be turned on.
+                // Adding root is exempt, so that access control can be turned on even in a full store.
                 AccessChange::AddUser { user, .. } => !user.is_root(),
                 _ => matches!(change, AccessChange::Restore { .. }),
             }),
@@ -183,7 +184,7 @@ impl From<ShardCommand> for Command {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Barrier {
     pub view: View,
-    /// The members of the view that was active when it was proposed.
+    /// The members of the view that was active when `view` was proposed.
     pub before: Members,
 }
 

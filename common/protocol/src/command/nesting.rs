@@ -1,7 +1,8 @@
 //! Bounded decoding of transactions and their results.
 //!
-//! They nest, and a peer may send anything. Too deep a nesting would overflow the stack, and a bound on each list does
-//! not bound their sum. So the decoder counts both while it descends.
+//! Transactions can nest, and a peer may send arbitrary input. Deep nesting would overflow the stack, and a limit on
+//! each list does not limit the total number of elements. The decoder therefore tracks both the depth and the total as
+//! it descends.
 
 use std::cell::Cell;
 
@@ -10,22 +11,22 @@ use serde::{Deserialize, Deserializer};
 
 use crate::list;
 
-/// The most operations and compares of a transaction, nested ones included.
+/// The maximum number of operations and compares in a transaction, including nested ones.
 pub const OPERATIONS_MAX: usize = 4_096;
 
-/// How deep transactions may nest.
+/// The maximum nesting depth of transactions.
 pub const TXN_DEPTH_MAX: u32 = 8;
 
-// Derived decoders cannot pass a context to the decoders of their fields, so the counts belong to the thread. Decoding
-// never yields, and both are zero between two messages.
+// Derived decoders cannot pass a context to the decoders of their fields, so the counters are thread-local. Decoding
+// never yields, and both counters are zero between messages.
 thread_local! {
-    /// How many lists are being decoded, each within the one before.
+    /// The number of nested lists that are currently being decoded.
     static OPEN_LISTS: Cell<u32> = const { Cell::new(0) };
-    /// The elements of all lists that are complete, since the outermost one was opened.
+    /// The total number of elements in the lists that were completed since the outermost list was opened.
     static ELEMENTS: Cell<usize> = const { Cell::new(0) };
 }
 
-/// Counts as an open list until it is dropped.
+/// A guard that counts as one open list until it is dropped.
 struct OpenList;
 
 impl OpenList {
@@ -49,7 +50,7 @@ impl Drop for OpenList {
 pub(super) fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     from: D,
 ) -> Result<Vec<T>, D::Error> {
-    // Each open list holds one of the transactions around this list's own.
+    // Each open list belongs to an enclosing transaction, so the number of open lists is the nesting depth.
     if OPEN_LISTS.get() > TXN_DEPTH_MAX {
         return Err(D::Error::custom("transactions are nested too deeply"));
     }

@@ -12,15 +12,16 @@ pub struct Get {
     pub range: Range,
     /// The revision to read at; `None` is the current one.
     pub at: Option<Revision>,
-    /// The most keys to return.
+    /// The maximum number of keys to return.
     pub limit: Option<u32>,
-    /// Asks for a page of about this many bytes: see [`GetResult::next`](super::GetResult::next). Without it, a read that is too long is an error.
+    /// Requests a page of about this many bytes: see [`GetResult::next`](super::GetResult::next). If this is `None`, a
+    /// read with too large a result fails.
     pub bytes_max: Option<u32>,
     /// Start with the last key.
     pub reverse: bool,
     /// Leave the values out.
     pub keys_only: bool,
-    /// Also count all keys of the range, beyond `limit`. The cost grows with their number.
+    /// Also count all keys in the range, including those beyond `limit`. The cost grows with the number of keys.
     pub count: bool,
     /// Read [system keys](crate::access::SystemKey). Otherwise the range ends before them. For administrators only.
     pub system: bool,
@@ -55,11 +56,11 @@ pub struct Put {
     pub key: Key,
     /// The new value. `None` keeps the old one; then the key must exist.
     pub value: Option<Value>,
-    /// Stored with `value`. Without one, the old headers stay.
+    /// The headers to store with `value`. If `value` is `None`, the old headers are kept.
     pub headers: Headers,
     /// The new lease. `None` keeps the old one; then the key must exist.
     pub lease: Option<LeaseId>,
-    /// Also return what was there before.
+    /// Also return the previous item.
     pub previous: bool,
 }
 
@@ -77,7 +78,8 @@ impl Put {
     }
 }
 
-/// Publishes an event. It takes a revision and changes no key. Watchers of the key get it if they ask for events.
+/// Publishes an event. An event consumes a revision but changes no key. Watchers of the key receive it if they ask for
+/// events.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Publish {
     pub key: Key,
@@ -97,12 +99,12 @@ impl Publish {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delete {
     pub range: Range,
-    /// Also return what was there before.
+    /// Also return the deleted items.
     pub previous: bool,
 }
 
 impl Delete {
-    /// Deletes a range, without returning what was there.
+    /// Deletes a range, without returning the deleted items.
     #[must_use]
     pub fn of(range: Range) -> Self {
         Self { range, previous: false }

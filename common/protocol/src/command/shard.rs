@@ -1,4 +1,4 @@
-//! The commands of shards: transactions across them, moves of ranges, and the map.
+//! Shard commands: cross-shard transactions, range moves, and changes to the shard map.
 
 use std::sync::Arc;
 
@@ -16,81 +16,88 @@ use crate::record::{Key, Value};
 use crate::shard::{SHARDS_MAX, ShardMap, Site};
 use crate::time::Millis;
 
-/// The most prepared parts of one shard, and the most decisions. Beyond that, new ones are answered with `Locked`.
+/// The maximum number of prepared transactions in one shard, and also of decisions. At the limit, new ones fail with
+/// `Locked`.
 pub const ATTEMPTS_MAX: usize = 16_384;
 
-/// The most keys of a slice, and the most leases.
+/// The maximum number of keys in a slice, and also of leases.
 pub const SLICE_KEYS_MAX: usize = 100_000;
 
-/// The most users and roles that can be copied to a shard.
+/// The maximum number of users and roles that can be copied to a shard.
 pub const USERS_MAX: usize = 200_000;
 
-/// The most ranges in one command.
+/// The maximum number of ranges in one command.
 pub const RANGES_MAX: usize = 65_536;
 
-/// One try of a transaction across shards.
+/// One attempt at a cross-shard transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attempt {
     pub id: AttemptId,
-    /// The shard that decides.
+    /// The deciding shard.
     pub home: ShardId,
-    /// An entry that the home has committed. Its epoch tells the home's history.
+    /// The start of the attempt: an entry that the deciding shard has committed. The entry's epoch identifies that
+    /// shard's history.
     pub born: EntryId,
 }
 
-/// A command that only a shard takes.
+/// A command that only a shard accepts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ShardCommand {
-    /// From a client, to each shard but the home. Runs the part and undoes it. If its conditions hold, its writes are
-    /// kept, and what it touches is locked.
+    /// Sent by a client to each participant other than the deciding shard. The participant runs its part of the
+    /// transaction and undoes it. If the conditions hold, it saves the writes for later and locks the keys that the
+    /// part uses.
     Prepare { attempt: Attempt, txn: Txn },
-    /// From the client to the home, once every other part is prepared. If the conditions hold, it leaves a decision.
+    /// Sent by the client to the deciding shard once all other participants are prepared. If the conditions hold, the
+    /// shard records a commit decision.
     Commit {
         attempt: Attempt,
         txn: Txn,
         #[serde(deserialize_with = "list::at_most::<_, _, SHARDS_MAX>")]
         others: Vec<ShardId>,
     },
-    /// Applies a part or drops it, and unlocks. Only a machine may commit.
+    /// Commits or aborts a prepared transaction, and releases its locks. Only a machine may commit.
     Finish { attempt: AttemptId, commit: bool },
-    /// To the home, from a shard whose part has waited long. Without a decision, there will never be one.
+    /// Sent to the deciding shard by a participant that has been prepared for a long time. If there is no commit
+    /// decision yet, the attempt can never commit.
     Resolve { attempt: Attempt },
-    /// From the home's steward: every part of these attempts is finished.
+    /// Sent by the deciding shard's recovery task once all participants have finished these attempts.
     Forget {
         #[serde(deserialize_with = "list::at_most::<_, _, ATTEMPTS_MAX>")]
         attempts: Vec<AttemptId>,
     },
 
-    /// From an operator: give what this shard owns of a range to another one.
+    /// Sent by an operator: moves the keys that this shard owns within a range to another shard.
     Order { range: Range, to: ShardId },
-    /// Ends the order after the slice under way. The steward says why, if the order cannot be carried out.
+    /// Cancels the move after the current slice. If the move cannot be carried out, the shard recovery task gives the
+    /// reason in `why`.
     Cancel { number: Option<u64>, why: Option<String> },
-    /// To the target, before `Give`: keep room and lease ids for a slice, so that `Take` cannot fail.
+    /// Sent to the target before `Give`: reserves space and lease ids for a slice, so that `Take` cannot fail.
     Reserve(Plan),
-    /// At the source: takes a slice out of the state, and keeps it until `Drop`.
+    /// Applied at the source: removes a slice from the state, and keeps the slice until `Drop`.
     Give(Plan),
-    /// To the target. It ignores a number that it has passed.
+    /// Delivers a slice to the target. The target ignores the slice if it is already past that slice number.
     Take(Arc<Slice>),
-    /// At the source: the target has the slice with this number.
+    /// Applied at the source once the target has the slice with this number.
     Drop { number: u64 },
 
-    /// From an operator, to the first shard: adds a shard, or changes its addresses. A cluster that is no shard yet
-    /// becomes the first, at `own`.
+    /// Sent by an operator to the first shard: adds a shard, or changes its addresses. A cluster that is not sharded
+    /// yet becomes the first shard, located at `own`.
     Add { own: Site, new: Site },
-    /// From an operator, to a shard that owns nothing: take nothing from now on.
+    /// Sent by an operator to a shard that owns no keys: the shard accepts no ranges from now on.
     Retire,
-    /// From an operator, to the first shard, after `Retire`.
+    /// Sent by an operator to the first shard after `Retire`: removes the shard from the map.
     Remove { shard: ShardId },
-    /// From a steward to the first shard: at this revision, its shard has owned these ranges.
+    /// Sent by a shard recovery task to the first shard: reports that `shard` owned these ranges at this revision.
     Claim {
         shard: ShardId,
         revision: Revision,
         #[serde(deserialize_with = "list::at_most::<_, _, RANGES_MAX>")]
         ranges: Vec<Range>,
     },
-    /// From the first shard's steward to each other shard. An empty cluster becomes the shard `you` by it.
+    /// Sent by the first shard's recovery task to every other shard. An empty cluster that applies it becomes the shard
+    /// `you`.
     Sync { you: ShardId, map: ShardMap, users: Option<UserCopy> },
-    /// From an operator, to a shard that has lost data: it owns these ranges, and serves again.
+    /// Sent by an operator to a shard that has lost data: the shard now owns these ranges, and accepts requests again.
     Resume {
         #[serde(deserialize_with = "list::at_most::<_, _, RANGES_MAX>")]
         owned: Vec<Range>,
@@ -102,23 +109,24 @@ pub enum ShardCommand {
 pub struct Plan {
     pub from: ShardId,
     pub to: ShardId,
-    /// A source numbers its slices.
+    /// The slice's sequence number, assigned by the source.
     pub number: u64,
     pub range: Range,
-    /// The slice is not given if it has grown beyond this.
+    /// The source does not hand over the slice if it has grown beyond this size.
     pub bytes_max: u64,
     #[serde(deserialize_with = "list::at_most::<_, _, SLICE_KEYS_MAX>")]
     pub leases: Vec<LeaseId>,
 }
 
-/// Keys on their way from one shard to another. One with an empty range only frees what was reserved for it.
+/// Keys in transit from one shard to another. A slice with an empty range only releases the reservation that was made
+/// for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slice {
     pub from: ShardId,
     pub to: ShardId,
     pub number: u64,
     pub range: Range,
-    /// The source's last revision as its owner.
+    /// The last revision at which the source owned the range.
     pub revision: Revision,
     #[serde(deserialize_with = "list::at_most::<_, _, SLICE_KEYS_MAX>")]
     pub items: Vec<Item>,
@@ -137,16 +145,16 @@ pub struct MovedLease {
 /// The first shard's users and roles at one of its revisions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserCopy {
-    /// It has what has changed after this revision. `None`: it has all of them.
+    /// The copy contains the records that changed after this revision. With `None`, it contains all records.
     pub after: Option<Revision>,
     pub at: Revision,
-    /// System keys, each with its value; `None` deletes it.
+    /// System keys and their values. A value of `None` deletes the key.
     #[serde(deserialize_with = "list::at_most::<_, _, USERS_MAX>")]
     pub records: Vec<(Key, Option<Value>)>,
 }
 
 impl ShardCommand {
-    /// A client's part of a transaction, if it is one.
+    /// Returns this shard's part of a client's transaction, if the command contains one.
     #[must_use]
     pub fn txn(&self) -> Option<&Txn> {
         match self {
@@ -155,7 +163,7 @@ impl ShardCommand {
         }
     }
 
-    /// Whether only the steward of a shard sends it.
+    /// Returns whether only a shard recovery task sends this command.
     #[must_use]
     pub fn is_from_recovery_task(&self) -> bool {
         match self {
@@ -172,7 +180,7 @@ impl ShardCommand {
         }
     }
 
-    /// About how many bytes it has.
+    /// Returns the approximate size of the command.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let encoded =
@@ -180,7 +188,7 @@ impl ShardCommand {
         self.txn().map_or_else(encoded, Txn::bytes)
     }
 
-    /// About how much memory it takes when it is decoded, besides its keys and values.
+    /// Returns the approximate memory use of the decoded command, excluding its keys and values.
     #[must_use]
     pub fn overhead(&self) -> usize {
         match self {
@@ -195,7 +203,7 @@ impl ShardCommand {
         }
     }
 
-    /// Its name in traces.
+    /// Returns the name of the command in traces.
     #[must_use]
     pub fn traced_as(&self) -> &'static str {
         match self {

@@ -30,7 +30,7 @@ fn nesting_too_deep_is_refused_and_the_counters_are_reset() {
     for _ in 0..2 {
         assert!(round_trips(&nested(TXN_DEPTH_MAX)));
         assert!(!round_trips(&nested(TXN_DEPTH_MAX + 1)));
-        // Following this to its end would overflow any stack.
+        // Decoding this input to its full depth would overflow any stack.
         let deep = [0, 1, 3].repeat(1 << 20);
         assert!(postcard::from_bytes::<Txn>(&deep).is_err());
     }

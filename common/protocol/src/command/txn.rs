@@ -12,14 +12,14 @@ use crate::ids::{LeaseId, Revision};
 use crate::range::Range;
 use crate::record::{HEADERS_BYTES_MAX, Key, Value};
 
-/// The error for a request that names a system key.
+/// The error message for a request that uses a system key.
 pub const SYSTEM_KEYS_ARE_RESERVED: &str =
     "keys that start with \\xff\\xff are reserved for the store itself; use another key";
 
 /// Reads and changes that take effect atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Txn {
-    /// All of them, nested ones included, are evaluated before anything changes.
+    /// The conditions. All conditions, including nested ones, are evaluated before anything changes.
     #[serde(deserialize_with = "bounded")]
     pub compares: Vec<Compare>,
     /// Runs if all compares hold.
@@ -61,7 +61,7 @@ impl Txn {
         Self::of([Operation::Delete(Delete::of(Range::Key(key.into())))])
     }
 
-    /// The operations of both branches, without those nested in them.
+    /// Returns the operations of both branches, without descending into nested transactions.
     fn operations(&self) -> impl Iterator<Item = &Operation> {
         self.then.iter().chain(&self.otherwise)
     }
@@ -74,7 +74,7 @@ impl Txn {
         })
     }
 
-    /// What it may do with which keys: the operations of both branches, and of nested transactions.
+    /// Returns the footprint of every operation in both branches, including those of nested transactions.
     pub fn footprints(&self) -> impl Iterator<Item = Footprint<'_>> {
         let mut current = self.operations();
         let mut outer = Vec::new();
@@ -97,13 +97,13 @@ impl Txn {
         self.compares.iter().chain(self.nested().flat_map(Self::all_compares)).collect()
     }
 
-    /// Whether it only reads.
+    /// Returns whether the transaction is read-only.
     #[must_use]
     pub fn is_read(&self) -> bool {
         self.footprints().all(|footprint| !footprint.writes && footprint.cursor.is_none())
     }
 
-    /// Whether it may make the state larger, not counting the keys of layers.
+    /// Returns whether the transaction may make the state larger, ignoring layer keys.
     #[must_use]
     pub fn grows(&self) -> bool {
         self.footprints().any(|footprint| footprint.grows && !footprint.range.is_layer())
@@ -115,14 +115,14 @@ impl Txn {
         self.footprints().next().map(|footprint| footprint.range.first().clone())
     }
 
-    /// How many operations and compares it has, nested ones included.
+    /// Returns the number of operations and compares, including nested ones.
     #[must_use]
     pub fn count(&self) -> usize {
         let own = self.compares.len() + self.then.len() + self.otherwise.len();
         own + self.nested().map(Self::count).sum::<usize>()
     }
 
-    /// The total size of its keys, values and range bounds.
+    /// Returns the total size of the transaction's keys, values and range bounds.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let compares = self.all_compares().into_iter().map(|compare| {
@@ -136,30 +136,31 @@ impl Txn {
         compares.chain(operations).sum()
     }
 
-    /// About how much memory it takes when it is decoded, besides its keys and values.
+    /// Returns the approximate memory use of the decoded transaction, excluding its keys and values.
     #[must_use]
     pub fn overhead(&self) -> usize {
         self.count() * size_of::<Operation>()
     }
 
-    /// How deep transactions nest in it.
+    /// Returns the nesting depth, which is zero if there are no nested transactions.
     fn depth(&self) -> u32 {
         self.nested().map(|nested| 1 + nested.depth()).max().unwrap_or(0)
     }
 
-    /// What is wrong with it in any state: it has too many operations, nests too deep, or names a system key.
+    /// Returns a validation error if the transaction is invalid regardless of the state: it has too many operations,
+    /// nests too deeply, or uses a system key.
     #[must_use]
     pub fn validation_error(&self) -> Option<String> {
         self.validation_error_unless(|_| false)
     }
 
-    /// The same for the transaction of a layer, which may name the keys of layers.
+    /// Returns the validation error, if any, for a transaction of a layer. Such a transaction may use layer keys.
     #[must_use]
     pub fn validation_error_in_layer(&self) -> Option<String> {
         self.validation_error_unless(Range::is_layer)
     }
 
-    /// Why it cannot be a transaction across shards, or a part of one.
+    /// Returns the reason, if any, why this cannot be a cross-shard transaction or a part of one.
     #[must_use]
     pub fn validation_error_across_shards(&self) -> Option<&'static str> {
         if !self.otherwise.is_empty() {
@@ -218,7 +219,7 @@ impl Txn {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compare {
     pub range: Range,
-    /// How the stored side relates to `target`.
+    /// The relation that must hold between the stored property and `target`.
     pub relation: Relation,
     /// The property to compare, and the value to compare it with.
     pub target: Target,
@@ -232,7 +233,7 @@ impl Compare {
     }
 }
 
-/// How the stored property relates to the value in the [`Target`].
+/// The required relation between the stored property and the value in the [`Target`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Relation {
     Equal,
@@ -246,15 +247,15 @@ pub enum Relation {
 pub enum Target {
     /// The revision that created the key.
     Created(Revision),
-    /// The revision of its last change.
+    /// The revision of the key's last change.
     Modified(Revision),
-    /// How many changes it has had since it was created.
+    /// The number of changes to the key since it was created.
     Changes(u64),
     Lease(LeaseId),
-    /// Its value. A missing key fails this, whatever the relation.
+    /// The key's value. The condition fails for a missing key, regardless of the relation.
     Value(Value),
-    /// No key of the range was written or deleted after this revision, whatever the relation. It fails if the history does
-    /// not reach that far, or the range has come from another shard since.
+    /// Holds if no key in the range was written or deleted after this revision. The relation is ignored. The condition
+    /// fails if the history does not reach back that far, or if the range has moved here from another shard since then.
     Unchanged(Revision),
 }
 
@@ -268,7 +269,7 @@ pub enum Operation {
     Txn(Box<Txn>),
     Publish(Publish),
     SetCursor(Box<SetCursor>),
-    /// Fails while the cursor is held.
+    /// Removes a cursor. Fails while a lease holds the cursor.
     RemoveCursor(CursorName),
 }
 
@@ -279,34 +280,36 @@ pub enum Description<'a> {
     Nested(&'a Txn),
 }
 
-/// What an operation does with which keys. Rights, limits, patterns and traces follow from this.
+/// The keys that an operation uses, and how it uses them. Permission checks, limits, pattern checks and traces are all
+/// derived from the footprint.
 #[derive(Clone, Debug)]
 pub struct Footprint<'a> {
     /// The name in traces of a transaction that has only this operation.
     pub traced_as: &'static str,
     pub range: Cow<'a, Range>,
-    /// It returns what the keys hold.
+    /// Whether the operation returns the contents of the keys.
     pub reads: bool,
-    /// It may change them.
+    /// Whether the operation may change the keys.
     pub writes: bool,
-    /// It may make the state larger, so a full store refuses it. The keys must match the setting `key_pattern`.
+    /// Whether the operation may make the state larger. If so, a full store refuses it, and the keys must match the
+    /// setting `key_pattern`.
     pub grows: bool,
-    /// The value that it stores.
+    /// The value that the operation stores.
     pub value: Option<&'a Value>,
-    /// The lease that it attaches a key to, or that holds its cursor.
+    /// The lease to which the operation attaches a key, or the lease that holds its cursor.
     pub lease: LeaseId,
-    /// It reads system keys, as only an administrator may.
+    /// Whether the operation reads system keys, which only an administrator may do.
     pub is_system: bool,
-    /// It reads as of this earlier revision.
+    /// The earlier revision at which the operation reads, if any.
     pub at: Option<Revision>,
-    /// The size of the headers that it stores.
+    /// The size of the headers that the operation stores.
     pub header_bytes: usize,
-    /// The cursor that it changes.
+    /// The cursor that the operation changes.
     pub cursor: Option<&'a CursorName>,
 }
 
 impl<'a> Footprint<'a> {
-    /// That of an operation that does nothing with its keys.
+    /// Returns the footprint of an operation that neither reads nor writes its keys.
     fn of(traced_as: &'static str, range: Cow<'a, Range>) -> Self {
         Self {
             traced_as,
@@ -325,7 +328,7 @@ impl<'a> Footprint<'a> {
 }
 
 impl Operation {
-    /// The one description of each operation.
+    /// Describes this operation. This is the only place that defines the footprint of each operation.
     #[must_use]
     pub fn describe(&self) -> Description<'_> {
         Description::Keys(match self {

@@ -10,17 +10,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// How much of a key logs and messages show.
+/// The maximum number of bytes of a key that logs and messages show.
 pub const KEY_SHOWN_BYTES_MAX: usize = 64;
 
-/// The longest inline key. With it, a [`Key`] is no larger than a long one needs.
+/// The maximum length of an inline key. At this length, inline storage does not make a [`Key`] larger than a
+/// heap-allocated key requires.
 const SHORT_BYTES_MAX: usize = 22;
 const _: () = assert!(size_of::<Key>() == 24);
 
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Key(Repr);
 
-/// Every key that fits is `Short`, and padded with zeros. So equal keys have equal fields.
+/// Every key that fits inline is stored as `Short` and padded with zeros, so equal keys have equal fields.
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum Repr {
     Short { length: u8, bytes: [u8; SHORT_BYTES_MAX] },
@@ -28,10 +29,10 @@ enum Repr {
 }
 
 impl Key {
-    /// The keys that begin with this belong to the store itself: see [`SystemKey`](crate::access::SystemKey).
+    /// The prefix of the keys that belong to the store itself: see [`SystemKey`](crate::access::SystemKey).
     pub const SYSTEM_PREFIX: &[u8] = b"\xff\xff";
 
-    /// The system keys that begin with this belong to layers: see [`Command::Layer`](crate::command::Command::Layer).
+    /// The prefix of the system keys that belong to layers: see [`Command::Layer`](crate::command::Command::Layer).
     pub const LAYER_PREFIX: &[u8] = b"\xff\xff~layer/";
 
     /// The system key with these parts after the prefix.
@@ -79,7 +80,7 @@ impl Key {
     /// The key as text, unchanged.
     ///
     /// # Errors
-    /// If it is not valid UTF-8.
+    /// Fails if the key is not valid UTF-8.
     pub fn as_str(&self) -> Result<&str, Utf8Error> {
         str::from_utf8(self.as_bytes())
     }
@@ -161,7 +162,7 @@ impl Default for Key {
     }
 }
 
-/// The bytes as numbers, which are compared faster and have the same order.
+/// Converts the bytes to integers, which sort in the same order and are faster to compare.
 fn numbers(bytes: &[u8; SHORT_BYTES_MAX]) -> (u128, u64) {
     let (first, last) = (bytes.first_chunk(), bytes.last_chunk());
     let (first, last) = (first.expect("of 22 bytes"), last.expect("of 22 bytes"));

@@ -12,28 +12,29 @@ use crate::view::{Directory, Members, View};
 pub trait Appointee {
     /// Asks for the node's state. Sent to all registered nodes in an election.
     async fn survey() -> Survey;
-    /// Asks the node to coordinate. Sent to the winner of an election before anyone else learns of it.
+    /// Asks the node to become the coordinator. Sent to the winner of an election before any other node learns the
+    /// result.
     async fn appoint(appointment: Appointment) -> Result<(), AppointRefused>;
-    /// Announces the active view. Sent to all nodes, best cost.
+    /// Announces the active view. Sent to all nodes on a best-effort basis.
     async fn announce(announcement: Announcement);
 }
 
-/// A node's answer to a survey. If its disk is not the one in the directory, the registered member is
-/// gone.
+/// A node's response to a survey. If `disk_id` differs from the registered disk id, the registered member no longer
+/// exists.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survey {
     /// The answering node; `None` while it has not registered.
     pub node: Option<NodeId>,
-    /// The name of its data directory.
+    /// The id of the node's data directory.
     pub disk_id: DiskId,
-    /// The incarnation of its data.
+    /// The incarnation of the node's data.
     pub incarnation: Incarnation,
     pub promised: Promise,
-    /// The last entry of its durable log.
+    /// The last entry in the node's durable log.
     pub position: EntryId,
-    /// It lost data that it had acknowledged.
+    /// Whether the node lost data that it had acknowledged.
     pub lost_data: bool,
-    /// It is about to stop.
+    /// Whether the node is about to stop.
     pub leaving: bool,
 }
 
@@ -42,30 +43,30 @@ pub struct Survey {
 pub struct Appointment {
     pub cluster: ClusterId,
     pub view: View,
-    /// The members of the view that was active when this one was proposed; empty for the first view of a
-    /// incarnation. The takeover reads their logs.
+    /// The members of the view that was active when this view was proposed. Empty for the first view of an incarnation.
+    /// The takeover reads the logs of these members.
     pub active: Members,
     pub nodes: Directory,
     pub settings: Settings,
 }
 
-/// Why a node refuses to coordinate.
+/// The reason why a node refuses to become the coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum AppointRefused {
-    /// It has promised a higher epoch.
+    /// The node has promised a higher epoch.
     #[error("the node has already promised {promised}")]
     Promised { promised: Promise },
     #[error("the node lost acknowledged data")]
     LostData,
-    /// Its state is missing, or being copied.
+    /// The node's state is missing, or is being copied.
     #[error("the node has no state yet")]
     Copying,
     #[error("stopping")]
     Stopping,
-    /// It has not registered, or is not the node that the appointment names.
+    /// The node has not registered, or is not the node that the appointment specifies.
     #[error("the appointment is for another node")]
     WrongNode,
-    /// Its data belongs to another incarnation.
+    /// The node's data belongs to another incarnation.
     #[error("the node's data belongs to incarnation {mine}")]
     OtherIncarnation { mine: Incarnation },
 }
@@ -74,7 +75,8 @@ pub enum AppointRefused {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Announcement {
     pub active: Option<View>,
-    /// The newest epoch and its coordinator. This raises no promise: only prepare, append and copy do.
+    /// The newest epoch and its coordinator. An announcement never raises the receiver's promise. Only prepare, append
+    /// and copy calls do.
     pub newest: Promise,
     pub nodes: Directory,
 }

@@ -1,7 +1,7 @@
-//! State copies: a node fetches a snapshot of another node's state, page by page.
+//! Snapshot transfer: a node fetches a snapshot of another node's state, page by page.
 //!
-//! The receiver asks for each page, so it never gets more than it can take. The parts have the format of the
-//! crate `store`, which is also that of checkpoints.
+//! The receiver requests each page, so it never gets more data than it can process. The snapshot parts use the format
+//! of the crate `store`, as checkpoints do.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -13,18 +13,20 @@ use crate::rpc::ReplicaRefused;
 /// The calls that a node answers while another one copies its state.
 #[tarpc::service(derive = [Clone, Serialize, Deserialize])]
 pub trait Bulk {
-    /// Takes a snapshot, and keeps it and the log after it until `close` or until the session times out.
+    /// Takes a snapshot. The node keeps the snapshot and the log after it until `close` is called or the session times
+    /// out.
     async fn open(open: OpenCopy) -> Result<CopyOpened, CopyError>;
-    /// Returns the next parts. Pages count from zero. The last one can be requested again.
+    /// Returns the next parts of the snapshot. Pages are numbered from zero. The most recent page can be requested
+    /// again.
     async fn page(session: u64, page: u64) -> Result<Page, CopyError>;
     /// Ends the session.
     async fn close(session: u64);
 }
 
-/// Asks for a copy.
+/// A request to start a snapshot transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenCopy {
-    /// The node that makes the copy.
+    /// The node that receives the snapshot.
     pub node: NodeId,
     pub incarnation: Incarnation,
 }
@@ -41,17 +43,17 @@ pub struct CopyOpened {
 /// A page of a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
-    /// Complete parts.
+    /// Encoded snapshot parts. A part is never split across pages.
     pub parts: Bytes,
     pub is_last: bool,
 }
 
-/// Why a copy failed.
+/// The reason why a snapshot transfer failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum CopyError {
     #[error("{0}")]
     Refused(ReplicaRefused),
-    /// The session timed out, or the node restarted: open a new one.
+    /// The session timed out, or the node restarted. The caller should open a new session.
     #[error("the snapshot transfer has ended")]
     NoSession,
     #[error("too many snapshot transfers are running")]

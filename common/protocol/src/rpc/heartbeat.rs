@@ -18,22 +18,23 @@ pub trait Heartbeat {
 pub struct Beat {
     /// The sender.
     pub node: NodeId,
-    /// Identifies its data directory.
+    /// The id of the sender's data directory.
     pub disk_id: DiskId,
     pub address: String,
-    /// The incarnation of its data.
+    /// The incarnation of the sender's data.
     pub incarnation: Incarnation,
     pub promised: Promise,
-    /// The newest active view it knows, so that nodes that missed the announcement learn of it.
+    /// The newest active view that the sender knows. Nodes that missed the announcement learn the view from this field.
     pub view: View,
-    /// The last entry of its durable log.
+    /// The last entry in the sender's durable log.
     pub position: EntryId,
-    /// It is about to stop. It should not be evicted within `stop_grace`.
+    /// Whether the sender is about to stop. If so, it should not be evicted within `stop_grace`.
     pub leaving: bool,
-    /// The version of its settings. Nodes with older ones ask the server.
+    /// The version of the sender's settings. Nodes with older settings fetch the new ones from the server.
     pub settings: u64,
-    /// How much memory its machine has for the state.
+    /// The memory that the sender's machine has available for the state.
     pub state_bytes_max: u64,
-    /// It coordinates, and has lost the server for good. Nodes that still reach the server may depose it.
+    /// Whether the sender is the coordinator and has failed to reach the server `reconnect_attempts` times. If so,
+    /// nodes that can still reach the server may depose it.
     pub lost_server: bool,
 }

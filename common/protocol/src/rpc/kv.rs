@@ -25,7 +25,8 @@ use crate::view::{Directory, Members, NODES_MAX, View};
 
 /// The calls that nodes answer for clients.
 ///
-/// A gateway names in `user` on whose behalf it calls. From anybody but a machine that is ignored.
+/// A gateway sets `user` to the principal on whose behalf it calls. The parameter is ignored unless the caller is a
+/// machine.
 #[tarpc::service(derive = [Clone, Serialize, Deserialize])]
 pub trait Kv {
     /// Reads keys, on any node. For a majority read, the node calls the coordinator.
@@ -34,38 +35,41 @@ pub trait Kv {
     async fn change(change: Change, user: Option<Principal>) -> ChangeReply;
     /// Waits for changes in a range, on any node.
     async fn watch(watch: Watch, user: Option<Principal>) -> WatchReply;
-    /// Returns the remaining time of a lease, and restarts it if `renew`. Coordinator only. A shard that does not own
-    /// `key`, a key of the lease, refuses.
+    /// Returns the remaining time of a lease, and renews the lease if `renew` is set. Coordinator only. `key` is a key
+    /// of the lease; a shard that does not own that key refuses the call.
     async fn keep_alive(
         lease: LeaseId,
         key: Option<Key>,
         renew: bool,
         user: Option<Principal>,
     ) -> KeepAliveReply;
-    /// Lists one lease, or all of the user's. Coordinator only.
+    /// Lists one lease, or all of the user's leases. Coordinator only.
     async fn leases(lease: Option<LeaseId>, user: Option<Principal>) -> LeasesReply;
-    /// Returns the revision that the state had at a time, on any node. It fails if the history does not reach that far.
+    /// Returns the revision that the state had at a given time, on any node. Fails if the history does not reach back
+    /// that far.
     async fn revision_at(time: Timestamp) -> Result<Result<Revision, CommandError>, Refused>;
-    /// Returns the newest committed index, which new tokens need as `born`. Coordinator only.
+    /// Returns the newest committed index, which new tokens use as their start index (`born`). Coordinator only.
     async fn committed() -> Result<Index, Refused>;
     /// Returns the coordinator as far as this node knows, for clients that cannot reach the server.
     async fn coordinator() -> CoordinatorInfo;
-    /// Returns the node's status. Like `coordinator`, it needs neither a login nor a state.
+    /// Returns the node's status. Like `coordinator`, this call works without a login, and even if the node has no
+    /// state.
     async fn status() -> Box<NodeStatus>;
-    /// Returns the node's measurements. They contain keys, so all but administrators get empty ones.
+    /// Returns the node's metrics. They contain keys, so callers other than administrators get empty metrics.
     async fn metrics(user: Option<Principal>) -> Box<Metrics>;
     /// Lists the cursors that the user may change, on any node.
     async fn cursors(user: Option<Principal>) -> Result<Cursors, Refused>;
-    /// Tells a gateway what some users may do, on any node. For administrators only.
+    /// Returns the permissions of the given users to a gateway, on any node. For administrators only.
     async fn rights(of: Principals) -> Result<RightsReply, Refused>;
     /// Returns the settings as far as this node knows them, for clients that cannot reach the server.
     async fn settings() -> Box<Settings>;
     /// Describes this shard, on any node. `None` if the cluster was never sharded.
     async fn shard(user: Option<Principal>) -> Result<Option<Box<ShardStatus>>, Refused>;
-    /// Holds back new writes for this long, unless there was a pause lately; zero ends one. So a reader of several shards
-    /// finds a quiet moment. Nothing relies on it. Returns whether writes are held back. Coordinator only.
+    /// Pauses new writes for `time`, unless there was a recent pause. A time of zero ends the pause. This helps a
+    /// reader of several shards find a moment without writes, but correctness does not depend on it. Returns whether
+    /// writes are paused. Coordinator only.
     async fn pause(time: Millis, user: Option<Principal>) -> Result<bool, Refused>;
-    /// From the steward of this process. Coordinator only.
+    /// Answers a query from this process's shard recovery task. Coordinator only.
     async fn steward(query: StewardQuery) -> Result<StewardReply, Refused>;
 }
 
@@ -75,21 +79,21 @@ pub struct Cursors(
     #[serde(deserialize_with = "list::at_most::<_, _, { 2 * CURSORS_MAX }>")] pub Vec<CursorInfo>,
 );
 
-/// The most users in a request for rights.
+/// The maximum number of users in a request for permissions.
 pub const PRINCIPALS_MAX: usize = 256;
 
-/// Whose rights a gateway asks for.
+/// The principals whose permissions a gateway requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Principals(
     #[serde(deserialize_with = "list::at_most::<_, _, PRINCIPALS_MAX>")] pub Vec<Principal>,
 );
 
-/// The answer to a request for rights.
+/// The response to a request for permissions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RightsReply {
-    /// The revision of the state that answers.
+    /// The revision of the state from which the permissions were read.
     pub revision: Revision,
-    /// In the order of the request.
+    /// The permissions of each principal, in the order of the request.
     #[serde(deserialize_with = "list::at_most::<_, _, PRINCIPALS_MAX>")]
     pub rights: Vec<Result<Rights, Denial>>,
 }
@@ -100,8 +104,8 @@ pub enum Level {
     /// Linearizable, and confirmed by a majority.
     #[default]
     Majority,
-    /// As `Majority`, but any node answers from its own state after the coordinator has confirmed it.
-    /// So read throughput grows with the number of nodes.
+    /// Linearizable like `Majority`, but any node responds from its own state after the coordinator has confirmed that
+    /// state. Read throughput therefore grows with the number of nodes.
     Nearby,
     /// Committed but possibly stale. Any node answers at once.
     Weak,
@@ -110,7 +114,7 @@ pub enum Level {
 /// A read.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Read {
-    /// What to read. It must not contain writes.
+    /// The transaction to run. It must not contain writes.
     pub txn: Txn,
     pub level: Level,
     /// The revision that the node must have applied before it answers; zero for any.
@@ -130,7 +134,7 @@ impl Read {
         Self { level: Level::Weak, ..Self::majority(txn) }
     }
 
-    /// Why no state would answer it, if so.
+    /// Returns a validation error if the read is invalid regardless of the state.
     #[must_use]
     pub fn validation_error(&self) -> Option<Refused> {
         let changes = (!self.txn.is_read())
@@ -149,9 +153,10 @@ pub enum ReadReply {
         applied: EntryId,
         /// The answering node.
         by: NodeId,
-        /// For a weak read, how long ago the node last knew that it had everything committed. May be [`AGE_UNKNOWN`].
+        /// For a weak read, the time since the node last knew that it had all committed entries. May be
+        /// [`AGE_UNKNOWN`].
         heard_ms_ago: Option<u64>,
-        /// Empty for a weak read.
+        /// The members that confirmed the read. Empty for a weak read.
         agreement: Agreement,
     },
     Refused(Refused),
@@ -166,9 +171,9 @@ pub const AGE_UNKNOWN: Millis = Millis(u64::MAX);
 pub struct Agreement {
     /// The members that had the same fingerprint, the coordinator included.
     pub agreed: Members,
-    /// The members that had another.
+    /// The members that had a different fingerprint.
     pub outvoted: Members,
-    /// How many members the view has.
+    /// The number of members in the view.
     pub members: u32,
 }
 
@@ -188,8 +193,8 @@ pub enum ChangeReply {
     Refused(Refused),
     /// The outcome is unknown. Retrying with the same token is safe.
     Unknown,
-    /// The session or its answer was dropped, so the outcome can no longer be found out. A new token needs the current
-    /// index as `born`.
+    /// The session or the stored result was evicted, so the outcome can no longer be determined. A new token must use
+    /// the current index as its start index (`born`).
     Expired { now: Index },
 }
 
@@ -201,11 +206,12 @@ pub struct Watch {
     pub after: WatchPosition,
     /// Whether to return the previous items as well.
     pub previous: bool,
-    /// For a reader that keeps up with the node, such as a gateway's feed. It is answered at each new revision, even
-    /// without a change in its range. And it gets compacted changes, as long as the node has not freed them.
+    /// Set by a reader that keeps up with the node, such as a gateway's feed. The node then responds at each new
+    /// revision, even if nothing changed in the range. It also returns compacted changes that it has not freed yet.
     pub eager: bool,
     pub scope: WatchScope,
-    /// The watcher knows which parts of the range this shard has owned up to this revision. `None`: it does not care.
+    /// The revision up to which the watcher knows which parts of the range this shard has owned. `None` if the watcher
+    /// does not track ownership.
     pub tenures_seen: Option<Revision>,
 }
 
@@ -221,11 +227,12 @@ pub enum WatchReply {
         /// No user or role has changed between this revision and `up_to`.
         access_changed: Revision,
     },
-    /// The node no longer has the history after that position. Read the range, then watch from there.
+    /// The node no longer has the history after the requested position. The client should read the range, then watch
+    /// from the revision of that read.
     Compacted { oldest: Revision },
     /// The node refused.
     Refused(Refused),
-    /// A part of the range has come to this shard or left it. Nothing has changed in it up to `up_to`.
+    /// Part of the range has moved to or from this shard. No key in the range has changed up to `up_to`.
     Tenures {
         #[serde(deserialize_with = "list::at_most::<_, _, RANGES_MAX>")]
         tenures: Vec<(Range, Tenure)>,
@@ -236,13 +243,13 @@ pub enum WatchReply {
 /// The answer to a keepalive.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeepAliveReply {
-    /// The lease lives for this long, counted from when the call was sent.
+    /// The lease stays valid for `ttl`, counted from when the call was sent.
     Alive { ttl: Millis },
-    /// There is no such lease, or it is about to end.
+    /// The lease does not exist, or is about to expire or be revoked.
     Gone,
     /// The node refused.
     Refused(Refused),
-    /// This shard does not serve the key that the call names.
+    /// This shard does not serve the key that the call specifies.
     Failed(CommandError),
 }
 
@@ -254,24 +261,24 @@ pub enum LeasesReply {
     Refused(Refused),
 }
 
-/// The most leases in one answer.
+/// The maximum number of leases in one response.
 pub const LEASES_MAX: usize = 10_000;
 
-/// The most keys of a lease in an answer.
+/// The maximum number of keys per lease in a response.
 pub const LEASE_KEYS_MAX: usize = 1_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaseInfo {
     pub lease: LeaseId,
-    /// How long it lives without a keepalive.
+    /// The time that the lease stays valid without a keepalive.
     pub ttl: Millis,
-    /// Those of its keys that the caller may read, if only this lease was asked for.
+    /// The lease's keys that the caller may read. Filled in only if the request was for this one lease.
     #[serde(deserialize_with = "list::at_most::<_, _, LEASE_KEYS_MAX>")]
     pub keys: Vec<Key>,
 }
 
 impl KvRequest {
-    /// Takes out on whose behalf it is made.
+    /// Removes and returns the principal on whose behalf the request is made.
     pub fn take_user(&mut self) -> Option<Principal> {
         match self {
             Self::Read { user, .. }
@@ -287,7 +294,7 @@ impl KvRequest {
         }
     }
 
-    /// Whether only the coordinator can answer it. An observer forwards these.
+    /// Returns whether only the coordinator can answer this request. An observer forwards such requests.
     #[must_use]
     pub fn needs_coordinator(&self) -> bool {
         matches!(
@@ -300,7 +307,7 @@ impl KvRequest {
         )
     }
 
-    /// About how much memory it takes when it is decoded, besides its keys and values.
+    /// Returns the approximate memory use of the decoded request, excluding its keys and values.
     #[must_use]
     pub fn overhead(&self) -> usize {
         match self {
@@ -334,7 +341,7 @@ impl KvRequest {
 }
 
 impl KvResponse {
-    /// Why the node refused the request, if it did.
+    /// Returns the reason, if the node refused the request.
     #[must_use]
     pub fn refused(&self) -> Option<&Refused> {
         match self {
@@ -354,7 +361,7 @@ impl KvResponse {
         }
     }
 
-    /// Replaces the addresses by those for clients outside the cluster's network.
+    /// Replaces the node addresses with the public addresses, for clients outside the cluster's network.
     pub fn use_public_addresses(&mut self, nodes: &Directory) {
         match self {
             Self::Coordinator(found) => found.use_public_addresses(nodes),
@@ -374,18 +381,19 @@ impl KvResponse {
     }
 }
 
-/// Why a request was refused.
+/// The reason why a request was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-// The derived functions are inherent ones. The module `protocol_21` implements the traits with them.
+// `remote = "Self"` derives inherent functions instead of trait impls. The module `protocol_21` uses them to implement
+// the traits.
 #[serde(remote = "Self")]
 pub enum Refused {
-    /// This node does not coordinate. Ask the one in `hint`, or ask the server again.
+    /// This node is not the coordinator. Ask the node in `hint`, or ask the server again.
     #[error("this node is not the coordinator{}", .hint.as_ref().map(|(node, at)| format!("; try {node} at {at}")).unwrap_or_default())]
     NotCoordinator { hint: Option<(NodeId, String)> },
     /// The coordinator is taking over, or lacks a majority. Try again.
     #[error("the coordinator is not accepting requests yet")]
     NotServing,
-    /// Too many requests are waiting, or too costly ones. Try again.
+    /// Too many requests are waiting, or they are too expensive. Try again.
     #[error("too many requests are waiting")]
     Busy,
     /// The request is invalid; retrying does not help.
@@ -408,7 +416,7 @@ pub enum Refused {
     /// This node's state is damaged and is being replaced.
     #[error("this node's state is damaged and is being replaced")]
     Damaged,
-    /// This node's state may be old, so it lets no watch wait. Ask another node.
+    /// This node's state may be stale, so the node does not let watches wait. Ask another node.
     #[error("this node has no contact with a coordinator, or is still catching up")]
     Behind,
     /// This observer has no answer from the coordinator. Try again.
@@ -438,93 +446,95 @@ fn list_holders(holders: &[(NodeId, Option<Fingerprint>)]) -> String {
 /// A node's role.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
-    /// It has not registered yet.
+    /// The node has not registered yet.
     #[default]
     Joining,
-    /// It is registered, but counts in no quorum.
+    /// The node is registered, but does not count towards any quorum.
     Learner,
-    /// It counts in quorums.
+    /// The node counts towards quorums.
     Member,
-    /// It was appointed, but does not serve yet.
+    /// The node was appointed coordinator, but is not active yet.
     TakingOver,
-    /// It coordinates.
+    /// The node is the active coordinator.
     Coordinator,
-    /// It is no node: it follows one, and has no vote.
+    /// The process is an observer: it follows a node and has no vote.
     Observer,
 }
 
 /// A node's status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// Its cluster, once it is registered.
+    /// The node's cluster, once the node is registered.
     pub cluster: Option<ClusterId>,
-    /// Its id, once it is registered.
+    /// The node's id, once the node is registered.
     pub node: Option<NodeId>,
-    /// The name of its data directory.
+    /// The id of the node's data directory.
     pub disk_id: DiskId,
-    /// The incarnation of its data.
+    /// The incarnation of the node's data.
     pub incarnation: Incarnation,
     pub role: Role,
-    /// The newest active view it knows.
+    /// The newest active view that the node knows.
     pub view: Option<View>,
     pub promised: Promise,
-    /// The last entry of its durable log.
+    /// The last entry in the node's durable log.
     pub position: EntryId,
     pub applied: EntryId,
     pub revision: Revision,
     /// The last entry in a checkpoint on disk.
     pub durable_applied: EntryId,
-    /// It lost data that it had acknowledged.
+    /// Whether the node lost data that it had acknowledged.
     pub lost_data: bool,
-    /// Its state is missing or differs from the majority's, and is being replaced.
+    /// Whether the node's state is being replaced because it is missing or differs from the majority's.
     pub needs_copy: bool,
     #[serde(deserialize_with = "list::at_most::<_, _, NODES_MAX>")]
     pub suspects: Vec<NodeId>,
-    /// How many keys its state holds.
+    /// The number of keys in the node's state.
     pub keys: u64,
-    /// About how many bytes of memory its state takes.
+    /// The approximate memory use of the node's state.
     pub state_bytes: u64,
-    /// The part of that for keys and leases. The history is dropped to make room, and sessions have a limit of their own.
+    /// The part of `state_bytes` that keys and leases use. The history is excluded because it is dropped to free space,
+    /// and sessions because they have their own limit.
     pub live_bytes: u64,
-    /// What takes that memory.
+    /// A breakdown of the state's memory use.
     pub memory: StateMemory,
-    /// Whether access control is on in its state.
+    /// Whether access control is on in the node's state.
     pub access_is_on: bool,
-    /// The version of the rules in its state; zero without a state.
+    /// The state machine version of the node's state. Zero if the node has no state.
     pub rules: u32,
-    /// The newest version that its program knows.
+    /// The newest state machine version that the node's program supports.
     pub rules_known: u32,
-    /// The limit of the state. While `live_bytes` exceeds it, writes are refused.
+    /// The size limit of the state. Writes are refused while `live_bytes` exceeds it.
     pub state_bytes_max: u64,
-    /// How many bytes its log takes.
+    /// The size of the node's log.
     pub log_bytes: u64,
     pub pid: u32,
-    /// How many seconds its certificate is still valid, if it has one.
+    /// The number of seconds until the node's certificate expires, if it has one.
     pub certificate_valid_s: Option<u64>,
-    /// The serial of that certificate.
+    /// The serial of the node's certificate.
     pub certificate: Option<Serial>,
-    /// The revoked certificates that it knows of.
+    /// The revoked certificates that the node knows of.
     #[serde(deserialize_with = "list::at_most::<_, _, REVOKED_MAX>")]
     pub revoked: Vec<Serial>,
-    /// The port of its etcd API, if it serves one.
+    /// The port of the node's etcd API, if it serves one.
     pub etcd_port: Option<u16>,
-    /// The port of its MQTT gateway, if it has one.
+    /// The port of the node's MQTT gateway, if it has one.
     pub mqtt_port: Option<u16>,
-    /// What that gateway knows. `None` before the first device of the cluster, and while it cannot serve.
+    /// The MQTT gateway's counts. `None` until the first device connects to the cluster, and while the gateway is
+    /// unavailable.
     pub devices: Option<DeviceCounts>,
     pub cursors: CursorCounts,
-    /// The limit of its history.
+    /// The size limit of the node's history.
     pub history_bytes_max: u64,
-    /// It hears no serving coordinator, so its state may be old.
+    /// Whether the node is out of contact with an active coordinator, so that its state may be stale.
     pub is_behind: bool,
-    /// The version of its program, such as `1.0.0`.
+    /// The version of the node's program, such as `1.0.0`.
     pub version: String,
-    /// The observers that follow this node, or did lately. An observer names itself.
+    /// The observers that follow this node, or did so recently. An observer lists itself here.
     #[serde(deserialize_with = "list::at_most::<_, _, OBSERVERS_MAX>")]
     pub observers: Vec<ObserverReport>,
-    /// Which shard this is, if the cluster is one.
+    /// The shard id, if the cluster is a shard.
     pub shard: Option<ShardId>,
-    /// The servers in its configuration, for an operator who has only the address of a node.
+    /// The servers in the node's configuration, for an operator who has only the address of a node.
     #[serde(with = "Since::<22>")]
     pub servers: Servers,
 }
@@ -535,49 +545,49 @@ pub struct Servers(
     #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")] pub Vec<String>,
 );
 
-/// The most observers that one node keeps reports of.
+/// The maximum number of observers whose reports one node keeps.
 pub const OBSERVERS_MAX: usize = 256;
 
-/// What an observer says of itself.
+/// The status that an observer reports about itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObserverReport {
     pub observer: NodeId,
-    /// The address for its clients.
+    /// The address at which the observer accepts clients.
     pub address: String,
-    /// The node that it follows, or tries to.
+    /// The node that the observer follows, or is trying to follow.
     pub source: Option<NodeId>,
     pub revision: Revision,
-    /// How old its state may be, if it knows.
+    /// An upper bound on the age of the observer's state, if known.
     pub age: Option<Millis>,
-    /// The newest version of the rules that its program knows.
+    /// The newest state machine version that the observer's program supports.
     pub rules_known: u32,
-    /// Why it does not follow, if it does not.
+    /// The reason why the observer is not following a node, if that is the case.
     pub problem: Option<String>,
-    /// How old this report is.
+    /// The age of this report.
     pub heard_ago: Millis,
 }
 
-/// The state of a gateway for devices. It names nobody, because a status needs no login.
+/// The status of an MQTT gateway. It contains no names, because a status request needs no login.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeviceCounts {
-    /// The connections of this gateway.
+    /// The number of connections to this gateway.
     pub online: u64,
-    /// The sessions of all gateways, online or not.
+    /// The number of sessions on all gateways, whether online or not.
     pub sessions: u64,
     pub log_messages: u64,
     pub log_bytes: u64,
     pub log_bytes_max: u64,
-    /// How many messages the log has lost for its size or their age.
+    /// The number of messages that the message log has dropped because of its size limit or their age.
     pub cut: u64,
 }
 
-/// The cursors of a state, up to a second ago. Their names need a login.
+/// The numbers of cursors in a state, at most one second old. Names are omitted because listing them requires a login.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CursorCounts {
     pub all: u32,
-    /// Those that hold more than half of what the history may take, and have lost nothing yet.
+    /// The number of cursors that retain more than half of the history size limit, but have not lost changes yet.
     pub far_behind: u32,
-    /// Those that have lost changes.
+    /// The number of cursors that have lost changes.
     pub lost: u32,
 }
 
@@ -594,13 +604,13 @@ impl CursorCounts {
     }
 }
 
-/// About how many bytes each part of a state takes.
+/// The approximate memory use of each part of a state, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateMemory {
-    /// With users and roles.
+    /// The size of the keys, including users and roles.
     pub keys: u64,
     pub history: u64,
-    /// With the answers that are kept for retries.
+    /// The size of the sessions, including the results that are kept for retries.
     pub sessions: u64,
     pub leases: u64,
 }
@@ -615,7 +625,7 @@ impl StateMemory {
 }
 
 impl NodeStatus {
-    /// Days until its certificate expires.
+    /// Returns the number of days until the node's certificate expires.
     #[must_use]
     pub fn certificate_days(&self) -> Option<u64> {
         Some(self.certificate_valid_s? / (24 * 3_600))

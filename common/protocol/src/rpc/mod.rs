@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use crate::entry_id::Promise;
 use crate::ids::Incarnation;
 
-/// Why a node refuses a coordinator's request. A refusal never counts as a vote.
+/// The reason why a node refuses a coordinator's request. A refusal never counts as a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ReplicaRefused {
     /// The node promised a higher epoch, or this epoch to another coordinator. If the promised epoch is

@@ -15,89 +15,92 @@ use crate::view::{Directory, Members, NODES_MAX, Registration, View, node_beside
 /// The calls that the server answers.
 #[tarpc::service(derive = [Clone, Serialize, Deserialize])]
 pub trait Registry {
-    /// From a node, when it starts. Returns its node id and the cluster's state.
+    /// Registers a node when it starts. Returns its node id and the cluster's state.
     async fn register(registering: RegisterRequest) -> Result<Registered, RegistryError>;
-    /// From anyone: all registered nodes.
+    /// Returns all registered nodes. Anyone may call this.
     async fn nodes() -> Directory;
-    /// From a client: where the coordinator is. Answers at once, even during an election.
+    /// Returns the coordinator's address to a client. The server responds immediately, even during an election.
     async fn coordinator() -> CoordinatorInfo;
-    /// From a member of the active view: the coordinator is silent.
+    /// Sent by a member of the active view to report that the coordinator is unresponsive.
     async fn report_coordinator(report: Report) -> Result<(), RegistryError>;
-    /// From a proposed or active coordinator: it gives up its epoch.
+    /// Sent by a proposed or active coordinator to give up its epoch.
     async fn resign(resignation: Resignation) -> Result<(), RegistryError>;
-    /// From the active coordinator: proposes a view with other members.
+    /// Sent by the active coordinator to propose a view with different members.
     async fn propose_members(proposal: Proposal) -> Result<View, RegistryError>;
-    /// From a proposed coordinator that is still reading logs: restarts its activation timeout.
+    /// Sent by a proposed coordinator that is still reading logs, to restart its activation timeout.
     async fn progress(view: Promise) -> Result<(), RegistryError>;
-    /// From a proposed coordinator once a write quorum holds its barrier: activates its view.
+    /// Sent by a proposed coordinator to activate its view, once a write quorum holds its barrier.
     async fn activate(view: Promise) -> Result<View, RegistryError>;
-    /// From the active coordinator, every `update_interval`: which nodes are alive.
+    /// Sent by the active coordinator every `update_interval`, to report which nodes are alive.
     async fn report_live(live: Live) -> Result<LiveReply, RegistryError>;
-    /// From anyone: the current settings.
+    /// Returns the current settings. Anyone may call this.
     async fn settings() -> Result<Settings, RegistryError>;
-    /// From an operator: changes one setting.
+    /// Sent by an operator to change one setting.
     async fn set(change: SettingChange) -> Result<Settings, RegistryError>;
-    /// From an operator: an action that processes never take on their own.
+    /// Sent by an operator to request an action that processes never take on their own.
     async fn admin(command: AdminCommand) -> Result<(), RegistryError>;
-    /// From anyone: the server's view of the cluster.
+    /// Returns the cluster's status as this server sees it. Anyone may call this.
     async fn status() -> ServerStatus;
-    /// From a node that no coordinator talks to. It may have missed an announcement. If it was removed, the answer is
-    /// `UnknownNode`, and it must stop.
+    /// Sent by a node that no coordinator is contacting, and that may have missed an announcement. If the node was
+    /// removed, the response is `UnknownNode`, and the node must stop.
     async fn check_in(node: NodeId) -> Result<Announcement, RegistryError>;
 }
 
-/// The most servers of a registry.
+/// The maximum number of servers in a registry.
 pub const SERVERS_MAX: usize = 16;
 
 /// A node's request to register.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegisterRequest {
     pub address: String,
-    /// The address for clients outside the cluster's network, if they need another one.
+    /// The address for clients outside the cluster's network, if it differs from `address`.
     pub public_address: Option<String>,
     pub disk_id: DiskId,
-    /// This process. The server uses it to recognize a repeated or delayed registration.
+    /// The id of the calling process. The server uses it to recognize a repeated or delayed registration.
     pub process: ProcessId,
     /// The node's id and the state of its disk, if it was registered before.
     pub identity: Option<Identity>,
     /// The number from [`RegistryError::Prove`]; zero in the first attempt.
     pub proof: u64,
-    /// The certificate of its machine.
+    /// The certificate of the node's machine.
     pub certificate: Option<Serial>,
 }
 
-/// What a returning node still has.
+/// The persistent state of a node that registers again.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     pub node: NodeId,
     pub cluster: ClusterId,
-    /// The incarnation of its data.
+    /// The incarnation of the node's data.
     pub incarnation: Incarnation,
-    /// Its newest promise. If the server never issued that epoch, the server has lost state and stops.
+    /// The node's newest promise. If the server never issued that epoch, the server has lost state and stops.
     pub promised: Promise,
-    /// The last entry of its durable log.
+    /// The last entry in the node's durable log.
     pub position: EntryId,
-    /// Whether the node itself knows that it lost data: its log is damaged, or it was marked before.
+    /// Whether the node itself knows that it lost data: its log is damaged, or the server marked it earlier as having
+    /// lost data.
     pub lost_data: bool,
 }
 
-/// What a node must know before it answers any call.
+/// The response to a registration. A node needs this information before it answers any call.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registered {
     pub cluster: ClusterId,
     pub node: NodeId,
     pub settings: Settings,
     pub nodes: Directory,
-    /// The cluster's incarnation. A node of another one must copy the whole state before it counts.
+    /// The cluster's incarnation. A node of another incarnation must copy the whole state before it counts towards
+    /// quorums.
     pub incarnation: Incarnation,
     pub active: Option<View>,
     /// The newest epoch and its coordinator. The node persists this promise before it answers any call.
     pub newest: Promise,
-    /// The node lost data that it had acknowledged. It must persist the mark, and counts in no quorum.
+    /// Whether the node lost data that it had acknowledged. If so, the node must persist this flag, and does not count
+    /// towards any quorum.
     pub lost_data: bool,
 }
 
-/// Where a client finds the coordinator and the other nodes.
+/// The addresses of the coordinator and the other nodes, for clients.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CoordinatorInfo {
     /// The active coordinator, if there is one.
@@ -106,13 +109,13 @@ pub struct CoordinatorInfo {
     pub epoch: Epoch,
     /// An election or activation is in progress; ask again soon.
     pub electing: bool,
-    /// All nodes: clients ask them if the server is unreachable.
+    /// All nodes. Clients ask these nodes if the server is unreachable.
     #[serde(deserialize_with = "list::at_most::<_, _, NODES_MAX>")]
     pub nodes: Vec<(NodeId, String)>,
 }
 
 impl CoordinatorInfo {
-    /// Replaces the addresses by those for clients outside the cluster's network.
+    /// Replaces the node addresses with the public addresses, for clients outside the cluster's network.
     pub fn use_public_addresses(&mut self, nodes: &Directory) {
         for (node, address) in self.coordinator.iter_mut().chain(&mut self.nodes) {
             nodes.use_public_addresses(*node, address);
@@ -120,10 +123,10 @@ impl CoordinatorInfo {
     }
 }
 
-/// A node's report that the coordinator is silent, with its vote for the next one.
+/// A node's report that the coordinator is unresponsive, with its vote for the next coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// The epoch of the silent coordinator. The report is ignored unless this is the newest one.
+    /// The epoch of the unresponsive coordinator. The report is ignored unless this is the newest epoch.
     pub epoch: Epoch,
     pub reporter: NodeId,
     /// The lowest node id that the reporter believes alive and within one batch of the best position.
@@ -135,17 +138,17 @@ pub struct Report {
 pub struct Resignation {
     pub epoch: Epoch,
     pub node: NodeId,
-    /// Whether it resigns because it is about to stop.
+    /// Whether the coordinator resigns because it is about to stop.
     pub leaving: bool,
 }
 
-/// The active coordinator proposes other members.
+/// The active coordinator's proposal to change the members.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
     pub epoch: Epoch,
     pub coordinator: NodeId,
     pub members: Members,
-    /// Removed members that were silent. Only the coordinator itself uses them.
+    /// The members that are removed because they were unresponsive. Only the coordinator itself uses this field.
     pub evicted: Members,
 }
 
@@ -172,16 +175,16 @@ pub struct LiveReply {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettingChange {
     pub name: String,
-    /// Its new value, as typed.
+    /// The new value, as the operator typed it.
     pub value: String,
 }
 
 /// An action that only an operator can request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AdminCommand {
-    /// Continue with the data of one node and give up the rest. Ignored if the incarnation is no longer this one.
+    /// Continue with the data of one node and abandon all other data. Ignored if `incarnation` is no longer current.
     AbandonData { incarnation: Incarnation },
-    /// Replace a machine that is gone for good. Both are given by the addresses of their servers.
+    /// Replace a machine that is permanently lost. `old` and `new` are the addresses of the two machines' servers.
     ReplaceServer { old: String, new: String },
     /// Build a new registry from the existing nodes, after the servers' disks were lost.
     Rebuild {
@@ -195,17 +198,17 @@ pub enum AdminCommand {
         #[serde(deserialize_with = "list::at_most::<_, _, REVOKED_MAX>")]
         revoked: Vec<Serial>,
     },
-    /// Let another node coordinate in place of this one: `to`, if that can.
+    /// Move the coordinator role away from `node`, preferably to `to` if that node is eligible.
     DrainNode { node: NodeId, to: Option<NodeId> },
     /// Revoke a certificate of a machine, or of root.
     Revoke { serial: Serial },
-    /// Give a seat to the server at this address, which runs and asks for one.
+    /// Make the server at this address a registry member. That server must be running and asking to join.
     AddServer { address: String },
-    /// Remove a machine for good: the seat of its server, if it has one, and its nodes.
+    /// Permanently remove a machine: its registry member, if it has one, and its nodes.
     RemoveMachine { server: Option<String>, nodes: Members },
 }
 
-/// For the audit log.
+/// Formats the command for the audit log.
 impl fmt::Display for AdminCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -234,7 +237,7 @@ fn how_to_get_access(for_machines: bool) -> &'static str {
     }
 }
 
-/// Why the server refused a call.
+/// The reason why the server refused a call.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum RegistryError {
     #[error(
@@ -242,8 +245,9 @@ pub enum RegistryError {
          node to its own cluster, or start it with an empty directory"
     )]
     OtherCluster { mine: ClusterId, theirs: ClusterId },
-    /// The node is known, but its process is new, and must register again with this number to prove that it runs. A
-    /// delayed call from a dead process has an old position, which would look like a loss of data.
+    /// The node is known, but its process is new, and must register again with this number to prove that it is running.
+    /// Without this check, a delayed call from a dead process would report an old position, which would look like a
+    /// loss of data.
     #[error("register again with proof {proof}, to show that this process is still running")]
     Prove { proof: u64 },
     #[error(
@@ -256,7 +260,7 @@ pub enum RegistryError {
          empty the node's data directory to join as a new node"
     )]
     UnknownNode { node: NodeId },
-    /// The call must name the current epoch, and names another.
+    /// The call requires the current epoch, but specified a different one.
     #[error("epoch {epoch} is outdated; the newest epoch is {newest}")]
     Stale { epoch: Epoch, newest: Promise },
     /// Another proposal is pending; try again later.
@@ -277,7 +281,7 @@ pub enum RegistryError {
     /// This server is not the leader. Nothing was done.
     #[error("this server does not lead the registry{}", .leader.as_ref().map_or_else(String::new, |at| format!("; the leader is at {at}")))]
     NotLeading { leader: Option<String> },
-    /// The server met an epoch that it never issued. It has lost state, and stops.
+    /// The server encountered an epoch that it never issued. This means that it has lost state, so it stops.
     #[error(
         "this server never issued epoch {epoch}, so its state was lost or restored from an old \
          copy; restore the newest copy of the server's data directory"
@@ -292,56 +296,58 @@ pub struct ServerStatus {
     pub incarnation: Incarnation,
     pub active: Option<View>,
     pub proposed: Option<View>,
-    /// The nodes that currently report the coordinator as silent.
+    /// The nodes that currently report the coordinator as unresponsive.
     #[serde(deserialize_with = "list::at_most::<_, _, NODES_MAX>")]
     pub reporters: Vec<NodeId>,
     pub nodes: Directory,
-    /// For each node, the time since it was last heard.
+    /// For each node, the time since the server last heard from it.
     #[serde(deserialize_with = "list::at_most::<_, _, NODES_MAX>")]
     pub heard_ms_ago: Vec<(NodeId, u64)>,
-    /// What the server is waiting for, if anything, as text.
+    /// A description of what the server is waiting for, if anything.
     pub waiting_for: Option<String>,
-    /// Whether this server leads. The status of other servers may be out of date.
+    /// Whether this server is the leader. The status from any other server may be out of date.
     pub leads: bool,
     /// The address of this server.
     pub address: String,
-    /// All servers that should have a seat.
+    /// All servers that should be registry members.
     #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")]
     pub servers: Vec<SeatStatus>,
     /// The `--cluster` list of this server.
     #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")]
     pub listed: Vec<String>,
-    /// The servers that run and ask the leader for a seat, but were not added.
+    /// The servers that are running and asking the leader to join the registry, but have not been added.
     #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")]
     pub applicants: Vec<String>,
     /// The number of machines with data.
     pub size: u32,
-    /// On how many of them every write is.
+    /// The number of machines that store every write.
     pub copies: u32,
     /// Addresses of servers, with their `--zone`. A server reports only its own.
     #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")]
     pub zones: Vec<(String, String)>,
 }
 
-/// One server of the registry, as another one sees it.
+/// One registry member, as another server sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeatStatus {
     pub address: String,
-    /// A server answers there.
+    /// Whether a server responds at this address.
     pub heard: bool,
-    /// That server has its seat, and the registry on its disk. One with an emptied disk answers before it votes.
+    /// Whether that server votes in the registry and has the registry on its disk. A server with an emptied disk
+    /// responds before it can vote.
     pub votes: bool,
 }
 
 impl ServerStatus {
-    /// The address of the server with a seat on the machine of this node.
+    /// Returns the address of the registry member that runs on the same machine as this node.
     #[must_use]
     pub fn seat_beside(&self, node_address: &str) -> Option<String> {
         let mut servers = self.servers.iter().map(|seat| &seat.address);
         servers.find(|server| node_beside(server).is_some_and(|it| it == node_address)).cloned()
     }
 
-    /// Whether no server leads, as far as this one knows. A follower whose leader is there waits for nothing.
+    /// Returns whether the registry has no leader, as far as this server knows. A follower that has a leader reports no
+    /// `waiting_for`.
     #[must_use]
     pub fn is_leaderless(&self) -> bool {
         !self.leads && self.waiting_for.is_some()
@@ -355,7 +361,8 @@ pub enum Authority {
     Anyone,
     /// Processes of the cluster.
     Machine,
-    /// With TLS: those, and root by its certificate. The registry knows no users.
+    /// With TLS: processes of the cluster, and root when authenticated by certificate. The registry has no user
+    /// database.
     Administrator,
 }
 
@@ -398,7 +405,7 @@ impl RegistryRequest {
 }
 
 impl RegistryResponse {
-    /// Why the call was refused, if it was.
+    /// Returns the reason, if the call was refused.
     #[must_use]
     pub fn error(&self) -> Option<&RegistryError> {
         match self {
@@ -414,7 +421,7 @@ impl RegistryResponse {
         }
     }
 
-    /// Whether this answer is from a server that does not lead.
+    /// Returns whether this response is from a server that is not the leader.
     #[must_use]
     pub fn is_not_leading(&self) -> bool {
         matches!(self.error(), Some(RegistryError::NotLeading { .. }))

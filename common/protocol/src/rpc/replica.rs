@@ -11,19 +11,20 @@ use crate::rpc::kv::{Agreement, Refused};
 /// The calls that nodes answer for one another.
 #[tarpc::service(derive = [Clone, Serialize, Deserialize])]
 pub trait Replica {
-    /// From a coordinator: the first step of a takeover.
+    /// Sent by a coordinator as the first step of a takeover.
     async fn prepare(prepare: Prepare) -> Result<Prepared, ReplicaRefused>;
-    /// From the coordinator: entries, a read round, or just the newest committed entry.
+    /// Sent by the coordinator to deliver entries, a read round, or just the id of the newest committed entry.
     async fn append(append: Append) -> Appended;
-    /// From a coordinator during its takeover: asks for entries that it lacks.
+    /// Sent by a coordinator during its takeover, to fetch entries that it lacks.
     async fn pull(pull: Pull) -> Pulled;
-    /// From the coordinator, if its log no longer has what the receiver lacks: copy a state.
+    /// Tells the receiver to fetch a snapshot. The coordinator sends this if its log no longer has the entries that the
+    /// receiver lacks.
     async fn copy_from(order: CopyOrder) -> Result<(), ReplicaRefused>;
-    /// From any node to the coordinator: confirms the state of the majority. The node can then answer
-    /// majority reads from its own state. `follower` is the node itself, with its promise at the time of the call, if it
-    /// may count in a quorum.
+    /// Sent by any node to the coordinator, to confirm the state of the majority. The node can then answer majority
+    /// reads from its own state. If the calling node may count towards a quorum, `follower` is its id and its promise
+    /// at the time of the call.
     async fn confirm(follower: Option<(NodeId, Promise)>) -> Result<Confirmed, Refused>;
-    /// From any node to the coordinator: another node is silent.
+    /// Sent by any node to the coordinator, to report that another node is unresponsive.
     async fn report_node(report: NodeReport);
 }
 
@@ -35,12 +36,13 @@ pub struct Prepare {
     pub promise: Promise,
 }
 
-/// The promise is durable. Describes the node's log and state, which are empty if its data is of an older incarnation.
+/// The response to a prepare call, sent once the promise is durable. It describes the node's log and state, which are
+/// empty if the node's data is from an older incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prepared {
-    /// The last entry of its durable log.
+    /// The last entry in the node's durable log.
     pub position: EntryId,
-    /// Where its log starts: it has the entries after this one.
+    /// The base of the node's log. The log contains the entries after this one.
     pub log_base: EntryId,
     pub applied: EntryId,
     /// The newest state machine version that the node knows. Zero from release 1.0, which knows version 1.
@@ -50,9 +52,10 @@ pub struct Prepared {
 
 /// One message of the ordered stream to a member.
 ///
-/// The receiver checks that it may accept it (else `ReplicaRefused`) and that its log has `prev` (else `Gap`).
-/// It cuts off entries after `prev` that differ, writes the new ones and the promise in one durable step,
-/// and only then answers `Held`. It applies entries up to `committed` afterwards.
+/// The receiver checks that it may accept the message (otherwise it responds with `ReplicaRefused`) and that its log
+/// contains `prev` (otherwise `Gap`). It truncates any conflicting entries after `prev`, writes the new entries and the
+/// promise in one durable step, and only then responds with `Held`. Afterwards it applies the entries up to
+/// `committed`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Append {
     pub incarnation: Incarnation,
@@ -64,8 +67,8 @@ pub struct Append {
     pub batch: Bytes,
     /// The newest entry that the sender may declare committed.
     pub committed: EntryId,
-    /// The number of the read round, if this is one. It rises within an epoch. The receiver answers once
-    /// it has applied `committed`.
+    /// The number of the read round, if this message is one. The number increases within an epoch. The receiver
+    /// responds once it has applied `committed`.
     pub round: Option<u64>,
 }
 
@@ -76,14 +79,14 @@ pub enum Appended {
     Held {
         /// The last durable entry of the batch; `prev` if the batch is empty.
         last: EntryId,
-        /// The answer to the read round, if this was one.
+        /// The response to the read round, if the append was one.
         round: Option<RoundReply>,
-        /// Whether the log has room for more. If not, the coordinator tries again later. The member still
+        /// Whether the log has space for more entries. If not, the coordinator tries again later. The member still
         /// counts as alive.
         room: bool,
     },
-    /// The log lacks `prev`, or, in a read round, `committed`. Counts in no quorum. The hint is the newest
-    /// entry that both logs may have: neither its epoch nor its index is above `prev`.
+    /// The log lacks `prev` or, in a read round, `committed`. This response does not count towards any quorum. The hint
+    /// is the newest entry that both logs may share: neither its epoch nor its index is above that of `prev`.
     Gap { hint: EntryId },
     /// The node refuses.
     Refused(ReplicaRefused),
@@ -94,7 +97,7 @@ pub enum Appended {
 pub struct RoundReply {
     pub epoch: Epoch,
     pub number: u64,
-    /// Its state as of the round's `committed`.
+    /// The member's state as of the round's `committed` entry.
     pub holds: Holds,
 }
 
@@ -103,14 +106,15 @@ pub struct RoundReply {
 pub enum Holds {
     /// The fingerprint of that state.
     State(Fingerprint),
-    /// The state has moved on, and the old fingerprint is gone. Start a new round.
+    /// The state has advanced, and the fingerprint for that entry is no longer kept. The coordinator should start a new
+    /// round.
     Unknown,
-    /// The state is missing or damaged, and needs a copy.
+    /// The state is missing or damaged, and the member needs a snapshot transfer.
     Nothing,
 }
 
 impl Holds {
-    /// Whether this is a state with another fingerprint.
+    /// Returns whether this is a state whose fingerprint differs from `from`.
     #[must_use]
     pub fn differs(&self, from: Fingerprint) -> bool {
         matches!(self, Self::State(theirs) if *theirs != from)
@@ -125,7 +129,7 @@ pub struct Confirmed {
     pub agreement: Agreement,
 }
 
-/// Asks for the entries after one. Answered only for the coordinator whose epoch was promised.
+/// Requests the entries after a given entry. The receiver only answers the coordinator whose epoch it has promised.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pull {
     pub incarnation: Incarnation,
@@ -133,8 +137,8 @@ pub struct Pull {
     pub promise: Promise,
     /// The last entry that the caller has.
     pub after: EntryId,
-    /// About how many bytes to return at most, but at least one entry. The receiver never returns more than the
-    /// coordinator's own `PULL_BYTES_MAX`.
+    /// The approximate maximum number of bytes to return. At least one entry is returned regardless. The receiver never
+    /// returns more than the coordinator's own `PULL_BYTES_MAX`.
     pub bytes_max: u32,
 }
 
@@ -145,7 +149,7 @@ pub enum Pulled {
     Entries { batch: Bytes },
     /// The log lacks `after`. The hint is the newest entry that both logs may have.
     Gap { hint: EntryId },
-    /// The log starts at `base`, after `after`: the caller needs a copy of the state.
+    /// The log starts at `base`, which is later than `after`. The caller needs a snapshot transfer.
     TooOld { base: EntryId },
     /// The node refuses.
     Refused(ReplicaRefused),
@@ -160,11 +164,11 @@ pub struct CopyOrder {
     /// The node to copy from.
     pub source: NodeId,
     pub address: String,
-    /// The receiver's state differs from the majority's and must no longer be used.
+    /// If set, the receiver's state differs from the majority's and must no longer be used.
     pub differs: bool,
 }
 
-/// A report that a node other than the coordinator is silent.
+/// A report that a node other than the coordinator is unresponsive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeReport {
     /// The epoch that the reporter knows.

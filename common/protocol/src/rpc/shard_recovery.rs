@@ -1,5 +1,5 @@
-//! What a node tells about its shard: to clients, and to the *steward*, the task beside the coordinator that finishes
-//! transactions, moves ranges and spreads the map.
+//! The information that a node reports about its shard, to clients and to the *shard recovery task*. That task runs
+//! beside the coordinator. It finishes transactions, moves ranges and distributes the shard map.
 
 use std::sync::Arc;
 
@@ -11,42 +11,43 @@ use crate::list;
 use crate::range::Range;
 use crate::shard::{SHARDS_MAX, ShardMap};
 
-/// A shard, by one node's state.
+/// The status of a shard, according to one node's state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardStatus {
     pub id: ShardId,
     pub revision: Revision,
-    /// Its copy of the map.
+    /// The shard's copy of the shard map.
     pub map: ShardMap,
-    /// What it really owns.
+    /// The ranges that the shard actually owns.
     #[serde(deserialize_with = "list::at_most::<_, _, RANGES_MAX>")]
     pub owned: Vec<Range>,
-    /// It has the first shard's users as of this revision. The first shard gives that of their last change.
+    /// The revision of the first shard at which this shard copied the users. The first shard itself reports the
+    /// revision of the last change to its users.
     pub users_at: Revision,
-    /// What an operator has told it to give away, and to whom.
+    /// The range that an operator has ordered the shard to move, and the target shard.
     pub order: Option<(Range, ShardId)>,
-    /// Why the last order was given up, if it was.
+    /// The reason why the last move was abandoned, if it was.
     pub failure: Option<String>,
-    /// The slice that it has given, and that the target may lack.
+    /// The slice that the shard has handed over, but that the target may not have received yet.
     pub outgoing: Option<(Range, ShardId)>,
-    /// How many prepared parts wait for each home.
+    /// For each deciding shard, the number of prepared transactions that wait for its decision.
     #[serde(deserialize_with = "list::at_most::<_, _, SHARDS_MAX>")]
     pub parts: Vec<(ShardId, u32)>,
     pub decisions: u32,
-    /// It has lost data, and serves no key until an operator says so.
+    /// Whether the shard has lost data. If so, it serves no keys until an operator resumes it.
     pub is_suspended: bool,
     pub is_retired: bool,
 }
 
-/// A steward's question to its own node.
+/// A query from the shard recovery task to its own node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StewardQuery {
-    /// Waits a moment if [`Chores::version`] is still this one.
+    /// Requests the pending work. The node waits briefly if [`Chores::version`] still equals `seen`.
     Chores {
         seen: u64,
     },
     Plan,
-    /// The users for a shard that has them as of this revision.
+    /// Requests the users to send to a shard whose copy is current as of revision `after`.
     Users {
         after: Option<Revision>,
     },
@@ -59,13 +60,13 @@ pub enum StewardReply {
     Users(UserCopy),
 }
 
-/// What a steward has to look after.
+/// The pending work of a shard recovery task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Chores {
-    /// Changes when there is something new to do at once.
+    /// A number that changes when there is new work to do immediately.
     pub version: u64,
     pub status: ShardStatus,
-    /// The map does not show yet that the shard has taken one of its ranges.
+    /// Whether the shard must send a claim, because the map does not yet show that it has acquired one of its ranges.
     pub must_claim: bool,
     #[serde(deserialize_with = "list::at_most::<_, _, ATTEMPTS_MAX>")]
     pub parts: Vec<Attempt>,
@@ -73,7 +74,7 @@ pub struct Chores {
     pub decisions: Vec<Decision>,
 }
 
-/// An attempt has committed, and these shards may still have a part of it.
+/// The record that an attempt has committed. The shards in `others` may not have finished their parts yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decision {
     pub attempt: AttemptId,
@@ -81,12 +82,12 @@ pub struct Decision {
     pub others: Vec<ShardId>,
 }
 
-/// How a move goes on.
+/// The next step of a range move.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NextStep {
     Nothing,
     Give(Plan),
     Deliver(Arc<Slice>),
-    /// The slice with this number cannot be given.
+    /// The slice with this number cannot be handed over.
     Impossible(u64, ShardError),
 }

@@ -1,6 +1,7 @@
 //! Calls from an observer to a node. The node that it follows is its *source*.
 //!
-//! The observer drives everything, so it only has to dial out. Nothing that it says is used to decide anything.
+//! The observer initiates every call, so it only needs outgoing connections. No decision of the cluster depends on what
+//! an observer reports.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -18,36 +19,40 @@ use crate::view::{Directory, View};
 /// The calls that nodes answer for observers.
 #[tarpc::service(derive = [Clone, Serialize, Deserialize])]
 pub trait Source {
-    /// To the source, about once a second: reports how far the observer is, and asks for what is not in the log.
+    /// Sent to the source about once a second. Reports the observer's progress, and fetches the cluster information
+    /// that is not in the log.
     async fn check_in(report: ObserverReport) -> Result<Box<News>, Refused>;
-    /// To the source: asks for the committed entries after a position. If there are none, it waits a moment.
+    /// Sent to the source to request the committed entries after a position. If there are none, the source waits
+    /// briefly before it responds.
     async fn follow(follow: Follow) -> Result<Followed, Refused>;
-    /// Takes a snapshot, and ends this observer's earlier one. Returns its session, and what it holds.
+    /// Takes a snapshot, and closes this observer's previous one. Returns the session id and the position of the
+    /// snapshot.
     async fn open(observer: NodeId) -> Result<(u64, Position), CopyError>;
-    /// Returns the next parts. Pages count from zero.
+    /// Returns the next parts of the snapshot. Pages are numbered from zero.
     async fn page(observer: NodeId, session: u64, page: u64) -> Result<Page, CopyError>;
     /// Ends this observer's session.
     async fn close(observer: NodeId);
-    /// To the coordinator: confirms the state of the majority, for majority reads.
+    /// Sent to the coordinator to confirm the state of the majority, for majority reads.
     async fn confirm() -> Result<Confirmed, Refused>;
-    /// To the coordinator: one attempt of a request that only it can answer.
+    /// Forwards to the coordinator one attempt of a request that only the coordinator can answer.
     async fn forward(author: Author, request: Box<KvRequest>) -> Box<KvResponse>;
 }
 
-/// How far a state has come.
+/// The last applied entry of a state, with its revision and fingerprint.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
     pub incarnation: Incarnation,
     pub applied: EntryId,
     pub revision: Revision,
     pub fingerprint: Fingerprint,
-    /// The version of the rules in the state.
+    /// The state machine version of the state.
     pub rules: u32,
 }
 
 impl Position {
-    /// Whether this state may replace `other`. Epochs also rise in a cluster whose disks were all rolled back, so
-    /// within one history the revision must not fall either. A newer history may begin with an empty node.
+    /// Returns whether this state may replace `other`. Epochs also increase in a cluster whose disks were all rolled
+    /// back, so within one history the revision must not decrease either. A newer history is exempt, because it may
+    /// start from an empty node.
     #[must_use]
     pub fn is_ahead_of(&self, other: &Self) -> bool {
         let is_later = (self.incarnation, self.applied) > (other.incarnation, other.applied);
@@ -55,7 +60,7 @@ impl Position {
         is_later && !loses_revisions
     }
 
-    /// Whether `abandon-data` or `rebuild` has begun a new history since `other`.
+    /// Returns whether `abandon-data` or `rebuild` has started a new history since `other`.
     #[must_use]
     pub fn has_newer_history_than(&self, other: &Self) -> bool {
         let skipped = self.applied.epoch.0.saturating_sub(other.applied.epoch.0);
@@ -63,16 +68,16 @@ impl Position {
     }
 }
 
-/// What a node knows of its cluster, besides the state.
+/// The information that a node has about its cluster, apart from the state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct News {
     pub cluster: ClusterId,
     /// The answering node.
     pub node: NodeId,
-    /// The newest active view that it knows.
+    /// The newest active view that the node knows.
     pub view: Option<View>,
     pub nodes: Directory,
-    /// They include the revoked certificates.
+    /// The cluster's settings, which include the revoked certificates.
     pub settings: Settings,
 }
 
@@ -80,9 +85,9 @@ pub struct News {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Follow {
     pub observer: NodeId,
-    /// The observer's state. The source checks that it is part of its own history.
+    /// The position of the observer's state. The source checks that this position is part of its own history.
     pub after: Position,
-    /// About how many bytes to return at most, but at least one entry.
+    /// The approximate maximum number of bytes to return. At least one entry is returned regardless.
     pub bytes_max: u32,
 }
 
@@ -92,20 +97,21 @@ pub struct Followed {
     pub offer: Offer,
     /// The source's state when it decided on the answer.
     pub source: Position,
-    /// How old that state may have been. `None`: it has not been complete since the source started.
+    /// An upper bound on the age of the source's state at that time. `None` if the source has not caught up since it
+    /// started.
     pub age: Option<Millis>,
-    /// How long the call had waited at the source by then.
+    /// The time that the call had waited at the source before the source decided on the response.
     pub waited: Millis,
 }
 
-/// What a source has for an observer.
+/// The entries that a source offers to an observer, or the reason why it has none.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Offer {
     /// The frames of the next committed entries; empty if there are none.
     Entries(Bytes),
-    /// The log ends before the position, or begins after it.
+    /// The source's log ends before the observer's position, or starts after it.
     Nothing,
-    /// The source has another entry, or another fingerprint, at that index.
+    /// The source has a different entry, or a different fingerprint, at the observer's index.
     Differs,
 }
 

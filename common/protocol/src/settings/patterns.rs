@@ -19,7 +19,7 @@ impl Patterns {
     /// Compiles the patterns in `settings`.
     ///
     /// # Errors
-    /// If a pattern is not a regular expression, or too large.
+    /// Fails if a pattern is not a valid regular expression, or is too large.
     pub fn compile(settings: &Settings) -> Result<Self, String> {
         Ok(Self {
             key: Rule::compile("key", &settings.key_pattern, settings.key_bytes_max)?,
@@ -30,7 +30,7 @@ impl Patterns {
     /// Checks a key's size and pattern.
     ///
     /// # Errors
-    /// The limit, or the pattern and the position of the mismatch.
+    /// Returns a message that gives the size limit, or the pattern and the position of the mismatch.
     pub fn check_key(&self, key: &Key) -> Result<(), String> {
         self.check_key_size(key)?;
         self.key.check(key.as_bytes())
@@ -39,7 +39,7 @@ impl Patterns {
     /// Checks a key's size, but not its pattern.
     ///
     /// # Errors
-    /// The limit.
+    /// Fails if the key is empty or too long, with a message that gives the limit.
     pub fn check_key_size(&self, key: &Key) -> Result<(), String> {
         if key.is_empty() {
             return Err("it is empty; a key must have at least one byte".to_owned());
@@ -50,7 +50,7 @@ impl Patterns {
     /// Checks a value's size and pattern.
     ///
     /// # Errors
-    /// The limit, or the pattern and the position of the mismatch.
+    /// Returns a message that gives the size limit, or the pattern and the position of the mismatch.
     pub fn check_value(&self, value: &Value) -> Result<(), String> {
         self.value.check(value.as_bytes())
     }
@@ -65,14 +65,14 @@ impl Patterns {
 /// The check for keys, or for values.
 #[derive(Clone, Debug)]
 struct Rule {
-    /// `key` or `value`. The names of its settings begin with this word.
+    /// `key` or `value`. The names of the corresponding settings start with this word.
     what: &'static str,
     pattern: String,
     bytes_max: u64,
     /// Matches only the whole text.
     whole: Regex,
-    /// Matches a prefix of the text, to find the position of a mismatch. For patterns such as `a|ab` that is not always
-    /// the longest one, and the position is too early.
+    /// Matches a prefix of the text, to find the position of a mismatch. For patterns such as `a|ab`, the match is not
+    /// always the longest prefix, so the reported position can be too early.
     prefix: Regex,
 }
 
@@ -89,7 +89,7 @@ impl Rule {
                 )
             })
         };
-        // Compile it alone first: `a)(b` is invalid, but not inside our parentheses.
+        // Compile the pattern alone first: `a)(b` is invalid, but would become valid inside our parentheses.
         build(pattern)?;
         let whole = build(&format!(r"\A(?:{pattern})\z"))?;
         let prefix = build(&format!(r"\A(?:{pattern})"))?;
@@ -120,7 +120,7 @@ impl Rule {
     }
 }
 
-/// The character at byte `at`, for messages; an invalid byte in hex.
+/// Returns the character at byte `at`, for messages. An invalid byte is shown in hexadecimal.
 fn character_at(bytes: &[u8], at: usize) -> String {
     const CHARACTER_BYTES_MAX: usize = 4;
     let end = bytes.len().min(at + CHARACTER_BYTES_MAX);

@@ -4,12 +4,12 @@ use super::{ROWS, Settings};
 use crate::time::Millis;
 use crate::units::{self, SIZES, TIMES};
 
-/// The longest pattern or text.
+/// The maximum length of a pattern or text setting.
 const PATTERN_BYTES_MAX: usize = 1 << 10;
 
 /// One setting.
 pub(super) struct Row {
-    /// The name of its field in [`Settings`].
+    /// The name of the setting's field in [`Settings`].
     pub(super) field: &'static str,
     pub(super) kind: Kind,
     pub(super) meaning: &'static str,
@@ -34,14 +34,14 @@ impl Row {
         })
     }
 
-    /// The name for operators: without a unit, since values have one.
+    /// Returns the name that operators use. It has no unit suffix, because values include their unit.
     pub(super) fn name(&self) -> &'static str {
         self.field.trim_end_matches("_ms")
     }
 
     /// The value in `settings`, as an operator types it.
     pub(super) fn read(&self, settings: &Settings) -> String {
-        // The accessor needs `&mut`, and so a copy. Settings are small and rarely printed.
+        // The accessor needs `&mut`, so make a copy. Settings are small and rarely printed.
         let mut copy = settings.clone();
         match self.kind {
             Kind::Time(_, _, at) => units::format(at(&mut copy).0, TIMES),
@@ -52,7 +52,7 @@ impl Row {
         }
     }
 
-    /// Writes a typed value into `settings`, if it is within the setting's own bounds.
+    /// Parses `value` and writes it into `settings`, if it is within the setting's own bounds.
     pub(super) fn write(&self, settings: &mut Settings, value: &str) -> Result<(), String> {
         let written = match self.kind {
             Kind::Time(least, most, at) => units::parse(value, TIMES)

@@ -1,9 +1,9 @@
-//! Which settings, keys and values are accepted, and the errors for the rest.
+//! Tests of the validation of settings, keys and values, including the error messages.
 
 use super::*;
 use crate::record::{Key, Value};
 
-/// Sets `name` to `value` in the defaults, and returns how it prints, or the error.
+/// Sets `name` to `value` in the default settings, and returns the printed value or the error.
 fn set(name: &str, value: &str) -> Result<String, String> {
     let mut settings = Settings::default();
     settings.set(name, value)?;
