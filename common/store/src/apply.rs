@@ -1,4 +1,4 @@
-//! Applies one entry: its session, its rights, and its command.
+//! Applies one entry: checks its session and its author's permissions, then runs its command.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,11 +22,11 @@ use crate::{
 };
 
 impl Store {
-    /// Applies the next entry. Returns `None` if it takes several slices: then call [`apply_more`](Self::apply_more)
-    /// until that returns the result.
+    /// Applies the next entry. Returns `None` if the entry takes several slices. In that case, call
+    /// [`apply_more`](Self::apply_more) until it returns the result.
     ///
     /// # Panics
-    /// When the entry does not follow the last one, or the last one is not finished.
+    /// Panics if the entry does not follow the previous entry, or if the previous entry is not finished.
     pub fn apply(&mut self, entry: Entry) -> Option<ApplyResult> {
         let Entry { id: entry_id, time, author, token, command } = entry;
         assert!(entry_id.index.follows(self.applied.index), "entries are applied in order");
@@ -112,9 +112,10 @@ impl Store {
         }
     }
 
-    /// The result of an entry that must not be executed.
+    /// Returns the result of an entry that must not be executed, or `None` if the entry should run.
     ///
-    /// The sessions come before the rights: the retry of a request that ran gets its answer, whatever has changed since.
+    /// The session check takes precedence over the permission check, so the retry of an executed request gets its
+    /// stored result even if permissions have changed since.
     fn admit(
         &mut self,
         entry_id: EntryId,
@@ -124,13 +125,15 @@ impl Store {
     ) -> Option<ApplyResult> {
         let rights = self.authorize_command(author, command);
         if let Some(token) = token {
-            // A gateway's session is never everybody's: it goes on when access control comes on, with answers for all users.
+            // A gateway's session always has an owner. The session continues when access control is turned on, and
+            // holds results for all users.
             let owner = match author.via {
                 Via::Gateway => Principal::Machine.account(),
                 Via::ObserverGateway => Principal::Observer.account(),
                 Via::Direct | Via::Observer => self.owner(&author.who),
             };
-            // A client without a user was ordered before access control came on. It gets no user's answers.
+            // An unauthenticated client's request may have been ordered before access control was turned on. It must
+            // not get any user's results.
             let is_anonymous = owner.is_none() && self.access_is_on();
             if is_anonymous && self.sessions.is_owned(token.client) {
                 return Some(ApplyResult::Denied(Denial::NoLogin));
@@ -159,14 +162,15 @@ impl Store {
         self.entry_cost += cost;
     }
 
-    /// Runs the next slice of the entry under way. Returns `None` if there are more.
+    /// Runs the next slice of the entry in progress. Returns `None` if more slices remain.
     pub fn apply_more(&mut self) -> Option<ApplyResult> {
         let execution = self.execution.take()?;
         self.run_slice(self.cost(), *execution)
     }
 
-    /// After `abandon-data` and after `rebuild` a new history begins: writes may be lost, and their revisions must not
-    /// come again. An old login or watch would take them for its own.
+    /// Applies a barrier. After `abandon-data` or `rebuild`, a new history starts: writes may have been lost, and their
+    /// revisions must not be reused. An old login or watch would mistake the reused revisions for the ones that it
+    /// knows.
     fn open_epoch(&mut self, entry_id: EntryId, time: Timestamp, barrier: &Barrier) -> Answer {
         let skipped = entry_id.epoch.0.saturating_sub(self.applied.epoch.0);
         let is_new_history =
@@ -174,10 +178,11 @@ impl Store {
         self.on_new_epoch(entry_id, is_new_history);
         if is_new_history {
             self.incarnation = self.incarnation.max(barrier.view.incarnation);
-            // The state that goes on may be empty, and know nothing of the jumps before.
+            // The surviving state may be empty, and have no record of earlier jumps.
             let least = self.recoveries(entry_id.epoch).saturating_mul(REVISION_GAP);
             let least = Revision(least).min(SKIPPED_REVISION_MAX);
-            // The constant would carry a revision beyond the clock, which the next recovery goes by.
+            // Prefer the clock. Adding the constant gap could push the revision beyond the clock, which the next
+            // recovery relies on.
             let by_clock = jump::by_clock(self.revision.max(least), time);
             self.revision = match by_clock.filter(|_| self.state_machine_version() >= 2) {
                 Some(revision) => revision,
@@ -188,13 +193,14 @@ impl Store {
         Answer::Done
     }
 
-    /// How many new histories have begun up to this epoch.
+    /// Returns the number of new histories that have started up to this epoch.
     fn recoveries(&self, epoch: Epoch) -> u64 {
         self.incarnation.0.saturating_add(epoch.0 / Epoch::SKIPPED_BY_REBUILD)
     }
 
-    /// Whether a new history has begun at a revision that is not the time, and has no change yet. This is also true if
-    /// such a cluster has compacted and freed all its changes; one more jump does no harm then.
+    /// Returns whether a new history has started at a revision that was not derived from the clock, and has no changes
+    /// yet. This is also true if such a cluster has compacted and freed all its changes, in which case one more jump
+    /// does no harm.
     #[must_use]
     pub fn needs_jump(&self) -> bool {
         let is_unchanged = self.oldest() == self.revision && self.changes.newest() < self.revision;

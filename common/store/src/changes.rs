@@ -1,7 +1,7 @@
-//! The history: the last changes, in order, each with the record before it and the one after it.
+//! The history: the most recent changes, in order, each with the record before and after the change.
 //!
-//! Each change links to the previous change of the same key. So a read of a key at an earlier
-//! revision takes one step for each change of the key since then. An event is kept like a change, but it is in no such chain.
+//! Each change links to the previous change of the same key. Reading a key at an earlier revision therefore takes one
+//! step for each change of the key since then. An event is stored like a change, but is not part of any such chain.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -17,16 +17,16 @@ use crate::record::ChangeSeq;
 use crate::record::Record;
 use crate::{Store, cost};
 
-/// About how much memory a change takes, without its key and the old value.
+/// The approximate memory use of a change, excluding its key and the old value.
 const CHANGE_BYTES: usize = 160;
 
-/// How many changes are scanned for one answer to a watcher, in its range or not.
+/// The maximum number of changes that are scanned for one response to a watcher, whether or not they are in its range.
 const SCANNED_MAX: usize = 1 << 16;
 
-/// The changes of the oldest revision are kept unless they take more than this. A watch may begin with them.
+/// The changes of the oldest revision are kept unless they exceed this size, because a watch may start with them.
 const OLDEST_BYTES_MAX: u64 = 2 << 20;
 
-/// When a change was made, and by whom.
+/// The time and the author of a change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Origin {
     pub(crate) time: Timestamp,
@@ -43,15 +43,15 @@ pub struct Change {
     pub(crate) after: Option<Arc<Record>>,
     /// The previous change of this key. It may have been dropped.
     pub(crate) earlier: ChangeSeq,
-    /// The key has not changed: `after` is an event, and nothing links to it.
+    /// If set, the key did not change: `after` is an event, and no other change links to this one.
     pub(crate) is_event: bool,
-    /// The key has not changed: it has come from another shard, or left for one.
+    /// If set, the key did not change, but moved to or from another shard.
     pub(crate) is_move: bool,
 }
 
 impl Change {
-    /// A copy for a snapshot whose history begins at `first`. Leaves `before` out if the snapshot has that record
-    /// already, as the `after` of the previous change of the key.
+    /// Returns a copy for a snapshot whose history starts at `first`. Omits `before` if the snapshot already has that
+    /// record as the `after` of the key's previous change.
     pub(crate) fn without_duplicate(&self, first: ChangeSeq) -> Self {
         let is_known = self.earlier != ChangeSeq::NONE && self.earlier >= first;
         let before = self.before.as_ref().filter(|_| !is_known).cloned();
@@ -64,19 +64,19 @@ impl Change {
         }
     }
 
-    /// About how many bytes it takes in a snapshot.
+    /// Returns the approximate size of this change in a snapshot.
     pub(crate) fn saved_bytes(&self) -> usize {
         self.bytes() + self.after.as_ref().map_or(0, |after| after.bytes())
     }
 
-    /// About how much memory it takes. Except for an event, `after` is counted elsewhere: it is live, or the `before` of
-    /// the next change.
+    /// Returns the approximate memory use of this change. Except for an event, `after` is counted elsewhere: it is
+    /// either the live record or the `before` of the next change.
     pub(crate) fn bytes(&self) -> usize {
         let own = if self.is_event { &self.after } else { &self.before };
         CHANGE_BYTES + self.key.len() + own.as_ref().map_or(0, |record| record.bytes())
     }
 
-    /// Whether a watch returns it.
+    /// Returns whether a watch with this range and scope receives this change.
     fn is_watched(&self, range: &Range, scope: WatchScope) -> bool {
         if self.key.is_system() {
             return scope == WatchScope::Layers && self.key.is_layer();
@@ -97,9 +97,10 @@ pub(crate) struct Changes {
     first: ChangeSeq,
     /// The oldest revision that can be read.
     oldest: Revision,
-    /// When that revision began.
+    /// The time at which revision `oldest` was created.
     oldest_time: Timestamp,
-    /// The newest revision of which a change is gone. It differs from node to node, so no entry's answer depends on it.
+    /// The newest revision from which a change has been freed. It differs from node to node, so no entry's result may
+    /// depend on it.
     freed: Revision,
     deleted: BTreeMap<Key, ChangeSeq>,
     /// For each change in `kept`, the bytes of all changes before it, dropped ones included.
@@ -145,7 +146,7 @@ impl Changes {
         self.kept.get(usize::try_from(seq.0.checked_sub(self.first.0)?).ok()?)
     }
 
-    /// Whether a key was changed by `first` or a later change. `live` is the key's current record.
+    /// Returns whether a key was changed by `first` or a later change. `live` is the key's current record.
     pub(crate) fn is_changed_since(
         &self,
         first: ChangeSeq,
@@ -201,12 +202,13 @@ impl Changes {
         });
     }
 
-    /// The last change only moves its key between shards.
+    /// Marks the last change as a move between shards, which hides it from watchers.
     pub(crate) fn hide_last(&mut self) {
         self.kept.back_mut().expect("a change was just made").is_move = true;
     }
 
-    /// The revision of a key's last change; zero if that is not kept. `live` is its current record.
+    /// Returns the revision of a key's last change, or zero if that change is no longer kept. `live` is the key's
+    /// current record.
     pub(crate) fn last_revision(&self, key: &Key, live: Option<&Arc<Record>>) -> Revision {
         self.get(self.last_of(key, live)).map_or(Revision(0), |change| change.revision)
     }
@@ -241,7 +243,7 @@ impl Changes {
         Some(change)
     }
 
-    /// What a key held at a revision, which must not be below `oldest`. `live` is its current record.
+    /// Returns a key's record at a revision, which must not be below `oldest`. `live` is the key's current record.
     pub(crate) fn at<'a>(
         &'a self,
         revision: Revision,
@@ -262,15 +264,15 @@ impl Changes {
         record
     }
 
-    /// The keys of a range whose last change is a deletion. Leaves out compacted ones: some nodes have freed them
-    /// already, and a read must cost the same on all.
+    /// Returns the keys in a range whose last change is a deletion. Omits compacted deletions, because some nodes have
+    /// already freed them, and a read must cost the same on all nodes.
     pub(crate) fn deleted(&self, range: &Range) -> impl DoubleEndedIterator<Item = &Key> {
         let readable = ChangeSeq(self.first.0 + self.count_through(self.oldest) as u64);
         let all = self.deleted.range::<Key, _>(range.bounds());
         all.filter_map(move |(key, seq)| (*seq >= readable).then_some(key))
     }
 
-    /// How many changes are kept of this revision and earlier ones.
+    /// Returns the number of kept changes up to and including this revision.
     fn count_through(&self, revision: Revision) -> usize {
         self.kept.partition_point(|change| change.revision <= revision)
     }
@@ -280,7 +282,7 @@ impl Changes {
         if revision <= self.oldest {
             return;
         }
-        // Nodes free older changes at different times, so only a newer one may count.
+        // Nodes free changes up to `oldest` at different times, so only a newer change may determine the time.
         let last = self.count_through(revision).checked_sub(1).map(|at| &self.kept[at]);
         if let Some(last) = last.filter(|last| last.revision > self.oldest) {
             self.oldest_time = last.origin.time;
@@ -288,15 +290,15 @@ impl Changes {
         self.oldest = revision;
     }
 
-    /// Nothing before this revision and time can be read.
+    /// Starts a new history. Nothing before this revision and time can be read afterwards.
     pub(crate) fn restart_history(&mut self, revision: Revision, time: Timestamp) {
         self.oldest = revision;
         self.oldest_time = time;
         self.freed = revision;
     }
 
-    /// The last revision that was made up to a time; `None` if that is compacted. If a clock stepped back, it is one of
-    /// those that fit.
+    /// Returns the last revision created at or before `time`, or `None` if that revision is compacted. If a clock went
+    /// backwards, several revisions may match, and one of them is returned.
     pub(crate) fn revision_at(&self, time: Timestamp) -> Option<Revision> {
         let is_before = |it: &Change| it.revision <= self.oldest || it.origin.time <= time;
         let last =
@@ -308,8 +310,8 @@ impl Changes {
         self.oldest_time
     }
 
-    /// Frees up to `count_max` changes that cannot be read any more. Open snapshots still need those
-    /// from `needed` on, and watchers those after the revision `watched`.
+    /// Frees up to `count_max` changes that can no longer be read. Keeps the changes from `needed` on for open
+    /// snapshots, and the changes after the revision `watched` for watchers.
     pub(crate) fn drop_old(
         &mut self,
         needed: Option<ChangeSeq>,
@@ -335,7 +337,8 @@ impl Changes {
         }
     }
 
-    /// Whether the changes of the oldest revision, with which `kept` begins, are complete and few enough to stay.
+    /// Returns whether the changes of the oldest revision, at the front of `kept`, are complete and small enough to
+    /// keep.
     fn keeps_oldest(&self) -> bool {
         let limit = self.offsets[0] + OLDEST_BYTES_MAX;
         let fits = || {
@@ -348,7 +351,7 @@ impl Changes {
         self.freed < self.oldest && fits()
     }
 
-    /// The revision of the last change, if that is kept.
+    /// Returns the revision of the last change, or zero if no change is kept.
     pub(crate) fn newest(&self) -> Revision {
         self.kept.back().map_or(Revision(0), |change| change.revision)
     }
@@ -374,18 +377,18 @@ impl Changes {
         last_dropped.unwrap_or_default().max(self.oldest)
     }
 
-    /// Where the history of a snapshot begins.
+    /// Returns the first change that a snapshot's history includes.
     pub(crate) fn first_of_whole_revision(&self) -> ChangeSeq {
         ChangeSeq(self.first.0 + self.count_through(self.freed) as u64)
     }
 }
 
 impl Store {
-    /// The changes of a range after a position, and the position that they reach. Stops after about
-    /// `bytes_max` bytes, but not before the first change. Leaves out the changes of a command that is not finished.
+    /// Returns the changes in a range after a position, and the position that follows them. Stops after about
+    /// `bytes_max` bytes, but not before the first change. Omits the changes of an unfinished command.
     ///
     /// # Errors
-    /// The oldest revision that is kept, if the position is before it.
+    /// Fails with the oldest readable revision if the position is before that revision.
     pub fn changes_after(
         &self,
         from: WatchPosition,
@@ -398,15 +401,16 @@ impl Store {
         self.unfreed_changes_after(from, (range, scope), bytes_max)
     }
 
-    /// The keys that were changed after a revision, with system keys and repetitions. `None` if some of these changes are
-    /// freed.
+    /// Returns the keys that changed after a revision, including system keys and duplicates. Returns `None` if some of
+    /// those changes have been freed.
     pub fn keys_changed_after(&self, after: Revision) -> Option<impl Iterator<Item = &Key>> {
         let changes = self.changes.kept.range(self.changes.count_through(after)..);
         let finished = changes.take_while(|change| change.revision <= self.revision);
         (after >= self.changes.freed).then(|| finished.map(|change| &change.key))
     }
 
-    /// As [`changes_after`](Self::changes_after), but compacted changes count for as long as this store has them.
+    /// Like [`changes_after`](Self::changes_after), but also returns compacted changes that this store has not freed
+    /// yet.
     pub fn unfreed_changes_after(
         &self,
         from: WatchPosition,

@@ -1,10 +1,11 @@
-//! Two measures of work that need no clock. The unit of both is one byte that is hashed; other work counts as many bytes
-//! as take about as long.
+//! Two measures of work that need no clock. The unit of both is the work of hashing one byte. Other work counts as the
+//! number of bytes that could be hashed in about the same time.
 //!
-//! *Scanning* is limited for each transaction, and so decides answers. Its numbers are part of the rules: changing one
-//! takes a new version. *Cost* is scanning and all other work. It only paces a node, and may be tuned freely.
+//! *Scanning* is limited for each transaction, so it affects results. Its constants are part of the state machine:
+//! changing one requires a new state machine version. *Cost* includes scanning and all other work. It only throttles a
+//! node, and may be tuned freely.
 
-/// Part of the rules.
+/// The scanning costs. Changing one requires a new state machine version.
 pub(crate) mod scan {
     /// Looking at the next key in a range.
     pub(crate) const NEXT_KEY: u64 = 128;
@@ -12,7 +13,7 @@ pub(crate) mod scan {
     pub(crate) const LINK: u64 = 512;
     /// Searching for a record, or fetching one to hash it.
     pub(crate) const RECORD: u64 = 1 << 10;
-    /// One page of a list.
+    /// The scanning limit for one page of a paginated read.
     pub(crate) const PAGE: u64 = 64 << 20;
 }
 
@@ -20,11 +21,11 @@ pub(crate) mod scan {
 pub(crate) const NEXT_CHANGE: u64 = 32;
 /// One step of a transaction.
 pub(crate) const STEP: u64 = 4 << 10;
-/// One slice of a long command.
+/// The cost limit for one slice of a long command.
 pub(crate) const SLICE: u64 = 64 << 20;
-/// How much makes a store [busy](crate::Store::is_busy).
+/// The cost of reads in one turn above which a store is [busy](crate::Store::is_busy).
 pub(crate) const BUSY: u64 = 128 << 20;
-/// What is assumed for a command whose cost is only known after it ran.
+/// The assumed cost of a command whose cost is only known after it has run.
 pub(crate) const UNKNOWN: u64 = 16 << 20;
-/// Sending one byte of an answer: it is copied several times, and encrypted.
+/// Sending one byte of a response, which is copied several times and encrypted.
 pub(crate) const SENT_BYTE: u64 = 4;

@@ -28,14 +28,14 @@ impl Store {
         self.all_cursors().into_iter().map(info).collect()
     }
 
-    /// The newest revision that a `Compact` can make the oldest.
+    /// Returns the highest revision to which a `Compact` command can compact the history.
     #[must_use]
     pub fn compactable(&self) -> Revision {
         let positions = self.all_cursors().into_iter().map(|(cursor, _)| cursor.revision);
         positions.fold(self.revision, Revision::min)
     }
 
-    /// One cursor.
+    /// Returns the cursor with this name, if it exists.
     #[must_use]
     pub fn cursor(&self, name: &CursorName) -> Option<Cursor> {
         let key = name.key();
@@ -44,7 +44,7 @@ impl Store {
         exact::decode(record.value.as_bytes())
     }
 
-    /// Returns where the cursor is afterwards. `first` is the first change of the transaction.
+    /// Sets a cursor, and returns its new revision. `first` is the first change of the transaction.
     pub(crate) fn set_cursor(
         &mut self,
         set: SetCursor,
@@ -82,7 +82,7 @@ impl Store {
         Ok(cursor.revision)
     }
 
-    /// Returns where the cursor was.
+    /// Removes a cursor, and returns its last revision.
     pub(crate) fn remove_cursor(
         &mut self,
         name: CursorName,
@@ -99,7 +99,7 @@ impl Store {
         }
     }
 
-    /// A cursor, unless this transaction has changed it already.
+    /// Looks up a cursor. Fails if this transaction has already changed the cursor.
     fn unchanged_cursor(
         &self,
         name: &CursorName,

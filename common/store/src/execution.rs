@@ -1,8 +1,8 @@
-//! Runs one transaction, or the end of a lease, in slices.
+//! Runs one transaction, or the revocation of a lease, in slices.
 //!
-//! All conditions are evaluated first, those of nested transactions too. Then the operations run one
-//! after the other. Each change enters the history at once, under the next revision. If an operation
-//! fails, they are undone in reverse order.
+//! All conditions are evaluated first, including those of nested transactions. Then the operations run in order. Each
+//! change enters the history immediately, under the next revision. If an operation fails, the changes are undone in
+//! reverse order.
 
 use std::mem;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::record::ChangeSeq;
 use crate::record::Record;
 use crate::{Store, cost};
 
-/// What an entry says besides its command.
+/// The fields of an entry other than its command.
 #[derive(Debug)]
 pub(crate) struct Request {
     pub(crate) entry_id: EntryId,
@@ -34,7 +34,7 @@ pub(crate) struct Request {
     pub(crate) who: Principal,
 }
 
-/// A transaction under way.
+/// A transaction in progress.
 #[derive(Debug)]
 pub(crate) struct Execution {
     pub(crate) request: Request,
@@ -46,15 +46,16 @@ pub(crate) struct Execution {
     deleting: Option<Deleting>,
     ending: Ending,
     budget: Budget,
-    /// The first change it makes.
+    /// The sequence number of the transaction's first change.
     first: ChangeSeq,
-    /// Only then can it exceed a quota.
+    /// Whether the transaction has run a put. Without a put, it cannot exceed a quota.
     has_put: bool,
-    /// Its answer, if it has failed or is only prepared. Its changes are being undone.
+    /// The result of a transaction that has failed or is only being prepared. While this is set, its changes are being
+    /// undone.
     undoing: Option<Answer>,
 }
 
-/// What happens when all operations have run.
+/// The action to take once all operations have run.
 #[derive(Debug, Default)]
 enum Ending {
     #[default]
@@ -71,10 +72,10 @@ struct NestingLevel {
     results: Vec<OperationResult>,
 }
 
-/// A delete under way.
+/// A delete operation in progress.
 #[derive(Debug, Default)]
 struct Deleting {
-    /// `None`: the keys of `lease`.
+    /// The range to delete. `None` deletes the keys of `lease`.
     range: Option<Range>,
     lease: LeaseId,
     with_previous: bool,
@@ -127,7 +128,7 @@ impl Execution {
         }
     }
 
-    /// Runs one slice. Returns `None` if there are more.
+    /// Runs one slice. Returns `None` if more slices remain.
     pub(crate) fn advance(&mut self, store: &mut Store) -> Option<Answer> {
         let end = store.cost() + cost::SLICE;
         while store.cost() < end {

@@ -18,13 +18,13 @@ use crate::Store;
 use crate::part::Prepared;
 
 impl Store {
-    /// Before a transaction runs. A shard must own its keys, and none of them may be locked.
+    /// Called before a transaction runs. A shard must own the transaction's keys, and none of them may be locked.
     pub(crate) fn before_txn(&self, txn: &Txn) -> Result<(), CommandError> {
         self.admits(txn)
     }
 
-    /// Before a lease is granted. A shard must own the key that places the lease, and no lease with the same id may be
-    /// on its way from another shard.
+    /// Called before a lease is granted. A shard must own the key that determines the lease's shard, and no lease with
+    /// the same id may be in transit from another shard.
     pub(crate) fn before_grant(
         &self,
         lease: LeaseId,
@@ -34,12 +34,12 @@ impl Store {
         if self.is_reserved(lease) { Err(CommandError::LeaseExists { lease }) } else { Ok(()) }
     }
 
-    /// Before the lease of a `Revoke` is looked up. A shard must own the key that places the lease.
+    /// Called before the lease of a `Revoke` is looked up. A shard must own the key that determines the lease's shard.
     pub(crate) fn before_lease_lookup(&self, key: Option<&Key>) -> Result<(), CommandError> {
         self.owns_key(key)
     }
 
-    /// Before an existing lease ends. In a shard, neither the lease nor its keys may be locked.
+    /// Called before an existing lease is revoked. In a shard, neither the lease nor its keys may be locked.
     pub(crate) fn before_revoke(
         &mut self,
         lease: LeaseId,
@@ -48,12 +48,12 @@ impl Store {
         self.may_revoke(lease, granted_at)
     }
 
-    /// Before users or roles change. Only the first shard may change them.
+    /// Called before users or roles change. Only the first shard may change them.
     pub(crate) fn before_access_change(&self) -> Result<(), CommandError> {
         self.keeps_users()
     }
 
-    /// When an epoch begins. A shard suspends itself if the epoch begins a new history.
+    /// Called when an epoch starts. A shard suspends itself if the epoch starts a new history.
     pub(crate) fn on_new_epoch(&mut self, barrier: EntryId, is_new_history: bool) {
         if let Some(shard) = &mut self.shard {
             shard.open_epoch(barrier, is_new_history);
@@ -64,11 +64,11 @@ impl Store {
 /// Runs at the end of a transaction that is one step of a two-phase commit. Ordinary transactions have none.
 #[derive(Debug)]
 pub(crate) enum TxnHook {
-    /// If the conditions hold, this part is kept. The changes are undone.
+    /// Saves this prepared transaction if the conditions hold. The changes are always undone.
     Prepare(Arc<Prepared>),
-    /// If the conditions hold, this decision is kept.
+    /// Records this decision if the conditions hold.
     Decide(Decision),
-    /// This part is finished.
+    /// Finishes the prepared transaction of this attempt, and releases its locks.
     Unlock(AttemptId),
 }
 
@@ -83,7 +83,7 @@ impl TxnHook {
         matches!(self, Self::Unlock(_))
     }
 
-    /// After all operations have run, and their changes stay. `succeeded`: the conditions held.
+    /// Called after all operations have run, if their changes are kept. `succeeded` is true if the conditions held.
     pub(crate) fn after_commit(self, store: &mut Store, succeeded: bool) {
         let Some(shard) = &mut store.shard else { return };
         match self {
@@ -93,12 +93,13 @@ impl TxnHook {
         }
     }
 
-    /// After the changes were undone. `succeeded`: the conditions of a dry run held, and no operation failed.
+    /// Called after the changes were undone. `succeeded` is true if the conditions of a dry run held and no operation
+    /// failed.
     pub(crate) fn after_undo(self, store: &mut Store, succeeded: bool) {
         let Some(shard) = &mut store.shard else { return };
         match self {
             Self::Prepare(part) if succeeded => shard.keep_part(part),
-            // A part can fail only if its shard has lost data. Its locks must not stay forever.
+            // A prepared transaction can fail only if its shard has lost data. Its locks must still be released.
             Self::Unlock(attempt) => shard.remove_part(attempt),
             Self::Prepare(_) | Self::Decide(_) => {}
         }

@@ -1,4 +1,4 @@
-//! Leases, their owners, and the keys that end with them.
+//! Leases, their owners, and the keys that are attached to them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,25 +11,26 @@ use serde::{Deserialize, Serialize};
 
 use crate::record::Record;
 
-/// About how much memory a lease takes, here and at the coordinator.
+/// The approximate memory use of a lease, in the store and in the coordinator together.
 const LEASE_BYTES: usize = 300;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
-    /// The entry that granted it. A lease id may be granted again after its lease has ended.
+    /// The entry that granted the lease. A lease id may be granted again after its lease has expired or been revoked.
     pub granted_at: Index,
-    /// How long it lives without a keepalive. The coordinator counts the time.
+    /// The time that the lease stays valid without a keepalive. The coordinator tracks the time.
     pub ttl: Millis,
-    /// `None`: everybody, because it was granted while access control was off.
+    /// The user who owns the lease. `None` if it was granted while access control was off, in which case every user may
+    /// use it.
     pub owner: Option<Name>,
-    /// It lives in the shard of this key. Without one, it stays in this shard.
+    /// The lease belongs to the shard that owns this key. Without a key, the lease stays in this shard.
     pub key: Option<Key>,
-    /// Snapshots leave them out: each record names its lease.
+    /// The attached keys. Snapshots omit them, because each record contains its lease id.
     #[serde(skip)]
     pub keys: BTreeSet<Key>,
 }
 
-/// All leases. `owned` has those that have an owner, and no empty set.
+/// All leases. `owned` indexes the leases that have an owner, and never contains an empty set.
 #[derive(Debug, Default)]
 pub(crate) struct Leases {
     all: BTreeMap<LeaseId, Lease>,
@@ -67,7 +68,8 @@ impl Leases {
         Answer::Done
     }
 
-    /// Takes a lease that was granted elsewhere or earlier, so no limit applies. An id that is in use keeps its lease.
+    /// Adds a lease that was granted elsewhere or earlier, so no limit applies. Does nothing if the id is already in
+    /// use.
     pub(crate) fn adopt(&mut self, id: LeaseId, lease: Lease) {
         if id == LeaseId::NONE || self.all.contains_key(&id) {
             return;

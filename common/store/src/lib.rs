@@ -1,5 +1,4 @@
-//! The state machine: what every key holds, in memory, produced by applying the entries of the log
-//! in order.
+//! The state machine: an in-memory key-value store that is built by applying the entries of the log in order.
 //!
 //! ```text
 //! store.apply(entry) -> answer      no clock, no I/O, no randomness
@@ -10,51 +9,52 @@
 //!
 //! # Revisions
 //!
-//! The store counts the commands that changed something, from 1 on. That count is its *revision*. A command
-//! that changes several keys changes all of them in one revision, and one that changes nothing
-//! leaves the revision alone. Each record knows the revision that created it and the one that
-//! changed it last, so "has this key changed since I read it?" is one comparison.
+//! The store counts the commands that changed something, starting from 1. That count is its *revision*. A command that
+//! changes several keys changes all of them in one revision, and a command that changes nothing leaves the revision
+//! unchanged. Each record stores the revision that created it and the revision that last changed it, so "has this key
+//! changed since I read it?" is one comparison.
 //!
 //! # History
 //!
-//! Recent changes are kept, each with the record before it and the one after it. They answer
-//! reads as of an earlier revision ([`Get::at`](quorate_protocol::command::Get::at)) and feed
-//! watchers ([`Store::changes_after`]). A `Compact` command in the log drops the oldest, so all
-//! nodes have the same history. Each frees the memory in its own time, so that its watchers can still fetch what was
-//! compacted a moment after it was written.
+//! The store keeps recent changes, each with the record before and after the change. This history serves reads at an
+//! earlier revision ([`Get::at`](quorate_protocol::command::Get::at)) and watchers ([`Store::changes_after`]). A
+//! `Compact` command in the log drops the oldest changes, so all nodes have the same history. Each node frees the
+//! memory later, at its own pace, so that its watchers can still fetch changes that were compacted right after they
+//! were written.
 //!
-//! An *event* is in the history only: it takes a revision, and changes no record. A *cursor* is a watcher's position, kept
-//! in the state. `Compact` stops at the oldest cursor; only `Shrink` goes beyond it.
+//! An *event* exists only in the history: it consumes a revision, but changes no record. A *cursor* is a watcher's
+//! position, stored in the state. `Compact` stops at the oldest cursor; only `Shrink` compacts past it.
 //!
 //! # Sessions
 //!
-//! A client may have to send a request twice, because the first answer was lost. The store must not
-//! execute it twice. So it keeps a *session* for each client: the answers that the client may still
-//! ask for. Each request also says which answers the client no longer needs; they are dropped. A
-//! retry gets the answer that was kept. If there are too many sessions, the least recently used one
-//! is forgotten. A request that could belong to a forgotten session is answered with
-//! [`ApplyResult::Expired`], and never executed.
+//! A client may have to resend a request because the response was lost, and the store must not execute the request
+//! twice. The store therefore keeps a *session* for each client, with the results that the client may still ask for. A
+//! retry gets the stored result. Each request also states which results the client no longer needs, and the store drops
+//! those. If there are too many sessions, the least recently used one is evicted. A request that could belong to an
+//! evicted session gets [`ApplyResult::Expired`], and is never executed.
 //!
 //! # Snapshots
 //!
 //! A *snapshot* is the whole state as of one entry. It is read in parts while further entries change the store. If a
-//! record changes before the snapshot has read it, the snapshot keeps the old one (copy-on-write). Checkpoints on disk
-//! and copies for other nodes consist of these parts, in the same encoding.
+//! record changes before the snapshot has read it, the snapshot keeps the old record (copy-on-write). Checkpoints on
+//! disk and snapshot transfers to other nodes consist of these parts, in the same encoding.
 //!
 //! # Leases
 //!
-//! A key may belong to a lease and is deleted when the lease ends. The store has no clock: the
-//! coordinator orders a `Revoke` when the time is up.
+//! A key may be attached to a lease, and is deleted when the lease expires or is revoked. The store has no clock: the
+//! coordinator orders a `Revoke` when a lease expires.
 //!
 //! # Users
 //!
-//! Users and roles are records under system keys, so they change in the order of the log like everything else. Each entry
-//! names its author, and [`Store::authorize`] checks it against the state that the entry meets.
+//! Users and roles are records under system keys, so they change in log order like everything else. Each entry
+//! identifies its author, and [`Store::authorize`] checks the author's permissions against the state to which the entry
+//! is applied.
 //!
 //! # Rules
 //!
-//! What [`Store::apply`] does depends on the state and the entry, and on nothing that can be tuned. A change to it needs
-//! a new [version of the rules](Store::state_machine_version). The logs in `src/tests/frozen` notice a change without one.
+//! The behaviour of [`Store::apply`] depends only on the state and the entry, never on anything that can be tuned.
+//! Changing that behaviour requires a new [state machine version](Store::state_machine_version). The logs in
+//! `src/tests/frozen` detect a change that was made without a new version.
 //!
 //! # Long commands
 //!
@@ -63,23 +63,23 @@
 //!
 //! # Modules
 //!
-//! * `cost`: what each kind of work costs.
-//! * `record`, `records`: what a key holds; all keys, with their fingerprint.
+//! * `cost`: the cost of each kind of work.
+//! * `record`, `records`: the record of one key; all records, with their fingerprint.
 //! * `changes`: the history.
-//! * `sessions`, `leases`: as above.
-//! * `read`: ranges and conditions, now and as of an earlier revision.
-//! * `limits`: how many keys one request of a user may delete.
-//! * `usage`, `quotas`: how much of each quota is used, and which writes it refuses.
+//! * `sessions`, `leases`: described above.
+//! * `read`: range reads and conditions, at the current or an earlier revision.
+//! * `limits`: the limit on the keys that one request of a user may delete.
+//! * `usage`, `quotas`: quota accounting and enforcement.
 //! * `execution`: runs one transaction, in slices.
-//! * `apply`: one entry, from its session to its answer.
-//! * `permissions`, `users`: who may do what; changes of users and roles.
+//! * `apply`: applies one entry, from the session check to the result.
+//! * `permissions`, `users`: permission checks; changes to users and roles.
 //! * `cursors`: named watch positions.
 //! * `hooks`: the points at which `apply` and `execution` call `shard`.
-//! * `shard`: what a shard keeps besides its keys: ownership, prepared parts (`part`), decisions and moves.
-//! * `shares`: what each user costs a node, and who has to wait.
+//! * `shard`: a shard's state besides its keys: ownership, prepared transactions (`part`), decisions and moves.
+//! * `shares`: tracks the work of each user, and throttles expensive users.
 //! * `snapshot`, `load`: saves a state in parts, and loads it.
 //!
-//! What is deliberately absent: clocks, disks, the network, and passwords.
+//! This crate deliberately has no access to clocks, disks, the network or passwords.
 
 mod cost;
 mod record;
@@ -135,10 +135,11 @@ use snapshot::Snapshot;
 /// The fingerprints of this many recent entries are kept.
 pub const FINGERPRINTS_MAX: usize = 1 << 16;
 
-/// How many compacted changes each entry frees. Freeing all at once would stall the node.
+/// The number of compacted changes that each entry frees. Freeing all of them at once would stall the node.
 const DROPPED_AT_ONCE: usize = 64;
 
-/// No command skips further. That leaves room for any number of changes, also in signed integers.
+/// The highest revision to which a command can skip. This leaves enough headroom for any number of changes, even in
+/// signed integers.
 const SKIPPED_REVISION_MAX: Revision = Revision(1 << 62);
 
 /// The state machine of one node.
@@ -156,23 +157,24 @@ pub struct Store {
     sessions: Sessions,
     /// `None` if the cluster was never sharded.
     shard: Option<Box<Shard>>,
-    /// The transaction under way. Its changes belong to the next revision.
+    /// The transaction in progress. Its changes belong to the next revision.
     execution: Option<Box<Execution>>,
     /// The fingerprint after each recent entry, the newest last.
     fingerprints: VecDeque<Fingerprint>,
     snapshots: BTreeMap<SnapshotId, Snapshot>,
     next_snapshot: SnapshotId,
-    /// A record did not match its hash when it was used.
+    /// Set if a record did not match its hash when it was used.
     damaged: Cell<bool>,
     /// No user or role has changed after this revision.
     access_changed: Revision,
-    /// No range has come or left after this revision.
+    /// No range has moved to or from this shard after this revision.
     owners_changed: Revision,
-    /// How much all conditions and reads so far have scanned. Only differences matter.
+    /// The total amount that conditions and reads have scanned so far. Only differences between two values are
+    /// meaningful.
     scanned: Cell<u64>,
     /// The cost of all work so far.
     cost: Cell<u64>,
-    /// The cost of the last entry, or of the one under way.
+    /// The cost of the last entry, or of the entry in progress.
     entry_cost: u64,
     /// The cost of each user's requests so far.
     work: RefCell<BTreeMap<Name, u64>>,
@@ -195,7 +197,7 @@ impl Store {
         Self::with_limits(SessionLimits::default())
     }
 
-    /// An empty store that remembers less: for simulations, which have few clients.
+    /// Creates an empty store with the given session limits. Simulations have few clients, and use lower limits.
     #[must_use]
     pub fn with_limits(limits: SessionLimits) -> Self {
         Self {
@@ -229,7 +231,7 @@ impl Store {
         self.changes.drop_old(needed, self.watched, 256 * DROPPED_AT_ONCE);
     }
 
-    /// From now on, no change after this revision is freed: watchers may not have it yet.
+    /// Stops changes after this revision from being freed, because watchers may not have received them yet.
     pub fn keep_for_watchers(&mut self, after: Revision) {
         self.watched = after;
     }
@@ -243,7 +245,8 @@ impl Store {
         origin: &Origin,
     ) {
         if let Some(before) = &before {
-            // It moves to the history, which the fingerprint does not cover. So this is the last chance to check it.
+            // The old record moves to the history, which the fingerprint does not cover, so this is the last chance to
+            // check it.
             self.check(&key, before);
             for snapshot in self.snapshots.values_mut() {
                 snapshot.pin(&key, before);
@@ -289,31 +292,32 @@ impl Store {
         self.cost.get()
     }
 
-    /// How much all conditions and reads so far have scanned. Unlike the cost, what an entry adds is the same on all nodes.
+    /// Returns the total amount that conditions and reads have scanned so far. Unlike the cost, this increases by the
+    /// same amount on all nodes when an entry is applied.
     #[must_use]
     pub fn scanned(&self) -> u64 {
         self.scanned.get()
     }
 
-    /// What the last entry has cost, with sending its answer.
+    /// Returns the cost of the last entry, including the cost of sending its result.
     #[must_use]
     pub fn entry_cost(&self) -> u64 {
         self.entry_cost
     }
 
-    /// No user or role has changed after this revision.
+    /// Returns a revision after which no user or role has changed.
     #[must_use]
     pub fn access_changed(&self) -> Revision {
         self.access_changed
     }
 
-    /// No range has come to this shard or left it after this revision.
+    /// Returns a revision after which no range has moved to or from this shard.
     #[must_use]
     pub fn owners_changed(&self) -> Revision {
         self.owners_changed
     }
 
-    /// A hash of the records, and of what a shard keeps besides them.
+    /// Returns a hash of the records and of the shard state.
     fn fingerprint(&self) -> Fingerprint {
         let of_shard = self.shard.as_deref().map_or(0, Shard::hash);
         Fingerprint(self.records.fingerprint().0.wrapping_add(of_shard))
@@ -327,12 +331,12 @@ impl Store {
         read_cost > cost::BUSY
     }
 
-    /// Call it when the node has done its other work. Reads then get their full share again.
+    /// Starts a new turn, which resets the cost limit for reads. Call this when the node has done its other work.
     pub fn begin_turn(&mut self) {
         self.turn = Turn { cost_before: self.cost(), apply_cost: 0 };
     }
 
-    /// Whether a record did not match its hash. Then no answer of this store can be trusted.
+    /// Returns whether a record failed its hash check. If so, no result from this store can be trusted.
     #[must_use]
     pub fn is_damaged(&self) -> bool {
         self.damaged.get()
@@ -359,13 +363,13 @@ impl Store {
         self.revision
     }
 
-    /// The incarnation that the last barrier named.
+    /// Returns the incarnation of the last barrier.
     #[must_use]
     pub fn incarnation(&self) -> Incarnation {
         self.incarnation
     }
 
-    /// How far it has come.
+    /// Returns the last applied entry, with its revision and fingerprint.
     #[must_use]
     pub fn position(&self) -> Position {
         Position {
@@ -385,25 +389,26 @@ impl Store {
         self.fingerprints.get(at).copied()
     }
 
-    /// How many keys there are, without system keys.
+    /// Returns the number of keys, excluding system keys.
     #[must_use]
     pub fn keys(&self) -> usize {
         self.records.len() - self.records.system_keys()
     }
 
-    /// About how much memory everything takes.
+    /// Returns the approximate memory use of the whole store.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.live_bytes() + self.sessions.bytes() + self.changes.bytes()
     }
 
-    /// The part of that for keys and leases: what only their owners can free. It decides whether the state is full.
+    /// Returns the memory used by keys, leases and the shard state, which the store cannot free on its own. This size
+    /// determines whether the state is full.
     #[must_use]
     pub fn live_bytes(&self) -> usize {
         self.records.bytes() + self.leases.bytes() + self.shard.as_deref().map_or(0, Shard::bytes)
     }
 
-    /// What takes the memory.
+    /// Returns a breakdown of the store's memory use.
     #[must_use]
     pub fn memory(&self) -> StateMemory {
         StateMemory {
@@ -429,7 +434,7 @@ impl Store {
     /// The revision that the state had at a time.
     ///
     /// # Errors
-    /// If the history does not reach that far back.
+    /// Fails if the history does not reach back that far.
     pub fn revision_at(&self, time: Timestamp) -> Result<Revision, CommandError> {
         let found = self.changes.revision_at(time).map(|revision| revision.min(self.revision));
         found.ok_or(CommandError::Compacted { oldest: self.oldest() })

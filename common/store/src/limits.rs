@@ -1,7 +1,7 @@
 //! Bounds the keys that one request of a user can delete, directly or through a lease. Since state machine version 2.
 //!
-//! Every entry delays all later ones, and a transaction that fails can be repeated for ever. Administrators have no limit.
-//! Neither do machines, so finishing a prepared transaction and expiring a lease never fail here.
+//! Every entry delays all later entries, and a user can repeat a failing transaction indefinitely. Administrators have
+//! no limit. Neither do machines, so finishing a prepared transaction and expiring a lease never fail here.
 
 use quorate_protocol::access::{Principal, Rights};
 use quorate_protocol::command::{LimitError, Range, USER_KEYS_MAX};
@@ -42,7 +42,8 @@ impl Store {
         Ok(())
     }
 
-    /// Checks that a lease has room for a key. The writes of prepared transactions count as if they were done.
+    /// Checks that another key can be attached to a lease. The writes of prepared transactions count as if they were
+    /// committed.
     pub(crate) fn check_attach(
         &self,
         who: &Principal,

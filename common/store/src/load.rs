@@ -17,10 +17,10 @@ use crate::sessions::{Session, Sessions};
 use crate::shard::Shard;
 use crate::snapshot::{Head, Part, SavedRecord};
 
-/// No part is longer. The longest has one change, with two records of the largest size.
+/// The maximum length of a part. The longest possible part has one change, with two records of the largest size.
 const PART_BYTES_MAX: usize = 64 << 20;
 
-/// Why a snapshot cannot be used.
+/// The reason why a snapshot cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("part {part}: {why}")]
 pub struct BadSnapshot {
@@ -40,15 +40,15 @@ pub struct Loading {
     records: Vec<(Key, Arc<Record>)>,
     parts: usize,
     is_whole: bool,
-    /// The beginning of a frame whose end has not arrived.
+    /// The start of a frame that has not been received completely.
     rest: Vec<u8>,
 }
 
 impl Loading {
-    /// Takes the next bytes, which may end within a part.
+    /// Consumes the next bytes of the snapshot, which may end in the middle of a part.
     ///
     /// # Errors
-    /// When they are damaged. Then nothing of the snapshot can be used.
+    /// Fails if the bytes are damaged. No part of the snapshot can be used then.
     pub fn take(&mut self, bytes: &[u8]) -> Result<(), BadSnapshot> {
         self.rest.extend_from_slice(bytes);
         let mut frames = std::mem::take(&mut self.rest);
@@ -108,7 +108,8 @@ impl Loading {
                     if let Some(earlier) = self.change(change.earlier) {
                         change.before.clone_from(&earlier.after);
                     }
-                    // A put that keeps the value shares it. Copies could take far more than the saved state did.
+                    // A put that keeps the value shares it with the previous record. Restore that sharing, or the
+                    // loaded state could use far more memory than the saved state did.
                     if let (Some(before), Some(after)) = (&change.before, &mut change.after)
                         && before.value == after.value
                     {
@@ -156,7 +157,7 @@ impl Loading {
     /// Builds the store.
     ///
     /// # Errors
-    /// When parts are missing, or the records do not match the snapshot's count and fingerprint.
+    /// Fails if parts are missing, or if the records do not match the snapshot's count and fingerprint.
     pub fn finish(self) -> Result<Store, BadSnapshot> {
         let part = self.parts;
         let Some(head) = self.head.filter(|_| self.is_whole && self.rest.is_empty()) else {

@@ -1,4 +1,4 @@
-//! A shard's part of a transaction across shards, from when it is prepared until it is finished.
+//! A participant's part of a cross-shard transaction, from when it is prepared until it is finished.
 
 use quorate_protocol::access::Name;
 use quorate_protocol::command::{Attempt, Range, Txn};
@@ -7,13 +7,13 @@ use quorate_protocol::range_map::RangeMap;
 use quorate_protocol::shard::Tenure;
 use serde::{Deserialize, Serialize};
 
-/// A part that waits for the decision of its home.
+/// A prepared transaction that waits for the decision of the deciding shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prepared {
     pub(crate) attempt: Attempt,
-    /// Its changes are this user's.
+    /// The user to whom the transaction's changes are attributed.
     pub(crate) user: Option<Name>,
-    /// Who may drop it. `None`: everybody, because access control was off.
+    /// The user who may abort the transaction. `None` if access control was off, in which case every user may abort it.
     pub(crate) owner: Option<Name>,
     pub(crate) writes: Txn,
     pub(crate) locks: Vec<(Range, Mode)>,
@@ -21,7 +21,7 @@ pub struct Prepared {
 }
 
 impl Prepared {
-    /// Whether a shard with these tenures owns all that it has locked.
+    /// Returns whether a shard with these tenures owns all ranges that this transaction has locked.
     pub(crate) fn is_within(&self, tenures: &RangeMap<Tenure>) -> bool {
         self.locks
             .iter()
@@ -29,11 +29,11 @@ impl Prepared {
     }
 }
 
-/// How a part holds a range.
+/// The mode in which a prepared transaction locks a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Mode {
-    /// For what a part has read.
+    /// The lock mode for ranges that the transaction has read.
     Shared,
-    /// For what it writes.
+    /// The lock mode for ranges that the transaction writes.
     Exclusive,
 }

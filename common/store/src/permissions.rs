@@ -1,4 +1,4 @@
-//! Rights: the one function that decides who may do what, by the users and roles in the state.
+//! Permissions: the single function that authorizes requests, based on the users and roles in the state.
 
 use quorate_protocol::access::{
     Author, Denial, Forbidden, Grant, Identity, Name, Principal, Proof, Rights, Role, SystemKey,
@@ -12,27 +12,28 @@ use serde::de::DeserializeOwned;
 
 use crate::Store;
 
-/// What somebody wants to do.
+/// An action that requires authorization.
 #[derive(Clone, Copy, Debug)]
 pub enum Action<'a> {
-    /// Learn what every user may know, such as how long a lease lives.
+    /// Read information that is available to every user, such as the time to live of a lease.
     Inquire,
     /// Read or watch a range.
     Read(&'a Range),
     Txn(&'a Txn),
     Command(&'a Command),
-    /// The transaction of a layer, sent by a gateway. The keys of layers are the gateway's.
+    /// Run a layer's transaction, sent by a gateway. Layer keys count as the gateway's, and are not checked against the
+    /// user's permissions.
     Layer(&'a Txn),
     /// Move a cursor, or remove it.
     UseCursor(&'a CursorName),
     /// Renew a lease, revoke it, or attach a key to it.
     UseLease(LeaseId),
-    /// See what only an administrator may.
+    /// Read information that only an administrator may see.
     Administer,
 }
 
 impl<'a> Action<'a> {
-    /// What the author of an entry wants to do.
+    /// Returns the action that the author of an entry requests.
     fn of(author: &Author, command: &'a Command) -> Self {
         match command {
             Command::Layer { txn, .. } if author.via.is_gateway() => Self::Layer(txn),
@@ -42,10 +43,10 @@ impl<'a> Action<'a> {
 }
 
 impl Store {
-    /// Whether `who` may do something, in the state as it is. Every right is decided here (INV-13).
+    /// Checks whether `who` may perform `action` in the current state. Every permission is decided here (INV-13).
     ///
     /// # Errors
-    /// Why not.
+    /// Fails with the reason for the denial.
     pub fn authorize(&self, who: &Principal, action: Action<'_>) -> Result<(), Denial> {
         let rights = self.rights(who)?;
         if rights == Rights::All {
@@ -60,10 +61,11 @@ impl Store {
         })
     }
 
-    /// [`authorize`](Self::authorize) for a command. An observer may be in any hands, so less passes through one.
+    /// Like [`authorize`](Self::authorize), but for a command. An observer may be run by anyone, so fewer commands are
+    /// allowed through an observer.
     ///
     /// # Errors
-    /// Why the command must not run.
+    /// Fails with the reason why the command must not run.
     pub fn authorize_command(&self, author: &Author, command: &Command) -> Result<(), Denial> {
         if author.involves_observer() {
             let deny = |what: &str| Err(Denial::Observer { what: what.to_owned() });
@@ -88,10 +90,11 @@ impl Store {
         self.authorize(&author.who, Action::of(author, command))
     }
 
-    /// The keys that `who` may read and write. A gateway that delivers one change to many users goes by this.
+    /// Returns the keys that `who` may read and write. A gateway uses this to filter a change that it delivers to many
+    /// users.
     ///
     /// # Errors
-    /// If the store does not let `who` in.
+    /// Fails if `who` has no valid login and the store requires one, or if the login has been invalidated.
     pub fn rights(&self, who: &Principal) -> Result<Rights, Denial> {
         let identity = match who {
             Principal::Machine => return Ok(Rights::All),
@@ -107,7 +110,7 @@ impl Store {
         };
         let name = &identity.name;
         let ended = || Denial::LoginEnded { user: name.clone() };
-        // A login that has ended stays so while access control is off.
+        // An invalidated login stays invalid even while access control is off.
         let user: User = self.system(&SystemKey::User(name.clone())).unwrap_or_else(User::absent);
         if !is_valid(identity, &user) {
             return Err(ended());
@@ -126,13 +129,13 @@ impl Store {
         Ok(Rights::Granted(grants.collect()))
     }
 
-    /// Whether clients need a user and its rights.
+    /// Returns whether access control is on, so that clients need to log in and have permissions.
     #[must_use]
     pub fn access_is_on(&self) -> bool {
         self.records.has_switch()
     }
 
-    /// A user that exists.
+    /// Returns the user with this name, unless the user does not exist or was removed.
     #[must_use]
     pub fn user(&self, name: &Name) -> Option<User> {
         self.system(&SystemKey::User(name.clone())).filter(|user: &User| !user.is_removed)
@@ -146,13 +149,14 @@ impl Store {
         exact::decode(record.value.as_bytes())
     }
 
-    /// The user who owns what `who` makes now. `None`: everybody, because access control is off.
+    /// Returns the user who owns anything that `who` creates now. Returns `None` while access control is off, which
+    /// means that every user may use it.
     pub(crate) fn owner(&self, who: &Principal) -> Option<Name> {
         if self.access_is_on() { who.account() } else { None }
     }
 }
 
-/// Whether the password or certificate of a login still counts.
+/// Returns whether the password or certificate of a login is still valid.
 fn is_valid(identity: &Identity, user: &User) -> bool {
     match identity.proof {
         Proof::Password(set_at) => user.password.is_some() && set_at == user.password_set_at,
@@ -162,7 +166,7 @@ fn is_valid(identity: &Identity, user: &User) -> bool {
     }
 }
 
-/// Puts the user's name into a key or a prefix.
+/// Substitutes the user's name for the placeholder in a grant's key or prefix.
 fn expand(grant: Grant, name: &Name) -> Grant {
     let first = grant.keys.first();
     let Some(expanded) = with_name(first, name) else { return grant };
@@ -174,18 +178,19 @@ fn expand(grant: Grant, name: &Name) -> Grant {
     Grant { keys, ..grant }
 }
 
-/// `None` if the key has no placeholder.
+/// Substitutes `name` for the placeholder in `key`. Returns `None` if the key has no placeholder.
 fn with_name(key: &Key, name: &Name) -> Option<Key> {
     let text = std::str::from_utf8(key.as_bytes()).ok()?;
     text.contains(USER_PLACEHOLDER).then(|| text.replace(USER_PLACEHOLDER, name.as_str()).into())
 }
 
-/// The rights of a user who is no administrator. An error says what the user may not do.
+/// Checks the permissions of a user who is not an administrator. An error describes the action that the user may not
+/// perform.
 struct LimitedUser<'a> {
     store: &'a Store,
     name: &'a Name,
     rights: Rights,
-    /// It has a copy of everything, and its gateways need a lease.
+    /// Observers get extra permissions, because they have a copy of all data and their gateways need a lease.
     is_observer: bool,
 }
 
@@ -209,7 +214,7 @@ impl LimitedUser<'_> {
     fn shard(&self, command: &ShardCommand) -> Result<(), Forbidden> {
         match command {
             ShardCommand::Prepare { txn, .. } | ShardCommand::Commit { txn, .. } => {
-                // Locks hold up others, and decisions take memory.
+                // Require write permission, because locks block other users and decisions use memory.
                 self.writes_any()?;
                 self.txn(txn, |_| false)
             }
@@ -225,7 +230,7 @@ impl LimitedUser<'_> {
         }
     }
 
-    /// Checks both branches, so that the answer does not depend on keys.
+    /// Checks both branches of a transaction, so that the outcome does not depend on the stored data.
     fn txn(&self, txn: &Txn, is_gateways: fn(&Range) -> bool) -> Result<(), Forbidden> {
         for compare in txn.all_compares().into_iter().filter(|it| !is_gateways(&it.range)) {
             self.reads(&compare.range)?;
@@ -266,7 +271,7 @@ impl LimitedUser<'_> {
         }
     }
 
-    /// Leases take memory, and are of use only with keys.
+    /// Checks that the user may write at least one key. Leases use memory, and are only useful with keys.
     fn writes_any(&self) -> Result<(), Forbidden> {
         let may = self.is_observer || self.rights.any(|grant| grant.write);
         if may { Ok(()) } else { Err("use leases without the right to write any key".into()) }
@@ -280,7 +285,8 @@ impl LimitedUser<'_> {
         Ok(())
     }
 
-    /// Looks at the owner only, never at the keys: there may be millions.
+    /// Checks that the user may use a lease. Only the lease's owner is checked, never its keys, because there may be
+    /// millions.
     fn lease(&self, lease: LeaseId) -> Result<(), Forbidden> {
         self.writes_any()?;
         match self.store.leases.get(lease).and_then(|lease| lease.owner.as_ref()) {

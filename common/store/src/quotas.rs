@@ -1,7 +1,7 @@
 //! Enforces quotas: a transaction that makes the keys of a prefix grow must leave them within their quota.
 //!
-//! Only the net growth of a whole transaction counts, so deletes and writes that shrink always pass. A prepared
-//! transaction keeps room for its writes, and is not checked again when it is finished.
+//! Only the net growth of a whole transaction counts, so deletes and writes that reduce the size always pass. A
+//! prepared transaction reserves space for its writes, and is not checked again when it is finished.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ impl Store {
         self.records.usage().iter().map(|(_, quota)| quota.clone()).collect()
     }
 
-    /// Checks the changes from `first` on, which are in the state already.
+    /// Checks the changes from `first` on against the quotas. The changes have already been made to the state.
     pub(crate) fn check_quotas(&self, first: ChangeSeq) -> Result<(), LimitError> {
         let usage = self.records.usage();
         if usage.is_empty() {
@@ -38,8 +38,9 @@ impl Store {
         grown.try_for_each(|(prefix, (_, quota))| self.check_capacity(prefix, quota, 0))
     }
 
-    /// Checks a range of about so many bytes that will come from another shard. If the range has other keys too, the share
-    /// of a prefix is unknown. Then its quota must only not be exceeded yet.
+    /// Checks the quotas for a range of about `bytes` bytes that will move here from another shard. If the range also
+    /// has keys outside a quota's prefix, the size within the prefix is unknown. The check then only requires that the
+    /// quota is not already exceeded.
     pub(crate) fn check_quotas_of_move(&self, range: &Range, bytes: u64) -> Result<(), LimitError> {
         for (prefix, quota) in self.records.usage().iter() {
             let keys = Range::prefix(prefix);

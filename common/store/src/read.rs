@@ -1,4 +1,4 @@
-//! Reading: ranges and conditions, now and as of an earlier revision.
+//! Range reads and conditions, at the current or an earlier revision.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -16,7 +16,7 @@ use crate::Store;
 use crate::cost::scan;
 use crate::record::Record;
 
-/// What one transaction may still use.
+/// The remaining result size and scanning allowance of one transaction.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Budget {
     bytes: usize,
@@ -30,13 +30,14 @@ impl Default for Budget {
 }
 
 impl Budget {
-    /// The store's count at which a condition or read that begins now has used up the budget. Each counts from its
-    /// own beginning, because what happens between two of them differs from node to node.
+    /// Returns the value of the store's scan counter at which a condition or read that starts now exhausts the budget.
+    /// Each condition or read is measured from its own start, because the work between two of them differs from node to
+    /// node.
     fn end(&self, store: &Store) -> u64 {
         store.scanned.get() + self.scanned
     }
 
-    /// Pays for an item of the answer.
+    /// Deducts the size of a result item from the budget.
     pub(crate) fn take_item(&mut self, item: &Item) -> Result<(), CommandError> {
         self.bytes = self.bytes.checked_sub(item.bytes()).ok_or(CommandError::TooLarge)?;
         Ok(())
@@ -60,16 +61,16 @@ fn run(
 }
 
 impl Store {
-    /// Runs a transaction that only reads. In a shard it fails if it meets a lock.
+    /// Runs a read-only transaction. In a shard, the read fails if a key is locked.
     ///
     /// # Panics
-    /// When it changes something.
+    /// Panics if the transaction contains a write.
     #[must_use]
     pub fn read(&self, txn: &Txn) -> Answer {
         self.admits(txn).map_or_else(Answer::Failed, |()| self.run_read(txn))
     }
 
-    /// The same, but it ignores locks.
+    /// Runs a read-only transaction, ignoring locks.
     #[must_use]
     pub fn read_weakly(&self, txn: &Txn) -> Answer {
         self.admits_weakly(txn).map_or_else(Answer::Failed, |()| self.run_read(txn))
@@ -103,7 +104,8 @@ impl Store {
         let end = budget.end(self);
         if let Target::Unchanged(after) = compare.target {
             let holds = self.is_unchanged(&range, after, end);
-            // Too many changes to look at are no error: the caller reads again.
+            // Exhausting the budget while scanning changes is not an error. The condition fails, and the caller reads
+            // again.
             budget.scanned = end.saturating_sub(self.scanned.get());
             return Ok(holds);
         }
@@ -124,7 +126,8 @@ impl Store {
         Ok(holds)
     }
 
-    /// Whether the history shows that a range has not changed after a revision. It scans up to the count `end`.
+    /// Returns whether the history shows that a range has not changed after a revision. Scanning stops when the scan
+    /// counter reaches `end`.
     fn is_unchanged(&self, range: &Range, after: Revision, end: u64) -> bool {
         self.scan(scan::RECORD);
         if after < self.changes.oldest().max(self.owned_since(range)) {
@@ -139,7 +142,7 @@ impl Store {
         })
     }
 
-    /// Reads a range, at `now` unless the request names a revision.
+    /// Reads a range, at `now` unless the request specifies a revision.
     pub(crate) fn get(
         &self,
         get: &Get,
@@ -147,7 +150,8 @@ impl Store {
         budget: &mut Budget,
     ) -> Result<GetResult, CommandError> {
         let at = get.at.unwrap_or(now);
-        // `now` may be the revision that a transaction is still writing. A client cannot name that.
+        // `now` may be the revision that a transaction is still writing. A client cannot request that revision
+        // explicitly.
         if get.at.is_some_and(|at| at > self.revision) {
             return Err(CommandError::Future { newest: self.revision });
         }
@@ -184,7 +188,7 @@ impl Store {
         let range = if get.system { Cow::Borrowed(&get.range) } else { get.range.before_system() };
         for (key, record) in self.select(&range, at, get.reverse) {
             let is_beyond_limit = got.items.len() >= limit;
-            // Keys beyond the limit are only counted, so they need no room.
+            // Keys beyond the limit are only counted, so they take no space in the page.
             let is_page_full = bytes_left == 0 && !is_beyond_limit;
             let must_stop = is_page_full || self.scanned.get() > end;
             // The first key is always looked at, so that every page makes progress.
@@ -237,15 +241,15 @@ impl Store {
         }
     }
 
-    /// Whether the live records are the state at this revision. A transaction under way may already
-    /// have changed some for the next revision.
+    /// Returns whether the live records are the state at this revision. A transaction in progress may already have
+    /// changed some records for the next revision.
     fn is_now(&self, at: Revision) -> bool {
         self.changes.newest() <= at
     }
 }
 
-/// Merges two sorted lists. `order` is `Less` if they ascend, `Greater` if they descend. A key that is in both comes
-/// first from `other`.
+/// Merges two sorted lists. `order` is `Less` for ascending lists and `Greater` for descending lists. If a key is in
+/// both lists, the element from `other` comes first.
 pub(crate) fn merge<'a, T>(
     one: impl IntoIterator<Item = (&'a Key, T)>,
     other: impl IntoIterator<Item = (&'a Key, T)>,

@@ -1,4 +1,4 @@
-//! What a key holds.
+//! The record of a key: its value and metadata.
 
 use quorate_protocol::command::Item;
 use quorate_protocol::ids::{LeaseId, Revision};
@@ -18,8 +18,8 @@ impl ChangeSeq {
     pub(crate) const NONE: Self = Self(u64::MAX);
 }
 
-/// From this length on, the hash covers checksums of the value instead of its bytes: processors
-/// compute a CRC several times as fast.
+/// For values of at least this length, the hash covers checksums of the value instead of its bytes, because processors
+/// compute a CRC several times faster than the hash.
 const LONG_BYTES: usize = 4 << 10;
 
 /// The checksum of each quarter of a long value.
@@ -32,21 +32,22 @@ fn checksums(value: &[u8]) -> [u8; 16] {
     checksums
 }
 
-/// What a key holds. It is immutable: a change replaces it.
+/// The value and metadata of a key. A record is immutable: a change replaces it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     pub(crate) value: Value,
     pub(crate) headers: Headers,
     pub(crate) created: Revision,
     pub(crate) modified: Revision,
-    /// How many changes the key has had since it was created.
+    /// The number of changes to the key since it was created.
     pub(crate) changes: u64,
     pub(crate) lease: LeaseId,
-    /// The time of its last change.
+    /// The time of the key's last change.
     pub(crate) time: Timestamp,
-    /// The change that wrote it.
+    /// The change that wrote this record.
     pub(crate) seq: ChangeSeq,
-    /// Covers the key and all fields above except `seq`. A `u128` would need padding.
+    /// A hash of the key and all fields above except `seq`. It is stored as two words because a `u128` would need
+    /// padding.
     hash: [u64; 2],
 }
 
@@ -67,7 +68,7 @@ impl Record {
         record
     }
 
-    /// The record of a key that comes from another shard. It keeps its revisions.
+    /// Creates the record of a key that moves here from another shard. The key keeps its revisions.
     pub(crate) fn of_item(item: Item, seq: ChangeSeq) -> Self {
         let Item { key, value, headers, created, modified, changes, lease, time } = item;
         let mut record =
@@ -76,12 +77,12 @@ impl Record {
         record
     }
 
-    /// The size of its value and headers.
+    /// Returns the size of the record's value and headers.
     pub(crate) fn bytes(&self) -> usize {
         self.value.len() + self.headers.len()
     }
 
-    /// A copy in which one bit of the value has flipped, but not the hash.
+    /// Returns a copy with one bit of the value flipped and the hash unchanged.
     pub(crate) fn with_flipped_bit(&self) -> Self {
         let mut value = self.value.as_bytes().to_vec();
         match value.first_mut() {
@@ -109,7 +110,7 @@ impl Record {
         [hash as u64, (hash >> 64) as u64]
     }
 
-    /// What it adds to the fingerprint of the state.
+    /// Returns this record's contribution to the fingerprint of the state.
     pub(crate) fn hash(&self) -> u128 {
         u128::from(self.hash[0]) | u128::from(self.hash[1]) << 64
     }
@@ -136,7 +137,7 @@ impl Record {
 mod tests {
     use super::*;
 
-    /// Other versions read these bytes in checkpoints and copies, and compare the hash in fingerprints.
+    /// Other releases read these bytes from checkpoints and snapshot transfers, and compare the hash in fingerprints.
     #[test]
     fn the_encoding_and_the_hash_never_change() {
         let record = Record::new(

@@ -15,19 +15,19 @@ use quorate_protocol::record::Key;
 use crate::record::Record;
 use crate::usage::Usage;
 
-/// About how much memory a record takes, without its key and value. Quotas count it, so changing it takes a new state
-/// machine version.
+/// The approximate memory use of a record, excluding its key and value. Quotas count this size, so changing it requires
+/// a new state machine version.
 pub(crate) const RECORD_BYTES: usize = 200;
 
-/// The live records. `fingerprint` is the sum of their hashes, `bytes` about how much memory they take.
+/// The live records. `fingerprint` is the sum of their hashes, and `bytes` is their approximate memory use.
 #[derive(Debug, Default)]
 pub(crate) struct Records {
     live: BTreeMap<Key, Arc<Record>>,
     fingerprint: u128,
     bytes: usize,
-    /// How many of them have system keys.
+    /// The number of records with system keys.
     system_keys: usize,
-    /// Whether the key that turns access control on exists. Every request asks that.
+    /// Whether the key that turns access control on exists. Cached because every request checks it.
     has_switch: bool,
     usage: Usage,
 }
@@ -43,7 +43,8 @@ impl Records {
         before
     }
 
-    /// Gives `change` the record of a key, and replaces it by the result, or deletes it. Returns the old one.
+    /// Passes a key's record to `change`, and replaces the record with the result, or deletes it if the result is
+    /// `None`. Returns the old record.
     pub(crate) fn update<E>(
         &mut self,
         key: &Key,
@@ -82,7 +83,7 @@ impl Records {
         Ok(before)
     }
 
-    /// Updates what is derived from a system key.
+    /// Updates the cached data that depends on a system key.
     fn note_system_key(&mut self, key: &Key) {
         match SystemKey::of(key) {
             Some(SystemKey::Switch) => self.has_switch = self.get(key).is_some(),
@@ -139,12 +140,12 @@ impl Records {
     }
 }
 
-/// About how much memory a key takes.
+/// Returns the approximate memory use of a key and its record.
 pub(crate) fn bytes_of(key: &Key, record: &Record) -> usize {
     key.len() + record.bytes() + RECORD_BYTES
 }
 
-/// The same for a key that may be missing.
+/// Returns the approximate memory use of a key and its record, or zero if the key does not exist.
 pub(crate) fn size_of_key(key: &Key, record: Option<&Arc<Record>>) -> u64 {
     record.map_or(0, |record| bytes_of(key, record) as u64)
 }

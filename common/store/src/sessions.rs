@@ -1,17 +1,18 @@
-//! Exactly-once execution: keeps the answers that each client may still ask for.
+//! Exactly-once execution: stores the results that each client may still ask for.
 //!
 //! The rules, in this order:
 //!
-//! 1. A session belongs to the user who began it. Nobody else learns its answers, or changes it.
-//! 2. A request below its client's `done` is a straggler: the client no longer needs the answer.
-//! 3. A request whose answer is kept gets that answer.
-//! 4. A request may have been executed already if it was born before the last use of a forgotten session, or if its
-//!    answer may have been dropped. It has expired. So has one that was born after its own entry, in a history that was
-//!    abandoned: we could not tell later whether it has run.
+//! 1. A session belongs to the user who started it. No other user can read its results or change it.
+//! 2. A request below its client's `done` is outdated: the client no longer needs the result.
+//! 3. A request whose result is stored gets that result.
+//! 4. A request has expired if it may have been executed already: its start index (`born`) is before the last use of an
+//!    evicted session, or its result may have been dropped. A request has also expired if its start index is after its
+//!    own entry, and so comes from an abandoned history. We could not determine later whether such a request has run.
 //! 5. Any other request is new.
 //!
-//! All answers share one budget. Beyond it, the oldest answers of the user who has most are dropped. So one user's large
-//! answers cost the others nothing, also within the session of a gateway.
+//! All results share one memory budget. When it is exceeded, the store drops the oldest results of the user who uses
+//! the most memory. One user's large results therefore do not displace those of other users, even within a gateway's
+//! session.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -27,12 +28,12 @@ use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::{ChangeReply, Refused};
 use serde::{Deserialize, Serialize};
 
-/// How much a store remembers of its clients. It is part of the state, so all nodes agree on it.
+/// The limits on the sessions and results that a store keeps. They are part of the state, so all nodes agree on them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionLimits {
-    /// The most sessions. Beyond that the least recently used one is forgotten.
+    /// The maximum number of sessions. Beyond that, the least recently used session is evicted.
     pub sessions: usize,
-    /// The budget for all answers.
+    /// The memory budget for all stored results.
     pub answer_bytes: usize,
 }
 
@@ -42,7 +43,8 @@ impl Default for SessionLimits {
     }
 }
 
-/// What a session, an answer and each result in it count, besides keys and values. Part of the rules.
+/// The sizes charged for a session, a stored result and each operation result within it, excluding keys and values.
+/// Changing one requires a new state machine version.
 const SESSION_BYTES: usize = 400;
 const ANSWER_BYTES: usize = 300;
 const RESULT_BYTES: usize = 80;
@@ -50,9 +52,9 @@ const RESULT_BYTES: usize = 80;
 /// An answer, and the entry that it belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredAnswer {
-    /// The entry. A retry gets that of the first attempt.
+    /// The entry that executed the request. A retry gets the entry of the first attempt.
     pub entry_id: EntryId,
-    /// The user for whom it was made, and counts.
+    /// The user who made the request, and to whom the result's memory is charged.
     pub user: Option<Name>,
     pub answer: Answer,
 }
@@ -60,16 +62,16 @@ pub struct StoredAnswer {
 /// The result of applying an entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ApplyResult {
-    /// It was executed, now or earlier.
+    /// The request was executed, now or earlier.
     Answer(Arc<StoredAnswer>),
-    /// It was not executed now. It may have been before: its session was forgotten, or its answer dropped.
+    /// The request was not executed now, but may have been earlier: its session was evicted, or its result was dropped.
     Expired {
-        /// The index of the entry applied now. A new request born at this index or later is not expired.
+        /// The index of the entry applied now. A new request with this or a later start index has not expired.
         now: Index,
     },
-    /// It was not executed: its client needs no answer any more.
+    /// The request was not executed, because its client no longer needs the result.
     Outdated,
-    /// It was not executed: its author lacks the right.
+    /// The request was not executed, because its author lacks the permission.
     Denied(Denial),
 }
 
@@ -92,11 +94,12 @@ impl ApplyResult {
 /// The answers that one client may still ask for.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
-    /// `None`: everybody, because it began while access control was off.
+    /// The user who owns the session. `None` if it started while access control was off, in which case every user may
+    /// use it.
     owner: Option<Name>,
     /// The client needs no answer to any request below this one.
     done: RequestNumber,
-    /// The highest request whose answer was dropped to make room.
+    /// The highest request whose result was dropped to free memory.
     dropped: Option<RequestNumber>,
     /// The last entry with a request of this client.
     last: Index,
@@ -104,8 +107,9 @@ pub struct Session {
 }
 
 impl Session {
-    /// A copy with only the answers after `after`, of about `bytes_max` bytes. Also returns its size, and its last
-    /// answer if there are more. A session can be larger than a part of a snapshot.
+    /// Returns a copy with only the results after `after`, up to about `bytes_max` bytes. Also returns the size of the
+    /// copy and, if more results follow, its last request number. A session is split like this because it can be larger
+    /// than a snapshot part.
     pub(crate) fn piece(
         &self,
         after: Option<RequestNumber>,
@@ -175,9 +179,9 @@ impl Accounts {
 pub(crate) struct Sessions {
     limits: SessionLimits,
     clients: BTreeMap<ClientId, Arc<Session>>,
-    /// Each client once, by the entry of its last use. That may be outdated: `forget` corrects it.
+    /// Lists each client once, keyed by the entry of its last use. The key may be outdated; `forget` corrects it.
     used: BTreeMap<Index, ClientId>,
-    /// The last use of any forgotten session.
+    /// The most recent use of any evicted session.
     forgotten: Index,
     accounts: Accounts,
 }
@@ -199,8 +203,8 @@ impl Sessions {
         Self { limits, clients, used, forgotten, accounts }
     }
 
-    /// Checks the request of the entry `now` against the rules. `owner` is the user who holds the token; `None` while
-    /// access control is off. Returns `None` if the request must be executed.
+    /// Checks the request in entry `now` against the rules in the module documentation. `owner` is the user who holds
+    /// the token, or `None` while access control is off. Returns `None` if the request must be executed.
     pub(crate) fn admit(
         &mut self,
         token: Token,
@@ -246,7 +250,7 @@ impl Sessions {
         may_have_run.then_some(ApplyResult::Expired { now })
     }
 
-    /// Forgets the least recently used sessions if there are too many.
+    /// Evicts the least recently used sessions if there are too many.
     fn forget(&mut self) {
         while self.clients.len() > self.limits.sessions
             && let Some((noted, client)) = self.used.pop_first()
@@ -274,7 +278,7 @@ impl Sessions {
         }
     }
 
-    /// Drops answers until an eighth of the budget is free, so that it need not rank the users for every entry.
+    /// Drops results until an eighth of the budget is free, so that the users need not be ranked again for every entry.
     fn make_room(&mut self) {
         let users = self.accounts.users.iter();
         let mut largest: BinaryHeap<_> = users.map(|(user, it)| (it.bytes, user.clone())).collect();
@@ -320,7 +324,7 @@ impl Sessions {
     }
 }
 
-/// About how much memory an answer takes.
+/// Returns the approximate memory use of an answer.
 pub(crate) fn answer_bytes(answer: &Answer) -> usize {
     fn results_bytes(results: &[OperationResult]) -> usize {
         let items = |items: &[Item]| items.iter().map(|item| ANSWER_BYTES + item.bytes()).sum();

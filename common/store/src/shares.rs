@@ -1,8 +1,8 @@
-//! Shares: keeps one user's costly requests from taking a node's time from the others.
+//! Fair sharing: keeps one user's expensive requests from starving the other users of a node.
 //!
-//! Each user has an account. Work is charged to it after it was done, and the debt shrinks with time. A user who is in
-//! debt has to wait, but only while others are at work: alone, a user gets the whole node. None of this is part of the
-//! state, and no answer depends on it.
+//! Each user has an account. Work is charged to the account after it is done, and the debt shrinks over time. A user in
+//! debt has to wait, but only while other users are active, so a single user can use the whole node. The accounts are
+//! not part of the state, and no command's result depends on them.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -17,41 +17,42 @@ use quorate_protocol::time::{Millis, Moment};
 use crate::permissions::Action;
 use crate::{Store, cost, sessions};
 
-/// How much cost each microsecond pays off: about a fifth of a processor.
+/// The amount of debt that is paid off per microsecond. This corresponds to about a fifth of a processor.
 const COST_PER_MICROSECOND: u64 = 1 << 10;
 
-/// A debt that is paid off within this time makes nobody wait.
+/// A user does not have to wait if the debt will be paid off within this time.
 const CREDIT: Millis = Millis(30);
 
-/// No debt takes longer to pay off. Requests time out after about twice as long.
+/// The maximum debt, as the time needed to pay it off. Requests time out after about twice as long.
 const DEBT_MAX: Millis = Millis(4_000);
 
-/// A user counts as being at work for this long after a request.
+/// A user counts as active for this long after a request.
 const AT_WORK: Millis = Millis(2_000);
 
-/// With this many accounts, those without debt are dropped.
+/// Accounts without debt are pruned only when there are more than twice this many accounts.
 const ACCOUNTS_MIN: usize = 64;
 
-/// The most users whose total work is known. Then the cheaper half is forgotten.
+/// The maximum number of users whose total work is tracked. At the limit, the half with the least work is dropped.
 const TOTALS_MAX: usize = 1_024;
 
-/// A user; `None` stands for all clients without one.
+/// A user. `None` represents all unauthenticated clients.
 type User = Option<Name>;
 
 /// The accounts of all users at one node.
 #[derive(Clone, Debug, Default)]
 pub struct Shares {
-    /// When each user's debt is paid off.
+    /// The time at which each user's debt will be paid off.
     paid_at: BTreeMap<User, Moment>,
-    /// How many accounts were left when they were last pruned.
+    /// The number of accounts that remained after the last pruning.
     accounts_kept: usize,
-    /// The last user who was at work, and the last other one.
+    /// The most recently active user and the time of that activity. `last_other` is the last time that any other user
+    /// was active.
     last: Option<(User, Moment)>,
     last_other: Option<Moment>,
 }
 
 impl Shares {
-    /// Notes that a user is at work.
+    /// Records that a user is active.
     pub fn note(&mut self, user: &User, now: Moment) {
         match &mut self.last {
             Some((last, at)) if last == user => *at = now,
@@ -70,7 +71,7 @@ impl Shares {
         *paid_at = after.min(now + DEBT_MAX);
     }
 
-    /// Whether anybody but this user is at work.
+    /// Returns whether any other user is active.
     #[must_use]
     pub fn others_work(&self, user: &User, now: Moment) -> bool {
         let other_at = match &self.last {
@@ -80,17 +81,17 @@ impl Shares {
         other_at.is_some_and(|at| now < at + AT_WORK)
     }
 
-    /// Whether a user is in debt while others are at work.
+    /// Returns whether a user is in debt while other users are active.
     #[must_use]
     pub fn must_wait(&self, user: &User, now: Moment) -> bool {
         let is_in_debt = || self.paid_at.get(user).is_some_and(|paid_at| *paid_at > now + CREDIT);
         self.others_work(user, now) && is_in_debt()
     }
 
-    /// Runs a read, if `who` has the right and need not wait, and charges it.
+    /// Runs a read and charges it to `who`, if `who` has the permission and need not wait.
     ///
     /// # Errors
-    /// Why it did not run, or that the state is damaged.
+    /// Fails if the read is denied or must wait, or if the state is damaged.
     pub fn read(
         &mut self,
         store: &Store,
@@ -99,7 +100,7 @@ impl Shares {
         now: Moment,
     ) -> Result<Answer, Refused> {
         store.authorize(who, Action::Txn(txn))?;
-        // Without keys, it only asks for the revision.
+        // A read without keys only asks for the revision.
         self.admit(store, if txn.count() == 0 { &Principal::Machine } else { who }, now)?;
         let before = store.cost();
         let answer = if level == Level::Weak { store.read_weakly(txn) } else { store.read(txn) };
@@ -108,11 +109,11 @@ impl Shares {
         if store.is_damaged() { Err(Refused::Damaged) } else { Ok(answer) }
     }
 
-    /// Whether a request that `who` has the right to may run now. Machines only check logins and health, so they
-    /// wait for no user, and no user waits for them.
+    /// Checks whether an already authorized request from `who` may run now. Machines only check logins and health, so
+    /// they never wait for users, and users never wait for them.
     ///
     /// # Errors
-    /// `Busy`.
+    /// Fails with `Busy` if the request must wait.
     pub fn admit(&mut self, store: &Store, who: &Principal, now: Moment) -> Result<(), Refused> {
         let must_wait = *who != Principal::Machine && {
             let user = who.account();
@@ -122,7 +123,8 @@ impl Shares {
         if must_wait || store.is_busy() { Err(Refused::Busy) } else { Ok(()) }
     }
 
-    /// Charges an answer that was put together outside the store, from so many leases or keys of so many bytes.
+    /// Charges for a response that was assembled outside the store. `items` is the number of leases or keys in it, and
+    /// `bytes` is their size.
     pub fn charge_list(
         &mut self,
         store: &Store,
@@ -161,7 +163,7 @@ impl Store {
         *work.entry(user.clone()).or_default() += cost;
     }
 
-    /// The users who have cost most since this state was loaded, the costliest first.
+    /// Returns the users who have caused the most work since this state was loaded, in descending order.
     #[must_use]
     pub fn costliest(&self) -> Vec<UserCost> {
         let mut totals: Vec<_> = self.work.borrow().clone().into_iter().collect();
@@ -173,8 +175,8 @@ impl Store {
         costliest.collect()
     }
 
-    /// What applying a command will cost, besides hashing the values in it. It takes one search for each single key that
-    /// the command reads, and guesses where it would have to walk over keys.
+    /// Estimates the cost of applying a command, excluding the hashing of its values. The estimate looks up each single
+    /// key that the command reads, and guesses for ranges that it would have to scan.
     #[must_use]
     pub fn estimate(&self, command: &Command) -> u64 {
         let of_stored = |range: &Range| match range {

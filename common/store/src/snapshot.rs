@@ -1,11 +1,10 @@
 //! Snapshots: the state as of one entry, read in parts while further entries change it.
 //!
-//! First come the head, the sessions, the leases and the history, then the records in key order. If a
-//! record changes before its part is read, it is *pinned*: the snapshot keeps the old one. So a
-//! snapshot takes only as much memory as changes while it is read.
+//! A snapshot contains the head, the sessions, the leases and the history, followed by the records in key order. If a
+//! record changes before its part is read, it is *pinned*: the snapshot keeps the old record. A snapshot therefore only
+//! uses memory for the records that change while it is being read.
 //!
-//! Each part is one frame, on disk and between nodes, as an [entry](quorate_protocol::entry) is in a
-//! batch.
+//! Each part is encoded as one frame, on disk and between nodes, like an [entry](quorate_protocol::entry) in a batch.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +29,8 @@ use crate::record::Record;
 use crate::sessions::{Session, SessionLimits};
 use crate::shard::{Piece, Shard};
 
-/// The most elements of a part. Records that are too new for the snapshot also count, as finding them takes time.
+/// The maximum number of elements in a part. Records that are too new for the snapshot also count, because skipping
+/// them takes time.
 const PART_ELEMENTS_MAX: usize = 2_048;
 
 /// Identifies an open snapshot.
@@ -42,9 +42,9 @@ pub struct SnapshotId(pub(crate) u64);
 pub enum Part {
     /// The first part.
     Head(Box<Head>),
-    /// Sessions, by client. A large one comes in several pieces.
+    /// Sessions, by client. A large session is split into several pieces.
     Sessions(Vec<(ClientId, Session)>),
-    /// Leases, without their keys: each record names its lease.
+    /// Leases, without their keys, because each record contains its lease id.
     Leases(Vec<(LeaseId, Lease)>),
     /// Changes, in order. `before` is left out if an earlier change in the snapshot has it as `after`.
     Changes(Vec<Change>),
@@ -52,7 +52,7 @@ pub enum Part {
     Records(Vec<(Key, SavedRecord)>),
     /// The last part: the snapshot is complete.
     End,
-    /// What a shard keeps besides its keys. These come right after the head.
+    /// A piece of the shard state. These parts directly follow the head.
     Shard(Piece),
 }
 
@@ -74,9 +74,9 @@ pub struct Head {
 /// A live record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SavedRecord {
-    /// The `after` of this change, which the snapshot has already.
+    /// The record is the `after` of this change, which the snapshot already contains.
     InHistory(ChangeSeq),
-    /// A record from before the history.
+    /// A record that is older than the snapshot's history.
     Whole(Arc<Record>),
 }
 
@@ -95,12 +95,12 @@ impl Part {
     }
 }
 
-/// How far a snapshot has been read.
+/// The position up to which a snapshot has been read.
 #[derive(Debug)]
 enum SnapshotStage {
     Head,
     Shard,
-    /// After this answer of the first session that is left.
+    /// Reading continues after this request number in the first remaining session.
     Sessions(Option<RequestNumber>),
     Leases,
     Changes(ChangeSeq),
@@ -171,7 +171,7 @@ impl Snapshot {
 }
 
 impl Store {
-    /// Opens a snapshot of the current state. Returns `None` while an entry is under way.
+    /// Opens a snapshot of the current state. Returns `None` while an entry is being applied.
     pub fn snapshot(&mut self) -> Option<SnapshotId> {
         if self.execution.is_some() {
             return None;
@@ -258,7 +258,8 @@ impl Store {
                 let first = snapshot.head.first_change;
                 let left = (next.0..snapshot.end.0).map_while(|at| self.changes.get(ChangeSeq(at)));
                 let left = left.map(|change| {
-                    // Only `before` covers the key of a deletion, and it may be left out.
+                    // In a deletion, only the hash of `before` covers the key. Check it now, because `before` may be
+                    // omitted.
                     if let (Some(before), None) = (&change.before, &change.after) {
                         self.check(&change.key, before);
                     }
@@ -307,7 +308,8 @@ impl Store {
             if bytes >= bytes_max.max(1) {
                 break;
             }
-            // The record of a pinned key is too new, or old again because its transaction has failed.
+            // Skip the live record of a pinned key. It is either too new, or the old record again because its
+            // transaction failed.
             let is_pinned = last.replace(key) == Some(key);
             if is_pinned || record.seq >= snapshot.end {
                 continue;

@@ -1,6 +1,7 @@
-//! Golden scripts in `testscripts/`, one claim a file, random commands against a naive model, and the frozen logs.
+//! Tests of the store: golden scripts in `testscripts/` (one claim per file), random commands checked against a naive
+//! model, and the frozen logs.
 //!
-//! Each command of a script is one entry, unless it says otherwise. Those of shards are in `shards.rs`.
+//! Each script command applies one entry, unless noted otherwise. The shard commands are documented in `shards.rs`.
 //!
 //! ```text
 //! put KEY VALUE [lease=1|keep] [prev=]    VALUE may be `keep`; `times=` repeats it; `system/…` is a system key,

@@ -1,4 +1,4 @@
-//! How much of each quota is used. It follows from the records, so it is in no snapshot and in no fingerprint.
+//! Tracks the usage of each quota. Usage is derived from the records, so it is not part of snapshots or fingerprints.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ impl Usage {
         self.0.iter()
     }
 
-    /// The quota that covers a key, with its prefix. None covers a system key.
+    /// Returns the quota that covers a key, with its prefix. Quotas never cover system keys.
     pub(crate) fn of(&self, key: &Key) -> Option<(&Key, &QuotaUsage)> {
         let nearest = self.0.range::<Key, _>(..=key).next_back();
         nearest.filter(|(prefix, _)| covers(prefix, key))

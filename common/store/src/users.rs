@@ -1,6 +1,7 @@
-//! Changes of system keys: users, roles, quotas, the switch of access control, and the version of the rules.
+//! Changes to system keys: users, roles, quotas, the access control switch, and the state machine version.
 //!
-//! All changes of a command are first made to a draft. Only if each is valid is the draft written, in one revision.
+//! All changes of a command are first made to a draft. The draft is written, in one revision, only if every change is
+//! valid.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,7 +34,7 @@ impl Store {
         }
     }
 
-    /// The version of the rules that this state follows.
+    /// Returns the state machine version of this state.
     #[must_use]
     pub fn state_machine_version(&self) -> u32 {
         self.system(&SystemKey::StateMachineVersion).unwrap_or(1)
@@ -43,7 +44,8 @@ impl Store {
         let raised = (to > self.state_machine_version())
             .then(|| (SystemKey::StateMachineVersion.key(), Some(encode(&to))));
         if raised.is_some() && self.is_new() {
-            // The change joins the current revision. So the first write of a new cluster has revision 2, as in etcd.
+            // Make the change part of the current revision, so that the first write to a new cluster gets revision 2,
+            // as in etcd.
             self.revision = Revision(self.revision.0 - 1);
         }
         self.write_system(raised.into_iter().collect(), origin)
@@ -55,7 +57,7 @@ impl Store {
         self.changes.next_seq() == ChangeSeq(0) && self.shard.is_none()
     }
 
-    /// Writes or deletes a system key, for the next revision.
+    /// Writes or deletes a system key, as part of the next revision.
     pub(crate) fn set_system(&mut self, key: Key, value: Option<Value>, origin: &Origin) {
         let before = self.records.get(&key).map(Arc::as_ref);
         let at = (self.revision.next(), self.changes.next_seq(), origin.time);
@@ -83,7 +85,7 @@ impl Store {
     }
 }
 
-/// The system keys as the changes so far leave them.
+/// A view of the system keys with the command's changes so far applied.
 struct Draft<'a> {
     store: &'a Store,
     time: Timestamp,
@@ -92,7 +94,8 @@ struct Draft<'a> {
 
 impl Draft<'_> {
     fn change(&mut self, change: AccessChange) -> Result<(), AccessError> {
-        // A coordinator of release 1.0 orders such a record of a backup, and nodes of that release find it invalid.
+        // A coordinator of release 1.0 can order such a record from a backup. Nodes of that release reject it as
+        // invalid, so we must too.
         if change.since_version() > 1 && self.store.state_machine_version() < change.since_version()
         {
             return Err(invalid("this needs version 2; run `quorate upgrade finish`"));
@@ -153,7 +156,7 @@ impl Draft<'_> {
         Ok(())
     }
 
-    /// The writes, unless they leave access control without an administrator.
+    /// Returns the writes. Fails if they would leave access control on without an administrator.
     fn finish(self) -> Result<Writes, AccessError> {
         let is_on = self.get::<()>(&SystemKey::Switch).is_some();
         if is_on && self.user(&Name::root()).is_err() {
@@ -203,7 +206,7 @@ impl Draft<'_> {
     fn remove_user(&mut self, name: Name, now: Timestamp) -> Result<(), AccessError> {
         let User { revoked_before, revoked, .. } = self.user(&name)?;
         let mut left = User { revoked_before, revoked, ..User::absent() };
-        // The servers would not know of it, so the certificates of root are revoked there.
+        // Root's certificates are revoked in the registry instead, because the servers cannot see this record.
         if !name.is_root() {
             revoke_before(&mut left, now.max(self.time));
         }
@@ -221,7 +224,7 @@ impl Draft<'_> {
                 return Err(invalid(format!("a user has at most {ROLES_MAX} roles")));
             }
             (Err(at), true) => {
-                // The role root needs no prefixes, so it need not exist.
+                // The role root needs no grants, so it needs no record.
                 if !role.is_root() {
                     self.role(&role)?;
                 }
@@ -331,7 +334,7 @@ impl Draft<'_> {
         }
     }
 
-    /// The record of a name, whether it is a user or not.
+    /// Returns the record for a name, even if the user was removed or never existed.
     fn record_of(&self, name: &Name) -> User {
         self.get(&SystemKey::User(name.clone())).unwrap_or_else(User::absent)
     }
@@ -372,7 +375,8 @@ fn revoke_before(user: &mut User, time: Timestamp) {
     user.revoked.retain(|serial| serial.issued() >= user.revoked_before);
 }
 
-/// The longest key or prefix of a grant. Each check of a right decodes the user's roles.
+/// The maximum length of a grant's key or prefix. It is limited because every permission check decodes the user's
+/// roles.
 const GRANT_BYTES_MAX: usize = 1 << 10;
 
 fn check_grant(grant: &Grant) -> Result<(), AccessError> {

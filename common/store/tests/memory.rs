@@ -1,4 +1,4 @@
-//! How much memory a state takes.
+//! Tests of the memory use of a state.
 
 use quorate_heap_meter::{Counting, measured};
 use quorate_protocol::command::{Command, Operation, Put, Txn};
@@ -9,7 +9,7 @@ use quorate_store::{Loading, Store};
 #[global_allocator]
 static HEAP: Counting = Counting;
 
-/// One test, because the allocator counts the whole process.
+/// All checks run in one test, because the allocator counts the whole process.
 #[test]
 fn memory_is_bounded() {
     a_state_takes_no_more_than_it_says();
@@ -23,7 +23,7 @@ fn apply(store: &mut Store, txn: Txn) {
 fn a_state_takes_no_more_than_it_says() {
     let mut store = Store::new();
     let ((), bytes) = measured(|| {
-        // In order, which leaves the nodes of the map emptiest.
+        // Insert in key order, which leaves the B-tree nodes least full.
         for key in (0..1 << 18).map(|number| format!("key-{number:07}")) {
             apply(&mut store, Txn::put(key.as_str(), vec![7; 256]));
             drop(store.read(&Txn::get(key)));
@@ -32,7 +32,8 @@ fn a_state_takes_no_more_than_it_says() {
     assert!(bytes <= store.bytes(), "it takes {bytes} bytes, and says {}", store.bytes());
 }
 
-/// Such a put is a few bytes long, so no limit on requests or batches would hold the copies back.
+/// A put that keeps the value is only a few bytes long, so no limit on requests or batches would bound the memory of
+/// the copies.
 fn a_kept_value_is_not_copied_by_a_put_or_by_loading() {
     const VALUE_BYTES: usize = 1 << 20;
     let (revision, bytes) = measured(|| {

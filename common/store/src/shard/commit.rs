@@ -1,7 +1,8 @@
-//! Transactions across shards: a part is prepared, the home decides, and the part is finished.
+//! Cross-shard transactions, using two-phase commit: the participants prepare, the deciding shard decides, and the
+//! participants finish.
 //!
-//! A prepared part can no longer fail. Its locks keep everything as it was when the part first ran, so running its writes
-//! again has the same effect.
+//! A prepared transaction can no longer fail. Its locks keep its keys as they were when it first ran, so running its
+//! writes again has the same effect.
 
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ use crate::execution::{Execution, Request};
 use crate::hooks::TxnHook;
 use crate::part::{Mode, Prepared};
 
-/// The most locked ranges that are not single keys. Each request is compared with all of them.
+/// The maximum number of locked ranges that are not single keys. Each request is compared with all of them.
 const SPANS_MAX: usize = 1_024;
 
 impl Shard {
@@ -57,7 +58,7 @@ impl Shard {
         Answer::Done
     }
 
-    /// Says whether an attempt has committed. If it has not, it never will.
+    /// Returns whether an attempt has committed. If it has not, this call ensures that it never will.
     pub(super) fn resolve(
         &mut self,
         now: EntryId,
@@ -68,11 +69,11 @@ impl Shard {
         }
         let commit = self.decisions.contains_key(&attempt.id);
         if !commit && self.head.is_suspended {
-            // The decision may be among what we have lost.
+            // The decision may be in the data that this shard has lost.
             return Err(ShardError::Suspended(self.head.id).into());
         }
         if !commit {
-            // Never beyond this entry, or one forged attempt would end all later ones.
+            // Never raise the horizon beyond this entry, or one forged attempt would abort all later attempts.
             let above =
                 EntryId { index: Index(attempt.born.index.0.saturating_add(1)), ..attempt.born };
             self.edit(|head| head.horizon = head.horizon.max(above.min(now)));
@@ -80,7 +81,7 @@ impl Shard {
         Ok(Answer::Shard(ShardAnswer::Resolved { commit }))
     }
 
-    /// What `Prepare` and `Commit` both check. `named` are the other shards.
+    /// Runs the checks that `Prepare` and `Commit` share. `named` lists the other shards.
     fn admits_part(&self, txn: &Txn, named: &[ShardId]) -> Result<(), CommandError> {
         if let Some(why) = txn.validation_error_across_shards() {
             return Err(ShardError::Invalid(why.to_owned()).into());
@@ -150,7 +151,7 @@ impl Store {
         })
     }
 
-    /// Whether these locks would hold up a slice, or the end of a lease, once more.
+    /// Returns whether these locks would block a slice or a lease revocation that is already waiting for locks.
     fn is_wanted(&self, shard: &Shard, locks: &[(Range, Mode)], leases: &[LeaseId]) -> bool {
         let ranges = || locks.iter().map(|(range, _)| range);
         let head = &shard.head;
@@ -217,7 +218,7 @@ impl Store {
         }
     }
 
-    /// The writes of the prepared parts, or none if no part writes in this range.
+    /// Returns the puts of all prepared transactions, or nothing if none of them writes in this range.
     pub(crate) fn prepared_puts(&self, range: &Range) -> impl Iterator<Item = &Put> {
         let shard = self.shard.as_deref().filter(|shard| shard.locks.blocks(range, Mode::Shared));
         let parts = shard.into_iter().flat_map(|shard| shard.parts.values());
@@ -227,12 +228,12 @@ impl Store {
         })
     }
 
-    /// How many keys the prepared parts may still attach to a lease.
+    /// Returns the number of keys that prepared transactions may still attach to a lease.
     pub(crate) fn prepared_attachments(&self, lease: LeaseId) -> usize {
         self.shard.as_ref().map_or(0, |shard| shard.locks.of_lease(lease))
     }
 
-    /// The user who has prepared a part, if it is somebody's.
+    /// Returns the user who owns the prepared transaction of this attempt, if it has an owner.
     pub(crate) fn owner_of_part(&self, attempt: AttemptId) -> Option<&Name> {
         self.shard.as_ref()?.parts.get(&attempt)?.0.owner.as_ref()
     }

@@ -1,4 +1,4 @@
-//! What prepared parts hold. Nobody waits for a lock here: a request that meets one is answered with `Locked`.
+//! The locks of prepared transactions. Requests never wait for a lock here: a conflicting request fails with `Locked`.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -9,11 +9,11 @@ use quorate_protocol::record::Key;
 
 use crate::part::Mode;
 
-/// How many parts hold each lock.
+/// The number of prepared transactions that hold each lock.
 #[derive(Debug, Default)]
 pub(super) struct Locks {
     keys: [BTreeMap<Key, u32>; 2],
-    /// They are rare, and searched one by one.
+    /// Locks on ranges of several keys. They are rare, so a linear search is enough.
     spans: [BTreeMap<Range, u32>; 2],
     leases: BTreeMap<LeaseId, u32>,
 }
@@ -49,7 +49,7 @@ impl Locks {
         }
     }
 
-    /// Whether somebody who wants a range in this mode meets a lock.
+    /// Returns whether locking `range` in this mode would conflict with an existing lock.
     pub(super) fn blocks(&self, range: &Range, mode: Mode) -> bool {
         let is_held = |mode: Mode| {
             self.keys[mode as usize].range::<Key, _>(range.bounds()).next().is_some()
@@ -62,7 +62,7 @@ impl Locks {
         self.leases.contains_key(&lease)
     }
 
-    /// How many prepared writes name a lease.
+    /// Returns the number of prepared writes that use a lease.
     pub(super) fn of_lease(&self, lease: LeaseId) -> usize {
         self.leases.get(&lease).map_or(0, |count| *count as usize)
     }

@@ -1,4 +1,5 @@
-//! The map and the users, which the first shard keeps and the others copy; and shards that come, go or lose data.
+//! The shard map and the users, which the first shard maintains and the other shards copy. This module also handles
+//! shards that are added, are removed, or lose data.
 
 use std::collections::BTreeMap;
 
@@ -15,13 +16,14 @@ use super::Shard;
 use crate::Store;
 use crate::changes::Origin;
 
-/// Whether a system key is copied to all shards. Each has its own version of the rules.
+/// Returns whether a system key is copied to all shards. The state machine version is not, because each shard has its
+/// own.
 pub(super) fn is_copied(key: &Key) -> bool {
     SystemKey::of(key).is_some_and(|key| key != SystemKey::StateMachineVersion)
 }
 
 impl Shard {
-    /// Changes the map, which only the first shard may.
+    /// Changes the shard map. Fails unless this is the first shard.
     fn edit_map(
         &mut self,
         at: EntryId,
@@ -56,7 +58,8 @@ impl Shard {
         Ok(Answer::Done)
     }
 
-    /// After this, no part, decision or slice here can depend on us. So a shard that is not in the map has none.
+    /// Retires this shard. Fails while it owns a range or has a prepared transaction, a decision or a slice in
+    /// progress. A shard that is no longer in the map therefore has none of these.
     pub(super) fn retire(&mut self) -> Result<Answer, CommandError> {
         let head = &self.head;
         let is_moving = self.outgoing.is_some() || !head.reserved.is_empty();
@@ -117,7 +120,7 @@ impl Store {
         Ok(Answer::Shard(ShardAnswer::Added(id)))
     }
 
-    /// Whether it could become a shard: it has no keys, leases, cursors or users.
+    /// Returns whether this store could become a shard: it has no keys, leases, cursors or users.
     fn is_empty(&self) -> bool {
         let is_data =
             |(key, _): (&Key, _)| SystemKey::of(key) != Some(SystemKey::StateMachineVersion);
@@ -138,7 +141,7 @@ impl Store {
             _ if you == ShardId::FIRST => return Err(ShardError::NoShard(you).into()),
             Some(shard) if shard.head.id == you && first(&shard.head.map) == first(&map) => {}
             None if self.is_empty() && has_all_users => self.join(you, &map, at),
-            // It must never be a shard whose access control is off by mistake.
+            // Do not join without the users, or this shard would have access control off by mistake.
             None if self.is_empty() => {
                 return Ok(Answer::Shard(ShardAnswer::Synced {
                     map: EntryId::ZERO,
@@ -171,18 +174,19 @@ impl Store {
         Ok(Answer::Shard(ShardAnswer::Synced { map, users_at }))
     }
 
-    /// Becomes a shard that owns nothing. Whoever watches here must learn that.
+    /// Turns this store into a shard that owns nothing. Advances the revision so that existing watchers learn of the
+    /// change.
     fn join(&mut self, id: ShardId, map: &ShardMap, at: EntryId) {
         self.revision = self.revision.next();
         self.owners_changed = self.revision;
         let tenures = RangeMap::of(Tenure { changed: self.revision, ..Tenure::default() });
         let shard = self.shard.get_or_insert_default();
         shard.edit(|head| (head.id, head.tenures) = (id, tenures));
-        // If the map gives us keys, we were this shard before, and have lost everything.
+        // If the map assigns keys to this shard, it existed before and has lost all its data.
         shard.open_epoch(at, map.owners.iter().any(|(_, owner)| owner.shard == id));
     }
 
-    /// Owns exactly these ranges from now on, and forgets the keys of all others.
+    /// Makes this shard own exactly these ranges, and deletes the keys of all other ranges.
     pub(super) fn resume(
         &mut self,
         owned: &[Range],
@@ -190,20 +194,21 @@ impl Store {
         origin: &Origin,
     ) -> Result<Answer, CommandError> {
         let head = &self.shard()?.head;
-        // A shard that never had a range may take those of one that is gone for good.
+        // A shard that never owned a range may take over the ranges of a permanently lost shard.
         let is_new = head.tenures.iter().all(|(_, tenure)| tenure.end == TenureEnd::Unknown);
         if !head.is_suspended && !is_new {
             return Ok(Answer::Done);
         }
-        // Our claims must be newer than those of any owner before.
+        // Our claims must be newer than those of any previous owner.
         let claimed =
             head.map.owners.iter().map(|(_, owner)| owner.revision).max().unwrap_or_default();
-        // A lost owner went on after its claim. Its revisions must not come again: they may be fencing tokens.
+        // A lost owner kept creating revisions after its claim. They must not be reused, because they may be fencing
+        // tokens.
         let gap = if is_new || claimed > self.revision { REVISION_GAP } else { 0 };
         let least = Revision(claimed.0.saturating_add(gap));
         self.revision = self.revision.max(least.min(crate::SKIPPED_REVISION_MAX));
         let revision = self.revision.next();
-        // No watch goes on across this.
+        // No watch may continue across this revision.
         let lost =
             Tenure { after: revision, from: revision, end: TenureEnd::Unknown, changed: revision };
         let mut tenures = RangeMap::of(lost);
@@ -222,10 +227,10 @@ impl Store {
         }
         self.revision = revision;
         self.owners_changed = revision;
-        // The other shards may have changes of users that the first one has lost.
+        // The other shards may have changes to users that the first shard has lost.
         self.access_changed = revision;
         let shard = self.shard_mut()?;
-        // Parts for keys that have left since were finished long ago.
+        // Prepared transactions for keys that have since moved away were finished long ago.
         let stale = shard.parts.values().filter(|(part, _)| !part.is_within(&tenures));
         for attempt in stale.map(|(part, _)| part.attempt.id).collect::<Vec<_>>() {
             shard.remove_part(attempt);
@@ -236,7 +241,8 @@ impl Store {
             head.order = None;
             head.wanted = None;
             if head.id == ShardId::FIRST {
-                // The others may have a map that we have lost. They claim again once they have ours.
+                // The other shards may have a version of the map that we have lost. They claim their ranges again once
+                // they receive ours.
                 head.map.version = at;
             }
         });

@@ -1,14 +1,15 @@
-//! What a shard keeps besides its keys. A store that was never sharded has none of it, and pays one test for each command.
+//! The state that a shard keeps besides its keys. A store that was never sharded has no such state, and only pays for
+//! one check per command.
 //!
-//! It is not in system keys: a prepared part must take no revision, and leave nothing in the history. So it has a hash
-//! and parts of a snapshot of its own.
+//! This state is not stored in system keys, because preparing a transaction must not consume a revision or leave
+//! anything in the history. The state therefore has its own hash and its own snapshot parts.
 //!
-//! * `locks`: what prepared parts hold.
-//! * `ownership`: which requests a shard may answer.
-//! * `commit`: transactions across shards.
-//! * `moves`: slices, at the source and at the target.
-//! * `map`: the map, the users, and what operators do.
-//! * `reports`: what clients and the steward are told.
+//! * `locks`: the locks of prepared transactions.
+//! * `ownership`: decides which requests a shard may answer.
+//! * `commit`: cross-shard transactions.
+//! * `moves`: range moves in slices, at the source and at the target.
+//! * `map`: the shard map, the users, and operator commands.
+//! * `reports`: status reports for clients and the shard recovery task.
 
 mod locks;
 mod ownership;
@@ -34,31 +35,32 @@ use crate::execution::{Execution, Request};
 use crate::part::Prepared;
 use locks::Locks;
 
-/// What changes rarely.
+/// The part of a shard's state that rarely changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
     id: ShardId,
     map: ShardMap,
-    /// We have the first shard's users as of this revision of it.
+    /// The revision of the first shard at which this shard's copy of the users was made.
     users_at: Revision,
     tenures: RangeMap<Tenure>,
-    /// An attempt that was born before this entry cannot commit here.
+    /// An attempt that started before this entry cannot commit here.
     horizon: EntryId,
     is_suspended: bool,
     is_retired: bool,
     order: Option<(Range, ShardId)>,
     failure: Option<String>,
-    /// The number of our last slice.
+    /// The number of the last slice that this shard sent.
     number: u64,
-    /// The number of the last slice that we took from each source.
+    /// The number of the last slice that this shard received from each source.
     taken: BTreeMap<ShardId, u64>,
     reserved: BTreeMap<ShardId, Reservation>,
-    /// A `Give`, and the coordinator's `Revoke`s, that met a lock. No part is prepared there, so that they get their turn.
+    /// The range of a `Give`, and the leases of the coordinator's `Revoke`s, that a lock has blocked. No new
+    /// transaction is prepared on them, so that those commands do not starve.
     wanted: Option<Range>,
     wanted_leases: BTreeSet<LeaseId>,
 }
 
-/// What we keep free for the next slice of a source.
+/// The space and lease ids that are reserved for the next slice from a source.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Reservation {
     number: u64,
@@ -82,7 +84,7 @@ struct Digest {
     bytes: usize,
 }
 
-/// About how much memory a piece takes besides its encoding.
+/// The approximate memory use of a piece, in addition to its encoded size.
 const PIECE_BYTES: usize = 300;
 
 impl Digest {
@@ -102,7 +104,7 @@ impl Digest {
     }
 }
 
-/// The state of a shard. `digest` covers `head`, `outgoing`, `parts` and `decisions`; `locks` follows from `parts`.
+/// The state of a shard. `digest` covers `head`, `outgoing`, `parts` and `decisions`. `locks` is derived from `parts`.
 #[derive(Debug, Default)]
 pub(crate) struct Shard {
     head: Arc<Head>,
@@ -112,7 +114,7 @@ pub(crate) struct Shard {
     decisions: BTreeMap<AttemptId, (Decision, Digest)>,
     digest: Digest,
     locks: Locks,
-    /// Rises when the steward has something new to do. It differs from node to node.
+    /// Increases when the shard recovery task has new work. The value differs from node to node.
     version: u64,
 }
 
@@ -140,18 +142,18 @@ impl Shard {
         self.version += 1;
     }
 
-    /// What it adds to the fingerprint of the state.
+    /// Returns the shard state's contribution to the fingerprint.
     pub(crate) fn hash(&self) -> u128 {
         self.digest.hash
     }
 
-    /// About how much memory it takes, or has promised.
+    /// Returns the approximate memory use of the shard state, including the space reserved for incoming slices.
     pub(crate) fn bytes(&self) -> usize {
         let reserved: u64 = self.head.reserved.values().map(|it| it.bytes).sum();
         self.digest.bytes + reserved as usize
     }
 
-    /// All of it, for a snapshot.
+    /// Returns the whole shard state as pieces, for a snapshot.
     pub(crate) fn pieces(&self) -> Vec<Piece> {
         let head = Piece::Head(Arc::clone(&self.head));
         let outgoing = self.outgoing.iter().map(|(slice, _)| Piece::Outgoing(Arc::clone(slice)));
@@ -160,7 +162,7 @@ impl Shard {
         [head].into_iter().chain(outgoing).chain(parts).chain(decisions).collect()
     }
 
-    /// Takes a piece of a snapshot.
+    /// Restores one piece from a snapshot.
     pub(crate) fn load(&mut self, piece: Piece) {
         match piece {
             Piece::Head(head) => self.edit(|ours| *ours = Arc::unwrap_or_clone(head)),
@@ -170,10 +172,11 @@ impl Shard {
         }
     }
 
-    /// Another epoch begins. A new history may lack ranges, parts and decisions that other shards count on.
+    /// Handles the start of an epoch. A new history suspends the shard, because it may lack ranges, prepared
+    /// transactions and decisions that other shards rely on.
     pub(crate) fn open_epoch(&mut self, barrier: EntryId, is_new_history: bool) {
         self.edit(|head| {
-            // The next coordinator gives every lease its full time.
+            // The next coordinator restarts the full time to live of every lease.
             head.wanted_leases.clear();
             if is_new_history {
                 head.is_suspended = true;
@@ -184,12 +187,12 @@ impl Shard {
     }
 }
 
-/// Above the numbers of all slices that an older history may have had.
+/// Returns a slice number higher than any that an older history may have used.
 fn numbers_after(epoch: Epoch) -> u64 {
     epoch.0.min(u64::from(u32::MAX - 1)) << 32
 }
 
-/// What a command of a shard leads to.
+/// The outcome of a shard command: an immediate result, or a transaction to run.
 pub(crate) enum Outcome {
     Answer(Request, Answer),
     Run(Box<Execution>),
@@ -239,7 +242,7 @@ impl Store {
         self.shard.as_deref_mut().ok_or(ShardError::NotSharded.into())
     }
 
-    /// Which shard this is; `None` if the cluster was never sharded.
+    /// Returns the id of this shard, or `None` if the cluster was never sharded.
     #[must_use]
     pub fn shard_id(&self) -> Option<ShardId> {
         self.shard.as_ref().map(|shard| shard.head.id)

@@ -1,6 +1,7 @@
 //! Moves a range in slices: `Reserve` at the target, `Give` at the source, `Take` at the target, `Drop` at the source.
 //!
-//! The keys leave and enter the state as changes that no watcher sees. So snapshots and the history need no second way.
+//! Keys leave and enter the state as changes that are hidden from watchers. Snapshots and the history therefore need no
+//! separate mechanism for moves.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,16 +24,17 @@ use crate::record::Record;
 use crate::records::bytes_of;
 use crate::{Lease, Store, cost};
 
-/// The largest slice, as it counts in the state. Only one large value, or the keys of one lease, make it that large.
+/// The maximum size of a slice, measured like the size of the state. Only one large value, or the keys of one lease,
+/// can make a slice that large.
 const SLICE_BYTES_MAX: u64 = 20 << 20;
 
-/// How much a slice may grow between its plan and `Give`.
+/// The amount by which a slice may grow between its plan and `Give`.
 const SLACK_BYTES: u64 = 1 << 20;
 
-/// What a lease counts in a slice, besides its key.
+/// The size charged for a lease in a slice, excluding its key.
 const LEASE_BYTES: u64 = 300;
 
-/// The longest reason for the end of an order that is kept.
+/// The maximum stored length of the reason why a move was abandoned.
 const FAILURE_CHARS_MAX: usize = 500;
 
 fn invalid(why: &str) -> CommandError {
@@ -40,7 +42,7 @@ fn invalid(why: &str) -> CommandError {
 }
 
 impl Head {
-    /// The first range of the order that we still own.
+    /// Returns the first range of the ordered move that this shard still owns, and the target shard.
     fn next_range(&self) -> Option<(Range, ShardId)> {
         let (range, to) = self.order.as_ref()?;
         let (owned, _) =
@@ -48,7 +50,7 @@ impl Head {
         Some((owned, *to))
     }
 
-    /// Joins ranges whose differences no watcher can ask for any more.
+    /// Merges adjacent tenures whose differences are too old for any watcher to ask about.
     pub(super) fn join_tenures(&mut self, oldest: Revision) {
         self.tenures.join(|one, other| {
             let end = match (one.end, other.end) {
@@ -60,8 +62,8 @@ impl Head {
                 (end, same) if end == same => end,
                 _ => return None,
             };
-            // A watcher that is further back must get `Compacted`. It would take a range that was given for one that is
-            // still to come, and wait for ever.
+            // A watcher at an older revision must get `Compacted`. Otherwise it would mistake a range that has moved
+            // away for one that has yet to arrive, and wait forever.
             let changed = one.changed.max(other.changed);
             (changed <= oldest).then_some(Tenure { after: changed, from: changed, end, changed })
         });
@@ -69,7 +71,7 @@ impl Head {
 }
 
 impl Shard {
-    /// Uses up the next number, because the target may have a reservation for it.
+    /// Cancels the current move. This consumes the next slice number, because the target may have a reservation for it.
     pub(super) fn cancel(&mut self, number: Option<u64>, why: Option<String>) -> Answer {
         let is_current = number.is_none_or(|number| number == self.head.number + 1);
         let Some(&(_, to)) = self.head.order.as_ref().filter(|_| is_current) else {
@@ -102,7 +104,7 @@ impl Shard {
     }
 }
 
-// The source.
+// The source's side of a move.
 impl Store {
     pub(super) fn order(&mut self, range: &Range, to: ShardId) -> Result<Answer, CommandError> {
         let shard = self.shard()?;
@@ -130,7 +132,7 @@ impl Store {
         Ok(Answer::Done)
     }
 
-    /// A cursor's position is a revision of one shard.
+    /// Fails if a cursor overlaps the range. A cursor cannot move, because its position is a revision of one shard.
     fn check_cursors(&self, range: &Range) -> Result<(), CommandError> {
         match self.all_cursors().into_iter().find(|(cursor, _)| cursor.range.overlaps(range)) {
             Some((cursor, _)) => Err(ShardError::Cursor(cursor.name).into()),
@@ -138,7 +140,8 @@ impl Store {
         }
     }
 
-    /// The leases that move with a range. Fails if one has keys on both sides, or must stay.
+    /// Returns the leases that move with a range. Fails if a lease has keys both inside and outside the range, or must
+    /// stay in this shard.
     fn leases_in(&self, range: &Range) -> Result<Vec<(LeaseId, &Lease)>, CommandError> {
         let moves = |key: &Key| range.contains(key) && !is_of_each_shard(key);
         let mut found = Vec::new();
@@ -164,7 +167,7 @@ impl Store {
         self.records.range(range).filter(|(key, _)| !is_of_each_shard(key))
     }
 
-    /// What a slice counts in the state. It stops counting beyond the largest.
+    /// Returns the size of a slice, measured like the size of the state. Stops counting above the maximum slice size.
     fn slice_bytes(&self, range: &Range, leases: &[(LeaseId, &Lease)]) -> u64 {
         let of_lease =
             |(_, lease): &(_, &Lease)| LEASE_BYTES + lease.key.as_ref().map_or(0, Key::len) as u64;
@@ -178,7 +181,7 @@ impl Store {
         bytes
     }
 
-    /// What the steward must do next for the move. A slice gets about `slice_bytes`.
+    /// Returns the next step of the move for the shard recovery task. A slice holds about `slice_bytes` bytes.
     #[must_use]
     pub fn next_step(&self, slice_bytes: u64) -> NextStep {
         let Some(shard) = &self.shard else { return NextStep::Nothing };
@@ -205,7 +208,8 @@ impl Store {
         NextStep::Give(Plan { from, to, number, range, bytes_max, leases })
     }
 
-    /// Where the first slice of a range ends, unless it is all of it. It parts no lease from its keys.
+    /// Returns the end of the first slice of a range, or `None` if the slice covers the whole range. A slice boundary
+    /// never separates a lease from its keys.
     fn end_of_slice(&self, range: &Range, slice_bytes: u64) -> Option<Key> {
         let named = self.leases.iter().filter_map(|(id, lease)| Some((lease.key.as_ref()?, id)));
         let named: BTreeSet<_> = named.filter(|(key, _)| range.contains(key)).collect();
@@ -216,7 +220,7 @@ impl Store {
         let mut bytes = 0;
         let mut reach = None::<&Key>;
         for (key, (lease, size)) in merge(named, stored, Ordering::Less) {
-            // The queue of a lock is leased keys side by side, and should stay in one shard.
+            // A lock's queue consists of adjacent leased keys, which should stay in one shard.
             let enough = if lease == LeaseId::NONE { slice_bytes } else { 4 * slice_bytes };
             if let Some(last) = reach.filter(|last| bytes + size > enough && key > *last) {
                 return Some(separator(last, key));
@@ -298,7 +302,7 @@ impl Store {
         Ok(Answer::Done)
     }
 
-    /// Takes the keys of a range out of the state, for the next revision.
+    /// Removes the keys of a range from the state, as part of the next revision.
     pub(super) fn remove_range(&mut self, range: &Range, origin: &Origin) -> Vec<Item> {
         let items: Vec<_> =
             self.moving(range).map(|(key, record)| record.item(key, false)).collect();
@@ -316,7 +320,7 @@ impl Store {
     }
 }
 
-// The target.
+// The target's side of a move.
 impl Store {
     pub(super) fn reserve(&mut self, plan: Plan) -> Result<Answer, CommandError> {
         let shard = self.shard()?;
@@ -350,7 +354,7 @@ impl Store {
         {
             return Err(ShardError::LeaseKnown(*id).into());
         }
-        // An earlier plan with this number may still be given, by a steward that was deposed.
+        // A deposed shard recovery task may still hand over a slice from an earlier plan with this number.
         let mut reservation =
             if known.number == plan.number { known } else { Reservation::default() };
         reservation.number = plan.number;
@@ -417,7 +421,8 @@ impl Store {
     }
 }
 
-/// The shortest key that is above `last` and at most `next`. Every user may learn it, so it should tell little.
+/// Returns the shortest key that is above `last` and at most `next`. Every user can see shard boundaries, so the key
+/// should reveal as little as possible.
 fn separator(last: &Key, next: &Key) -> Key {
     let common = last.as_bytes().iter().zip(next.as_bytes()).take_while(|(a, b)| a == b).count();
     next.as_bytes()[..=common].into()

@@ -1,4 +1,5 @@
-//! Which requests a shard may answer: those for keys that it owns, and that no prepared part has locked.
+//! Decides which requests a shard may answer. The shard must own the keys, and no prepared transaction may have locked
+//! them.
 
 use quorate_protocol::command::{CommandError, Range, ShardError, Txn};
 use quorate_protocol::ids::{Index, LeaseId, Revision, ShardId};
@@ -10,7 +11,7 @@ use crate::Store;
 use crate::part::Mode;
 
 impl Shard {
-    /// Fails unless we own all of a range. Returns the revision since which we do.
+    /// Fails unless this shard owns the whole range. Returns the revision since which it has owned the range.
     pub(super) fn owns(&self, range: &Range) -> Result<Revision, CommandError> {
         if is_in_no_map(range) {
             return Ok(Revision(0));
@@ -28,7 +29,8 @@ impl Shard {
         Ok(since)
     }
 
-    /// Names the newer of the two owners that we know of: the one that we gave it to, and the one in the map.
+    /// Builds the `Moved` error for a key. The hint is the newer of two known owners: the shard that received the key
+    /// from us, and the owner in the map.
     fn moved(&self, key: &Key) -> Moved {
         let (given, tenure) = self.head.tenures.piece(key);
         let (mapped, owner) = self.head.map.owners.piece(key);
@@ -40,7 +42,8 @@ impl Shard {
         Moved { key: key.clone(), from, hint: Some(hint).filter(|(_, owner)| owner.shard != from) }
     }
 
-    /// Whether we owned all of a range at a revision. So a long list outlasts a move.
+    /// Returns whether this shard owned the whole range at a revision. This lets a long paginated read continue after a
+    /// move.
     fn has_owned(&self, range: &Range, revision: Revision) -> bool {
         self.head.tenures.values(range).all(|(_, tenure)| match tenure.end {
             TenureEnd::Given { at, .. } => (tenure.from..=at).contains(&revision),
@@ -49,7 +52,8 @@ impl Shard {
         })
     }
 
-    /// Fails unless we own all keys of a transaction, also at the revisions that it reads.
+    /// Fails unless this shard owns all keys of a transaction, and also owned them at the revisions that the
+    /// transaction reads.
     fn owns_all(&self, txn: &Txn) -> Result<(), CommandError> {
         for compare in txn.all_compares() {
             self.owns(&compare.range)?;
@@ -66,7 +70,7 @@ impl Shard {
         Ok(())
     }
 
-    /// The same, and fails if it meets a lock.
+    /// Fails unless this shard owns all keys of a transaction and no lock conflicts with it.
     pub(super) fn admits(&self, txn: &Txn) -> Result<(), CommandError> {
         self.owns_all(txn)?;
         let is_locked = !self.parts.is_empty()
@@ -75,7 +79,7 @@ impl Shard {
     }
 }
 
-/// The locks that a transaction needs. The past and cursors need none.
+/// Returns the locks that a transaction needs. Reads at an earlier revision and cursor operations need none.
 pub(super) fn needs(txn: &Txn) -> impl Iterator<Item = (Range, Mode)> {
     let compared = txn.all_compares().into_iter().map(|it| (it.range.clone(), Mode::Shared));
     let touched = txn.footprints().filter(|it| it.at.is_none() && it.cursor.is_none());
@@ -84,7 +88,7 @@ pub(super) fn needs(txn: &Txn) -> impl Iterator<Item = (Range, Mode)> {
 }
 
 impl Store {
-    /// Whether a transaction or a majority read may run now.
+    /// Checks that a transaction or a majority read may run now.
     pub(crate) fn admits(&self, txn: &Txn) -> Result<(), CommandError> {
         match &self.shard {
             None => Ok(()),
@@ -92,30 +96,30 @@ impl Store {
         }
     }
 
-    /// The same for a weak read. It may be old anyway, so it ignores locks.
+    /// Checks that a weak read may run now. A weak read may be stale anyway, so it ignores locks.
     ///
     /// # Errors
-    /// `Moved`, for example.
+    /// Fails if this shard cannot serve the keys, for example with `Moved`.
     pub fn admits_weakly(&self, txn: &Txn) -> Result<(), CommandError> {
         self.shard.as_ref().map_or(Ok(()), |shard| shard.owns_all(txn))
     }
 
-    /// Fails unless this shard owns the key that a call for a lease names.
+    /// Fails unless this shard owns the key that a lease call specifies.
     ///
     /// # Errors
-    /// `Moved`, or that the shard is suspended.
+    /// Fails with `Moved` if another shard owns the key. Also fails if this shard is suspended.
     pub fn owns_key(&self, key: Option<&Key>) -> Result<(), CommandError> {
         let Some((shard, key)) = self.shard.as_ref().zip(key) else { return Ok(()) };
         shard.owns(&Range::Key(key.clone())).map(drop)
     }
 
-    /// The revision since which this shard has owned a range. Zero if it always has.
+    /// Returns the revision since which this shard has owned a range, or zero if it has always owned the range.
     pub(crate) fn owned_since(&self, range: &Range) -> Revision {
         let since = |shard: &Shard| shard.owns(range).unwrap_or(Revision(u64::MAX));
         self.shard.as_deref().map_or(Revision(0), since)
     }
 
-    /// Only the first shard changes users.
+    /// Fails unless this store may change users. In a sharded cluster, only the first shard may.
     pub(crate) fn keeps_users(&self) -> Result<(), CommandError> {
         match self.shard_id() {
             None | Some(ShardId::FIRST) => Ok(()),
@@ -123,13 +127,14 @@ impl Store {
         }
     }
 
-    /// Whether a lease that is on its way here has this id.
+    /// Returns whether this id is reserved for a lease that is moving here from another shard.
     pub(crate) fn is_reserved(&self, lease: LeaseId) -> bool {
         let mut reserved = self.shard.iter().flat_map(|shard| shard.head.reserved.values());
         reserved.any(|it| it.leases.contains(&lease))
     }
 
-    /// Whether a lease may end now. `granted_at` tells the coordinator's own command, which it repeats until it passes.
+    /// Checks that a lease may be revoked now. `granted_at` is set in the coordinator's own command, which the
+    /// coordinator repeats until it succeeds.
     pub(crate) fn may_revoke(
         &mut self,
         lease: LeaseId,
@@ -151,14 +156,14 @@ impl Store {
         if is_locked { Err(CommandError::Locked) } else { Ok(()) }
     }
 
-    /// The revision at which a part of a range last came to this shard, or left it.
+    /// Returns the last revision at which any part of a range moved to or from this shard.
     #[must_use]
     pub fn tenures_changed(&self, range: &Range) -> Revision {
         let tenures = self.shard.iter().flat_map(|shard| shard.head.tenures.values(range));
         tenures.map(|(_, tenure)| tenure.changed).max().unwrap_or_default()
     }
 
-    /// When this shard has owned each part of a range.
+    /// Returns this shard's tenure for each part of a range.
     #[must_use]
     pub fn tenures(&self, range: &Range) -> Vec<(Range, Tenure)> {
         let tenures = self.shard.iter().flat_map(|shard| shard.head.tenures.cut(range));

@@ -1,4 +1,4 @@
-//! What clients and the steward are told about a shard.
+//! Reports about a shard, for clients and the shard recovery task.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,8 +15,9 @@ use super::map::is_copied;
 use crate::Store;
 
 impl Head {
-    /// The right owner in the map is not enough. If a range has left and come back, clients may have hints from the time
-    /// between, and only a newer claim replaces those.
+    /// Returns whether this shard must send a claim to the first shard. The correct owner in the map is not enough: if
+    /// a range has moved away and back, clients may have hints from the time in between, and only a newer claim
+    /// replaces those.
     ///
     /// A claim also stays close to the shard's `revision`, even after a jump. If the shard is lost, and the clock is wrong,
     /// its successor continues [`REVISION_GAP`] above the claim.
@@ -33,7 +34,7 @@ impl Head {
 }
 
 impl Store {
-    /// `None` if the cluster was never sharded.
+    /// Returns the status of this shard, or `None` if the cluster was never sharded.
     #[must_use]
     pub fn shard_status(&self) -> Option<ShardStatus> {
         let shard = self.shard.as_ref()?;
@@ -59,7 +60,7 @@ impl Store {
         })
     }
 
-    /// Changes when the steward has something new to do at once.
+    /// Returns a number that changes when the shard recovery task has new work to do immediately.
     #[must_use]
     pub fn recovery_work_version(&self) -> u64 {
         self.shard.as_ref().map_or(0, |shard| shard.version.wrapping_add(self.access_changed.0))
@@ -77,7 +78,8 @@ impl Store {
         })
     }
 
-    /// The users for a shard that has them as of a revision. All of them, if the history does not reach back to that.
+    /// Returns the users that changed after revision `after`, for another shard. Returns all users if the history does
+    /// not reach back that far.
     #[must_use]
     pub fn copy_users(&self, after: Option<Revision>) -> UserCopy {
         let all = SystemKey::all();

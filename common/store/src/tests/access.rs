@@ -1,4 +1,4 @@
-//! The authors of a script, and its changes of users and roles.
+//! The script commands that set the author, and that change users and roles.
 //!
 //! ```text
 //! by machine | unknown | stranger
@@ -24,7 +24,7 @@ use quorate_protocol::time::Timestamp;
 
 use crate::Store;
 
-/// The store never looks into a password, so one serves for all.
+/// The store never inspects a password, so all users can share this one.
 const PASSWORD: Password = Password { salt: ClusterId(7), hash: PasswordHash([7; 32]) };
 
 pub(super) fn name(args: &mut Args<'_>) -> ScriptResult<Name> {

@@ -16,7 +16,7 @@ use crate::{ApplyResult, Loading, Store};
 
 const KEYS: [&str; 5] = ["a", "b", "ba", "c", "d"];
 
-/// What a key holds from a revision on, or an event.
+/// One version of a key, valid from revision `from` on, or an event.
 #[derive(Clone, Debug)]
 struct Held {
     from: Revision,
@@ -357,8 +357,8 @@ fn load(bytes: &[u8]) -> Store {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 1_500, ..ProptestConfig::default() })]
 
-    /// Every answer is that of the model. Every revision that is kept can be read and watched. A
-    /// snapshot that is read between the commands has the state of the time when it was opened.
+    /// Checks that every result matches the model, that every kept revision can be read and watched, and that a
+    /// snapshot read between commands has the state from when it was opened.
     #[test]
     fn a_store_matches_the_model(
         commands in prop::collection::vec((command(), 0..4usize), 1..24),
@@ -369,7 +369,7 @@ proptest! {
         let mut model =
             Model { entry_ids: Vec::new(), revision, oldest: revision, leases: Vec::new(), time };
         let mut store = Store::new();
-        // A snapshot that is read between the commands, and the same one read at once.
+        // Holds a snapshot that is read gradually between commands, and the same snapshot read all at once.
         let mut slow = None;
         for (at, (command, parts)) in commands.into_iter().enumerate() {
             if at == snapshot_at {

@@ -30,14 +30,14 @@ pub(super) struct Runner {
     /// The epoch of the next entry, if it is not 1.
     epoch: Option<Epoch>,
     time: Timestamp,
-    /// `None`: a machine.
+    /// The author of the next entries. `None` means a machine.
     author: Option<Author>,
     token: Option<Token>,
-    /// The changes that the next `access` begins with.
+    /// The pending changes, which the next `access` command includes.
     access: Vec<AccessChange>,
     /// The transaction that `commit` will apply.
     pub(super) txn: Txn,
-    /// The transactions that `txn` is nested in. `true`: in their `then` branch.
+    /// The transactions that `txn` is nested in. The flag is `true` if the nesting is in the `then` branch.
     outer: Vec<(Txn, bool)>,
     snapshots: BTreeMap<String, (SnapshotId, Vec<u8>)>,
 }
@@ -186,7 +186,7 @@ impl Runner {
         self.author.clone().unwrap_or(Author::MACHINE)
     }
 
-    /// The denial, if the author lacks the right.
+    /// Returns the denial, if the author lacks the permission.
     fn denial(&self, action: Action<'_>) -> Option<String> {
         let denial = self.store.authorize(&self.author().who, action).err()?;
         Some(format!("denied: {}\n", denial.brief()))

@@ -1,4 +1,5 @@
-//! Runs a golden script against several stores. A line that begins with `2:` is for the second; others are for the first.
+//! Runs a golden script against several stores. A line that starts with `2:` goes to the second store. Lines without
+//! such a prefix go to the first.
 //!
 //! ```text
 //! add SHARD, sync SHARD [stale=]        the first adds a shard; gives it the map and the users (`stale`: the last copy again)
@@ -46,7 +47,7 @@ fn attempt(args: &mut Args<'_>) -> ScriptResult<AttemptId> {
     Ok(AttemptId(args.take()?))
 }
 
-/// Unless the script says otherwise, an attempt is born with the home's first entry.
+/// Unless the script says otherwise, an attempt starts at the deciding shard's first entry.
 fn born(args: &mut Args<'_>) -> ScriptResult<EntryId> {
     Ok(args.key("born")?.unwrap_or(EntryId::new(1, 1)))
 }
@@ -56,7 +57,7 @@ impl Runner {
         self.shards.entry(shard).or_default()
     }
 
-    /// The command of a line, and the shard that gets it. `None` if the line is not one of these.
+    /// Parses a script line into a shard command and the shard that receives it. Returns `None` for any other line.
     fn command(
         &mut self,
         me: ShardId,
@@ -170,7 +171,7 @@ fn show_shard(store: &Store) -> String {
     format!("owns [{}], map [{map}], {parts} parts, {decisions} decisions\n", owned.join(", "))
 }
 
-/// Every state of a shard must come back from a snapshot with its fingerprint.
+/// Checks that a shard's state survives a snapshot round trip with the same fingerprint.
 fn check_snapshot(store: &mut Store) -> ScriptResult<()> {
     let snapshot = store.snapshot().ok_or("an entry is under way")?;
     let mut bytes = Vec::new();

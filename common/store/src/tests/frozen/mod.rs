@@ -1,11 +1,11 @@
-//! The frozen logs: for each version of the rules, encoded entries with their results and fingerprints.
+//! The frozen logs: for each state machine version, encoded entries with their results and fingerprints.
 //!
 //! ```text
 //! rules-1.txt    the limits that decide answers, then one line for each entry: FRAME RESULT FINGERPRINT
 //! ```
 //!
-//! The test reads only that file, so no change of a script or of an encoding can hide a change of `apply`. A log is made
-//! from the script [`SOURCE`], which also says in words what each entry does.
+//! The test reads only the frozen file, so no change to a script or an encoding can hide a change to `apply`. A log is
+//! generated from the script [`SOURCE`], which also describes each entry in words.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -28,7 +28,7 @@ use crate::{ApplyResult, SessionLimits, Store};
 const SOURCE: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/src/testscripts/the_frozen_log_has_every_command");
 
-/// Those of the script: so small that a short log reaches them.
+/// The session limits of the script. They are small enough for a short log to reach them.
 const LIMITS: SessionLimits = SessionLimits { sessions: 3, answer_bytes: 3_000 };
 
 const RULE: &str = "\
@@ -64,7 +64,7 @@ fn limits(version: u32) -> String {
     )
 }
 
-/// Applies an entry, and returns its result and the fingerprint. The wording of an error is no part of the rules.
+/// Applies an entry, and returns its result and the fingerprint. The wording of an error is not frozen.
 fn outcome(store: &mut Store, entry: Entry) -> String {
     let index = entry.id.index;
     let result = match store.apply(entry).expect("one slice is enough") {
@@ -102,10 +102,10 @@ fn freeze() {
     std::fs::write(path(STATE_MACHINE_VERSION), text).unwrap();
 }
 
-/// How many kinds [`kinds`] tells apart.
+/// The number of kinds that [`kinds`] distinguishes.
 const KINDS: usize = 44;
 
-/// Numbers the kinds of commands. Whoever adds one here must add it to the log as well.
+/// Assigns a number to each kind of command. If you add a kind here, add it to the frozen log as well.
 fn kinds(command: &Command) -> Vec<usize> {
     let of_change = |change: &AccessChange| match change {
         AccessChange::Switch { .. } => 6,
@@ -140,7 +140,7 @@ fn kinds(command: &Command) -> Vec<usize> {
         Command::SkipTo { .. } => vec![18],
         Command::Shrink { .. } => vec![19],
         Command::Layer { .. } => vec![25],
-        // The first byte of its encoding is the number of its variant.
+        // The first byte of the command's encoding is the index of its variant.
         Command::Shard(command) => vec![26 + usize::from(postcard::to_stdvec(command).unwrap()[0])],
         Command::Access(changes) => changes.iter().map(of_change).collect(),
     }
@@ -148,7 +148,8 @@ fn kinds(command: &Command) -> Vec<usize> {
 
 #[test]
 fn apply_does_what_it_did_when_its_rules_were_frozen() {
-    // Not `UPDATE_GOLDENFILES`: this must never happen along the way. And no log is ever changed.
+    // Freezing has its own variable instead of `UPDATE_GOLDENFILES`, so that it never happens by accident. An existing
+    // log is never overwritten.
     if std::env::var_os("QUORATE_FREEZE").is_some()
         && !std::fs::exists(path(STATE_MACHINE_VERSION)).unwrap()
     {
