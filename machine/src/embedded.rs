@@ -43,7 +43,7 @@ impl RunningMachine {
     /// Stops the machine as SIGTERM stops a process, and blocks until its node and its server have ended.
     ///
     /// # Errors
-    /// If the machine had failed.
+    /// Returns the machine's error if it had failed.
     pub fn stop(self) -> Result<(), Error> {
         drop(self.running);
         join(self.thread)

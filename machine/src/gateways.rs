@@ -16,7 +16,7 @@ pub(crate) fn start_http(
     let process = assembly.process;
     let Some(port) = process.open_gateway_port(address, "--http")? else { return Ok(()) };
     process.say(&format!("the dashboard is at {address}, and the HTTP API is under /v1"));
-    // The operator has chosen the names of the machines too.
+    // Also allow the machines' own host names, because the operator chose those too.
     hosts.extend(assembly.servers.iter().filter_map(|at| quorate_http::parse_host(at).ok()));
     let config = quorate_http::Config {
         servers: assembly.servers.clone(),

@@ -24,7 +24,7 @@ pub struct Assembly<'a> {
     pub process: &'a Process,
     /// The node or observer of this process.
     pub node: OwnNode,
-    /// The addresses that a client in this process starts from.
+    /// The seed addresses for a client in this process.
     pub servers: Vec<String>,
     /// The cluster and the credentials of this machine.
     pub cluster: KnownCluster,
@@ -41,8 +41,8 @@ pub(crate) struct Additions {
 }
 
 impl Assembly<'_> {
-    /// Returns a function that makes a router with the machine's permissions, which reaches the node without a socket.
-    /// Call it on the thread that uses the router.
+    /// Returns a function that creates a router. The router has the machine's permissions, and reaches the node without
+    /// a socket. Call the function on the thread that uses the router.
     pub fn connector(&self) -> impl Fn() -> Result<Router, ConnectError> + Send + use<> {
         let servers = self.servers.clone();
         let cluster = self.cluster.clone();

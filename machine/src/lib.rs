@@ -5,10 +5,10 @@
 //! The `quorate` program only turns its arguments into one of the configurations here. Each of them starts through
 //! [`quorate_process::Process`], so all roles order logging, TLS, ports, signals and readiness in the same way.
 //!
-//! * `machine`: a server and a node in one process; `embedded`: the same on a thread of another program.
+//! * `machine`: a server and a node in one process; `embedded`: a machine on a thread of another program.
 //! * `standalone`: a server, a node or an observer alone.
 //! * `node`, `server`: run those two roles.
-//! * `layer`: how an optional layer plugs in; `gateways`: the ports for HTTP and etcd's API.
+//! * `layer`: the interface for optional layers; `gateways`: the ports for HTTP and etcd's API.
 //! * `relay`: the thread that connects clients to other machines.
 //!
 //! This crate parses no arguments, and depends on no layer. It never restarts a thread: if one dies, the machine ends

@@ -20,16 +20,17 @@ use crate::server::{self, ServerThread};
 
 /// The configuration of a machine.
 pub struct Machine {
-    /// The address at which others reach its server, as `HOST:PORT`.
+    /// The address at which other processes reach the machine's server, as `HOST:PORT`.
     pub address: String,
-    /// Where the server listens, if not at `address`.
+    /// The address on which the server listens, if it differs from `address`.
     pub listen: Option<String>,
-    /// The machines that keep the registry of a new cluster. Later the list only helps to find the others.
+    /// The machines that form the registry of a new cluster. Once the cluster exists, the list is only used to find the
+    /// other machines.
     pub cluster: Vec<String>,
     pub data: PathBuf,
     /// Vote in the registry, and keep no data.
     pub witness: bool,
-    /// The zone of this machine. It is only reported.
+    /// The zone of this machine. It is only reported, and does not affect behaviour.
     pub zone: Option<String>,
     /// Let a new cluster accept only letters and digits, in keys and in values.
     pub alphanumeric: bool,
@@ -40,7 +41,8 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// The only machine of a cluster, without gateways and layers. It uses the port of `address` and the next one.
+    /// Returns the configuration for a single-machine cluster, without gateways and layers. The machine uses the port
+    /// of `address` and the next port.
     pub fn new(address: &str, data: impl Into<PathBuf>) -> Self {
         let address = with_port(address, DEFAULT_PORT);
         Self {
@@ -61,8 +63,8 @@ impl Machine {
     /// signal handler.
     ///
     /// # Errors
-    /// When the configuration is invalid, a port is taken, or the server cannot use its directory. The node opens its
-    /// files later: [`RunningMachine::wait`] and [`RunningMachine::stop`] return its errors.
+    /// Fails if the configuration is invalid, a port is in use, or the server cannot use its directory. The node opens
+    /// its files later, so [`RunningMachine::wait`] and [`RunningMachine::stop`] return the node's errors.
     pub fn start(self) -> Result<RunningMachine, Error> {
         RunningMachine::start(self.address.clone(), Box::new(|mode| self.run(mode)))
     }
@@ -79,7 +81,7 @@ impl Machine {
         let role = Role { name: "machine", listen: &listen, certificate: Some(Principal::Machine) };
         let (mut process, port) =
             Process::start(&role, mode, self.options, |_| Ok(address.clone()))?;
-        // Its own server first: that one knows the leader even if the list is outdated.
+        // List the machine's own server first, because it knows the leader even if the list is outdated.
         let mut servers = vec![address.clone()];
         servers.extend(cluster.iter().filter(|at| *at != address).cloned());
         let own_node = (!self.witness).then(|| node_address.clone());
@@ -126,7 +128,7 @@ impl Machine {
         ));
         let say = process.messenger();
         let stop_with_server = Box::new(move |stop| -> Stop {
-            // Spawned, so that it still handles signals if the server ends first.
+            // Spawn the stop future, so that it still handles signals if the server exits first.
             let stop = tokio::spawn(stop);
             Box::pin(async move {
                 tokio::select! {
@@ -151,7 +153,8 @@ fn next_port(address: &str) -> Result<String, Error> {
     })
 }
 
-/// Refuses to leave a node's data unused: the cluster would continue to count on it.
+/// Refuses to start a witness on a directory with a node's data, because the cluster would continue to rely on that
+/// data.
 fn check_witness(config: &quorate_server::Config, data: &Path) -> Result<(), Error> {
     if config.node_cluster.is_none() {
         return Ok(());
@@ -164,7 +167,8 @@ fn check_witness(config: &quorate_server::Config, data: &Path) -> Result<(), Err
     )))
 }
 
-/// A node takes the port after that of its server. Refuses a list that gives this port to another server.
+/// Checks that no server in the list uses the port that another server's node needs. A node uses the port after its
+/// server's port.
 pub fn check_ports(servers: &[String]) -> Result<(), Error> {
     for server in servers {
         if let Some(node) = node_beside(server).filter(|node| servers.contains(node)) {
@@ -177,7 +181,8 @@ pub fn check_ports(servers: &[String]) -> Result<(), Error> {
     Ok(())
 }
 
-/// The cluster that a node's directory belongs to. If it cannot be read, the start of the node reports the error.
+/// Returns the cluster that a node's directory belongs to. If the directory cannot be read, the node reports the error
+/// when it starts.
 fn cluster_of_node(node: &Path) -> Option<ClusterId> {
     let text = std::fs::read_to_string(node.join("node")).ok()?;
     let (_, identity) = quorate_node::shell::identity::parse(&text).ok()?;

@@ -17,17 +17,17 @@ use crate::layer::{Additions, Assembly, Layer};
 pub struct NodeOptions {
     /// The address for clients outside the network that the machines share. The port defaults to the node's.
     pub public_address: Option<String>,
-    /// Where to serve the HTTP API, health checks, metrics and the dashboard, as `HOST:PORT`.
+    /// The address for the HTTP API, health checks, metrics and the dashboard, as `HOST:PORT`.
     pub http: Option<String>,
     /// The origins of the web pages that may call the HTTP API, such as `https://app.example.com`.
     pub http_origins: Vec<String>,
-    /// The host names under which the HTTP API takes changes without TLS, in lower case.
+    /// The host names under which the HTTP API accepts changes without TLS, in lower case.
     pub http_hosts: Vec<String>,
-    /// Where to serve etcd's API, as `HOST:PORT`.
+    /// The address for etcd's API, as `HOST:PORT`.
     pub etcd: Option<String>,
     /// The size of a log segment. Tests make it small.
     pub log_segment_bytes: u64,
-    /// They start in this order.
+    /// The layers, in the order in which they start.
     pub layers: Vec<Box<dyn Layer>>,
 }
 
@@ -45,7 +45,7 @@ impl Default for NodeOptions {
     }
 }
 
-/// Parses an address that this process gives to others, and adds `port` if it has none.
+/// Parses an address that this process advertises, and adds `port` if the address has none.
 pub(crate) fn advertised(address: Option<&str>, port: u16) -> Result<Option<String>, Error> {
     address.map(|it| parse_address(&with_port(it, port))).transpose().map_err(Error::config)
 }
@@ -124,14 +124,14 @@ async fn run_until(
     let listener = port.into_listener()?;
     let mut standing = config.own.standing();
     let may_be_shard = config.may_be_shard;
-    // Spawned, because tokio polls the sockets whenever the future of `block_on` itself wakes up. That costs a system
-    // call each time.
+    // Spawn the role, because Tokio polls the sockets whenever the future of `block_on` itself wakes up, which costs a
+    // system call each time.
     let role = match is_observer {
         true => tokio::spawn(quorate_node::shell::observer::run(config, listener, stop)),
         false => tokio::spawn(quorate_node::run(config, listener, stop)),
     };
-    // The node refuses the commands that make a shard. But it may have the state of a shard on its disk, or get it from
-    // other nodes, and could then be elected.
+    // Without the shard recovery task, the node refuses the commands that create a shard. But it may find a shard's
+    // state on its disk, or receive it from other nodes, and could then be elected.
     let is_shard = async { standing.wait_for(|it| it.shard.is_some()).await.is_ok() };
     tokio::select! {
         ended = role => match ended {

@@ -8,13 +8,14 @@ use quorate_process::{Error, Process, open_files_max};
 use quorate_transport::Credentials;
 use quorate_transport::relaying::{Config, Relay, connections_max};
 
-/// With fewer files, a target's share is so small that a few stalled handshakes per second keep distant users out.
+/// The minimum open file limit for relaying. With a lower limit, a target's share is so small that a few stalled
+/// handshakes per second can lock out distant users.
 const OPEN_FILES_MIN: usize = 16_384;
 
-/// Starts the relay on a thread of its own, so that relayed traffic never delays the node. `servers` and `node` are the
-/// processes that it asks first for the addresses of others.
+/// Starts the relay on its own thread, so that relayed traffic never delays the node. `servers` and `node` are the
+/// processes that the relay queries first for the addresses of other processes.
 ///
-/// Returns `None`, with a warning, if the process has too few files to relay safely at `port`.
+/// Prints a warning and returns `None` if the open file limit is too low to relay safely at `port`.
 pub(crate) fn start(
     process: &Process,
     port: &Port,
@@ -37,13 +38,15 @@ pub(crate) fn start(
     });
     process.spawn("relay", move || async move {
         work.await;
-        // The ports have closed, so the process is stopping. That is no fault of this thread.
+        // The ports have closed, so the process is stopping. Keep waiting, so that the supervisor does not report a
+        // fault.
         pending().await
     })?;
     Ok(Some(relay))
 }
 
-/// A cluster on loopback has no distant users, and often runs in a shell with a low limit.
+/// Returns whether the open file limit is high enough to relay. Loopback is exempt, because such a cluster has no
+/// distant users and often runs in a shell with a low limit.
 fn is_safe(listen: IpAddr, open_files_max: usize) -> bool {
     listen.is_loopback() || open_files_max >= OPEN_FILES_MIN
 }

@@ -26,8 +26,9 @@ pub(crate) struct ServerThread {
 }
 
 impl ServerThread {
-    /// Also returns a channel that closes when the server ends. A server may end by itself, for example after its
-    /// machine was removed. The node must then stop in an orderly way, so the supervisor does not own this thread.
+    /// Starts the server, and also returns a channel that closes when the server exits. A server may exit on its own,
+    /// for example after its machine was removed. The node must then stop gracefully, so the supervisor does not own
+    /// this thread.
     pub(crate) fn start(
         process: &Process,
         config: &Config,
@@ -52,7 +53,8 @@ impl ServerThread {
     }
 }
 
-/// A problem with the directory at the start is for the user to fix. Later ones are outages.
+/// Opens the server. A problem with its directory at startup is a configuration error for the user to fix. Later
+/// problems are outages.
 fn open(config: &Config) -> Result<Server, Error> {
     Server::open(config).map_err(|error| match error {
         quorate_server::Error::StateFile(error) => Error::config(error),

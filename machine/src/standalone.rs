@@ -14,7 +14,7 @@ use crate::{relay, server};
 #[derive(Debug)]
 pub struct Server {
     pub listen: String,
-    /// The address for others. The default is the listening address.
+    /// The address to advertise to other processes. The default is the listening address.
     pub address: Option<String>,
     /// The servers of a new cluster, including this one. Empty if this is the only one.
     pub cluster: Vec<String>,
@@ -62,9 +62,9 @@ impl Server {
 
 /// The configuration of a node without a server.
 pub struct Node {
-    /// Port 0 takes any free one.
+    /// The address to listen on. Port 0 selects any free port.
     pub listen: String,
-    /// The address for others. The default is the listening address.
+    /// The address to advertise to other processes. The default is the listening address.
     pub address: Option<String>,
     pub servers: Vec<String>,
     pub data: PathBuf,
@@ -110,7 +110,7 @@ pub struct Observer {
     pub listen: String,
     /// The address for clients, unless `node` has a public address. The default is the listening address.
     pub address: Option<String>,
-    /// Machines of the cluster. One that answers is enough.
+    /// The addresses of machines of the cluster. One reachable machine is enough.
     pub machines: Vec<String>,
     pub data: PathBuf,
     pub node: NodeOptions,
@@ -133,7 +133,7 @@ impl Observer {
             public_address: advertised(public.as_deref(), port.bound.port())?,
             servers: machines,
             data,
-            // An observer forwards requests instead.
+            // An observer does not relay connections. It forwards requests instead.
             relay: None,
         };
         node::run(&mut process, port, placement, node, Box::new(|stop| stop))

@@ -37,7 +37,7 @@ async fn identity(server: &str) -> (ClusterId, NodeId) {
     .await
 }
 
-/// Only the handshake is made, so the message types do not matter.
+/// Connects through a relay. Only the handshake is performed, so the message types do not matter.
 async fn reach(relay: &str, hello: Hello, member: &Member) -> Result<(), RelayedError> {
     let credentials = &Credentials::default();
     let dial =

@@ -1,10 +1,10 @@
 //! Files and directories that survive a power loss.
 //!
-//! Syncing a file makes its contents durable, but not its name: that takes a sync of the directory. The
-//! same holds for a directory and its parent.
+//! Syncing a file makes its contents durable, but not its directory entry. That requires a sync of the directory.
+//! Likewise, a new directory is durable only after its parent is synced.
 //!
-//! A process [claims](claim) its data directory before it uses it. Small files are [replaced](replace) as a whole, and a
-//! [`RecordFile`] grows at its end.
+//! A process [claims](claim) its data directory before using it. Small files are [replaced](replace) atomically, and a
+//! [`RecordFile`] is append-only.
 
 mod record_file;
 
@@ -18,7 +18,7 @@ pub use record_file::RecordFile;
 /// The mode of a directory that only its owner can enter.
 const PRIVATE: u32 = 0o700;
 
-/// Why a data directory cannot be used. [`claim`] changes nothing in it then.
+/// The reason why a data directory cannot be used. When [`claim`] fails, it leaves the directory's contents unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum DirError {
     #[error(
@@ -39,7 +39,7 @@ pub enum DirError {
 }
 
 impl DirError {
-    /// Names the file or directory at which something failed.
+    /// Returns a function that adds `path` to an I/O error, for use with `map_err`.
     pub fn at(path: &Path) -> impl FnOnce(io::Error) -> Self + '_ {
         |why| Self::Io { path: path.to_owned(), why }
     }
@@ -48,11 +48,12 @@ impl DirError {
 /// A kind of process, and the files that show that a data directory belongs to it.
 #[derive(Clone, Copy, Debug)]
 pub struct DirectoryOwner {
-    /// `node` or `server`, for messages.
+    /// The kind of process, for error messages: `node` or `server`.
     pub role: &'static str,
-    /// Its main file. Written with [`replace`], before any other file but the lock.
+    /// The name of the owner's main file. It is written with [`replace`], before any other file except the lock file.
     pub file: &'static str,
-    /// Locked while a process uses the directory. Never deleted, or two processes could lock two different files.
+    /// The name of the file that is locked while a process uses the directory. The file is never deleted, because two
+    /// processes could then lock two different files.
     pub lock: &'static str,
 }
 
@@ -64,14 +65,14 @@ pub fn claim(dir: &Path, owner: DirectoryOwner) -> Result<File, DirError> {
         let next = format!("{file}.next");
         for entry in fs::read_dir(dir).map_err(DirError::at(dir))? {
             let name = entry.map_err(DirError::at(dir))?.file_name();
-            // A first start that was interrupted may have left these two.
+            // An interrupted first start may have left the lock file and the temporary main file.
             if name != lock_file && *name != *next {
                 let found = name.to_string_lossy().into_owned();
                 return Err(DirError::Foreign { dir: dir.to_owned(), found, role });
             }
         }
-        // The process that created the directory may have ended before it was durable. Ignore errors: we may not have
-        // the right to open the parent.
+        // The process that created the directory may have exited before syncing the parent. Ignore errors: we may lack
+        // permission to open the parent.
         let _ = sync(parent(dir));
     }
     let path = dir.join(lock_file);
@@ -79,7 +80,7 @@ pub fn claim(dir: &Path, owner: DirectoryOwner) -> Result<File, DirError> {
     let opened = opened.map_err(DirError::at(&path))?;
     match lock(&opened).map_err(DirError::at(&path))? {
         true => {
-            // Its files have all values and the hashes of passwords. Ignore errors: it may belong to another user.
+            // The directory holds all values and the password hashes. Ignore errors: it may belong to another user.
             let _ = fs::set_permissions(dir, Permissions::from_mode(PRIVATE));
             Ok(opened)
         }
@@ -92,13 +93,13 @@ pub fn make(dir: &Path) -> io::Result<()> {
     make_with(dir, &mut sync)
 }
 
-/// Makes the names in `dir` durable.
+/// Syncs `dir`, which makes its directory entries durable.
 pub fn sync(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Replaces a file atomically and durably: after a crash either the old or the new one is there. Only its owner can
-/// read it.
+/// Replaces a file atomically and durably: after a crash, the file has either its old or its new contents. Only the
+/// file's owner can read it.
 pub fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let next = dir.join(format!("{name}.next"));
     let mut file = create(&next)?;
@@ -109,12 +110,12 @@ pub fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     sync(dir)
 }
 
-/// Creates or empties a file. Only its owner can read a new one.
+/// Creates or truncates a file. A newly created file is readable only by its owner.
 pub fn create(path: &Path) -> io::Result<File> {
     File::options().write(true).create(true).truncate(true).mode(0o600).open(path)
 }
 
-/// Locks a file for as long as it is open. `false` if another process holds the lock.
+/// Locks a file for as long as it is open. Returns `false` if another process holds the lock.
 pub fn lock(file: &File) -> io::Result<bool> {
     match file.try_lock() {
         Ok(()) => Ok(true),
@@ -123,7 +124,7 @@ pub fn lock(file: &File) -> io::Result<bool> {
     }
 }
 
-/// The parent of `dir`; the root is its own.
+/// Returns the parent of `dir`. The root directory is its own parent.
 #[must_use]
 pub fn parent(dir: &Path) -> &Path {
     match dir.parent() {
@@ -141,7 +142,7 @@ fn make_with(dir: &Path, sync: &mut impl FnMut(&Path) -> io::Result<()>) -> io::
     if parent != dir {
         make_with(parent, sync)?;
     }
-    // Unlike `create_dir`, it accepts a directory that another process has just created.
+    // Unlike `create_dir`, a recursive builder accepts a directory that another process has just created.
     DirBuilder::new().recursive(true).mode(PRIVATE).create(dir)?;
     sync(parent)
 }

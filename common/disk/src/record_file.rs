@@ -1,4 +1,4 @@
-//! A file of records that grows only at its end. The owner defines the format of a record, and its checksum.
+//! An append-only file of records. The caller defines the format and the checksum of a record.
 
 use std::fs::File;
 use std::io::{self, Seek as _, SeekFrom};
@@ -10,7 +10,7 @@ use std::path::Path;
 #[derive(Debug)]
 pub struct RecordFile {
     file: File,
-    /// At most `written_bytes`.
+    /// The length of the synced part of the file. Never exceeds `written_bytes`.
     durable_bytes: u64,
     written_bytes: u64,
     unwritten: Vec<u8>,
@@ -22,13 +22,13 @@ impl RecordFile {
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(false).mode(0o600);
         let file = options.open(path)?;
-        // The last process may have written more than it has synced.
+        // The previous process may have written data that it never synced.
         file.sync_all()?;
         let bytes = file.metadata()?.len();
         Ok(Self::with_length(file, bytes))
     }
 
-    /// Opens a file of which this process has made `durable_bytes` durable.
+    /// Reopens a file whose first `durable_bytes` bytes this process has already synced.
     pub fn reopen(path: &Path, durable_bytes: u64) -> io::Result<Self> {
         Ok(Self::with_length(File::options().read(true).write(true).open(path)?, durable_bytes))
     }
@@ -75,16 +75,17 @@ impl RecordFile {
         Ok(())
     }
 
-    /// After an I/O error, the next process must not find these records in the page cache and take them for durable.
+    /// Truncates the unsynced records after an I/O error. Otherwise the next process could find them in the page cache
+    /// and assume that they are durable.
     fn discard_unsynced(&self) {
         // The caller reports the first error.
         let _ = self.file.set_len(self.durable_bytes);
     }
 
-    /// Durably cuts off everything after `bytes`, such as an incomplete record.
+    /// Durably truncates the file to `bytes` bytes, for example to remove an incomplete record.
     ///
     /// # Panics
-    /// If records are buffered.
+    /// Panics if any records are still buffered.
     pub fn truncate(&mut self, bytes: u64) -> io::Result<()> {
         assert!(self.unwritten.is_empty(), "all records are written first");
         if bytes < self.written_bytes {
@@ -96,7 +97,7 @@ impl RecordFile {
         Ok(())
     }
 
-    /// Copies everything from `offset` on into a new file, and syncs that.
+    /// Copies everything from `offset` on into a new file, and syncs the new file.
     pub fn copy_tail(&mut self, offset: u64, to: &Path) -> io::Result<()> {
         let mut copy = crate::create(to)?;
         self.file.seek(SeekFrom::Start(offset))?;

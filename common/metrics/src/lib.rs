@@ -50,7 +50,7 @@ impl Scrape {
     /// Adds a counter without labels.
     ///
     /// # Panics
-    /// If the name does not end with `_total`.
+    /// Panics if the name does not end with `_total`.
     pub fn counter(&mut self, name: &str, help: &str, value: impl Number) {
         self.counters(name, help, [(Labels::new(), value)]);
     }
@@ -58,7 +58,7 @@ impl Scrape {
     /// Adds a counter with one series for each set of labels.
     ///
     /// # Panics
-    /// If the name does not end with `_total`.
+    /// Panics if the name does not end with `_total`.
     pub fn counters<N: Number>(
         &mut self,
         name: &str,
@@ -90,7 +90,7 @@ impl Scrape {
         self.add(name, help, MetricType::Histogram, series.into_iter().collect());
     }
 
-    /// The body of the response, in the text format that [`CONTENT_TYPE`] names.
+    /// Returns the body of the response, in the text format that [`CONTENT_TYPE`] specifies.
     #[must_use]
     pub fn encode(&self) -> String {
         let mut text = String::new();
@@ -116,10 +116,10 @@ pub struct Buckets {
 }
 
 impl Buckets {
-    /// `counts` has one count for each upper bound, and a last one for larger measurements.
+    /// Creates the buckets. `counts` holds one count for each upper bound, plus a final count for larger measurements.
     ///
     /// # Panics
-    /// If `counts` has another length.
+    /// Panics unless `counts` has exactly one more element than `bounds`.
     #[must_use]
     pub fn new(bounds: &[f64], counts: &[u64], sum: f64) -> Self {
         assert_eq!(counts.len(), bounds.len() + 1, "the last bucket has no upper bound");
@@ -139,7 +139,8 @@ impl EncodeMetric for Buckets {
     }
 }
 
-/// One metric with all its series. Unlike the library's `Family`, it keeps their order, and is described even if empty.
+/// One metric with all its series. Unlike the library's `Family`, this type keeps the order of the series, and emits
+/// the metric's description even if there are no series.
 #[derive(Debug)]
 struct Family<M> {
     name: String,

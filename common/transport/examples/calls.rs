@@ -5,8 +5,8 @@
 //! cargo run --release -p quorate-transport --example calls -- CALLS [TRACE_DIR]
 //! ```
 //!
-//! With a directory the process is traced. With the feature `trace`, each call also makes the spans and events of a
-//! write in a real cluster.
+//! If a directory is given, the process is traced. With the feature `trace`, each call also emits the spans and events
+//! of a write in a real cluster.
 
 use std::error::Error;
 use std::path::Path;
@@ -34,7 +34,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let options = Options::default();
         trace_context::record(Recorder::start(dir, "calls", ProcessIdentity::default(), options)?);
     }
-    // As in a node: `info` and above.
+    // Log `info` and above, as a node does.
     let logs = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
     let filter = tracing_subscriber::EnvFilter::new("info,tarpc=off");
     tracing_subscriber::registry().with(logs.with_filter(filter)).init();
@@ -64,7 +64,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// The spans and events of a write in client, coordinator and members.
+/// Emits the spans and events that a write produces in the client, the coordinator and the members.
 #[cfg(feature = "trace")]
 fn record_write(change: &Change) {
     let request = change.token.id();

@@ -1,4 +1,4 @@
-//! Accepting: takes connections from a port, and answers the hello of each.
+//! Accepts connections on a port, and responds to the hello of each.
 
 use std::fmt;
 use std::io;
@@ -34,7 +34,8 @@ use quorate_protocol::since::supports;
 
 const BUSY: &str = "there are too many connections";
 
-/// Looks up a user in the state, and sends the record. It drops the sender if it cannot tell yet.
+/// A callback that looks up a user in the state and sends the user's record. It drops the sender if the state is not
+/// ready yet.
 pub type Users = Box<dyn Fn(Name, oneshot::Sender<Option<User>>) + Send + Sync>;
 
 /// A [`Port`] for our own protocol.
@@ -44,7 +45,7 @@ pub struct Listener {
     acceptor: Arc<Acceptor>,
 }
 
-/// Decides whom to accept. All hellos share it.
+/// Decides which dialers to accept. All handshakes share one acceptor.
 struct Acceptor {
     policy: HelloPolicy,
     clients: Arc<ConnectionLimit>,
@@ -53,14 +54,15 @@ struct Acceptor {
     relay: OnceLock<Relay>,
 }
 
-/// The reason why a dialer with an accepted hello has come.
+/// The purpose of a connection whose hello was accepted.
 #[derive(Debug)]
 enum DialPurpose {
-    /// To make calls, with this identity.
+    /// The dialer wants to make calls, with this identity.
     Calls(ConnectionSlot, Principal),
-    /// To be relayed to this target.
+    /// The dialer wants to be relayed to this target.
     Relay(Target),
-    /// To relay the client with this address to us. The number is our [share](Via::share) of the relay.
+    /// The dialer is a relay that forwards the client with this address to us. The number is our [share](Via::share) of
+    /// the relay's connections.
     Relayed((SocketAddr, usize)),
 }
 
@@ -74,10 +76,11 @@ enum Outcome {
 }
 
 impl Listener {
-    /// Listens at `address` (`HOST:PORT`, port 0 for any free one) for these services. For a process without a disk.
+    /// Listens at `address` (`HOST:PORT`, port 0 for any free port) for these services. Use this for a process without
+    /// a data directory.
     ///
     /// # Errors
-    /// When the system cannot listen there.
+    /// Fails if the operating system cannot listen at the address.
     pub async fn bind(
         address: &str,
         served: &'static [Service],
@@ -87,7 +90,7 @@ impl Listener {
         Ok(Self::from_tcp(port, served, cluster, DiskId::default()))
     }
 
-    /// Uses a port that is listening already. For a process with this disk.
+    /// Creates a listener from a socket that is already listening, for the process with this disk id.
     #[must_use]
     pub fn from_tcp(
         port: TcpListener,
@@ -102,7 +105,7 @@ impl Listener {
             users: OnceLock::new(),
             relay: OnceLock::new(),
         });
-        // No grace: heartbeats must not queue behind strangers, and our own dialers try again.
+        // No grace period: heartbeats must not queue behind unauthenticated clients, and our own dialers retry.
         Self { port: Port::new(port, Duration::ZERO), relayed: Handshakes::new(), acceptor }
     }
 
@@ -113,8 +116,8 @@ impl Listener {
         self
     }
 
-    /// Passes clients that want to reach another process to `relay`. Without one, they are refused. The port of a server
-    /// or a node accepts connections from other relays in either case.
+    /// Passes clients that want to reach another process to `relay`. Without a relay, such clients are refused. In
+    /// either case, the port of a server or a node accepts connections from other relays.
     #[must_use]
     pub fn with_relay(self, relay: Option<Relay>) -> Self {
         if let Some(relay) = relay {
@@ -124,15 +127,16 @@ impl Listener {
         self
     }
 
-    /// The address it listens at.
+    /// Returns the address on which this listener listens.
     pub fn local_address(&self) -> io::Result<SocketAddr> {
         self.port.listener.local_addr()
     }
 
-    /// The next connection whose hello was accepted. Cancel-safe.
+    /// Waits for the next connection whose hello was accepted. Cancel-safe.
     ///
     /// # Errors
-    /// Why one connection failed. Call again: the listener goes on, after a pause if the system needs it.
+    /// An error concerns only one connection, so call this function again. The listener continues, after a pause if the
+    /// operating system failed to accept.
     pub async fn accept(&mut self) -> Result<Accepted, AcceptError> {
         let handshake = |stream, origin| Arc::clone(&self.acceptor).handshake(stream, origin);
         let direct = |stream, address| handshake(stream, ConnectionOrigin { address, relay: None });
@@ -183,8 +187,8 @@ impl Acceptor {
             }
         };
         if origin.relay.is_some() {
-            // Close with a reset. An orderly close would wait behind the answers that the client does not read, and
-            // the connection would keep its place at the relay.
+            // Close with a TCP reset. An orderly close would wait behind the responses that the client does not read,
+            // and the connection would keep its slot at the relay.
             SockRef::from(tcp_of(&stream)).set_linger(Some(Duration::ZERO))?;
         }
         // An observer limits its own clients.
@@ -211,7 +215,8 @@ impl Acceptor {
             HelloError::Closed => AcceptError::new(dialer, "the peer closed the connection"),
             HelloError::Io(error) => AcceptError::from(error),
         })?;
-        // Read a request even if it is refused: closing with unread input could destroy the refusal.
+        // Read the relay request even if the hello is refused. Closing with unread input sends a reset, which could
+        // discard our refusal before the dialer reads it.
         let request = match theirs.service {
             _ if !supports(theirs.version) => None,
             Service::Relay => Some(DialPurpose::Relay(relay::read(stream).await?)),
@@ -222,7 +227,8 @@ impl Acceptor {
             && dialer.relay.is_none()
             && peer.clone().is_some_and(|peer| self.is_machine(&theirs, peer));
         let judged = self.admit(&theirs, dialer, peer).and_then(|peer| {
-            // A client without the right password must not evict others.
+            // A client that logs in gets its slot only after the password check, so a wrong password cannot evict
+            // others.
             let logs_in = theirs.flags & Hello::LOGS_IN != 0 && theirs.service == Service::Kv;
             if logs_in || request.is_some() {
                 return Ok(request);
@@ -250,8 +256,8 @@ impl Acceptor {
         self.policy.cluster.identify(claims_machine, peer) == Principal::Machine
     }
 
-    /// The cluster to name to a dialer. A server that has no registry yet tells clients that of its node, because they
-    /// follow it to the leader only if they know which cluster to expect there.
+    /// Returns the cluster id to report to a dialer. A server that has no registry yet reports its node's cluster id to
+    /// clients, because they follow a redirect to the leader only if they know which cluster to expect there.
     fn cluster_for(&self, theirs: &Hello) -> ClusterId {
         let own = self.policy.cluster.id();
         let is_client =
@@ -260,7 +266,8 @@ impl Acceptor {
         relay.and_then(Relay::own_cluster).unwrap_or(own)
     }
 
-    /// Identifies a dialer that may have the service of its hello, or returns the status to refuse it with.
+    /// Identifies a dialer and checks that it may use the service in its hello. On failure, returns the status with
+    /// which to refuse it.
     fn admit(
         &self,
         theirs: &Hello,
@@ -275,7 +282,8 @@ impl Acceptor {
         let cluster = &self.policy.cluster;
         let claims_machine = theirs.flags & Hello::IS_MACHINE != 0;
         let peer = cluster.identify(claims_machine, peer.ok_or(Status::Revoked)?);
-        // Serving it with fewer permissions would put a retried token into another session.
+        // Refuse a relayed machine or observer. Serving it with fewer permissions would put a retried token into a
+        // different session.
         let is_of_cluster = matches!(peer, Principal::Machine | Principal::Observer);
         if route == Route::Relayed && (is_of_cluster || claims_machine) {
             return Err(Status::NotRelayable);
@@ -350,7 +358,7 @@ fn refusal(dialer: ConnectionOrigin, status: Status, theirs: &Hello) -> AcceptEr
             return audit("a machine or an observer must connect directly, not through a relay");
         }
         Status::OtherVersion => &format!("the peer speaks protocol version {}", theirs.version),
-        // Most likely another node had this address before.
+        // Most likely, another node used this address before.
         Status::OtherDisk => &format!(
             "the peer expected the node with disk {}, which is not this node; if that node has \
              moved, the server learns its new address when it registers",
@@ -369,7 +377,7 @@ fn refusal(dialer: ConnectionOrigin, status: Status, theirs: &Hello) -> AcceptEr
     AcceptError::new(dialer, why)
 }
 
-/// An accepted connection after its hello. Its service decides who handles it.
+/// An accepted connection after its hello. The requested service determines which handler receives it.
 #[derive(Debug)]
 pub struct Accepted {
     hello: Hello,
@@ -393,7 +401,8 @@ impl Accepted {
         self.origin.address
     }
 
-    /// Whether the connection comes through a relay. Then it must not get a machine's permissions, even without TLS.
+    /// Returns whether the connection comes through a relay. A relayed connection must not get a machine's permissions,
+    /// even without TLS.
     #[must_use]
     pub fn is_relayed(&self) -> bool {
         self.origin.relay.is_some()
@@ -545,7 +554,7 @@ mod tests {
             other => panic!("{other:?}"),
         };
         let idle = slot().await;
-        // An idle connection makes room. One with an unanswered call does not.
+        // An idle connection can be evicted. A connection with an unanswered call cannot.
         let held = slot().await;
         assert!(idle.is_evicted(&Context::from_waker(Waker::noop())));
         held.begin_call(1);

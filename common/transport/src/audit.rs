@@ -1,6 +1,8 @@
-//! The audit log of refusals. Anybody can cause one, so they must not be able to fill a disk.
+//! The audit log of refusals. It is rate limited, because anyone can cause a refusal and must not be able to fill a
+//! disk.
 //!
-//! Strangers and users have an allowance each. What exceeds it is counted, and the next line says how much.
+//! Unauthenticated clients share one allowance, and users share another. Lines beyond an allowance are dropped, and the
+//! next line that is written reports how many.
 
 use std::fmt::Display;
 use std::time::{Duration, Instant};
@@ -9,20 +11,20 @@ use quorate_protocol::access::{AUDIT, Principal};
 
 use crate::sync::Mutex;
 
-/// How many lines may be written at once, and how often one more after that.
+/// The number of lines that may be written in a burst, and the interval between further lines.
 const BURST: u32 = 500;
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// Longer lines are cut.
+/// The maximum length of a line. Longer lines are truncated.
 const LINE_CHARS_MAX: usize = 400;
 
 struct LogAllowance {
-    /// When all of it is there again.
+    /// The time at which the allowance will be fully replenished.
     full_at: Option<Instant>,
     left_out: u64,
 }
 
-/// For strangers, and for users.
+/// One allowance for unauthenticated clients, and one for users.
 static ALLOWANCES: [Mutex<LogAllowance>; 2] = [const { Mutex::new(LogAllowance::FULL) }; 2];
 
 /// Logs that `who` was refused something.
@@ -40,7 +42,8 @@ pub fn refusal(who: &Principal, what: impl Display) {
 impl LogAllowance {
     const FULL: Self = Self { full_at: None, left_out: 0 };
 
-    /// If a line may be written: how many were left out before it.
+    /// Takes one line from the allowance. Returns the number of lines dropped before this one, or `None` if this line
+    /// must be dropped too.
     fn take(&mut self, now: Instant) -> Option<u64> {
         let full_at = self.full_at.map_or(now, |at| at.max(now));
         if full_at >= now + INTERVAL * BURST {

@@ -1,14 +1,15 @@
-//! Keeps web pages away from the ports that speak HTTP.
+//! Protects the HTTP ports against cross-site requests from web pages.
 //!
-//! A browser sends requests for any page that it shows, also to 127.0.0.1, where nobody needs a certificate. It names the
-//! page in `Origin`. A page can also point its own host name at 127.0.0.1 (DNS rebinding): then `Host` gives it away.
+//! A browser sends requests on behalf of any page that it shows, even to 127.0.0.1, where no certificate is required.
+//! The `Origin` header identifies that page. A page can also point its own host name at 127.0.0.1 (DNS rebinding),
+//! which the `Host` header reveals.
 
 use std::net::IpAddr;
 
-/// Checks the headers `Host` and `Origin` of a request. `is_loopback`: the port is for this machine only.
+/// Checks the `Host` and `Origin` headers of a request. `is_loopback` is true if only this machine can reach the port.
 ///
 /// # Errors
-/// Why the request may come from a web page.
+/// Fails with the reason if the request may come from a foreign web page.
 pub fn check(
     host: Option<&str>,
     origin: Option<&str>,
@@ -29,7 +30,8 @@ pub fn check(
     }
 }
 
-/// Whether nobody on the internet can own this name.
+/// Returns whether the host is `localhost`, a subdomain of it, or an IP address. Nobody on the internet can own such a
+/// name.
 fn is_local(host: &str) -> bool {
     let name = match host.strip_prefix('[') {
         Some(bracketed) => bracketed.split(']').next(),

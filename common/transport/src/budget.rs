@@ -1,4 +1,4 @@
-//! Budgets: whatever a caller makes a process hold has an owner and a bound.
+//! Resource budgets. Every resource that a caller can make a process hold has an owner and a limit.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -6,14 +6,14 @@ use std::sync::{Arc, Weak};
 
 use crate::sync::Mutex;
 
-/// An amount that is handed out in parts: bytes, or calls.
+/// A limited amount of a resource, such as bytes or calls, that is reserved in parts.
 #[derive(Debug)]
 pub struct Budget {
     held: AtomicUsize,
     max: usize,
 }
 
-/// A part of a [`Budget`]. Dropping it gives it back.
+/// A reservation from a [`Budget`]. Dropping the reservation releases it.
 #[derive(Debug)]
 pub struct Held {
     budget: Arc<Budget>,
@@ -21,26 +21,27 @@ pub struct Held {
 }
 
 impl Budget {
-    /// A budget of which nothing is held.
+    /// Creates a budget with nothing reserved.
     #[must_use]
     pub fn new(max: usize) -> Self {
         Self { held: AtomicUsize::new(0), max }
     }
 
-    /// Takes a part, unless the budget is used up. The last part may exceed it, so no part is too large for ever.
+    /// Reserves `amount`, unless the budget is exhausted. The last reservation may exceed the budget, so that no amount
+    /// is too large to ever succeed.
     #[must_use]
     pub fn try_hold(self: &Arc<Self>, amount: usize) -> Option<Held> {
         (self.held() < self.max).then(|| self.hold(amount))
     }
 
-    /// Takes a part that is too small to refuse.
+    /// Reserves `amount` without checking the limit. Use this for amounts that are too small to refuse.
     #[must_use]
     pub fn hold(self: &Arc<Self>, amount: usize) -> Held {
         self.held.fetch_add(amount, Relaxed);
         Held { budget: Arc::clone(self), amount }
     }
 
-    /// How much is held now.
+    /// Returns the amount that is currently reserved.
     #[must_use]
     pub fn held(&self) -> usize {
         self.held.load(Relaxed)
@@ -48,7 +49,7 @@ impl Budget {
 }
 
 impl Held {
-    /// Gives all of it back. It may grow again.
+    /// Releases the whole reservation. The reservation can grow again later.
     pub fn release(&mut self) {
         self.budget.held.fetch_sub(std::mem::take(&mut self.amount), Relaxed);
     }
@@ -58,14 +59,14 @@ impl Held {
         self.amount
     }
 
-    /// Gives back what is more than this.
+    /// Shrinks the reservation to at most `amount`.
     pub fn shrink_to(&mut self, amount: usize) {
         let surplus = self.amount.saturating_sub(amount);
         self.budget.held.fetch_sub(surplus, Relaxed);
         self.amount -= surplus;
     }
 
-    /// Makes this part at least so large. `false` if the budget is used up.
+    /// Grows the reservation to at least `amount`. Returns `false` if the budget is exhausted.
     #[must_use]
     pub fn grow_to(&mut self, amount: usize) -> bool {
         if amount <= self.amount {
@@ -83,14 +84,14 @@ impl Drop for Held {
     }
 }
 
-/// One shared value for each key, for as long as anybody uses it.
+/// A map with one shared value per key. A value lives for as long as it is in use.
 #[derive(Debug)]
 pub struct PerKey<K, T>(Mutex<Values<K, T>>);
 
 #[derive(Debug)]
 struct Values<K, T> {
     all: BTreeMap<K, Weak<T>>,
-    /// At this length, the keys that are no longer in use are dropped.
+    /// The length of the map at which unused keys are removed.
     prune_at: usize,
 }
 
@@ -101,7 +102,7 @@ impl<K, T> Default for PerKey<K, T> {
 }
 
 impl<K: Ord, T> PerKey<K, T> {
-    /// The value of a key; a new one if nobody uses the old one.
+    /// Returns the value for a key. Creates a new value if no existing one is in use.
     pub fn get(&self, key: K, new: impl FnOnce() -> T) -> Arc<T> {
         let mut values = self.0.lock();
         if let Some(value) = values.all.get(&key).and_then(Weak::upgrade) {

@@ -1,4 +1,4 @@
-//! What a process knows about its cluster: the id, some settings, and its own credentials.
+//! The information that a process has about its cluster: the id, some settings, and the process's own credentials.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ pub struct Credentials {
     pub tls: Option<Arc<Tls>>,
     /// A user's name and password.
     pub login: Option<Arc<Login>>,
-    /// Whether this is a process of the cluster. With TLS, others go by its certificate instead.
+    /// Whether this is a process of the cluster. With TLS, peers rely on its certificate instead.
     pub is_machine: bool,
 }
 
@@ -84,13 +84,13 @@ struct Inner {
 }
 
 impl KnownCluster {
-    /// For a process of this cluster; the zero id stands for an unknown one.
+    /// Creates the value for a process of this cluster. An id of zero means that the cluster is unknown.
     #[must_use]
     pub fn new(cluster: ClusterId) -> Self {
         Self(Arc::new(Inner { id: Mutex::new(cluster), ..Inner::default() }))
     }
 
-    /// For a process that does not know its cluster yet.
+    /// Creates the value for a process that does not know its cluster yet.
     #[must_use]
     pub fn with_credentials(credentials: Credentials) -> Self {
         Self(Arc::new(Inner { credentials, ..Inner::default() }))
@@ -113,7 +113,7 @@ impl KnownCluster {
         &self.0.credentials
     }
 
-    /// The most requests per second of one client connection; zero is no limit.
+    /// Returns the maximum number of requests per second on one client connection. Zero means no limit.
     pub(crate) fn client_rate(&self) -> u32 {
         self.0.client_rate.load(Ordering::Relaxed)
     }
@@ -126,7 +126,7 @@ impl KnownCluster {
         }
     }
 
-    /// Whether a peer's certificate is good enough for a service. Without TLS the network is trusted.
+    /// Returns whether a peer's certificate allows it to use a service. Without TLS, the network is trusted.
     pub(crate) fn admits(&self, service: Service, peer: &Principal) -> bool {
         match service {
             Service::Relayed => *peer == Principal::Machine,

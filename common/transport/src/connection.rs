@@ -26,15 +26,15 @@ use crate::trace_context::ConnectionTrace;
 use crate::wire::{Call, Reply, Wire};
 use quorate_protocol::since::with_protocol_version;
 
-/// With this much unsent output, no more messages are accepted until the peer has read some. So a slow reader costs at
-/// most this much memory and one frame.
+/// The limit on unsent output. At the limit, no more messages are accepted until the peer has read some. A slow reader
+/// therefore uses at most this much memory, plus one frame.
 pub const WRITE_BUFFER_BYTES: usize = 256 << 10;
 
-/// With this much output, a write begins before the flush: the peer can start on the first messages while the
-/// rest is being encoded.
+/// The amount of output at which a write starts before the flush, so that the peer can process the first messages while
+/// the rest are being encoded.
 const EARLY_WRITE_BYTES: usize = 16 << 10;
 
-/// The least buffer space for a read.
+/// The minimum free buffer space for a read.
 pub const READ_CHUNK_BYTES: usize = 64 << 10;
 
 /// A buffer that grew larger than this for one frame is freed afterwards.
@@ -73,7 +73,7 @@ pub struct Connection<In, Out, S = Socket> {
     read_ended: bool,
     /// Runs while a frame is incomplete.
     frame_timeout: Option<Pin<Box<Sleep>>>,
-    /// Its slot in the acceptor's connection limit.
+    /// The connection's slot in the acceptor's connection limit.
     #[cfg(feature = "server")]
     pub(crate) slot: Option<ConnectionSlot>,
     /// The rate limit for requests, if the peer is a client.
@@ -115,13 +115,14 @@ impl<In, Out, S> Connection<In, Out, S> {
         &self.peer
     }
 
-    /// Stops the frame timeout. Call this when reading pauses on our side: the peer must not be blamed for that.
+    /// Stops the frame timeout. Call this when our side pauses reading, so that the peer is not timed out for our
+    /// delay.
     pub(crate) fn pause_reading(&mut self) {
         self.frame_timeout = None;
     }
 
-    /// Reserves memory for the incoming frame in the connection limit. `false` if there is no room. Small frames always
-    /// fit: they are no longer than one read.
+    /// Reserves memory for the incoming frame in the connection limit. Returns `false` if there is no capacity. Frames
+    /// that are no longer than one read always fit.
     #[cfg(feature = "server")]
     fn try_hold(&mut self, cx: &Context<'_>, frame_bytes: usize) -> bool {
         let Some(slot) = self.slot.as_ref().filter(|_| self.held_bytes == 0) else { return true };
@@ -136,7 +137,7 @@ impl<In, Out, S> Connection<In, Out, S> {
         may
     }
 
-    /// A frame is complete. From now on its bytes count as an unanswered request.
+    /// Records that a frame is complete. From now on, its bytes count as an unanswered request.
     fn finish_frame(&mut self, frame_bytes: usize) {
         self.last_frame_bytes = frame_bytes;
         self.frame_timeout = None;
@@ -157,8 +158,9 @@ impl<In, Out, S> Connection<In, Out, S> {
 }
 
 impl<In, Out, S: AsyncRead + Unpin> Connection<In, Out, S> {
-    /// Reads some bytes; `false` at the end of the input. `missing` is how much the frame still lacks, going by its
-    /// length field. The buffer at most doubles, so a false length alone cannot exhaust the memory.
+    /// Reads some bytes. Returns `false` at the end of the input. `missing` is the number of bytes that the frame still
+    /// lacks, according to its length field. The buffer at most doubles, so a forged length alone cannot exhaust
+    /// memory.
     fn poll_fill(
         &mut self,
         cx: &mut Context<'_>,
@@ -326,7 +328,7 @@ pub(crate) fn prepare(stream: &TcpStream) -> io::Result<()> {
     SockRef::from(stream).set_tcp_keepalive(&probes)
 }
 
-/// Starts the timer if it does not run. Ready when it has ended.
+/// Starts the timer if it is not running. Returns `Ready` once the timer has expired.
 fn poll_timeout(
     timer: &mut Option<Pin<Box<Sleep>>>,
     after_ms: u64,

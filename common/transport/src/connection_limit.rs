@@ -1,13 +1,15 @@
-//! Limits over all connections of a process: their number, and the bytes of their unanswered requests.
+//! Limits across all connections of a process: the number of connections, and the size of their unanswered requests.
 //!
-//! Each connection has a slot from its hello to its end, and counts for its user; all strangers count as one. If all
-//! slots for clients are in use, the user who has most loses one: the connection that was idle longest, or else a busy
-//! one. So nobody can lock the others out. Connections of other processes of the cluster have slots of their own.
-//! The same rule applies among the connections through one relay, once they use the room that this relay has for us.
+//! Each connection holds a slot from its hello until it closes, and is counted against its user. All unauthenticated
+//! clients count as one user. If all client slots are in use, a new connection evicts one from the user with the most
+//! connections: the longest-idle one or, if none is idle, a busy one. No user can therefore lock the others out.
+//! Connections from other processes of the cluster have separate slots. The same eviction rule applies among the
+//! connections through one relay, once they reach this process's share of that relay.
 //!
-//! A slot counts the bytes of its unanswered requests, and of a large frame that is being read. When a service holds
-//! [`SERVICE_BYTES_MAX`], it reads only from those below [`SHARE_BYTES`]: large clients wait, small ones go on. A
-//! [limited](Principal::is_limited) user holds at most [`USER_BYTES_MAX`] in all connections together.
+//! A slot counts the bytes of its connection's unanswered requests, and of a large frame that is being read. When a
+//! service holds [`SERVICE_BYTES_MAX`], it reads only from connections below [`SHARE_BYTES`], so clients with large
+//! requests wait while the others continue. A [limited](Principal::is_limited) user holds at most [`USER_BYTES_MAX`]
+//! across all connections.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -22,38 +24,42 @@ use crate::budget::Budget;
 use crate::service::Service;
 use crate::sync::{Mutex, MutexGuard};
 
-/// The most client connections.
+/// The maximum number of client connections.
 pub const CLIENT_CONNECTIONS_MAX: usize = 512;
 
-/// The most connections from other processes of the cluster. They have a limit of their own, so clients cannot lock
-/// them out. The next one is refused as busy.
+/// The maximum number of connections from other processes of the cluster. This limit is separate so that clients cannot
+/// lock those processes out. Further connections are refused as busy.
 pub const PEER_CONNECTIONS_MAX: usize = 256;
 
-/// The most bytes of unanswered requests for one service. Beyond that, only connections below [`SHARE_BYTES`] are
-/// read from.
+/// The maximum total size of the unanswered requests for one service. Beyond that, the service reads only from
+/// connections below [`SHARE_BYTES`].
 pub const SERVICE_BYTES_MAX: usize = 256 << 20;
 
-/// The same for one limited user.
+/// The maximum total size of the unanswered requests of one limited user.
 pub const USER_BYTES_MAX: usize = 64 << 20;
 
-/// What each connection may always hold; for a limited user, all connections together. With [`SERVICE_BYTES_MAX`], and a
-/// frame of up to [`READ_CHUNK_BYTES`](crate::connection::READ_CHUNK_BYTES) per connection, this bounds the memory for
-/// the requests of one service.
+/// The number of bytes that each connection may always hold. For a limited user, this applies to all connections
+/// together. Together with [`SERVICE_BYTES_MAX`] and one frame of up to
+/// [`READ_CHUNK_BYTES`](crate::connection::READ_CHUNK_BYTES) per connection, this bounds the memory for the requests of
+/// one service.
 pub const SHARE_BYTES: usize = 128 << 10;
 
-/// The most that a stranger's connection holds: enough to ask for the status.
+/// The maximum number of bytes that an unauthenticated client's connection may hold. It is enough to ask for the
+/// status.
 const UNAUTHENTICATED_BYTES_MAX: usize = 8 << 10;
 
-/// The most bytes of answers that may wait for one connection; for a limited user, for all connections together. Without
-/// this limit, a client could ask for thousands of large values with small requests, read none, and exhaust the memory.
+/// The maximum total size of the responses queued for one connection. For a limited user, this applies to all
+/// connections together. Without this limit, a client could request thousands of large values with small requests, read
+/// none of them, and exhaust memory.
 pub const QUEUED_ANSWER_BYTES_MAX: usize = 64 << 20;
 
-/// The relay of a connection.
+/// The relay through which a connection arrives.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ViaRelay {
     pub(crate) address: SocketAddr,
-    /// How many connections the relay can spare for this process. The relay cannot choose whom to close, so we keep
-    /// below that: half is for established connections, a quarter for handshakes, and the rest for the relay's dials.
+    /// The number of connections that the relay allots to this process. The relay cannot choose which connection to
+    /// close, so we stay below this number: half is for established connections, a quarter for handshakes, and the rest
+    /// for the relay's dials.
     pub(crate) share: usize,
 }
 
@@ -76,11 +82,11 @@ pub(crate) struct ConnectionLimit {
     connections: Mutex<Connections>,
 }
 
-/// For whom a connection counts.
+/// The owner against whom a connection is counted.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum ConnectionOwner {
     Unauthenticated,
-    /// A client without a user, on a port without TLS.
+    /// An unauthenticated client on a port without TLS.
     Unknown,
     Machine,
     Observer,
@@ -101,12 +107,12 @@ impl ConnectionOwner {
     }
 }
 
-/// What the connections of one owner use.
+/// The resources used by the connections of one owner.
 #[derive(Debug)]
 struct OwnerUsage {
     connections: usize,
     held_bytes: usize,
-    /// Whether any of them may be waiting for this account. Saves a search on every answer.
+    /// Whether any connection may be waiting for capacity in this account. This avoids a search after every response.
     waits: bool,
     answers: Arc<Budget>,
 }
@@ -115,11 +121,11 @@ struct OwnerUsage {
 struct Connections {
     next: u64,
     open: BTreeMap<u64, Usage>,
-    /// Has the owner of each open connection, and no other.
+    /// Contains exactly the owners of the open connections.
     accounts: BTreeMap<ConnectionOwner, OwnerUsage>,
     /// Bytes held for each service.
     held_bytes: BTreeMap<Service, usize>,
-    /// Whether any connection may be waiting for its service.
+    /// Whether any connection may be waiting for capacity in its service.
     waits: bool,
 }
 
@@ -127,22 +133,22 @@ struct Connections {
 struct Usage {
     service: Service,
     owner: ConnectionOwner,
-    /// The machine that relays it.
+    /// The machine that relays the connection, if any.
     relay: Option<IpAddr>,
     /// Unanswered calls.
     calls: usize,
     held_bytes: usize,
-    /// When the last call was answered, or else when the connection was accepted.
+    /// The time when the last call was answered or, before the first call, when the connection was accepted.
     idle_since: Instant,
-    /// Woken on eviction, and when there may be room for what it waits for.
+    /// Woken when the connection is evicted, and when the capacity that it waits for may be available.
     waker: Option<Waker>,
     waits_for: Option<LimitScope>,
 }
 
-/// Where a connection lacks room.
+/// The limit at which a connection has run out of capacity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LimitScope {
-    /// Its own answers wake it.
+    /// The connection's own limit. Sending its responses wakes the connection.
     Connection,
     Account,
     Service,
@@ -153,7 +159,8 @@ impl ConnectionLimit {
         Arc::new(Self { connections_max, evicts, connections: Mutex::default() })
     }
 
-    /// A slot for a connection to `service`; `None` if all are in use and none can be evicted.
+    /// Takes a slot for a connection to `service`. Returns `None` if all slots are in use and no connection can be
+    /// evicted.
     pub(crate) fn take(
         self: &Arc<Self>,
         service: Service,
@@ -162,7 +169,7 @@ impl ConnectionLimit {
         self.take_via(service, who, None)
     }
 
-    /// As [`take`](Self::take), for a connection that may be relayed.
+    /// Like [`take`](Self::take), but for a connection that may be relayed.
     pub(crate) fn take_via(
         self: &Arc<Self>,
         service: Service,
@@ -173,7 +180,7 @@ impl ConnectionLimit {
         let owner = ConnectionOwner::of(who);
         if let Some(relay) = relay {
             let is_of_relay = |usage: &Usage| usage.relay == Some(relay.address.ip());
-            // A share shrinks when the cluster grows, so more than one may have to go.
+            // Our share of a relay shrinks when the cluster grows, so several connections may have to be evicted.
             let of_relay = connections.open.values().filter(|usage| is_of_relay(usage)).count();
             for _ in relay.connections_max()..=of_relay {
                 let evicted = connections.to_evict_for(&owner, is_of_relay)?;
@@ -202,13 +209,14 @@ impl ConnectionLimit {
     }
 
     fn connections(&self) -> MutexGuard<'_, Connections> {
-        // No code under this lock panics half-way.
+        // No code panics while holding this lock, so the state is never left half updated.
         self.connections.lock()
     }
 }
 
 impl Connections {
-    /// The connection that has to go for a new one of this owner. Only those that pass the filter count.
+    /// Chooses the connection to evict for a new connection of this owner. Only connections that pass the filter are
+    /// considered.
     fn to_evict_for(
         &self,
         owner: &ConnectionOwner,
@@ -244,7 +252,7 @@ impl Connections {
         self.open.insert(id, usage);
     }
 
-    /// Takes a connection out, frees its bytes, and wakes its task.
+    /// Removes a connection, releases its bytes, and wakes its task.
     fn remove(&mut self, id: u64) -> Option<Usage> {
         self.change(id, |usage| usage.held_bytes = 0);
         let mut removed = self.open.remove(&id)?;
@@ -257,7 +265,7 @@ impl Connections {
         Some(removed)
     }
 
-    /// Where a connection lacks room for this many more bytes, if anywhere.
+    /// Returns the limit, if any, that would be exceeded if the connection held `more` additional bytes.
     fn lacks(&self, usage: &Usage, more: usize) -> Option<LimitScope> {
         let own = match &usage.owner {
             ConnectionOwner::Unauthenticated => {
@@ -274,7 +282,7 @@ impl Connections {
         (own > SHARE_BYTES && of_service + more > SERVICE_BYTES_MAX).then_some(LimitScope::Service)
     }
 
-    /// Changes what a connection holds, and wakes those for which there may be room now.
+    /// Updates a connection's usage, and wakes the connections for which capacity may now be available.
     fn change(&mut self, id: u64, change: impl FnOnce(&mut Usage)) {
         let Some(usage) = self.open.get_mut(&id) else { return };
         let before = usage.held_bytes;
@@ -307,7 +315,7 @@ impl Connections {
     }
 }
 
-/// The slot of one connection. Dropping it frees it.
+/// The slot of one connection. The slot is freed when this value is dropped.
 #[derive(Debug)]
 pub(crate) struct ConnectionSlot {
     limit: Arc<ConnectionLimit>,
@@ -315,7 +323,7 @@ pub(crate) struct ConnectionSlot {
 }
 
 impl ConnectionSlot {
-    /// Whether the connection was evicted. If not, the task is woken when it is.
+    /// Returns whether the connection was evicted. If not, the task will be woken on eviction.
     pub(crate) fn is_evicted(&self, cx: &Context<'_>) -> bool {
         let mut connections = self.limit.connections();
         let Some(usage) = connections.open.get_mut(&self.id) else { return true };
@@ -323,7 +331,8 @@ impl ConnectionSlot {
         false
     }
 
-    /// For a gateway's connection, which holds no bytes here: it is in use, and counts for this user from now on.
+    /// Marks a gateway's connection as in use, and counts it against this user from now on. Such a connection holds no
+    /// bytes in this limit.
     pub(crate) fn used_by(&self, who: &Principal) {
         let mut connections = self.limit.connections();
         let owner = ConnectionOwner::of(who);
@@ -336,7 +345,7 @@ impl ConnectionSlot {
         }
     }
 
-    /// The budget for its unread answers, if it shares one with other connections.
+    /// Returns the budget for this connection's unread responses, if it shares one with other connections.
     pub(crate) fn shared_answers(&self) -> Option<Arc<Budget>> {
         let connections = self.limit.connections();
         let owner = &connections.open.get(&self.id)?.owner;
@@ -345,7 +354,8 @@ impl ConnectionSlot {
         is_shared.then(|| Arc::clone(&connections.accounts[owner].answers))
     }
 
-    /// Whether this many more bytes may be held. If not, the task is woken when that may have changed.
+    /// Returns whether the connection may hold this many more bytes. If not, the task is woken when capacity may be
+    /// available.
     pub(crate) fn may_hold(&self, more_bytes: usize, cx: &Context<'_>) -> bool {
         let connections = &mut *self.limit.connections();
         let Some(usage) = connections.open.get(&self.id) else { return true };
@@ -358,7 +368,7 @@ impl ConnectionSlot {
         false
     }
 
-    /// Holds bytes of a frame that is being read.
+    /// Reserves bytes for a frame that is being read.
     pub(crate) fn hold(&self, bytes: usize) {
         self.limit.connections().change(self.id, |usage| usage.held_bytes += bytes);
     }
@@ -368,7 +378,8 @@ impl ConnectionSlot {
         self.limit.connections().change(self.id, |usage| usage.held_bytes -= bytes);
     }
 
-    /// Counts a new request. True if one more byte may be held; otherwise ask [`may_hold`](Self::may_hold).
+    /// Counts a new request. Returns `true` if the connection may still hold at least one more byte. Otherwise call
+    /// [`may_hold`](Self::may_hold) before reading further.
     pub(crate) fn begin_call(&self, bytes: usize) -> bool {
         let mut connections = self.limit.connections();
         connections.change(self.id, |usage| {

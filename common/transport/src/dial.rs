@@ -19,7 +19,7 @@ use crate::wrong_port;
 use quorate_protocol::ids::{ClusterId, DiskId};
 use quorate_protocol::since::supports;
 
-/// Why a connection failed.
+/// The reason why a connection attempt failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectError {
     /// The address is invalid, or its name cannot be resolved.
@@ -27,10 +27,10 @@ pub enum ConnectError {
     BadAddress {
         /// The address, as given.
         address: String,
-        /// What is wrong with it.
+        /// The reason why the address cannot be used.
         why: String,
     },
-    /// No process listens there.
+    /// No process is listening at the address.
     #[error(
         "nothing is listening at {address} (connection refused); start Quorate there, or check \
          the address and the port"
@@ -39,7 +39,7 @@ pub enum ConnectError {
         /// The address.
         address: String,
     },
-    /// There was no answer, or one that may change by itself.
+    /// There was no response, or the failure may be temporary.
     #[error("{0}")]
     Failed(String),
     /// The other process has not registered yet, and serves no peers until then.
@@ -51,7 +51,7 @@ pub enum ConnectError {
         /// The address.
         address: String,
     },
-    /// A process answered and refused. Retries fail until an operator does something.
+    /// A process responded and refused the connection. Retries fail until an operator intervenes.
     #[error("{0}")]
     Rejected(String),
     /// A node refused the login.
@@ -60,7 +60,7 @@ pub enum ConnectError {
     /// A process refused our certificate.
     #[error("{}", tls::OURS_IS_REVOKED)]
     Revoked,
-    /// A process refused, because it has an unsupported version.
+    /// A process refused the connection because the protocol versions are incompatible.
     #[error(
         "{address} speaks protocol version {theirs}, but this program speaks version {ours}; run \
          the same release on both ends"
@@ -73,7 +73,8 @@ pub enum ConnectError {
         /// The other end's version.
         theirs: u16,
     },
-    /// A process other than the expected one answers. That does not prove the expected one dead: it may have moved.
+    /// A process other than the expected one responded. This does not prove that the expected process is dead, because
+    /// it may have moved.
     #[error(
         "a different node is listening at {address}: its disk is {found}, not {expected}; start \
          the expected node there with its own data directory, or move the other process to \
@@ -110,7 +111,8 @@ fn serves(service: Service) -> &'static str {
 }
 
 impl ConnectError {
-    /// Whether a process answered and refused. Then retries fail until an operator does something.
+    /// Returns whether a process responded and refused the connection. If so, retries fail until an operator
+    /// intervenes.
     #[must_use]
     pub fn is_rejection(&self) -> bool {
         matches!(
@@ -125,7 +127,8 @@ impl ConnectError {
     }
 
     /// If all addresses of a name fail, the error with the highest rank is returned. `NoListener` ranks below all other
-    /// failed dials: it may count as proof that a process is dead, so all addresses must refuse.
+    /// failed dials. It may count as proof that a process is dead, so it is returned only if every address refused the
+    /// connection.
     fn rank(&self) -> u8 {
         match self {
             Self::BadAddress { .. } => 0,
@@ -191,25 +194,25 @@ pub struct Dial<'a> {
     pub address: &'a str,
     pub hello: Hello,
     pub credentials: &'a Credentials,
-    /// Refuse a process that belongs to no cluster yet, before it gets a login or a request. A process of another
-    /// cluster than that of `hello` is always refused.
+    /// If set, refuse a process that does not belong to a cluster yet, before sending it a login or a request. A
+    /// process of a different cluster than the one in `hello` is always refused.
     pub requires_cluster: bool,
     pub timeout: Duration,
 }
 
 impl<'a> Dial<'a> {
-    /// Connects, exchanges hellos, and logs in. If a name has several addresses, it tries each.
+    /// Connects, exchanges hellos, and logs in. If the host name has several addresses, each is tried in turn.
     ///
     /// # Errors
-    /// If several addresses fail, a rejection has priority. [`NoListener`](ConnectError::NoListener) means that all of
-    /// them refused.
+    /// If several addresses fail, a rejection takes priority over other errors.
+    /// [`NoListener`](ConnectError::NoListener) means that no process is listening at any of the addresses.
     pub async fn direct<Req: Message, Resp: Message>(
         self,
     ) -> Result<ClientConnection<Req, Resp>, ConnectError> {
         self.greet().await?.log_in().await
     }
 
-    /// As [`direct`](Self::direct), without the login.
+    /// Like [`direct`](Self::direct), but without the login.
     pub async fn greet(self) -> Result<Greeted<'a>, ConnectError> {
         let deadline = Instant::now() + self.timeout;
         let (socket, peer) = open(self, Leg::Direct).await?;
@@ -230,7 +233,7 @@ impl Greeted<'_> {
     /// Logs in, if the credentials have a password and the service takes one.
     ///
     /// # Errors
-    /// If the login is refused, or the timeout of the dial ends.
+    /// Fails if the login is refused, or if the dial times out.
     pub async fn log_in<Req: Message, Resp: Message>(
         mut self,
     ) -> Result<ClientConnection<Req, Resp>, ConnectError> {
@@ -248,7 +251,7 @@ impl Greeted<'_> {
     }
 }
 
-/// Only nodes know users.
+/// Returns the login to send, if any. Only nodes have the user records, so only the `Kv` service takes a login.
 fn login_of<'a>(dial: &Dial<'a>) -> Option<&'a Login> {
     dial.credentials.login.as_deref().filter(|_| dial.hello.service == Service::Kv)
 }
@@ -266,11 +269,12 @@ async fn send_login(address: &str, socket: &mut Socket, login: &Login) -> Result
     }
 }
 
-/// The part that a handshake plays in a connection.
+/// The role of a handshake in a direct or relayed connection.
 #[derive(Clone, Copy)]
 pub(crate) enum Leg<'a> {
     Direct,
-    /// To a relay, or from a relay to its target. These bytes follow the hello at once, which saves a round trip.
+    /// From a client to a relay, or from a relay to its target. These bytes directly follow the hello, which saves a
+    /// round trip.
     WithRequest(&'a [u8]),
     /// From a client to the target, through a relay.
     Relayed,
@@ -298,7 +302,7 @@ pub(crate) async fn open(dial: Dial<'_>, leg: Leg<'_>) -> Result<(Socket, Hello)
     let targets: Vec<SocketAddr> = found.map_err(|error| bad(error.to_string()))?.collect();
     let mut error = bad("the host name does not resolve to an address".to_owned());
     for (tried, &target) in targets.iter().enumerate() {
-        // Split the remaining time, so that an address without an answer leaves some for the next.
+        // Split the remaining time, so that an unresponsive address leaves time for the next one.
         let share = deadline.saturating_duration_since(Instant::now())
             / u32::try_from(targets.len() - tried).unwrap_or(u32::MAX);
         let trying = async {
@@ -345,7 +349,7 @@ pub(crate) async fn handshake(
             let target = stream.peer_addr().ok().filter(|_| matches!(leg, Leg::Direct));
             let (socket, peer) = match tls.connect(stream).await {
                 Ok(secured) => secured,
-                // A process that is stopping or overloaded does this too, so it is worth another try.
+                // A stopping or overloaded process also hangs up here, so a retry may succeed.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                     return Err(ConnectError::hung_up(address));
                 }
@@ -355,7 +359,7 @@ pub(crate) async fn handshake(
                     return Err(wrong_port.unwrap_or_else(|| failed(error)));
                 }
             };
-            // An observer must not pass for a node or a server, even at the address of one.
+            // An observer must not impersonate a node or a server, even at the address of one.
             let is_of_machine = credentials.is_machine && tls.owner() == Principal::Machine;
             let is_direct_kv = hello.service == Service::Kv && matches!(leg, Leg::Direct);
             let accepts_observer = is_direct_kv && !is_of_machine;
@@ -375,7 +379,8 @@ pub(crate) async fn handshake(
     }
     let request = if let Leg::WithRequest(request) = leg { request } else { &[] };
     let peer = greet(address, &mut stream, hello, request).await.inspect_err(|error| {
-        // The other machines no longer talk to this one, so it cannot learn this in any other way.
+        // Record that our own certificate is revoked. The other machines no longer talk to this one, so it cannot find
+        // out in any other way.
         if let (ConnectError::Revoked, Some(tls)) = (error, &credentials.tls) {
             tls.revoke(tls.serial().as_slice());
         }
@@ -386,7 +391,8 @@ pub(crate) async fn handshake(
     Ok((stream, peer))
 }
 
-/// Asks a port without TLS what it is. On loopback, the gateways have no TLS even if their machine has.
+/// Probes a port without TLS to identify what is listening there. On loopback, gateways do not use TLS even if their
+/// machine does.
 async fn name_port(
     address: &str,
     target: Option<SocketAddr>,
@@ -405,7 +411,7 @@ pub(crate) async fn greet(
     ours: Hello,
     request: &[u8],
 ) -> Result<Hello, ConnectError> {
-    // If writing fails, the acceptor's answer may still say why.
+    // If writing fails, the acceptor's response may still give the reason.
     let sent = stream.write_all(&[&ours.encode(Status::Welcome)[..], request].concat()).await;
     let limit = Instant::now() + Duration::from_millis(HELLO_TIMEOUT_MS);
     let heard = timeout_at(limit, hello::read_hello(stream)).await;
@@ -444,7 +450,7 @@ pub(crate) async fn greet(
     Ok(theirs)
 }
 
-/// The error for a refusing status.
+/// Converts a refusal status to an error.
 fn refusal(address: &str, status: Status, ours: &Hello, found: DiskId) -> ConnectError {
     let service = ours.service;
     let expected = ours.disk_id;
@@ -471,7 +477,7 @@ fn refusal(address: &str, status: Status, ours: &Hello, found: DiskId) -> Connec
              or use a user's certificate, such as root's from `quorate certs issue --client`"
         ),
         Status::Revoked => return ConnectError::Revoked,
-        // The acceptor's own hello contradicts these.
+        // These statuses would contradict the acceptor's own hello.
         Status::Welcome | Status::OtherVersion | Status::OtherCluster | Status::WrongPassword => {
             return ConnectError::not_quorate(address);
         }

@@ -4,10 +4,10 @@
 //! frame:  length u32 LE | flags u8 | [stamp length u16 LE | stamp] | payload
 //! ```
 //!
-//! The length counts everything after it, and is checked before memory is allocated. Flag 1 means that a
-//! trace stamp ([`quorate_traces::Stamp`]) comes before the payload. Traced processes add and read it, others
-//! skip it. Other flags are errors. The payload is one message in the form of [`wire`](crate::wire), encoded
-//! with postcard.
+//! The length covers everything after the length field, and is checked before memory is allocated. Flag 1 means that a
+//! trace stamp ([`quorate_traces::Stamp`]) precedes the payload. Traced processes write and read the stamp; other
+//! processes skip it. Any other flag is an error. The payload is one [`wire`](crate::wire) message, encoded with
+//! postcard.
 
 use std::fmt::Display;
 use std::io;
@@ -18,18 +18,18 @@ use quorate_traces::stamp::STAMP_BYTES_MAX;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The longest frame, not counting the length field. Batches of entries have a much lower limit of their own.
+/// The maximum length of a frame, excluding the length field. Batches of entries have their own, much lower limit.
 pub const FRAME_BYTES_MAX: usize = 32 << 20;
 
-/// The most requests in flight on one connection. The dialer queues further calls. If it does not, the acceptor stops
-/// reading.
+/// The maximum number of requests in flight on one connection. The dialer queues further calls. If a dialer sends more,
+/// the acceptor stops reading.
 pub const IN_FLIGHT_MAX: usize = 4_096;
 
 const LENGTH_BYTES: usize = 4;
 const FLAG_STAMPED: u8 = 1;
 const STAMP_LENGTH_BYTES: usize = 2;
 
-/// Why a connection ended, or why one message could not be sent.
+/// The reason why a connection ended, or why one message could not be sent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct FrameError(pub(crate) String);
@@ -59,7 +59,7 @@ impl From<io::Error> for FrameError {
 /// buffer is unchanged.
 ///
 /// # Errors
-/// If the message is too long, or its types cannot be encoded.
+/// Fails if the message is too long, or if its types cannot be encoded.
 pub fn encode<M: Serialize>(
     message: &M,
     stamp: Option<&Stamp>,
@@ -82,7 +82,7 @@ pub fn encode<M: Serialize>(
     Err(error)
 }
 
-/// Appends what follows the length: the flags, the stamp if there is one, and the message.
+/// Appends the part of a frame after the length: the flags, the stamp if there is one, and the message.
 fn put_message<M: Serialize>(
     message: &M,
     stamp: Option<&Stamp>,
@@ -99,11 +99,11 @@ fn put_message<M: Serialize>(
     postcard::to_io(message, buffer.writer()).map(drop)
 }
 
-/// Takes the first frame off `buffer`, if it is complete; `Ok(Err(n))` means that at least `n` more bytes are
-/// needed. Also sets `stamp`, if the caller wants it.
+/// Removes and decodes the first frame in `buffer`, if it is complete. `Ok(Err(n))` means that at least `n` more bytes
+/// are needed. Also stores the frame's stamp in `stamp`, if given.
 ///
 /// # Errors
-/// If the frame is invalid.
+/// Fails if the frame is invalid.
 pub fn decode<M: DeserializeOwned>(
     buffer: &mut BytesMut,
     stamp: Option<&mut Option<Stamp>>,

@@ -1,8 +1,8 @@
 //! The hello: the handshake before the first frame.
 //!
-//! Its size and layout never change, so that even processes of different protocol versions understand each
-//! other's hello. The dialer sends its hello first. The acceptor answers with its own, which has a status.
-//! Frames follow only if the status is 0.
+//! The size and layout of a hello never change, so that processes of different protocol versions can always read each
+//! other's hello. The dialer sends its hello first. The acceptor responds with its own, which contains a status. Frames
+//! follow only if the status is 0.
 //!
 //! ```text
 //!  0  magic     8 bytes  "QUORATE\n"
@@ -15,13 +15,13 @@
 //!                        from the acceptor: its own, zero if it keeps none
 //! ```
 //!
-//! An address does not identify a node: another process, with an empty or a foreign disk, may listen there
-//! by now, and its promises must not count for the member that was there before. So a dialer of a peer
-//! service ([`Service::is_for_peers`]) names its cluster and the disk that must answer. An acceptor refuses
-//! if its disk is another one, or if it has not registered yet.
+//! An address does not identify a node. Another process, with an empty or a different disk, may now be listening there,
+//! and its promises must not count as those of the previous member. A dialer of a peer service
+//! ([`Service::is_for_peers`]) therefore specifies its cluster and the disk id that it expects. An acceptor refuses the
+//! connection if its disk id differs, or if it has not registered yet.
 //!
-//! The magic is checked as it arrives, so clients of another protocol fail at once. Everything else has a
-//! deadline.
+//! The magic bytes are checked as they arrive, so clients of another protocol fail immediately. The rest of the
+//! handshake has a deadline.
 
 use std::io;
 
@@ -38,7 +38,7 @@ use quorate_protocol::since::{PROTOCOL_VERSION, supports};
 /// The length of a hello.
 pub const HELLO_BYTES: usize = 48;
 
-/// How long each end waits for the other's hello.
+/// The time that each end waits for the other end's hello.
 pub const HELLO_TIMEOUT_MS: u64 = 3_000;
 
 pub(crate) const MAGIC: &[u8; 8] = b"QUORATE\n";
@@ -50,15 +50,15 @@ const TLS_ALERT: u8 = 21;
 /// The contents of a hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// The protocol version. An acceptor repeats the dialer's if it supports that.
+    /// The protocol version. An acceptor echoes the dialer's version if it supports that version.
     pub version: u16,
-    /// The service. An acceptor repeats the dialer's, or says 0 if it does not know it.
+    /// The service. An acceptor echoes the dialer's service, or sends 0 if it does not know that service.
     pub service: Service,
     /// Options of the sender: [`Hello::LOGS_IN`] and [`Hello::IS_MACHINE`].
     pub flags: u32,
     /// The sender's cluster; zero if it does not know it yet.
     pub cluster: ClusterId,
-    /// From a dialer: the disk that must answer, zero for any. From an acceptor: its own disk, zero if
+    /// In a dialer's hello, the expected disk id, or zero for any. In an acceptor's hello, its own disk id, or zero if
     /// it has none.
     pub disk_id: DiskId,
 }
@@ -76,7 +76,7 @@ impl Hello {
         Self { version: PROTOCOL_VERSION, service, flags: 0, cluster, disk_id: DiskId::default() }
     }
 
-    /// The same hello with a disk.
+    /// Returns this hello with the given disk id.
     #[must_use]
     pub fn with_disk(self, disk_id: DiskId) -> Self {
         Self { disk_id, ..self }
@@ -101,8 +101,8 @@ impl Hello {
         self.encode(Status::Welcome)
     }
 
-    /// Reads and checks a dialer's hello, as a [`Listener`](crate::Listener) does. Returns the hello or the
-    /// refusing status; `None` if no hello arrived. For fuzzing.
+    /// Reads and checks a dialer's hello, as a [`Listener`](crate::Listener) does. Returns the hello or the refusal
+    /// status, or `None` if no hello arrived. For fuzzing.
     #[doc(hidden)]
     pub async fn receive(
         stream: &mut (impl AsyncRead + Unpin),
@@ -121,7 +121,7 @@ impl Hello {
     }
 }
 
-/// The acceptor's verdict on a hello. postcard numbers the variants in the same way.
+/// The acceptor's verdict on a hello. The discriminants match postcard's numbering of the variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[repr(u8)]
 pub(crate) enum Status {
@@ -130,11 +130,12 @@ pub(crate) enum Status {
     OtherCluster = 2,
     NotServed = 3,
     Busy = 4,
-    /// The acceptor has another disk than the dialer named.
+    /// The acceptor's disk id differs from the one that the dialer specified.
     OtherDisk = 5,
-    /// The acceptor has not registered yet and serves no peers, or has not caught up and knows no users.
+    /// The acceptor has not registered yet, and so serves no peers. In a login, this means that it has not caught up
+    /// and does not know the users yet.
     NotRegistered = 6,
-    /// The dialer asked for a peer service without naming its cluster.
+    /// The dialer asked for a peer service without specifying its cluster.
     NoCluster = 7,
     /// The service needs a machine certificate, and the dialer has none.
     NotMachine = 8,
@@ -165,7 +166,7 @@ pub(crate) async fn log_in(
 ) -> io::Result<u8> {
     let user = login.user();
     let mut bytes = [0; NAME_BYTES];
-    // The acceptor knows no user whose name is cut off here.
+    // A name that is truncated here is too long to belong to any user, so the login fails anyway.
     let name = &user.as_bytes()[..user.len().min(NAME_BYTES_MAX)];
     bytes[0] = u8::try_from(user.len()).unwrap_or(u8::MAX);
     bytes[1..=name.len()].copy_from_slice(name);
@@ -181,7 +182,7 @@ pub(crate) async fn log_in(
     stream.read_u8().await
 }
 
-/// Reads the name of a login; `None` if no user can have it.
+/// Reads the user name of a login. Returns `None` if it is not a valid user name.
 pub(crate) async fn read_name(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Name>> {
     let mut bytes = [0; NAME_BYTES];
     stream.read_exact(&mut bytes).await?;
@@ -189,7 +190,7 @@ pub(crate) async fn read_name(stream: &mut (impl AsyncRead + Unpin)) -> io::Resu
     Ok(Key::from(name).try_into().ok())
 }
 
-/// Answers the name of a login.
+/// Responds to the user name of a login with a status and the password's salt.
 pub(crate) async fn send_salt(
     stream: &mut (impl AsyncWrite + Unpin),
     status: Status,
@@ -199,7 +200,7 @@ pub(crate) async fn send_salt(
     stream.flush().await
 }
 
-/// Why no hello was received.
+/// The reason why no hello was received.
 #[derive(Debug)]
 pub(crate) enum HelloError {
     /// The peer speaks TLS.
@@ -255,7 +256,7 @@ fn is_disconnect(error: &io::Error) -> bool {
     )
 }
 
-/// The acceptor's side of a hello: what it checks a dialer's hello against.
+/// The values against which an acceptor checks a dialer's hello.
 pub(crate) struct HelloPolicy {
     pub(crate) cluster: KnownCluster,
     /// The acceptor's disk; zero if it has none.
@@ -263,7 +264,7 @@ pub(crate) struct HelloPolicy {
     pub(crate) served: &'static [Service],
 }
 
-/// The way by which a hello has arrived.
+/// The route by which a hello arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Route {
     /// `relays` says whether the listener has a relay.
@@ -299,7 +300,7 @@ impl HelloPolicy {
             return Err(Status::NotServed);
         }
         let is_for_peers = theirs.service.is_for_peers();
-        // The disk comes first: from this refusal the server learns that the old node is gone.
+        // Check the disk id first, because this refusal tells the server that the old node no longer exists.
         if is_for_peers && theirs.disk_id != self.disk_id {
             return Err(Status::OtherDisk);
         }

@@ -1,4 +1,4 @@
-//! Calls to the leader of the servers.
+//! Calls to the server that is the registry's leader.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,16 +13,17 @@ use quorate_protocol::rpc::registry::{RegistryError, RegistryRequest, RegistryRe
 /// A link to a server.
 pub type RegistryLink = Link<RegistryRequest, RegistryResponse>;
 
-/// The delay before a server that does not lead is asked again.
+/// The delay before asking a server again after it responded that it is not the leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Sends a request to the leader, and returns the answer with the link to that server. Asks all `given` servers at
-/// once, since a dead one would take up all the time. The others name the leader's address, and `link` opens a link to
-/// it. So a request may arrive twice.
+/// Sends a request to the leader, and returns the response with the link to that server. Asks all `given` servers
+/// concurrently, because one dead server could otherwise use up the whole timeout. A server that is not the leader
+/// responds with the leader's address, and `link` opens a link to that address. The leader may therefore receive the
+/// request twice.
 ///
 /// # Errors
-/// `None` if no server leads. Otherwise the most important error. An error after which the request may have been
-/// executed is more important than one before it was sent.
+/// Fails with `None` if there is no leader, and otherwise with the most important error. An error after which the
+/// request may have been executed is more important than an error before the request was sent.
 pub async fn ask_leader(
     given: impl IntoIterator<Item = RegistryLink>,
     link: impl Fn(&str) -> RegistryLink,
@@ -51,14 +52,14 @@ pub async fn ask_leader(
         let answer = match answer {
             Ok(answer) => answer,
             Err(error) => {
-                // If another server names it as the leader, ask it again.
+                // Allow this server to be asked again if another server reports it as the leader.
                 asked.remove(server.address());
                 worst = worst.into_iter().chain([error]).max_by_key(weight);
                 continue;
             }
         };
         let Some(RegistryError::NotLeading { leader }) = answer.error() else {
-            // An earlier attempt may have been executed, and be the reason for this refusal.
+            // An earlier attempt may have been executed, and may have caused this refusal.
             return match worst {
                 Some(error) if answer.error().is_some() && !error.is_undelivered() => {
                     Err(Some(error))
@@ -72,8 +73,8 @@ pub async fn ask_leader(
         {
             asks.push(ask(link(leader), Duration::ZERO));
         }
-        // An election may be under way, and this server may win it. Leave time for the answer: a call that times out
-        // may have been executed.
+        // An election may be in progress, and this server may win it. Leave time for the response, because a call that
+        // times out may have been executed.
         if Instant::now() + RETRY_INTERVAL + timeout / 10 < deadline {
             asks.push(ask(server, RETRY_INTERVAL));
         }
@@ -81,10 +82,10 @@ pub async fn ask_leader(
     Err(worst.filter(|error| !is_leaderless || !error.is_undelivered()))
 }
 
-/// How important an error is: see [`ask_leader`].
+/// Ranks an error by importance: see [`ask_leader`].
 fn weight(error: &CallError) -> u8 {
     match error {
-        // The address is a node's. Any other error is more useful.
+        // The address belongs to a node, not a server. Any other error is more useful.
         CallError::Rejected(ConnectError::NotServed { .. }) => 0,
         error if error.is_undelivered() => 1,
         _ => 2,

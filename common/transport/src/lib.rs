@@ -1,8 +1,8 @@
 //! The transport: carries the messages of [`rpc`](quorate_protocol::rpc) between processes.
 //!
-//! tarpc generates the requests, responses and typed clients of the services. The connections are our own, because input
-//! from the network must be checked before any other code sees it. So is the bookkeeping of calls, because
-//! tarpc's costs more than the rest of a call (see [`link`]).
+//! tarpc generates the requests, responses and typed clients of the services. This crate implements the connections
+//! itself, because input from the network must be checked before any other code sees it. It also tracks calls itself,
+//! because tarpc's bookkeeping costs more than the rest of a call (see [`link`]).
 //!
 //! * An acceptor has a [`Listener`]. It passes each [`Accepted`] connection to [`serve_channel`], with the
 //!   message types of the connection's [`Service`]. `serve_channel` hands each request to an inbox, with a
@@ -62,64 +62,65 @@
 //!
 //! The modules, in reading order:
 //!
-//! * [`service`]: what a connection is for.
+//! * [`service`]: the service that a connection is for.
 //! * [`hello`]: the handshake before the first frame.
-//! * [`tls`]: certificates, and the identities in them; [`password`]: the other way to log in.
+//! * [`tls`]: certificates, and the identities in them; [`password`]: password authentication.
 //! * `pinned`: TLS with pinned raw public keys instead of certificates.
 //! * `record_stream`: the socket below TLS.
 //! * [`cluster`]: the process's cluster and its credentials.
 //! * [`frame`]: bounded frames.
-//! * [`wire`]: the messages on a connection: calls and answers.
-//! * [`trace_context`]: what traces show of messages, and the stamps on them; `trace_fields`: the same for each message.
+//! * [`wire`]: the messages on a connection: calls and responses.
+//! * [`trace_context`]: tracing of messages, and their trace stamps; `trace_fields`: the traced fields of each message.
 //! * [`connection`]: a socket after its hello, as a stream and a sink of messages.
-//! * [`connection_limit`]: limits over all connections of a process.
-//! * [`budget`]: what one user may make a process hold; [`audit`]: the log of refusals.
-//! * [`browser`]: keeps web pages away from the ports that speak HTTP.
+//! * [`connection_limit`]: limits across all connections of a process.
+//! * [`budget`]: limits on the resources that one user can hold; [`audit`]: the log of refusals.
+//! * [`browser`]: protects the HTTP ports against cross-site requests.
 //! * [`wrong_port`]: tells a client that it has dialed a gateway's port.
 //! * `rate_limit`: the rate limit of a client.
-//! * [`dial`]: opening connections.
-//! * [`relay`]: opening them through another machine; [`relaying`]: that machine's part; `relayed`: the target's part.
-//! * [`port`], [`accept`]: accepting them; `socket`: the TCP connection below an accepted one.
+//! * [`dial`]: opens connections.
+//! * [`relay`]: opens connections through another machine; [`relaying`]: the relay's side; `relayed`: the target's
+//!   side.
+//! * [`port`], [`accept`]: accept connections; `socket`: the TCP connection below an accepted socket.
 //! * [`serve`]: the server side of a connection.
-//! * [`link`]: the client side: calls, and connections for them as needed.
+//! * [`link`]: the client side, which makes calls and connects on demand.
 //! * [`stub`]: tarpc's typed clients over a link.
-//! * [`leader`]: calls to whichever server leads.
+//! * [`leader`]: calls to the registry's leader.
 //! * [`own_node`]: calls from a gateway to the node of its own process.
 //! * [`sync`]: the mutex for state that connections share.
 //!
 //! # Features
 //!
-//! * `server`: the accepting side. A client needs only the dialing side, and builds without this.
+//! * `server`: enables the accepting side. A client needs only the dialing side, and builds without this feature.
 //! * `trace`: lets a process be traced.
 //!
 //! # Bounds
 //!
-//! | what | at most | beyond that |
+//! | resource | limit | behaviour at the limit |
 //! | --- | --- | --- |
 //! | a hello | [`HELLO_BYTES`](hello::HELLO_BYTES), [`HELLO_TIMEOUT_MS`](hello::HELLO_TIMEOUT_MS) | the connection ends |
 //! | handshakes in progress | [`HANDSHAKES_MAX`](port::HANDSHAKES_MAX) | the oldest is aborted |
-//! | relayed handshakes in progress at a target | [`RELAYED_HANDSHAKES_MAX`](relaying::RELAYED_HANDSHAKES_MAX) | the oldest of the client address with the most is aborted |
+//! | relayed handshakes in progress at a target | [`RELAYED_HANDSHAKES_MAX`](relaying::RELAYED_HANDSHAKES_MAX) | the oldest handshake of the client address with the most handshakes is aborted |
 //! | connections of a relay | [`TARGET_CONNECTIONS_MAX`](relaying::TARGET_CONNECTIONS_MAX) to one target, [`connections_max`](relaying::connections_max) in all | the new one is refused |
 //! | a relay's handshakes with one target | [`TARGET_DIALS_MAX`](relaying::TARGET_DIALS_MAX) | further clients wait |
 //! | clients that wait for a relay's lookup | [`WAITING_MAX`](relaying::WAITING_MAX), for [`LOOKUP_TIMEOUT`](relaying::LOOKUP_TIMEOUT) | they are refused |
-//! | a relay's lookups | each question to each process once per [`LOOKUP_PAUSE`](relaying::LOOKUP_PAUSE); [`LOOKUPS_MAX`](relaying::LOOKUPS_MAX) for other shards | the last answers are used |
-//! | client connections | [`CLIENT_CONNECTIONS_MAX`](connection_limit::CLIENT_CONNECTIONS_MAX) | one of the user who has most is closed; if that is the new one's user and none is idle, it is refused as `Busy` |
+//! | a relay's lookups | each query to each process once per [`LOOKUP_PAUSE`](relaying::LOOKUP_PAUSE); [`LOOKUPS_MAX`](relaying::LOOKUPS_MAX) for other shards | the last responses are used |
+//! | client connections | [`CLIENT_CONNECTIONS_MAX`](connection_limit::CLIENT_CONNECTIONS_MAX) | a connection of the user with the most connections is closed; if that user owns the new connection and has no idle one, the new connection is refused as `Busy` |
 //! | unanswered requests of a user | [`USER_BYTES_MAX`](connection_limit::USER_BYTES_MAX) | that user's connections are not read |
 //! | peer connections | [`PEER_CONNECTIONS_MAX`](connection_limit::PEER_CONNECTIONS_MAX) | the new one is refused as `Busy` |
-//! | unanswered requests of a service | [`SERVICE_BYTES_MAX`](connection_limit::SERVICE_BYTES_MAX) | it reads only from connections that hold less than [`SHARE_BYTES`](connection_limit::SHARE_BYTES) |
-//! | a frame | [`FRAME_BYTES_MAX`] | a received one ends the connection; one of our own fails its call |
+//! | unanswered requests of a service | [`SERVICE_BYTES_MAX`](connection_limit::SERVICE_BYTES_MAX) | the service reads only from connections that hold less than [`SHARE_BYTES`](connection_limit::SHARE_BYTES) |
+//! | a frame | [`FRAME_BYTES_MAX`] | an incoming frame ends the connection; an outgoing frame fails its call |
 //! | the lists in a message | a limit for each, see [`list`](quorate_protocol::list) | as for a frame |
 //! | time to receive a frame | [`FRAME_MS_MAX`](connection::FRAME_MS_MAX) | the connection ends |
 //! | unsent output | [`WRITE_BUFFER_BYTES`](connection::WRITE_BUFFER_BYTES) and one frame | further messages wait |
 //! | time in which a peer reads nothing | [`WRITE_STALL_MS_MAX`](connection::WRITE_STALL_MS_MAX) | the connection ends |
 //! | unanswered requests of a connection | [`IN_FLIGHT_MAX`], [`IN_FLIGHT_BYTES_MAX`](serve::IN_FLIGHT_BYTES_MAX) | reading stops; the dialer queues its calls, as long as their callers wait |
-//! | requests per second of a client connection | the setting `client_rate` | they are read later |
-//! | answers that a client, or all clients of a user, have not read | [`QUEUED_ANSWER_BYTES_MAX`](connection_limit::QUEUED_ANSWER_BYTES_MAX) | further long ones are replaced by an error |
-//! | a call | [`DEADLINE_MS_MAX`](wire::DEADLINE_MS_MAX) | it times out |
-//! | a dial | [`DIAL_TIMEOUT_MS`](link::DIAL_TIMEOUT_MS) | it fails; the next one waits up to [`REDIAL_MS_MAX`](link::REDIAL_MS_MAX), or [`REDIAL_HEARTBEAT_MS_MAX`](link::REDIAL_HEARTBEAT_MS_MAX) for heartbeats and between servers |
+//! | requests per second of a client connection | the setting `client_rate` | further requests are read later |
+//! | responses that a client, or all clients of a user, have not read | [`QUEUED_ANSWER_BYTES_MAX`](connection_limit::QUEUED_ANSWER_BYTES_MAX) | further long responses are replaced by an error |
+//! | a call | [`DEADLINE_MS_MAX`](wire::DEADLINE_MS_MAX) | the call times out |
+//! | a dial | [`DIAL_TIMEOUT_MS`](link::DIAL_TIMEOUT_MS) | the dial fails; the next dial waits up to [`REDIAL_MS_MAX`](link::REDIAL_MS_MAX), or [`REDIAL_HEARTBEAT_MS_MAX`](link::REDIAL_HEARTBEAT_MS_MAX) for heartbeats and between servers |
 //!
-//! What is deliberately absent: retries, which only the caller can decide on, and rights, which only the store decides.
-//! The transport says who calls.
+//! The transport deliberately does not retry calls, because only the caller can decide whether to retry. It also does
+//! not check permissions: it identifies the caller, and the store decides.
 
 #![cfg_attr(
     not(feature = "server"),
@@ -178,8 +179,9 @@ use serde::de::DeserializeOwned;
 pub use accept::{Accepted, Listener, Users};
 /// Makes an `async fn` return a boxed `dyn Future`. Write `#[boxed(?Send)]` if the future stays on its thread.
 ///
-/// The body of an ordinary `async fn` is compiled again in every crate that awaits it, with all that it awaits in turn.
-/// A boxed one is compiled once, for one allocation per call. Use it for large functions that other crates reach.
+/// The body of an ordinary `async fn` is compiled again in every crate that awaits it, along with everything that it
+/// awaits in turn. A boxed function is compiled once, at the cost of one allocation per call. Use this attribute for
+/// large functions that other crates call.
 pub use async_recursion::async_recursion as boxed;
 pub use cluster::{Credentials, KnownCluster, Login};
 pub use connection::{ClientConnection, Connection, ServerConnection};

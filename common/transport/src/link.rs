@@ -1,12 +1,13 @@
-//! A link: a client for one service at one address that reconnects by itself.
+//! A link: an automatically reconnecting client for one service at one address.
 //!
-//! Calls wait in one queue, in the order in which they are first polled. The link's task dials when a call waits. Then
-//! it drives the connection: it hands out all answers that have arrived, sends the queued requests, and flushes once.
-//! At most [`IN_FLIGHT_MAX`] requests are unanswered. The queue has no limit of its own, because it holds only requests
-//! whose callers still wait: dropping a call takes it out. If it was sent already, its answer is ignored.
+//! Calls wait in one queue, in the order in which they are first polled. The link's task dials when a call is waiting,
+//! and then drives the connection: it delivers all responses that have arrived, sends the queued requests, and flushes
+//! once. At most [`IN_FLIGHT_MAX`] requests are unanswered. The queue has no limit of its own, because it holds only
+//! requests whose callers are still waiting. Dropping a call removes it from the queue. If the request was already
+//! sent, its response is ignored.
 //!
-//! After a failed dial the link pauses, longer each time up to [`REDIAL_MS_MAX`]. All calls that waited for the dial
-//! fail with it.
+//! After a failed dial, the link backs off exponentially, up to [`REDIAL_MS_MAX`]. All calls that waited for the dial
+//! fail with its error.
 //!
 //! A refused connection may count as proof that a process is dead, and the proof must be fresh. So a call fails with
 //! [`NoListener`](ConnectError::NoListener) only if the refused dial began after the call. A call that joins an older dial,
@@ -46,28 +47,28 @@ use quorate_protocol::ids::DiskId;
 /// The timeout of one dial, including the hello.
 pub const DIAL_TIMEOUT_MS: u64 = 3_000;
 
-/// The pause after a failed dial. It doubles with each further failure.
+/// The initial pause after a failed dial. It doubles with each further failure.
 pub const REDIAL_MS_MIN: u64 = 10;
 
 /// The longest pause after a failed dial.
 pub const REDIAL_MS_MAX: u64 = 500;
 
-/// The same for heartbeats. It is shorter than a heartbeat's timeout, so each heartbeat to a dead process dials anew
-/// and finds it dead. Servers use it too: the leader must reach one that is back without its disk before that founds a
-/// cluster of its own.
+/// The longest pause after a failed dial for heartbeats. It is shorter than a heartbeat's timeout, so each heartbeat to
+/// a dead process dials again and detects that it is dead. Servers use this limit too: the leader must reach a server
+/// that has restarted without its disk before that server creates a cluster of its own.
 pub const REDIAL_HEARTBEAT_MS_MAX: u64 = 50;
 
 /// The longest timeout of a call.
 const TIMEOUT_MAX: Duration = Duration::from_millis(DEADLINE_MS_MAX as u64);
 
-/// Why a call failed.
+/// The reason why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    /// The request was not sent, because there was no connection, or the peer read no more requests.
+    /// The request was not sent, because there was no connection, or the peer had stopped reading requests.
     #[error(transparent)]
     NotSent(ConnectError),
-    /// A process answered and refused the connection. The request was not sent. Retries fail until an operator does
-    /// something.
+    /// A process responded and refused the connection. The request was not sent. Retries fail until an operator
+    /// intervenes.
     #[error(transparent)]
     Rejected(ConnectError),
     /// The request cannot be encoded. It was not sent.
@@ -89,7 +90,7 @@ pub enum CallError {
     Lost {
         /// The address of the process.
         address: String,
-        /// What happened.
+        /// A description of the failure.
         why: String,
     },
 }
@@ -122,12 +123,13 @@ pub struct Link<Req, Resp> {
     shared: Arc<Shared<Req, Resp>>,
 }
 
-/// What links, calls and their task share. The task has only a weak reference, and ends when the others are gone.
+/// The state shared by a link's clones, its calls and its task. The task holds only a weak reference, and exits when
+/// all clones and calls are dropped.
 struct Shared<Req, Resp> {
     address: String,
     service: Service,
     dialer: Dialer<Req, Resp>,
-    /// The disk that must answer; zero for any.
+    /// The disk id that the peer must have, or zero for any.
     disk_id: DiskId,
     /// Notified when a connection ends.
     broken: Notify,
@@ -135,20 +137,20 @@ struct Shared<Req, Resp> {
 }
 
 struct State<Req, Resp> {
-    /// Started by the first call.
+    /// The link's task, which the first call starts.
     task: Option<JoinHandle<()>>,
     /// Wakes the task when a call is queued, or no link is left.
     waker: Option<Waker>,
     next_id: u64,
     /// The calls that were not sent yet, by id.
     queue: BTreeMap<u64, QueuedCall<Req, Resp>>,
-    /// Why the last dial failed; `None` if it succeeded.
+    /// The error of the last dial, or `None` if it succeeded.
     failed: Option<ConnectError>,
-    /// Whether there is a connection, and its peer not silent.
+    /// Whether there is a connection whose peer is responsive.
     is_usable: bool,
-    /// The next call takes a new connection: see [`Link::reconnect`].
+    /// If set, the next call uses a new connection: see [`Link::reconnect`].
     wants_new_connection: bool,
-    /// The first call of this connection that was queued after its last answer.
+    /// The id of the first call that was queued after the last response on this connection.
     first_unheard: u64,
     /// See [`Link::dead_connections`].
     dead_connections: u64,
@@ -163,10 +165,10 @@ struct QueuedCall<Req, Resp> {
 type Caller<Resp> = oneshot::Sender<Result<Resp, CallError>>;
 
 impl<Req: Message, Resp: Message> Link<Req, Resp> {
-    /// A link to `service` at `address`, whatever disk answers. It dials on the first call.
+    /// Creates a link to `service` at `address`, accepting any disk id. The link dials on the first call.
     ///
     /// # Panics
-    /// For peer services. They need [`to_disk`](Self::to_disk).
+    /// Panics if `service` is a peer service. Use [`to_disk`](Self::to_disk) for those.
     #[must_use]
     pub fn new(address: impl Into<String>, service: Service, cluster: KnownCluster) -> Self {
         assert!(!service.is_for_peers(), "a peer is named by its disk");
@@ -195,7 +197,7 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
         Self::build(address, service, disk_id, dialer)
     }
 
-    /// A link whose connections come from `dialer`. Errors name the process by `address`.
+    /// Creates a link whose connections come from `dialer`. Error messages identify the process by `address`.
     #[must_use]
     pub fn with_dialer(address: String, service: Service, dialer: Dialer<Req, Resp>) -> Self {
         Self::build(address, service, DiskId::default(), dialer)
@@ -223,14 +225,14 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
         Self { shared: Arc::new(Shared { address, service, dialer, disk_id, broken, state }) }
     }
 
-    /// The address that it dials.
+    /// Returns the address that this link dials.
     #[must_use]
     pub fn address(&self) -> &str {
         &self.shared.address
     }
 
-    /// How many connections were given up because the peer was silent while a call waited. Other calls that were in
-    /// flight on them may never get an answer.
+    /// Returns the number of connections that were abandoned because the peer was unresponsive while a call waited.
+    /// Other calls that were in flight on those connections may never get a response.
     #[must_use]
     pub fn dead_connections(&self) -> u64 {
         self.shared.state().dead_connections
@@ -241,7 +243,7 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
         self.shared.state().wants_new_connection = true;
     }
 
-    /// The disk that must answer; zero for any.
+    /// Returns the disk id that the peer must have, or zero for any.
     #[must_use]
     pub fn disk_id(&self) -> DiskId {
         self.shared.disk_id
@@ -253,7 +255,7 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
     /// Dropping the call does not stop its execution at the other end.
     ///
     /// # Errors
-    /// [`CallError`] tells whether the request may have been executed.
+    /// [`CallError`] indicates whether the request may have been executed.
     pub fn call(
         &self,
         request: Req,
@@ -267,7 +269,7 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
             let method = method_of(&request);
             let call = shared.enqueue(QueuedCall { request, deadline, caller });
             match timeout_at(deadline, answer).await {
-                // A generated client would panic.
+                // Reject a response to a different method, because a generated client would panic on it.
                 Ok(Ok(Ok(response))) if method_of(&response) != method => {
                     let why = "the response belongs to a different call; check that both ends run \
                          compatible releases";
@@ -280,8 +282,8 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
         }
     }
 
-    /// Returns when a connection ends, or at once if one has ended since the last time. That does not prove that the
-    /// peer is dead, but it is a reason to check.
+    /// Waits until a connection ends. Returns immediately if one has ended since the previous call. A broken connection
+    /// does not prove that the peer is dead, but is a reason to check.
     pub async fn broken(&self) {
         self.shared.broken.notified().await;
     }
@@ -289,7 +291,7 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
 
 impl<Req, Resp> Shared<Req, Resp> {
     fn state(&self) -> MutexGuard<'_, State<Req, Resp>> {
-        // No code under this lock panics half-way.
+        // No code panics while holding this lock, so the state is never left half updated.
         self.state.lock()
     }
 }
@@ -311,7 +313,7 @@ impl<Req: Message, Resp: Message> Shared<Req, Resp> {
         WaitingCall { shared: self, id }
     }
 
-    /// Dials. If that fails, so do the calls that waited for it.
+    /// Dials the peer. If the dial fails, the calls that waited for it fail too.
     async fn dial(&self) -> Option<DialedConnection<Req, Resp>> {
         let next_id = self.state().next_id;
         let dialed = (self.dialer)().await;
@@ -350,7 +352,7 @@ impl<Req, Resp> Drop for Shared<Req, Resp> {
     }
 }
 
-/// A call whose caller waits. Dropping it takes the call out of the queue.
+/// A call whose caller is still waiting. Dropping this value removes the call from the queue.
 struct WaitingCall<'a, Req, Resp> {
     shared: &'a Shared<Req, Resp>,
     id: u64,
@@ -370,12 +372,12 @@ impl<Req, Resp> WaitingCall<'_, Req, Resp> {
                 waker.wake();
             }
         }
-        // Under the same lock, so that a call that counts as not sent is never sent later.
+        // Remove the call under the same lock, so that a call reported as not sent is never sent later.
         if state.queue.remove(&self.id).is_none() {
             return CallError::TimedOut { address, after_ms };
         }
         CallError::from(match &state.failed {
-            // It proves nothing for this call, so it is included only as text.
+            // An older `NoListener` error proves nothing for this call, so include it only as text.
             Some(why @ ConnectError::NoListener { .. }) => ConnectError::Failed(why.to_string()),
             Some(why) => why.clone(),
             None => ConnectError::timed_out(&address, after_ms),
@@ -389,11 +391,11 @@ impl<Req, Resp> Drop for WaitingCall<'_, Req, Resp> {
     }
 }
 
-/// The number of the method that a request or a response belongs to. tarpc generates both as enums with the methods in
-/// the same order, and postcard writes the number of the variant first.
+/// Returns the index of the method that a request or a response belongs to. tarpc generates both as enums with the
+/// methods in the same order, and postcard writes the variant index first.
 fn method_of(message: &impl Message) -> u8 {
     let mut first = [0];
-    // Fails after the first byte, unless there is no more.
+    // Only the first byte is needed, so ignore the error for a buffer that is too small.
     let _ = postcard::to_slice(message, &mut first);
     first[0]
 }
@@ -422,7 +424,7 @@ async fn run<Req: Message, Resp: Message>(link: Weak<Shared<Req, Resp>>) {
     }
 }
 
-/// Ready when a call is queued, or with `None` when no link and no call is left.
+/// Returns `Ready` when a call is queued, or `Ready(None)` when no link and no call is left.
 fn poll_queue<Req, Resp>(
     link: &Weak<Shared<Req, Resp>>,
     cx: &Context<'_>,
@@ -441,16 +443,16 @@ fn poll_queue<Req, Resp>(
 struct DialedConnection<Req, Resp> {
     connection: ClientConnection<Req, Resp>,
     address: String,
-    /// The unanswered requests by id, at most [`IN_FLIGHT_MAX`]. Those whose callers have stopped waiting count while an
-    /// older caller waits: the acceptor counts them, too.
+    /// The unanswered requests by id, at most [`IN_FLIGHT_MAX`]. A request whose caller has stopped waiting stays here
+    /// while an older caller waits, because the acceptor still counts it too.
     in_flight: BTreeMap<u64, Caller<Resp>>,
-    /// How many answers have arrived.
+    /// The number of responses received.
     received: u64,
 }
 
 impl<Req: Message, Resp: Message> DialedConnection<Req, Resp> {
-    /// Carries the calls of the link until the connection ends, or is silent while a call waits to be sent. Returns
-    /// whether anything has arrived.
+    /// Runs the link's calls until the connection ends, or until the peer is unresponsive while a call waits to be
+    /// sent. Returns whether any response was received.
     async fn run(mut self, link: &Weak<Shared<Req, Resp>>) -> bool {
         self.carry(link).await;
         if let Some(shared) = link.upgrade() {
@@ -459,7 +461,7 @@ impl<Req: Message, Resp: Message> DialedConnection<Req, Resp> {
         }
         let has_answered = self.received > 0;
         if !self.in_flight.is_empty() {
-            // The connection is silent, but the answers may still come.
+            // The peer is unresponsive, but the outstanding responses may still arrive.
             tokio::spawn(async move { self.carry(&Weak::new()).await });
         }
         has_answered
@@ -473,15 +475,16 @@ impl<Req: Message, Resp: Message> DialedConnection<Req, Resp> {
         }
     }
 
-    /// Hands out all answers, sends the queued requests, and flushes once. Ready when the connection has ended, or is
-    /// silent while a call is queued. Without a link it closes the connection once no caller waits.
+    /// Delivers all responses, sends the queued requests, and flushes once. Returns `Ready` when the connection has
+    /// ended, or when the peer is unresponsive while a call is queued. If the link no longer exists, closes the
+    /// connection once no caller is waiting.
     fn poll(
         &mut self,
         link: &Weak<Shared<Req, Resp>>,
         cx: &mut Context<'_>,
     ) -> Poll<Result<(), FrameError>> {
         let before = self.received;
-        // Answers first, because they make room for requests.
+        // Read responses first, because they free capacity for requests.
         while let Poll::Ready(answer) = Pin::new(&mut self.connection).poll_next(cx)? {
             let (id, outcome) = match answer {
                 Some(Reply::Done { id, body }) => (id, Ok(body)),
@@ -517,18 +520,18 @@ impl<Req: Message, Resp: Message> DialedConnection<Req, Resp> {
                 return Pin::new(&mut self.connection).poll_close(cx);
             }
         }
-        // If the socket is full, the task is woken when it is not.
+        // If the socket buffer is full, the task is woken when it has space again.
         let _ = Pin::new(&mut self.connection).poll_flush(cx)?;
         Poll::Pending
     }
 
-    /// Writes queued requests to the output buffer while there is room.
+    /// Writes queued requests to the output buffer while there is capacity.
     fn send_all(
         &mut self,
         shared: &Shared<Req, Resp>,
         cx: &mut Context<'_>,
     ) -> Result<(), FrameError> {
-        // Calls that the peer never answers must not use up the room.
+        // Calls that the peer never answers must not use up the in-flight limit.
         while let Some(oldest) = self.in_flight.first_entry()
             && oldest.get().is_closed()
         {
@@ -628,7 +631,7 @@ mod tests {
         }
         assert_eq!(link.shared.state().queue.len(), 3);
 
-        // An answer makes room for the next request.
+        // A response frees capacity for the next request.
         drop(calls.remove(IN_FLIGHT_MAX));
         acceptor.send(Reply::Done { id: 0, body: Bytes::new() }).await.unwrap();
         assert_eq!(calls.remove(0).await, Ok(Bytes::new()));

@@ -1,9 +1,10 @@
-//! The way from a gateway to the node of its own process, without a socket.
+//! In-process calls from a gateway to the node of its own process, without a socket.
 //!
-//! Calls are the same as on a connection, with the same bound on unread answers, and the caller counts as a machine. The
-//! node also publishes its [`Standing`] here, so that a gateway need not ask for it.
+//! Calls behave as they do on a connection, with the same limit on unread responses, and the caller counts as a
+//! machine. The node also publishes its [`Standing`] here, so that a gateway does not have to poll for it.
 //!
-//! Unlike a connection, it does not limit the unanswered calls. The gateway and the node do that for each user.
+//! Unlike a connection, this path does not limit the number of unanswered calls. The gateway and the node enforce such
+//! a limit for each user.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,15 +29,15 @@ use crate::progress::ThreadProgress;
 use crate::serve::{QueuedReply, ReplyQueue, Responder};
 use crate::sync::essential;
 
-/// The most calls, and the most answers, that are passed on at once.
+/// The maximum number of calls, and of responses, that are forwarded in one batch.
 const BATCH_MAX: usize = 1_024;
 
-/// The node of this process. Clones are the same node.
+/// A handle to the node of this process. Clones refer to the same node.
 #[derive(Clone)]
 pub struct OwnNode(Arc<Shared>);
 
 struct Shared {
-    /// The address at which others reach it.
+    /// The address at which other processes reach the node.
     address: String,
     /// `None` until the node runs.
     inbox: RwLock<Option<Inbox>>,
@@ -49,34 +50,34 @@ struct Shared {
 type Inbox = Box<dyn Fn(FromGateway) + Send + Sync>;
 type StatusHook = Box<dyn Fn(&mut NodeStatus) + Send + Sync>;
 
-/// What a gateway sends to its node.
+/// A message from a gateway to its node.
 #[derive(Debug)]
 pub enum FromGateway {
     Call(KvRequest, Responder<KvResponse>),
-    /// The coordinator has answered that this entry is committed. The node may apply it without waiting for the next
+    /// The coordinator has reported that this entry is committed. The node may apply it without waiting for the next
     /// append.
     Committed(EntryId),
 }
 
-/// What a node knows of its place in the cluster.
+/// The status that a node publishes to the gateways of its process: its id, the view, and whether its state is current.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
-    /// Its id, once it has one. It may be that of an observer.
+    /// The node's id, once it has one. This may be an observer's id.
     pub node: Option<NodeId>,
-    /// The newest active view that it knows.
+    /// The newest active view that the node knows.
     pub view: Option<View>,
     pub nodes: Directory,
     pub settings: Settings,
-    /// Its state has been complete since it started, so it answers weak reads.
+    /// Whether the node has caught up at least once since it started. If so, it answers weak reads.
     pub has_caught_up: bool,
-    /// It follows a coordinator that has a majority, and its state is recent.
+    /// Whether the node follows a coordinator that has a majority, and has a recent state.
     pub is_current: bool,
-    /// Which shard its state is, if it is one.
+    /// The shard id, if the node's cluster is a shard.
     pub shard: Option<ShardId>,
 }
 
 impl OwnNode {
-    /// A node that does not run yet.
+    /// Creates the handle for a node that is not running yet.
     #[must_use]
     pub fn new(address: String, progress: ThreadProgress) -> Self {
         Self(Arc::new(Shared {
@@ -89,30 +90,30 @@ impl OwnNode {
         }))
     }
 
-    /// The address at which others reach it.
+    /// Returns the address at which other processes reach the node.
     #[must_use]
     pub fn address(&self) -> &str {
         &self.0.address
     }
 
-    /// The heartbeats of all threads of its machine.
+    /// Returns the heartbeats of all threads of this machine.
     #[must_use]
     pub fn progress(&self) -> &ThreadProgress {
         &self.0.progress
     }
 
-    /// The node's standing, and its changes.
+    /// Subscribes to the status that the node publishes.
     #[must_use]
     pub fn standing(&self) -> watch::Receiver<Standing> {
         self.0.standing.subscribe()
     }
 
-    /// Looks at the node's standing. `look` must not block.
+    /// Calls `look` with the status that the node has published. `look` must not block.
     pub fn with_standing<T>(&self, look: impl FnOnce(&Standing) -> T) -> T {
         look(&self.0.standing.borrow())
     }
 
-    /// The revision of the node's state, a moment ago.
+    /// Returns the most recently published revision of the node's state.
     #[must_use]
     pub fn revision(&self) -> Revision {
         Revision(self.0.revision.load(Ordering::Relaxed))
@@ -135,7 +136,7 @@ impl OwnNode {
         self.0.inbox.read()
     }
 
-    /// A link for the tasks of the current runtime.
+    /// Creates a link to the node for the tasks of the current runtime.
     #[must_use]
     pub fn link(&self) -> OwnLink {
         let (queue, queued) = mpsc::unbounded_channel();
@@ -147,12 +148,12 @@ impl OwnNode {
     }
 }
 
-/// Calls to the node of this process. Clones share a task, which passes on calls and answers in batches: waking another
-/// thread takes a system call.
+/// A link to the node of this process. Clones share one task, which forwards calls and responses in batches, because
+/// waking another thread takes a system call.
 #[derive(Clone, Debug)]
 pub struct OwnLink {
     node: OwnNode,
-    /// The task empties it in each turn of the runtime.
+    /// The calls to forward. The task drains this queue in each turn of the runtime.
     queue: mpsc::UnboundedSender<Queued>,
 }
 
@@ -172,7 +173,7 @@ impl OwnLink {
     /// Calls the node, and waits at most `timeout` for its answer.
     ///
     /// # Errors
-    /// [`CallError`] tells whether the request may have been executed.
+    /// [`CallError`] indicates whether the request may have been executed.
     pub async fn call(
         &self,
         request: KvRequest,
@@ -185,7 +186,7 @@ impl OwnLink {
             return Err(ConnectError::Failed(why).into());
         }
         let (caller, answer) = oneshot::channel();
-        // If the task is gone, so is `caller`.
+        // If the task has exited, `caller` is dropped, and the wait below fails.
         let _ = self.queue.send(Queued::Call(request, deadline, caller));
         match timeout_at(deadline, answer).await {
             Ok(reply) => (reply.ok().and_then(|reply| reply.body))
@@ -197,10 +198,10 @@ impl OwnLink {
         }
     }
 
-    /// Passes on that a coordinator has committed an entry.
+    /// Notifies the node that the coordinator `by` has committed an entry.
     pub fn note_committed(&self, entry_id: EntryId, by: NodeId) {
         if self.node.with_standing(|it| it.node != Some(by)) {
-            // This fails only when the runtime ends.
+            // This fails only when the runtime is shutting down.
             let _ = self.queue.send(Queued::Committed(entry_id));
         }
     }
@@ -211,7 +212,7 @@ async fn forward(node: OwnNode, mut queued: mpsc::UnboundedReceiver<Queued>) {
     let (sender, mut answered) = mpsc::unbounded_channel();
     let budget = Arc::new(Budget::new(QUEUED_ANSWER_BYTES_MAX));
     let answers = Arc::new(ReplyQueue { sender, budget });
-    // A responder always answers, if only with an error, so each caller is removed again.
+    // A responder always replies, if only with an error, so every caller is eventually removed from this map.
     let mut callers = BTreeMap::new();
     let mut next_id = 0;
     let mut requests = Vec::new();
@@ -241,21 +242,21 @@ async fn forward(node: OwnNode, mut queued: mpsc::UnboundedReceiver<Queued>) {
         }
         for reply in replies.drain(..) {
             if let Some(caller) = callers.remove(&reply.id) {
-                // It may have given up.
+                // The caller may have stopped waiting.
                 drop(caller.send(reply));
             }
         }
     }
 }
 
-// The node's side.
+// The methods that the node calls.
 impl OwnNode {
-    /// From now on, messages go to `inbox`, which must not block.
+    /// Delivers all further messages to `inbox`, which must not block.
     pub fn open(&self, inbox: impl Fn(FromGateway) + Send + Sync + 'static) {
         *self.0.inbox.write() = Some(Box::new(inbox));
     }
 
-    /// The node has ended, or begins again with what is on its disk.
+    /// Stops delivering messages. The node calls this when it exits, or when it restarts from the data on its disk.
     pub fn close(&self) {
         *self.0.inbox.write() = None;
         self.0.standing.send_modify(|it| (it.has_caught_up, it.is_current) = (false, false));

@@ -1,10 +1,12 @@
 //! Passwords.
 //!
-//! Passwords are neither sent nor stored. A client derives a key from the password with Argon2, which costs
-//! the client tens of milliseconds, and sends that key. The user's record has a hash of it: the public key of Ed25519
-//! for that seed. So checking a password is cheap for a node, whether it is right or wrong. A gateway gets the password itself, and has to do that work.
+//! Passwords are neither sent nor stored. A client derives a key from the password with Argon2, which takes tens of
+//! milliseconds, and sends that key. The user's record stores a hash of the key: the Ed25519 public key for which the
+//! key is the seed. Checking a password is therefore cheap for a node, whether the password is right or wrong. A
+//! gateway receives the password itself, and has to derive the key.
 //!
-//! A [generated](generate) password cannot be guessed, so it needs no Argon2. Thousands of devices can log in at once.
+//! A [generated](generate) password cannot be guessed, so it needs no Argon2. This lets thousands of devices log in at
+//! once.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -26,7 +28,7 @@ pub const WRONG_PASSWORD_DELAY: Duration = Duration::from_millis(300);
 const ARGON_KIB: u32 = 19 << 10;
 const ARGON_PASSES: u32 = 2;
 
-/// A generated password is this prefix, and so many hexadecimal digits.
+/// A generated password consists of this prefix followed by `GENERATED_DIGITS` hexadecimal digits.
 const GENERATED_PREFIX: &str = "qd-";
 const GENERATED_DIGITS: usize = 32;
 
@@ -42,7 +44,7 @@ fn is_generated(password: &str) -> bool {
     })
 }
 
-/// A key derived from a password. Clients send it instead.
+/// A key derived from a password. Clients send this key instead of the password.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct PasswordKey(pub [u8; 32]);
 
@@ -56,8 +58,8 @@ impl PasswordKey {
         }
         let params = Params::new(ARGON_KIB, ARGON_PASSES, 1, Some(size_of::<Self>()));
         let params = params.expect("the parameters are constants in their bounds");
-        // One at a time: each takes 19 MiB, and anybody who reaches a node's etcd port can start one.
-        // The memory is kept, because the allocator does not use such a block again once it is freed.
+        // Derive one key at a time: each derivation takes 19 MiB, and anyone who can reach a node's etcd port can start
+        // one. The memory is kept, because the allocator does not reuse such a block once it is freed.
         static MEMORY: Mutex<Vec<Block>> = Mutex::new(Vec::new());
         let mut memory = MEMORY.lock();
         memory.resize(params.block_count(), Block::default());
@@ -69,15 +71,15 @@ impl PasswordKey {
         Self(key)
     }
 
-    /// The hash that the user's record has.
+    /// Returns the hash that the user's record stores.
     #[must_use]
     pub fn hash(&self) -> PasswordHash {
         let pair = self.key_pair();
         PasswordHash(pair.public_key().as_ref().try_into().expect("a public key has 32 bytes"))
     }
 
-    /// Signs a text. Whoever has the hash can [check](is_signed) that, but only the password can make it. Observers and
-    /// backups have the hashes.
+    /// Signs a text. Anyone who has the hash can [verify](is_signed) the signature, but creating one requires the
+    /// password. This matters because observers and backups contain the hashes.
     #[must_use]
     pub fn sign(&self, text: &str) -> Vec<u8> {
         self.key_pair().sign(text.as_bytes()).as_ref().to_vec()
@@ -87,11 +89,11 @@ impl PasswordKey {
         Ed25519KeyPair::from_seed_unchecked(&self.0).expect("any 32 bytes are a seed")
     }
 
-    /// As [`derive`](Self::derive), on another thread, and one password at a time.
+    /// Like [`derive`](Self::derive), but runs on another thread, one password at a time.
     ///
-    /// Anybody who reaches a gateway can ask for this work. So the addresses that ask take turns, and within an address
-    /// the users do: guesses delay only the logins of the same user from the same address. A caller that gives up while
-    /// it waits leaves no work behind.
+    /// Anyone who can reach a gateway can request this work. Client addresses therefore take turns, and so do the users
+    /// within one address, so that password guessing delays only the logins of the same user from the same address. If
+    /// a caller gives up while it waits, its work is never started.
     pub async fn derive_in_turn(
         salt: ClusterId,
         user: &str,
@@ -111,7 +113,7 @@ impl PasswordKey {
         let user = user.to_owned();
         let password = password.to_owned();
         let derived = tokio::task::spawn_blocking(move || {
-            // Held here, because this goes on if the caller gives up.
+            // Hold the turn inside this task, because the task continues even if the caller gives up.
             let _turn = turn;
             Self::derive(salt, &user, &password)
         });
@@ -122,7 +124,7 @@ impl PasswordKey {
         }
     }
 
-    /// Whom this key logs in, if it belongs to the user's password.
+    /// Returns the logged-in principal, if this key matches the user's password.
     #[must_use]
     pub fn log_in(&self, name: Name, user: &User) -> Option<Principal> {
         // Comparing hashes leaks nothing about the key through timing.

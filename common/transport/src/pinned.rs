@@ -1,5 +1,5 @@
-//! TLS without a certificate authority: each end shows a bare Ed25519 key (RFC 7250), and a dialer accepts only the
-//! key that it expects.
+//! TLS without a certificate authority: each end presents a raw Ed25519 public key (RFC 7250), and a dialer accepts
+//! only the key that it expects.
 
 use std::sync::Arc;
 
@@ -26,12 +26,13 @@ use tokio_rustls::rustls::{
 const SECRET_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 const PUBLIC_PREFIX: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
 
-/// The key that a peer has shown in place of a certificate.
+/// Returns the raw public key that a peer presented instead of a certificate.
 pub(crate) fn key_of(shown: &CertificateDer<'_>) -> Option<[u8; 32]> {
     shown.strip_prefix(PUBLIC_PREFIX)?.try_into().ok()
 }
 
-/// For dialing the owner of `expected`, and for accepting any key.
+/// Returns a client configuration that accepts only the key `expected`, and a server configuration that accepts any
+/// key.
 pub(crate) fn configs(
     provider: Arc<CryptoProvider>,
     seed: &[u8; 32],
@@ -61,7 +62,7 @@ struct Verifier {
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-/// The two traits of rustls have these in common.
+/// Defines the methods that the client and server verifier traits of rustls have in common.
 macro_rules! signature_checks {
     () => {
         fn verify_tls12_signature(

@@ -1,7 +1,8 @@
-//! A listening port, and the handshakes in progress on it. Our own protocol, etcd's and HTTP all accept through it.
+//! A listening port, and the handshakes in progress on it. Quorate's own protocol, the etcd API and HTTP all accept
+//! connections through this module.
 //!
-//! A refusal goes to the audit log as soon as it is decided. The handshake may never end: the dialer can hang up or
-//! stall before it has heard the verdict.
+//! A refusal is written to the audit log as soon as it is decided, because the handshake may never finish: the dialer
+//! can hang up or stall before it receives the verdict.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -28,30 +29,33 @@ use crate::tls::{self, Audience, Socket, Tls};
 use quorate_protocol::access::Principal;
 use quorate_protocol::ids::ClusterId;
 
-/// The most handshakes in progress. The next connection aborts the oldest, so silent ones cannot lock anybody out.
+/// The maximum number of handshakes in progress. A further connection aborts the oldest handshake, so stalled
+/// handshakes cannot lock anyone out.
 pub const HANDSHAKES_MAX: usize = 128;
 
-/// How long each step of a handshake may take.
+/// The timeout for each step of a handshake.
 const STEP_TIMEOUT: Duration = Duration::from_millis(HELLO_TIMEOUT_MS);
 
 /// The pause after the system failed to accept a connection (out of file descriptors, mostly).
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// How long a TLS handshake is safe from newer connections. Many clients reconnect at once after a restart, and they
-/// should queue instead of aborting one another.
+/// The grace period during which newer connections cannot abort a TLS handshake. Many clients reconnect at once after a
+/// restart, and they should queue instead of aborting one another.
 const HANDSHAKE_GRACE: Duration = Duration::from_millis(500);
 
-/// A device may sleep to save its battery. The system asks whether it is still there only after so long a silence.
+/// The idle time before the first TCP keepalive probe to a device. It is long because a device may sleep to save its
+/// battery.
 const DEVICE_IDLE: Duration = Duration::from_secs(30 * 60);
 
 pub(crate) const REVOKED: &str = "the peer's certificate is revoked";
 
-/// Why a connection was not accepted. The port stays open.
+/// The reason why a connection was not accepted. The port stays open.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{why}")]
 pub struct AcceptError {
     why: String,
-    /// The dialer is a server of this other cluster, and expected one of its own at this address.
+    /// Set if the dialer is a server of a different cluster that expected one of its own servers at this address.
+    /// Contains the dialer's cluster id.
     pub called_by: Option<ClusterId>,
 }
 
@@ -81,19 +85,19 @@ impl From<io::Error> for AcceptError {
     }
 }
 
-/// A listening port whose handshakes end in a `T`.
+/// A listening port whose handshakes produce a `T`.
 ///
-/// It accepts connections only while [`accept`](Self::accept) is polled. Dropping it closes the port and aborts the
-/// handshakes.
+/// The port accepts connections only while [`accept`](Self::accept) is polled. Dropping this value closes the port and
+/// aborts the handshakes.
 #[derive(Debug)]
 pub struct Port<T> {
     pub(crate) listener: TcpListener,
     handshakes: JoinSet<Result<T, AcceptError>>,
     /// The handles of `handshakes`, oldest first; some may have finished.
     handles: VecDeque<Handshake>,
-    /// How old a handshake must be before a new connection may abort it.
+    /// The minimum age of a handshake before a new connection may abort it.
     grace: Duration,
-    /// When the pause after a failure ends. Kept here because callers often drop [`accept`](Self::accept).
+    /// The end of the pause after a failure. It is stored here because callers often cancel [`accept`](Self::accept).
     resume_at: Instant,
 }
 
@@ -105,7 +109,8 @@ struct Handshake {
 }
 
 impl<T: Send + 'static> Port<T> {
-    /// While [`HANDSHAKES_MAX`] handshakes are younger than `grace`, new connections wait in the system's queue.
+    /// Creates a port. While [`HANDSHAKES_MAX`] handshakes are younger than `grace`, new connections wait in the listen
+    /// backlog.
     #[must_use]
     pub fn new(listener: TcpListener, grace: Duration) -> Self {
         let handshakes = JoinSet::new();
@@ -117,7 +122,8 @@ impl<T: Send + 'static> Port<T> {
     /// Starts `handshake` for each new connection, and returns the outcome of the next one that ends. Cancel-safe.
     ///
     /// # Errors
-    /// Why one connection failed. Call again: the port goes on, after a pause if the system needs it.
+    /// An error concerns only one connection, so call this function again. The port continues, after a pause if the
+    /// operating system failed to accept.
     pub async fn accept<H>(
         &mut self,
         handshake: impl Fn(TcpStream, SocketAddr) -> H,
@@ -155,7 +161,7 @@ impl<T: Send + 'static> Port<T> {
         }
     }
 
-    /// The oldest handshake, if there is no room for another.
+    /// Returns the oldest handshake, if the limit on handshakes is reached.
     fn oldest_if_full(&mut self) -> Option<&Handshake> {
         self.handles.retain(|handshake| !handshake.task.is_finished());
         self.handles.front().filter(|_| self.handles.len() >= HANDSHAKES_MAX)
@@ -173,22 +179,23 @@ impl<T: Send + 'static> Port<T> {
 /// The other end of a connection to a gateway.
 #[derive(Debug)]
 pub struct Visitor {
-    /// The owner of its certificate.
+    /// The owner of the client's certificate.
     pub principal: Principal,
-    /// Where it connects from.
+    /// The client's address.
     pub address: SocketAddr,
     slot: ConnectionSlot,
 }
 
 impl Visitor {
-    /// Notes a request of somebody who was let in. Until then, the connection counts as a stranger's.
+    /// Records a request from an authenticated client. Until the first such request, the connection counts as
+    /// unauthenticated.
     pub fn acts_as(&self, who: &Principal) {
         self.slot.used_by(who);
     }
 }
 
-/// Serves each connection of another protocol in its own task. With `connections_max` open, a new one takes the place
-/// of another: see [`connection_limit`](crate::connection_limit).
+/// Serves each connection of another protocol in its own task. Once `connections_max` connections are open, a new one
+/// evicts an existing one: see [`connection_limit`](crate::connection_limit).
 pub async fn serve_each<S: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
     tls: Option<Arc<Tls>>,
@@ -198,7 +205,7 @@ pub async fn serve_each<S: Future<Output = ()> + Send + 'static>(
     serve_audience(Audience::Programs, listener, tls, connections_max, serve).await
 }
 
-/// As [`serve_each`], for devices: they may have only TLS 1.2, and may be silent for long.
+/// Like [`serve_each`], but for devices, which may only support TLS 1.2 and may be idle for a long time.
 pub async fn serve_devices<S: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
     tls: Option<Arc<Tls>>,
@@ -225,7 +232,8 @@ async fn serve_audience<S: Future<Output = ()> + Send + 'static>(
         }
     };
     loop {
-        // An error concerns one connection. If that was refused, it is in the audit log already.
+        // An error concerns only one connection. If the connection was refused, the refusal is already in the audit
+        // log.
         let Ok((socket, principal, address)) = port.accept(handshake).await else { continue };
         let Some(slot) = limit.take(Service::Unknown, &Principal::Stranger) else { continue };
         let visitor = Arc::new(Visitor { principal, address, slot });
@@ -243,11 +251,11 @@ async fn serve_audience<S: Future<Output = ()> + Send + 'static>(
     }
 }
 
-/// The first step of a handshake: starts TLS if it is on, and identifies the dialer by its certificate: `None`
-/// if that is revoked.
+/// The first step of a handshake. Starts TLS if it is enabled, and identifies the dialer by its certificate. The
+/// principal is `None` if the certificate is revoked.
 ///
 /// # Errors
-/// If the dialer is refused, is too slow, or hangs up.
+/// Fails if the dialer is refused, is too slow, or hangs up.
 pub(crate) async fn secure(
     stream: TcpStream,
     dialer: impl Display + Copy,
@@ -286,7 +294,8 @@ pub(crate) async fn in_time<T>(
     timeout(STEP_TIMEOUT, step).await.map_err(late)
 }
 
-/// Reads what a refused dialer still sends. Otherwise a TCP reset could destroy the alert that tells it why.
+/// Reads and discards any further input from a refused dialer. Otherwise a TCP reset could discard the TLS alert that
+/// gives the reason.
 async fn drain(mut stream: TcpStream) {
     // Fails if the dialer is gone, which does not matter.
     let _ = stream.shutdown().await;

@@ -1,7 +1,8 @@
-//! Notices a thread that is alive but makes no progress, for example after a deadlock.
+//! Detects a thread that is alive but makes no progress, for example because of a deadlock.
 //!
-//! A thread with a runtime records a heartbeat from a timer on it. A task that blocks the thread also stops that timer.
-//! A busy thread still gets to its timers, so load alone raises no alarm. Other threads record one between their jobs.
+//! A thread with a runtime records its heartbeats from a timer on that runtime. A task that blocks the thread also
+//! stops the timer. A busy thread still runs its timers, so load alone raises no alarm. Threads without a runtime
+//! record a heartbeat between jobs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Far longer than an overloaded machine keeps a runnable thread waiting.
+/// The default stall timeout. It is far longer than an overloaded machine keeps a runnable thread waiting.
 pub const STALL_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 
 const HEARTBEATS_PER_TIMEOUT: u32 = 6;
@@ -46,7 +47,7 @@ impl ThreadProgress {
         let mut work = std::pin::pin!(work);
         let thread = self.watch(name);
         loop {
-            // The timer comes first, because busy work can use up the task's budget in every poll.
+            // Poll the timer first, because busy work can use up the task's Tokio budget in every poll.
             tokio::select! {
                 biased;
                 () = tokio::time::sleep(thread.interval()) => thread.beat(),
@@ -55,10 +56,10 @@ impl ThreadProgress {
         }
     }
 
-    /// Fails, and names the thread, if a heartbeat is overdue.
+    /// Fails with the name of the thread if a heartbeat is overdue.
     pub fn check(&self) -> Result<(), String> {
         let heartbeats = self.heartbeats.lock();
-        // The oldest comes first: other threads may only be waiting for that one.
+        // Report the thread with the oldest heartbeat, because other threads may only be waiting for it.
         match heartbeats.iter().min_by_key(|(_, at)| **at) {
             Some((name, at)) if at.elapsed() > self.stall_timeout => {
                 Err(format!("the {name} thread is not making progress"))

@@ -12,7 +12,7 @@ use crate::cluster::KnownCluster;
 #[derive(Debug)]
 pub(crate) struct RateLimit {
     cluster: KnownCluster,
-    /// How many requests may be read now. It grows with time, up to the limit for one second.
+    /// The number of requests that may be read now. It grows over time, up to one second's worth of requests.
     allowance: f64,
     updated: Instant,
     /// Wakes the connection when the next request may be read.
@@ -24,7 +24,7 @@ impl RateLimit {
         Self { cluster, allowance: f64::MAX, updated: Instant::now(), timer: None }
     }
 
-    /// Whether the next request may be read. If not, the task is woken when it may.
+    /// Returns whether the next request may be read. If not, the task is woken once it may be read.
     pub(crate) fn may_ask(&mut self, cx: &mut Context<'_>) -> bool {
         let rate = f64::from(self.cluster.client_rate());
         if rate == 0.0 {

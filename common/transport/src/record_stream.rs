@@ -9,14 +9,14 @@ use std::time::SystemTime;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// Sends a single TLS record with `send`. rustls always asks for `writev`, which takes a slower path through the
-/// kernel's file layer.
+/// A TCP stream that writes a single TLS record with `send`. rustls always requests `writev`, which takes a slower path
+/// through the kernel's file layer.
 #[derive(Debug)]
 pub struct RecordStream {
     pub(crate) tcp: TcpStream,
-    /// A second handle of the socket, by which revoking the peer's certificate ends the connection.
+    /// A second handle to the socket, used to close the connection when the peer's certificate is revoked.
     pub(crate) handle: Option<Arc<socket2::Socket>>,
-    /// When the certificate of the user at the other end expires. Nothing passes after that.
+    /// The expiry time of the peer's user certificate. Reads and writes fail after this time.
     pub(crate) expires: Option<SystemTime>,
 }
 

@@ -1,4 +1,5 @@
-//! Reaches a process through another machine, as SSH's `ProxyJump` does. This is the protocol, and the client's side of it.
+//! Connects to a process through another machine, as SSH's `ProxyJump` does. This module defines the protocol and
+//! implements the client's side.
 //!
 //! ```text
 //!  client                             relay                               target
@@ -9,9 +10,10 @@
 //!    │◀═══════════ TLS, hello, login and frames, copied byte by byte ═══════▶│
 //! ```
 //!
-//! Each of the two first legs has its own TLS session, if TLS is on. No party sends anything more until it has an answer,
-//! so all three can then drop those sessions and keep the TCP connections. The client and the target make an ordinary
-//! handshake over them. The relay therefore sees no password and no request, and cannot act for the client.
+//! If TLS is enabled, each of the first two legs has its own TLS session. No party sends anything further until it has
+//! a response, so all three can then drop those sessions and keep the TCP connections. The client and the target
+//! perform an ordinary handshake over these connections. The relay therefore sees no password and no request, and
+//! cannot act for the client.
 
 use std::io;
 
@@ -30,27 +32,27 @@ use crate::service::Service;
 use crate::stub::deadline_after;
 use crate::tls::{Socket, into_tcp};
 
-/// The most bytes of a request to a relay, and of its answer.
+/// The maximum size of a request to a relay, and of its response.
 pub const MESSAGE_BYTES_MAX: usize = 1_024;
 
-/// A process of a cluster, as a client names it to a relay.
+/// Identifies a process of a cluster in a client's request to a relay.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Member {
     Node(NodeId),
-    /// A process by the name under which the registry or the shard map lists it. The relay only compares it with the
-    /// names that it knows itself, and never resolves or dials a name from a client.
+    /// A process, identified by the name under which the registry or the shard map lists it. The relay only compares
+    /// this name with the names that it knows. It never resolves or dials a name from a client.
     Listed(String),
     /// The node on the machine of the relay itself.
     Beside,
 }
 
-/// Why a connection through a relay failed.
+/// The reason why a connection through a relay failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RelayedError {
-    /// There is no connection to the relay itself, or it does not know the target yet.
+    /// The relay itself cannot be reached, or it does not know the target yet.
     #[error("{0}")]
     Relay(String),
-    /// The relay has no room at the moment.
+    /// The relay has no capacity at the moment.
     #[error("{0}")]
     Busy(String),
     /// The process at that address does not relay. It may run 1.0, be an observer, have `--no-relay` or other TLS
@@ -65,14 +67,14 @@ pub enum RelayedError {
     EndToEnd(ConnectError),
 }
 
-/// From a client, directly after its hello: the process that it wants to reach.
+/// The process that a client wants to reach. The client sends this directly after its hello.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Target {
     pub(crate) cluster: ClusterId,
     pub(crate) member: Member,
 }
 
-/// From the relay, unless it has connected the client to the target.
+/// The reason that the relay sends if it has not connected the client to the target.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Refusal {
     Busy,
@@ -81,11 +83,11 @@ pub(crate) enum Refusal {
 }
 
 impl<'a> Dial<'a> {
-    /// Connects to `member` of the cluster of [`hello`](Self::hello), through the machine at `relay`.
-    /// [`address`](Self::address) only names the target in errors. The timeout covers all steps.
+    /// Connects to `member` of the cluster in [`hello`](Self::hello), through the machine at `relay`.
+    /// [`address`](Self::address) is only used to identify the target in errors. The timeout covers all steps.
     ///
     /// # Errors
-    /// [`RelayedError`] tells which step failed. No request was sent.
+    /// [`RelayedError`] indicates which step failed. No request was sent.
     pub async fn through<Req: Message, Resp: Message>(
         self,
         relay: &str,
@@ -94,7 +96,7 @@ impl<'a> Dial<'a> {
         self.greet_through(relay, member).await?.log_in().await.map_err(RelayedError::EndToEnd)
     }
 
-    /// As [`through`](Self::through), without the login.
+    /// Like [`through`](Self::through), but without the login.
     pub async fn greet_through(
         self,
         relay: &str,
@@ -135,7 +137,7 @@ async fn attempt(
     let deadline = deadline_after(dial.timeout);
     let after_ms = u64::try_from(dial.timeout.as_millis()).unwrap_or(u64::MAX);
     let request = encode(&Target { cluster: dial.hello.cluster, member: member.clone() });
-    // No cluster id: a load balancer may lead to a machine of any shard.
+    // Send no cluster id, because a load balancer may route us to a machine of any shard.
     let hello = Hello::new(Service::Relay, ClusterId::default());
     let to_relay = Dial { address: relay, hello, requires_cluster: false, ..dial };
     let (mut socket, _) =
@@ -168,7 +170,7 @@ async fn attempt(
 /// Classifies a failed handshake with the relay.
 fn of_relay(error: ConnectError) -> RelayedError {
     match error {
-        // The target would say the same.
+        // The target would also refuse a revoked certificate.
         ConnectError::Revoked => RelayedError::EndToEnd(error),
         _ if error.is_rejection() => RelayedError::NoRelay(error.to_string()),
         _ => RelayedError::Relay(error.to_string()),

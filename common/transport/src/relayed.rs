@@ -1,6 +1,7 @@
 //! The target's side of a [relay](crate::relay): the handshakes of relayed clients.
 //!
-//! They are limited separately from those of the port, so they never abort the handshake of a peer or of a direct client.
+//! Relayed handshakes have a separate limit from the port's own, so they never abort the handshake of a peer or of a
+//! direct client.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,7 +13,7 @@ use crate::connection_limit::ViaRelay;
 use crate::port::AcceptError;
 use crate::relaying::RELAYED_HANDSHAKES_MAX;
 
-/// Where a connection comes from.
+/// The origin of a connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ConnectionOrigin {
     pub(crate) address: SocketAddr,
@@ -29,7 +30,7 @@ impl fmt::Display for ConnectionOrigin {
     }
 }
 
-/// The relayed handshakes in progress. Each ends in a `T`.
+/// The relayed handshakes in progress. Each produces a `T`.
 pub(crate) struct Handshakes<T> {
     tasks: JoinSet<T>,
     /// Oldest first; some may have finished.
@@ -67,7 +68,8 @@ impl<T: Send + 'static> Handshakes<T> {
         }
     }
 
-    /// If `max` handshakes pass the filter, aborts one of them: the oldest of the client address that has the most.
+    /// If at least `max` handshakes pass the filter, aborts the oldest handshake of the client address that has the
+    /// most.
     fn make_room(&mut self, max: usize, filter: impl Fn(&ConnectionOrigin) -> bool) {
         let mut counts = BTreeMap::<IpAddr, usize>::new();
         for (origin, _) in self.handles.iter().filter(|(origin, _)| filter(origin)) {

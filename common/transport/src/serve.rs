@@ -1,11 +1,11 @@
-//! Serving: the server side of a connection. Hands requests to an inbox, and sends the answers.
+//! The server side of a connection: passes requests to an inbox, and sends the responses.
 //!
-//! Processes handle requests in batches, and answer in any order, at any time and from any thread. tarpc's server does
-//! not fit: it runs a task for each request and cancels it when the client disconnects, while here no started work is
-//! ever cancelled. It is also slow (see [`link`](crate::link)).
+//! Processes handle requests in batches, and respond in any order, at any time and from any thread. tarpc's server is
+//! unsuitable, because it runs a task for each request and cancels the task when the client disconnects, whereas
+//! Quorate never cancels work that has started. It is also slow (see [`link`](crate::link)).
 //!
-//! Each request gets exactly one answer, even if its caller no longer waits: callers ignore answers that they do not
-//! need. A long answer that comes too late is replaced by a short error.
+//! Each request gets exactly one response, even if its caller is no longer waiting. Callers ignore responses that they
+//! do not need. A large response that is ready only after the deadline is replaced by a short error.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -27,43 +27,46 @@ use crate::connection_limit::{ConnectionSlot, QUEUED_ANSWER_BYTES_MAX};
 use crate::frame::{FrameError, IN_FLIGHT_MAX};
 use crate::wire::{Call, DEADLINE_MS_MAX, Reply};
 
-/// The most bytes of unanswered requests on one connection. Beyond that, reading stops.
+/// The maximum total size of the unanswered requests on one connection. Beyond that, reading stops.
 pub const IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
 
-/// Longer answers are not sent after their deadline, and not beyond [`QUEUED_ANSWER_BYTES_MAX`]. Each request counts at
-/// least as much, so that shorter ones are bounded too.
+/// The maximum size of a short response. A longer response is not sent after its deadline, or beyond
+/// [`QUEUED_ANSWER_BYTES_MAX`]. Each request is charged at least this size, which also bounds the memory for short
+/// responses.
 const SHORT_BYTES_MAX: usize = 1 << 10;
 
-/// The most answers sent before the socket and other tasks get a turn. Half of what tokio allows a task at a time.
+/// The maximum number of responses sent before yielding to the socket and other tasks. This is half of Tokio's
+/// cooperative budget for a task.
 const ANSWERS_PER_TURN_MAX: usize = 64;
 
-/// Sends the answer to one request, from any thread and at any time. If it is dropped unused, the client gets an error.
+/// Sends the response to one request, from any thread and at any time. If the responder is dropped unused, the client
+/// gets an error.
 pub struct Responder<Resp> {
     id: u64,
-    /// What the request counts.
+    /// The size charged for the request.
     request_bytes: usize,
     deadline: Instant,
     answers: Arc<ReplyQueue<Resp>>,
     is_used: bool,
 }
 
-/// Answers on their way from the responders to the connection.
+/// The responses in transit from the responders to the connection.
 pub(crate) struct ReplyQueue<Resp> {
-    /// For a connection, it never holds more than [`IN_FLIGHT_MAX`] answers.
+    /// For a connection, this channel never holds more than [`IN_FLIGHT_MAX`] responses.
     pub(crate) sender: mpsc::UnboundedSender<QueuedReply<Resp>>,
-    /// For the length of the queued answers.
+    /// Limits the total size of the queued responses.
     pub(crate) budget: Arc<Budget>,
 }
 
 pub(crate) struct QueuedReply<Resp> {
     pub(crate) id: u64,
-    /// When the client stops waiting.
+    /// The time at which the client stops waiting.
     deadline: Instant,
-    /// What the request counts.
+    /// The size charged for the request.
     request_bytes: usize,
-    /// The encoded length of `body`, if that is long.
+    /// The reservation for the encoded length of `body`, if the response is long.
     long: Option<Held>,
-    /// The connection ends after it.
+    /// Whether the connection closes after this response.
     is_last: bool,
     /// `None` if the request was dropped.
     pub(crate) body: Option<Resp>,
@@ -72,7 +75,8 @@ pub(crate) struct QueuedReply<Resp> {
 impl<Resp: Serialize> Responder<Resp> {
     /// Answers the request. If too many earlier answers are still unread, the client gets an error instead.
     pub fn send(mut self, answer: Resp) {
-        // Measuring does not read the contents of byte strings. If it fails, so does encoding, which reports the error.
+        // Measuring the size does not read the contents of byte strings. If measuring fails, encoding will also fail,
+        // and will report the error.
         let bytes = postcard::serialize_with_flavor(&answer, Size::default()).unwrap_or_default();
         if bytes <= SHORT_BYTES_MAX {
             self.put(Some(answer), None, false);
@@ -82,7 +86,8 @@ impl<Resp: Serialize> Responder<Resp> {
         // Otherwise `drop` sends the error.
     }
 
-    /// Sends a short answer. The connection takes no further requests, and ends once the others are answered.
+    /// Sends a short response. The connection then accepts no further requests, and closes once the outstanding
+    /// requests are answered.
     pub fn send_and_close(mut self, answer: Resp) {
         self.put(Some(answer), None, true);
     }
@@ -98,20 +103,20 @@ impl<Resp> Responder<Resp> {
         Self { id, request_bytes, deadline, answers: Arc::clone(answers), is_used: false }
     }
 
-    /// When the client stops waiting.
+    /// Returns the time at which the client stops waiting.
     #[must_use]
     pub fn deadline(&self) -> Instant {
         self.deadline
     }
 
-    /// About how much memory the request takes.
+    /// Returns the approximate memory use of the request.
     #[must_use]
     pub fn request_bytes(&self) -> usize {
         self.request_bytes
     }
 
-    /// Whether there is room for a long answer: less than half of [`QUEUED_ANSWER_BYTES_MAX`] is waiting. If not, drop
-    /// the responder instead of preparing one.
+    /// Returns whether there is capacity for a long response, which means that less than half of
+    /// [`QUEUED_ANSWER_BYTES_MAX`] is queued. If not, drop the responder instead of preparing the response.
     #[must_use]
     pub fn has_room(&self) -> bool {
         self.answers.budget.held() < QUEUED_ANSWER_BYTES_MAX / 2
@@ -151,7 +156,7 @@ impl<Resp> fmt::Debug for Responder<Resp> {
 /// When the connection ends, requests continue and their answers are dropped.
 ///
 /// # Errors
-/// Why the connection ended, unless the client closed it.
+/// Fails with the reason if the connection ends, unless the client closed it.
 pub async fn serve_channel<Req, Resp, S>(
     connection: ServerConnection<Req, Resp, S>,
     inbox: impl FnMut(Req, Responder<Resp>),
@@ -184,13 +189,13 @@ struct ServedConnection<Req, Resp, S, F> {
     inbox: F,
     answers: Arc<ReplyQueue<Resp>>,
     answered: mpsc::UnboundedReceiver<QueuedReply<Resp>>,
-    /// How many requests have no answer in the output yet. At most [`IN_FLIGHT_MAX`].
+    /// The number of requests whose response is not in the output buffer yet. At most [`IN_FLIGHT_MAX`].
     unanswered: usize,
-    /// What they count.
+    /// The total size charged for the unanswered requests.
     unanswered_bytes: usize,
-    /// The last answer, if it is long and may still fill the output buffer.
+    /// The reservation for the last response, if that response is long and may still be in the output buffer.
     in_output: Option<Held>,
-    /// It takes no further requests.
+    /// If set, the connection accepts no further requests.
     is_closing: bool,
 }
 
@@ -207,8 +212,8 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
     F: FnMut(Req, Responder<Resp>),
 {
-    /// Sends all answers that are ready, reads all requests that have arrived, and flushes once. Ready when the client
-    /// has closed the connection: it does so only when it waits for no answer.
+    /// Sends all responses that are ready, reads all requests that have arrived, and flushes once. Returns `Ready` when
+    /// the client has closed the connection, which it does only when it expects no more responses.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {
         if self.slot().is_some_and(|slot| slot.is_evicted(cx)) {
             let why = "the connection was closed to free a slot for another connection";
@@ -290,7 +295,7 @@ where
 
     /// Reads all requests that have arrived. Ready at the end of the input.
     fn read_requests(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {
-        // `ConnectionSlot::may_hold` takes a lock, so skip it while `accept` reports that there is room.
+        // `ConnectionSlot::may_hold` takes a lock, so skip it while `accept` reports that there is capacity.
         let mut may_hold = false;
         loop {
             if !may_hold {
@@ -311,7 +316,8 @@ where
         }
     }
 
-    /// Passes a request on. True if there is room for another: see [`ConnectionSlot::begin_call`].
+    /// Passes a request to the inbox. Returns `true` if there is capacity for another request: see
+    /// [`ConnectionSlot::begin_call`].
     fn accept(&mut self, id: u64, deadline_ms: u32, request: Req) -> bool {
         let timeout = Duration::from_millis(deadline_ms.min(DEADLINE_MS_MAX).into());
         if let Some(rate_limit) = &mut self.connection.rate_limit {
@@ -345,7 +351,8 @@ mod tests {
     type Inbox = Rc<RefCell<Vec<(Bytes, Responder<Bytes>)>>>;
     type Serving = Pin<Box<dyn Future<Output = Result<(), FrameError>>>>;
 
-    /// The client's end of a connection that buffers this many bytes, the requests that arrive, and the server's end.
+    /// Creates a connection that buffers this many bytes. Returns the client's end, the inbox of received requests, and
+    /// the server's end.
     fn connect(bytes: usize) -> (DuplexStream, Inbox, Serving) {
         let (client, stream) = duplex(bytes);
         let inbox = Inbox::default();
@@ -369,7 +376,7 @@ mod tests {
         frames
     }
 
-    /// Lets the connection do all it can for now.
+    /// Polls the connection until it can make no further progress.
     async fn settle(serving: &mut Serving) {
         for _ in 0..1000 {
             assert!(futures::poll!(serving.as_mut()).is_pending());
@@ -405,7 +412,7 @@ mod tests {
         settle(&mut serving).await;
         assert_eq!(inbox.borrow().len(), IN_FLIGHT_MAX);
 
-        // Each answer makes room for one request.
+        // Each response frees capacity for one request.
         let answered = inbox.borrow_mut().split_off(IN_FLIGHT_MAX - 3);
         for (_, responder) in answered {
             responder.send(Bytes::new());

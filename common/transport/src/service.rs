@@ -6,7 +6,7 @@ use std::fmt;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Service {
-    /// One that this release does not know. Nobody serves it.
+    /// A service that this release does not know. No process serves it.
     Unknown = 0,
     /// [`rpc::registry`](quorate_protocol::rpc::registry), at the server.
     Registry = 1,
@@ -26,9 +26,9 @@ pub enum Service {
     Source = 8,
     /// The calls of another program that uses this transport. No process of a cluster serves it.
     Extension = 9,
-    /// From a client to a machine that is to connect it to another process: see [`relay`](crate::relay).
+    /// From a client to a relay, which connects the client to another process: see [`relay`](crate::relay).
     Relay = 10,
-    /// From that machine to the other process. The client's own handshake follows.
+    /// From a relay to the target process. The client's own handshake follows.
     Relayed = 11,
 }
 
@@ -58,7 +58,8 @@ impl Service {
     /// The services of an observer.
     pub const OF_OBSERVER: &[Self] = &[Self::Kv];
 
-    /// Whether only other processes of the cluster may call it. They must name the disk that is to answer.
+    /// Returns whether only other processes of the cluster may call this service. Such callers must specify the disk id
+    /// that they expect.
     #[must_use]
     pub fn is_for_peers(self) -> bool {
         match self {

@@ -1,7 +1,8 @@
 //! tarpc's generated, typed clients, over our own connections.
 //!
 //! A generated client such as `RegistryClient` builds the request, passes it to a [`Stub`], and unpacks the response. A
-//! [`Link`] is such a stub. So is anything else that gets a request answered, such as a search for the leader.
+//! [`Link`] is such a stub. Anything else that turns a request into a response can be one too, such as a search for the
+//! leader.
 //!
 //! ```no_run
 //! # async fn example(link: quorate_transport::leader::RegistryLink) -> Result<(), quorate_transport::CallError> {
@@ -31,7 +32,7 @@ use crate::link::Link;
 /// The context of a call with this deadline.
 #[must_use]
 pub fn until(deadline: Instant) -> Context {
-    // Making one looks at the current span, for a kind of tracing that we do not use.
+    // Clone a cached context. Creating one inspects the current span, for a kind of tracing that we do not use.
     static BLANK: LazyLock<Context> = LazyLock::new(Context::current);
     let mut context = *BLANK;
     context.deadline = deadline.into_std();
@@ -44,29 +45,29 @@ pub fn within(timeout: Duration) -> Context {
     until(deadline_after(timeout))
 }
 
-/// The end of a timeout that begins now. `Duration::MAX` is allowed, and means about thirty years.
+/// Returns the deadline for a timeout that starts now. `Duration::MAX` is allowed, and means about thirty years.
 #[must_use]
 pub fn deadline_after(timeout: Duration) -> Instant {
     const FAR: Duration = Duration::from_secs(30 * 365 * 24 * 3_600);
     Instant::now() + timeout.min(FAR)
 }
 
-/// How long a call may still take.
+/// Returns the time left until a call's deadline.
 #[must_use]
 pub fn time_left(context: &Context) -> Duration {
     Instant::from_std(context.deadline).saturating_duration_since(Instant::now())
 }
 
-/// Passes the error of a stub through a generated client. tarpc's own errors do not say whether a request may have been
-/// executed.
+/// Wraps a stub's error so that it passes through a generated client. tarpc's own errors do not indicate whether a
+/// request may have been executed.
 pub fn wrap_error(error: impl Error + Send + Sync + 'static) -> RpcError {
     RpcError::Send(Box::new(error))
 }
 
-/// Takes the error of a stub out again. That of a [`Link`] is a [`CallError`](crate::CallError).
+/// Extracts a stub's error from the wrapper. The error type of a [`Link`] is [`CallError`](crate::CallError).
 ///
 /// # Panics
-/// If the stub has another type of error.
+/// Panics if the stub's error has a different type.
 #[must_use]
 pub fn unwrap_error<E: Error + 'static>(error: RpcError) -> E {
     let RpcError::Send(wrapped) = error else { panic!("our stubs wrap all their errors") };

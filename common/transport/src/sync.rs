@@ -1,9 +1,10 @@
-//! Reports the panics that a machine must not survive.
+//! Reports fatal panics, after which a machine must stop.
 //!
-//! The runtime ends only the task that panics. That is right for the task of one connection, with two exceptions:
+//! The runtime terminates only the task that panics. That is correct for the task of one connection, with two
+//! exceptions:
 //!
-//! * The task held shared state, which may be left half changed. Such state belongs in a [`Mutex`].
-//! * Others wait for the task, and would hang without it. Such a task is wrapped in [`essential`].
+//! * The task held shared state, which may be left half updated. Such state belongs in a [`Mutex`].
+//! * Other tasks wait for the task, and would hang without it. Such a task is wrapped in [`essential`].
 //!
 //! Both are reported through [`FatalPanics`], and the machine's supervisor then stops the process.
 
@@ -24,7 +25,8 @@ static PANICKED: LazyLock<watch::Sender<&'static str>> = LazyLock::new(watch::Se
 pub struct FatalPanics(watch::Receiver<&'static str>);
 
 impl FatalPanics {
-    /// Earlier panics do not count, so a program can embed a new machine after one has failed.
+    /// Subscribes to future fatal panics. Earlier panics are ignored, so a program can embed a new machine after one
+    /// has failed.
     #[must_use]
     pub fn from_now_on() -> Self {
         Self(PANICKED.subscribe())
@@ -52,7 +54,7 @@ async fn report_panic(task: &'static str, work: BoxFuture<'static, ()>) {
     }
 }
 
-/// A [`parking_lot::Mutex`] that reports a panic of its holder.
+/// A [`parking_lot::Mutex`] that reports a fatal panic if a thread panics while holding the lock.
 #[derive(Debug, Default)]
 pub struct Mutex<T>(parking_lot::Mutex<T>);
 
@@ -73,7 +75,8 @@ impl<T> Mutex<T> {
 #[derive(Debug)]
 pub struct MutexGuard<'a, T> {
     guard: parking_lot::MutexGuard<'a, T>,
-    /// A destructor that takes the lock during unwinding runs to its end, so it leaves the state intact.
+    /// Whether the thread was already unwinding when it took the lock. A destructor that takes the lock during
+    /// unwinding runs to completion, so it leaves the state intact.
     was_panicking: bool,
 }
 

@@ -1,15 +1,15 @@
 //! TLS: certificates, and the identities in them.
 //!
-//! Each cluster has its own certificate authority. A *machine* certificate identifies a process of the
-//! cluster, a *user* certificate a client. Certificates contain no addresses, so a machine keeps its own when
-//! it moves. A dialer accepts any machine of its authority; the hello that follows tells them apart. Only a client that
-//! asks for keys also accepts an *observer* certificate.
+//! Each cluster has its own certificate authority. A *machine* certificate identifies a process of the cluster, and a
+//! *user* certificate identifies a client. Certificates contain no addresses, so a machine keeps its certificate when
+//! it moves. A dialer accepts any machine certificate from its authority, and the hello that follows distinguishes the
+//! machines. Only a client of the key-value service also accepts an *observer* certificate.
 //!
-//! One directory has all files: [`AUTHORITY`], [`CERTIFICATE`] and its [`KEY`]. They are loaded again when they
-//! change. A client that logs in with a password needs only the authority.
+//! One directory holds all files: [`AUTHORITY`], [`CERTIFICATE`] and its [`KEY`]. They are reloaded when they change. A
+//! client that logs in with a password needs only the authority's certificate.
 //!
-//! A certificate keeps its [`Serial`] when it is renewed, so revoking it revokes all its renewals. Those of machines, of
-//! observers and of root are refused here. Those of other users are refused by the store, at every request.
+//! A certificate keeps its [`Serial`] when it is renewed, so revoking it revokes all its renewals. This module refuses
+//! the revoked certificates of machines, observers and root. The store refuses those of other users, on every request.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -54,7 +54,7 @@ pub const KEY: &str = "key.pem";
 /// The name in every machine certificate.
 pub const MACHINE_NAME: &str = "machine.quorate.internal";
 
-/// The name in every observer certificate. It has [`MACHINE_NAME`] too, which clients check.
+/// The name in every observer certificate. Such a certificate also contains [`MACHINE_NAME`], which clients check.
 pub const OBSERVER_NAME: &str = "observer.quorate.internal";
 
 /// The suffix of the name in a user certificate. The user's name comes before it.
@@ -78,7 +78,7 @@ pub(crate) fn into_tcp(socket: Socket) -> TcpStream {
     }
 }
 
-/// Why certificates cannot be used.
+/// The reason why certificates cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file is missing or cannot be read.
@@ -86,7 +86,7 @@ pub enum TlsError {
     Read {
         /// The file.
         path: PathBuf,
-        /// What is wrong.
+        /// The reason why the file cannot be read.
         why: String,
     },
     /// Other users of this machine can read the private key.
@@ -98,23 +98,23 @@ pub enum TlsError {
     /// The files do not match, or TLS cannot use them.
     #[error("the certificates in {} cannot be used: {why}", directory.display())]
     Unusable {
-        /// Their directory.
+        /// The directory that contains the files.
         directory: PathBuf,
-        /// What is wrong.
+        /// A description of the problem.
         why: String,
     },
 }
 
-/// Says who owns a bare key.
+/// A function that returns the owner of a raw public key.
 pub type KeyOwners = Box<dyn Fn(&[u8; 32]) -> Principal + Send + Sync>;
 
-/// Where identities come from.
+/// The source of peer identities.
 enum IdentitySource {
     Directory(PathBuf),
     BareKeys(KeyOwners),
 }
 
-/// The certificates in one directory, or a bare key.
+/// A TLS configuration, from the certificates in one directory or from a raw public key.
 pub struct Tls {
     source: IdentitySource,
     loaded: Mutex<Arc<Loaded>>,
@@ -123,18 +123,18 @@ pub struct Tls {
 
 #[derive(Default)]
 struct Revocations {
-    /// It only grows.
+    /// The revoked serials. This set only grows.
     serials: BTreeSet<Serial>,
     /// The connections whose peer has a certificate that could be revoked.
     open: Vec<(Serial, Weak<socket2::Socket>)>,
 }
 
-/// Who dials a port.
+/// The kind of clients that connect to a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Audience {
-    /// They need TLS 1.3.
+    /// Ordinary programs, which must use TLS 1.3.
     Programs,
-    /// Many have only TLS 1.2, and some name a protocol of their vendor.
+    /// Devices. Many support only TLS 1.2, and some request a vendor-specific application protocol (ALPN).
     Devices,
 }
 
@@ -160,7 +160,7 @@ impl Tls {
     /// Loads the certificates in a directory.
     ///
     /// # Errors
-    /// If a file is missing, does not match the others, or others can read the key.
+    /// Fails if a file is missing or does not match the other files, or if other users can read the key.
     pub fn open(directory: &Path) -> Result<Arc<Self>, TlsError> {
         let loaded = Mutex::new(Arc::new(Loaded::read(directory)?));
         Ok(Arc::new(Self {
@@ -170,8 +170,8 @@ impl Tls {
         }))
     }
 
-    /// Shows the Ed25519 key of this seed in place of a certificate. It dials only the owner of `expected`. It accepts any
-    /// key, and `owners` says whose that is.
+    /// Creates a configuration that presents the Ed25519 key of this seed instead of a certificate. When dialing, it
+    /// accepts only the key `expected`. When accepting, it allows any key, and `owners` identifies the key's owner.
     #[must_use]
     pub fn with_bare_key(
         seed: &[u8; 32],
@@ -209,7 +209,7 @@ impl Tls {
         self.current().serial
     }
 
-    /// Refuses these certificates from now on, and ends their connections in both directions.
+    /// Refuses these certificates from now on, and closes both incoming and outgoing connections that use them.
     pub fn revoke(&self, serials: &[Serial]) {
         let mut revocations = self.revocations();
         let Revocations { serials: revoked, open } = &mut *revocations;
@@ -231,7 +231,7 @@ impl Tls {
         self.revocations().serials.iter().copied().take(REVOKED_MAX).collect()
     }
 
-    /// How many [those](Self::revoked) are.
+    /// Returns the number of [revoked certificates](Self::revoked).
     #[must_use]
     pub fn revoked_count(&self) -> usize {
         self.revocations().serials.len().min(REVOKED_MAX)
@@ -241,7 +241,7 @@ impl Tls {
         self.revocations.lock()
     }
 
-    /// Identifies the peer of a new connection by its certificate. `None` if that is revoked.
+    /// Identifies the peer of a new connection by its certificate. Returns `None` if the certificate is revoked.
     fn admit(
         &self,
         stream: &mut RecordStream,
@@ -259,7 +259,8 @@ impl Tls {
         if revocations.serials.contains(&serial) {
             return Ok(None);
         }
-        // Machines keep their connections, so that a late renewal does not stop the cluster from working.
+        // Only users' connections expire with their certificates. Machines keep theirs, so that a late renewal does not
+        // make the cluster unavailable.
         if owner.name().is_some() {
             stream.expires = theirs.and_then(expiry);
         }
@@ -272,20 +273,21 @@ impl Tls {
         Ok(Some(owner))
     }
 
-    /// How many seconds the certificate is still valid.
+    /// Returns the number of seconds until the certificate expires.
     #[must_use]
     pub fn valid_s(&self) -> Option<u64> {
         let left = self.current().expires?.duration_since(SystemTime::now());
         Some(left.map_or(0, |left| left.as_secs()))
     }
 
-    /// The current files. If new ones are invalid, the old ones stay in use.
+    /// Returns the loaded files, reloading them if they have changed. If the new files are invalid, the old ones stay
+    /// in use.
     fn current(&self) -> Arc<Loaded> {
         let mut loaded = self.loaded.lock();
         if let IdentitySource::Directory(directory) = &self.source
             && last_modified(directory) != Some(loaded.modified)
         {
-            // They may be only half written. The next connection tries again.
+            // The new files may be only partly written. The next connection tries again.
             if let Ok(read) = Loaded::read(directory) {
                 *loaded = Arc::new(read);
             }
@@ -300,14 +302,14 @@ impl Tls {
         let name = ServerName::try_from(MACHINE_NAME).expect("a name");
         let mut stream = connector.connect(name, RecordStream::new(stream)).await?;
         let (socket, peer) = stream.get_mut();
-        // Not a rejection: the operator may give that machine a new certificate.
+        // Report a revoked peer as a temporary failure, because the operator may give that machine a new certificate.
         let peer = self.admit(socket, peer)?;
         let peer = peer.ok_or_else(|| io::Error::other("the peer's certificate is revoked"))?;
         Ok((Either::Right(Box::new(TlsStream::Client(stream))), peer))
     }
 
-    /// Starts TLS on an accepted connection, and identifies the peer by its certificate: `None` if that is
-    /// revoked. On an error, it returns the socket.
+    /// Starts TLS on an accepted connection, and identifies the peer by its certificate. The principal is `None` if the
+    /// certificate is revoked. On an error, the socket is returned to the caller.
     pub(crate) async fn accept(
         &self,
         stream: TcpStream,
@@ -398,14 +400,14 @@ impl Loaded {
 #[expect(deprecated, reason = "the replacement needs a C library of its own")]
 fn provider() -> Arc<CryptoProvider> {
     let mut provider = ring::default_provider();
-    // Without P-384: it would be preferred, and costs both ends milliseconds for each connection.
+    // Omit P-384, which would be preferred, and costs both ends milliseconds for each connection.
     provider.kx_groups = vec![kx_group::X25519, kx_group::SECP256R1];
-    // The order of browsers. AES-128 is the fastest, and as strong as these curves.
+    // Use the same order as browsers. AES-128 is the fastest, and is as strong as these curves.
     provider.cipher_suites = vec![
         cipher_suite::TLS13_AES_128_GCM_SHA256,
         cipher_suite::TLS13_AES_256_GCM_SHA384,
         cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
-        // Only for devices.
+        // The TLS 1.2 suites, which only devices use.
         cipher_suite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
         cipher_suite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
         cipher_suite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
@@ -458,7 +460,7 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     #[cfg(unix)]
     {
         use std::os::unix::fs::MetadataExt as _;
-        // Root may share a key with the group of a service, as Kubernetes does with a Secret.
+        // A key owned by root may be readable by the service's group, as with a Kubernetes Secret.
         let forbidden = |owner| if owner == 0 { 0o037 } else { 0o077 };
         if fs::metadata(path).is_ok_and(|found| found.mode() & forbidden(found.uid()) != 0) {
             return Err(TlsError::KeyIsOpen { path: path.to_owned() });
@@ -478,7 +480,7 @@ fn unreadable(path: &Path, error: &pem::Error) -> TlsError {
 /// The owner and serial of the certificate in a file.
 ///
 /// # Errors
-/// If it cannot be read, or is not of a machine, an observer or a user.
+/// Fails if the file cannot be read, or if the certificate does not belong to a machine, an observer or a user.
 pub fn read_certificate(path: &Path) -> Result<(Principal, Serial), TlsError> {
     let why = "the certificate is neither a machine certificate nor a user certificate".to_owned();
     certificates(path)?
@@ -489,7 +491,8 @@ pub fn read_certificate(path: &Path) -> Result<(Principal, Serial), TlsError> {
 
 fn identify(certificate: &CertificateDer<'_>) -> Option<(Principal, Serial)> {
     let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
-    // Ours have four more bytes, which differ for each renewal. Those of other tools may be shorter.
+    // Our serial numbers have four more bytes, which differ for each renewal. Serial numbers from other tools may be
+    // shorter.
     let mut serial = Serial([0; 16]);
     let number = &certificate.serial()[..certificate.serial().len().min(16)];
     serial.0[16 - number.len()..].copy_from_slice(number);
@@ -550,8 +553,8 @@ pub(crate) fn explain(error: &io::Error) -> Option<String> {
     Some(text.to_owned())
 }
 
-/// When a certificate expires. The library tells this date only in its error for an expired certificate, so we verify
-/// at the end of time.
+/// Returns the expiry time of a certificate. The library exposes this date only in its error for an expired
+/// certificate, so we verify the certificate at the latest possible time.
 fn expiry(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
     let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
     let never = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));

@@ -1,11 +1,11 @@
-//! Tracing of messages: what a traced process records, and the stamps that its messages carry.
+//! Tracing of messages: the events that a traced process records, and the stamps that its messages carry.
 //!
 //! A traced process has one [`Recorder`] for all connections; [`record`] sets it before the first one. Each
 //! message it sends carries a stamp and is recorded before it leaves. Each message it receives is recorded with
 //! its stamp. An untraced process sends no stamps and ignores those it receives.
 //!
-//! Once an untraced peer is recognized by a message without a stamp, messages to it carry none either. They are
-//! recorded as local events, because no other trace will show their arrival.
+//! A message without a stamp shows that the peer is untraced. From then on, messages to that peer carry no stamp
+//! either. They are recorded as local events, because no other trace will show their arrival.
 //!
 //! Without the feature `trace` no connection has a recorder, and the compiler removes all of this.
 
@@ -19,7 +19,7 @@ use crate::frame::IN_FLIGHT_MAX;
 use quorate_protocol::entry::Token;
 use quorate_protocol::record::Key;
 
-/// What a trace shows of a message.
+/// The information that a trace shows about a message.
 pub trait Traced {
     /// The name of the call, such as `replica.append`. Replies take it from their request.
     fn rpc(&self) -> &'static str {
@@ -41,7 +41,7 @@ pub trait Traced {
         None
     }
 
-    /// About how much memory the message takes when it is decoded, besides the length of its frame.
+    /// Returns the approximate memory use of the decoded message, in addition to the length of its frame.
     fn overhead(&self) -> usize {
         0
     }
@@ -77,7 +77,7 @@ pub(crate) struct ConnectionTrace {
 
 /// The other end of the connection.
 enum Remote {
-    /// Nothing was received yet. Has the address, if we dialed it.
+    /// Nothing was received yet. Contains the peer's address, if we dialed it.
     Unknown(Option<String>),
     Traced(Host),
     Untraced,
@@ -183,7 +183,7 @@ impl ConnectionTrace {
     }
 }
 
-/// Finds the call of a message. A request begins it, and a reply ends it.
+/// Finds the call that a message belongs to. A request starts a call, and a reply ends it.
 fn find_call<'a>(
     calls: &'a mut BTreeMap<u64, TracedCall>,
     message: &LoggedMessage<'_>,
@@ -353,7 +353,7 @@ mod tests {
             ]
         );
 
-        // The other way round, the first request carries a stamp: the peer is not known yet.
+        // In the opposite direction, the first request carries a stamp, because the peer is not known yet.
         let (mut dialer, mut acceptor) = ends(Some(&a), None);
         for number in [1, 2] {
             dialer.send(request(number, write(number))).await.unwrap();

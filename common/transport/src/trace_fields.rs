@@ -90,7 +90,7 @@ impl Traced for KvRequest {
     }
 }
 
-/// It ties the steps of a transaction across shards together.
+/// Returns the attempt id, which links the steps of a cross-shard transaction in a trace.
 fn attempt_of(command: &Command) -> Option<AttemptId> {
     let Command::Shard(command) = command else { return None };
     match &**command {

@@ -1,14 +1,15 @@
 //! The two messages on a connection after its hello: calls and answers.
 //!
-//! tarpc has such messages, too, but its decoder panics on extreme deadlines: it adds them to the current time
-//! unchecked. So these send the time left, and [`serve`](crate::serve) cuts it to [`DEADLINE_MS_MAX`].
+//! tarpc has such messages too, but its decoder panics on extreme deadlines, because it adds them to the current time
+//! without checking for overflow. Our messages therefore carry the remaining time, and [`serve`](crate::serve) caps it
+//! at [`DEADLINE_MS_MAX`].
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::trace_context::{LoggedMessage, Traced};
 
-/// The longest deadline of a call. Both ends cut longer ones to this.
+/// The maximum timeout of a call. Both ends cap longer timeouts at this value.
 pub const DEADLINE_MS_MAX: u32 = 60_000;
 
 /// A message from the dialer.
@@ -18,7 +19,7 @@ pub enum Call<B> {
     Request {
         /// The id of the call on its connection.
         id: u64,
-        /// How long the caller still waits.
+        /// The remaining time that the caller will wait.
         deadline_ms: u32,
         /// The request.
         body: B,
@@ -46,7 +47,7 @@ pub enum Reply<B> {
 
 /// A message that a connection carries.
 pub trait Wire: Serialize + DeserializeOwned {
-    /// The message as it appears in traces, if it does.
+    /// Returns the message as it appears in traces, or `None` if it is not traced.
     fn logged(&self) -> Option<LoggedMessage<'_>>;
 }
 
@@ -78,7 +79,7 @@ mod tests {
         assert_eq!(postcard::from_bytes::<M>(bytes).unwrap(), *message);
     }
 
-    /// Releases of neighbouring versions talk to each other.
+    /// The encoding must not change, because consecutive releases talk to each other.
     #[test]
     fn messages_have_the_same_bytes_in_all_versions() {
         check(&Call::Request { id: 300, deadline_ms: 1_000, body: 7_u32 }, &[0, 172, 2, 232, 7, 7]);

@@ -1,8 +1,8 @@
 //! Tells a client of Quorate's own protocol that it has dialed the port of a gateway.
 //!
-//! A gateway answers a hello with `QUOR` and the four letters of its protocol, and closes the connection.
-//! Release 1.0 reports that answer as "not Quorate". A port without TLS gives the start of a TLS handshake the same
-//! answer. The client then knows that the port is not merely overloaded, and asks again without TLS.
+//! A gateway responds to a hello with `QUOR` and the four letters of its protocol, and closes the connection. Release
+//! 1.0 reports that response as "not Quorate". A port without TLS sends the same response to the start of a TLS
+//! handshake. The client then knows that the port is not merely overloaded, and asks again without TLS.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -12,20 +12,20 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::hello::MAGIC;
 
-/// How a TLS handshake begins. No protocol of a gateway begins like this.
+/// The first bytes of a TLS handshake. No gateway protocol starts with these bytes.
 const TLS_START: &[u8] = &[22, 3];
 
 /// The name of a gateway's protocol. In lower case, it is also the option that sets the port.
 pub type Protocol = [u8; 4];
 
-/// Names the kind of port whose answer to a hello begins with these bytes, if it is a known one.
+/// Describes the kind of port whose response to a hello starts with these bytes, if the kind is known.
 pub(crate) fn identify(start: [u8; 8]) -> Option<String> {
     match start {
         [b'Q', b'U', b'O', b'R', name @ ..] if name.iter().all(u8::is_ascii_alphabetic) => {
             let name = String::from_utf8_lossy(&name);
             Some(format!("Quorate's {name} port (--{})", name.to_lowercase()))
         }
-        // The second is the frame with which a server of HTTP/2 begins.
+        // The second pattern is the first frame that an HTTP/2 server sends.
         [b'H', b'T', b'T', b'P', b'/', ..] | [0, 0, _, 4, 0, 0, 0, 0] => {
             Some("an HTTP or gRPC port, such as an etcd or dashboard port".to_owned())
         }
@@ -33,7 +33,8 @@ pub(crate) fn identify(start: [u8; 8]) -> Option<String> {
     }
 }
 
-/// A connection to a gateway. If it begins with a hello, that is answered, and the gateway's first read fails.
+/// Wraps a connection to a gateway. If the connection starts with a Quorate hello, the guard responds to the hello, and
+/// the gateway's first read fails.
 #[derive(Debug)]
 pub struct HelloGuard<S> {
     socket: S,
@@ -61,8 +62,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for HelloGuard<S> {
             return Poll::Ready(Ok(()));
         };
         buffer.set_filled(before);
-        // Nothing here waits: a hello is sent in one piece, and a new connection has room for the answer. The rest of
-        // the hello is read because closing with unread bytes sends a reset, which could destroy the answer.
+        // None of this has to wait: a hello is sent in one piece, and a new connection has buffer space for the
+        // response. Read the rest of the hello, because closing with unread bytes sends a reset, which could discard
+        // the response.
         let mut socket = Pin::new(&mut self.socket);
         let _ = socket.as_mut().poll_read(cx, &mut ReadBuf::new(&mut [0; 4_096]));
         let _ = socket.as_mut().poll_write(cx, [*b"QUOR", protocol].as_flattened());

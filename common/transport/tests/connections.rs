@@ -43,7 +43,7 @@ const DISK_ID: DiskId = DiskId(3);
 struct Process {
     address: String,
     inbox: Inbox,
-    /// Why connections ended or were refused.
+    /// The reasons why connections ended or were refused.
     ends: mpsc::UnboundedReceiver<String>,
     task: JoinHandle<()>,
 }
@@ -194,7 +194,7 @@ async fn a_process_of_the_previous_version_is_called_in_its_version() {
         hello[11] = status;
         stream.write_all(&hello).await.unwrap();
         if status == 0 {
-            // The answer to call 0 is 7. The next one is not a frame.
+            // The response to call 0 is 7. The next response is not a valid frame.
             for answer in [&[5, 0, 0, 0, 0, 0, 0, 0, 7][..], &[0xff; 5]] {
                 let length = stream.read_u32_le().await.unwrap();
                 stream.read_exact(&mut vec![0; length as usize]).await.unwrap();
@@ -253,7 +253,7 @@ async fn heartbeats_dial_a_dead_process_anew_each_time() {
         let error = call(&link, number).await.unwrap_err();
         assert!(matches!(error, CallError::NotSent(ConnectError::NoListener { .. })), "{error}");
     }
-    // With the pauses of other links this would take ten seconds.
+    // With the backoff of other links, this would take ten seconds.
     assert!(begun.elapsed() < Duration::from_secs(8), "{:?}", begun.elapsed());
 }
 

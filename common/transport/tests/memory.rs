@@ -1,5 +1,5 @@
-//! How much memory the longest frames take when they are decoded. For each message with a list, the test fills a
-//! frame with as many of the smallest elements as fit.
+//! Tests the memory use of decoding the largest frames. For each message with a list, the test fills a frame with as
+//! many of the smallest elements as fit.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot make its frames has failed")]
 #![allow(clippy::print_stdout, reason = "the figures are worth reading")]
@@ -33,7 +33,7 @@ use quorate_transport::wire::{Call, Reply, Wire};
 #[global_allocator]
 static HEAP: Counting = Counting;
 
-/// The most memory that a message's lists may take, besides the frame itself.
+/// The maximum memory for a message's lists, in addition to the frame itself.
 const LISTS_BYTES_MAX: usize = 8 << 20;
 
 /// Stretches the list of a message to about `bytes_max`. `one` and `two` are the message with one and two equal

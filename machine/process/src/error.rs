@@ -1,10 +1,10 @@
-//! The reasons why a process does not start, or ends by itself.
+//! The reasons why a process fails to start, or exits on its own.
 
 use std::fmt::Display;
 
 use crate::supervisor::Fault;
 
-/// The variants differ in what the operator must do.
+/// An error that stops a process. Each variant requires a different action from the operator.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The configuration or a file must change. A restart does not help.

@@ -7,10 +7,10 @@
 //! * `supervisor`: ends the process when a long-running thread dies.
 //! * [`port`]: listening sockets; `security`: certificates, and which ports may be open without them.
 //! * [`logging`]: the log and the trace.
-//! * `stop`: planned stops; [`signals`]: Unix signals; `notify`: messages to systemd and to people.
+//! * `stop`: graceful shutdown; [`signals`]: Unix signals; `notify`: messages to systemd and to the operator.
 //!
-//! This crate knows no particular role, so that commands and layers can use it without compiling the node and the
-//! gateways. The crate `quorate-machine` assembles those.
+//! This crate does not depend on any particular role, so that commands and layers can use it without compiling the node
+//! and the gateways. The crate `quorate-machine` assembles the roles.
 
 mod process;
 mod options;

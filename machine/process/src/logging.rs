@@ -21,11 +21,12 @@ use tracing_subscriber::{EnvFilter, Layer, Registry};
 use crate::error::Error;
 use crate::notify::print_message;
 
-/// Traces have only our own spans and events.
+/// The filters for traces, which contain only our own spans and events.
 const SPANS: &str = "off,quorate=trace";
 const EVENTS: &str = "off,quorate=debug";
 
-/// Longer names of processes are cut. The recorder appends a number for each start: `node-1.2`.
+/// The maximum length of a process name. Longer names are truncated. The recorder appends a number for each start:
+/// `node-1.2`.
 const NAME_BYTES_MAX: usize = 48;
 
 /// The log on standard error, and the trace.
@@ -143,7 +144,7 @@ fn open_trace(
     identity: ProcessIdentity,
 ) -> Result<(Layers, Guard), quorate_traces::TraceError> {
     let is_reported = AtomicBool::new(false);
-    // Spans and events are on the same disk: report an error of both only once.
+    // Spans and events are written to the same disk, so report only the first error from either.
     let on_error: OnError = Arc::new(move |why| {
         if !is_reported.swap(true, Ordering::Relaxed) {
             print_message(&format!("warning: {why}"));
@@ -162,7 +163,7 @@ fn open_trace(
     Ok((layers, Guard { recorder: Some(recorder), spans: Some(trace) }))
 }
 
-/// Replaces what is not allowed in file names and vector clocks.
+/// Replaces the characters that are not allowed in file names and vector clocks.
 fn file_name(name: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "._-@:%[]".contains(c);
     name.chars().map(|c| if plain(c) { c } else { '_' }).take(NAME_BYTES_MAX).collect()
@@ -170,8 +171,9 @@ fn file_name(name: &str) -> String {
 
 /// Parses `--log`.
 pub fn parse_filter(level: &str) -> Result<EnvFilter, Error> {
-    // tarpc's channels would log every call, and every missed deadline as an error. h2 would log each odd frame of a
-    // stranger, and the voting library each lie of a machine.
+    // tarpc's channels would log every call, and would log every missed deadline as an error. h2 would log each
+    // malformed frame from an unauthenticated client, and the consensus library each invalid message from a faulty
+    // machine.
     let filter = match level {
         "error" | "warn" | "info" | "debug" | "trace" | "off" => {
             format!("{level},tarpc=off,h2=off,arc_malachitebft=off")

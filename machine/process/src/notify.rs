@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::io::{self, Write as _};
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Prints a line on standard error. Unlike `eprintln!`, this does not panic if that is closed.
+/// Prints a line on standard error. Unlike `eprintln!`, this does not panic if standard error is closed.
 pub(crate) fn print_message(text: &str) {
     let _ = writeln!(io::stderr().lock(), "{text}");
 }

@@ -13,7 +13,7 @@ use quorate_transport::progress::STALL_TIMEOUT_DEFAULT;
 pub struct Options {
     /// The directory with the certificates. Without them, nothing is encrypted.
     pub tls: Option<PathBuf>,
-    /// Allows ports that other machines can reach, although there are no certificates.
+    /// Allows listening on ports that other machines can reach, even without certificates.
     pub insecure: bool,
     /// `/readyz` fails while a supervised thread has made no progress for this long.
     pub stall_timeout: Duration,

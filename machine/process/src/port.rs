@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener, ToSocketAddrs as _};
 
 use crate::error::Error;
 
-/// How many connections the system holds until they are accepted.
+/// The listen backlog: the number of connections that the operating system queues until they are accepted.
 const BACKLOG: i32 = 1_024;
 
 /// An open port. It belongs to no runtime yet, so it can move to another thread.
@@ -16,12 +16,12 @@ pub struct Port {
 }
 
 impl Port {
-    /// Listens on an address. An error names `flag` as the option that sets it.
+    /// Listens on an address. An error message refers to `flag` as the option that sets the address.
     pub fn open(address: &str, flag: &str) -> Result<Self, Error> {
         let open = || {
             let listener = TcpListener::bind(address)?;
             listener.set_nonblocking(true)?;
-            // The standard library's queue is too short for many clients that reconnect at once.
+            // The standard library's backlog is too short when many clients reconnect at once.
             socket2::SockRef::from(&listener).listen(BACKLOG)?;
             Ok(Self { bound: listener.local_addr()?, listener })
         };
@@ -38,13 +38,14 @@ impl Port {
     }
 }
 
-/// Whether no other machine can reach an address. That includes an invalid one, which [`Port::open`] reports.
+/// Returns whether an address is unreachable from other machines. This is also true for an invalid address, which
+/// [`Port::open`] reports.
 #[must_use]
 pub fn is_loopback(address: &str) -> bool {
     address.to_socket_addrs().into_iter().flatten().all(|at| at.ip().is_loopback())
 }
 
-/// Adds a port to an address that has none. A port alone is one of this machine only.
+/// Adds a port to an address that has none. A bare port number means that port on 127.0.0.1.
 #[must_use]
 pub fn with_port(address: &str, port: u16) -> String {
     if address.parse::<u16>().is_ok_and(|port| port > 0) {

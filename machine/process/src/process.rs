@@ -34,7 +34,7 @@ pub struct Role<'a> {
     pub name: &'static str,
     /// The address of the main port.
     pub listen: &'a str,
-    /// Whose certificate it needs. `None` if it secures its port by other means.
+    /// The kind of certificate that the role needs. `None` if it secures its port by other means.
     pub certificate: Option<Principal>,
 }
 
@@ -44,14 +44,14 @@ pub struct Process {
     options: Options,
     tls: Option<Arc<Tls>>,
     supervisor: Supervisor,
-    /// The runtime of the main role. `None` after that has ended.
+    /// The runtime of the main role. `None` after the role has ended.
     runtime: Option<Runtime>,
     trace: logging::Guard,
 }
 
 impl Process {
-    /// Starts a role with a main port: steps 1 to 4. `address` returns the address by which others know the process,
-    /// given the bound one.
+    /// Starts a role with a main port: steps 1 to 4. `address` maps the bound address to the address that the process
+    /// advertises.
     pub fn start(
         role: &Role<'_>,
         mode: ProcessMode,
@@ -151,7 +151,8 @@ impl Process {
         }
     }
 
-    /// Steps 6 and 7, and then [`run`](Self::run). The future that `role` returns must end soon after the [`Stop`].
+    /// Performs steps 6 and 7, and then calls [`run`](Self::run). The future that `role` returns must complete soon
+    /// after the [`Stop`].
     ///
     /// Readiness cannot wait for a majority: the first machine of a cluster would never get ready.
     pub fn serve<Work: Future<Output = Result<(), Error>>>(
@@ -172,7 +173,8 @@ impl Process {
         prepare()
     }
 
-    /// Runs `work` on this thread until it ends, or until a supervised thread does. `work` handles signals itself.
+    /// Runs `work` on this thread until it completes, or until a supervised thread exits. `work` must handle signals
+    /// itself.
     pub fn run<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Error> {
         let runtime = self.runtime.take().expect("a process runs one role");
         let ended = runtime.block_on(self.supervisor.watch(work));
@@ -199,7 +201,7 @@ impl Process {
                     print_address(bound)?;
                 }
             }
-            // Without a receiver, the program has requested a stop too.
+            // If the receiver is gone, the embedding program has also requested a stop, so ignore the error.
             ProcessMode::Embedded { ready, .. } => drop(ready.send(())),
         }
         Ok(())
@@ -221,7 +223,7 @@ pub fn raise_open_files() {
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
 }
 
-/// The most files that this process may have open.
+/// Returns the maximum number of files that this process may have open.
 #[must_use]
 pub fn open_files_max() -> usize {
     let limit = getrlimit(Resource::Nofile).current;

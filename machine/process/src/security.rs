@@ -9,16 +9,17 @@ use crate::error::Error;
 use crate::options::Options;
 use crate::port::is_loopback;
 
-/// Who can use a port.
+/// Whether a port is protected against unauthorized access.
 #[derive(Clone, Copy)]
 pub(crate) enum Exposure {
     Protected,
-    /// Anyone who can connect. The operator has allowed that.
+    /// Anyone who can connect can use the port. The operator has allowed this.
     Insecure,
 }
 
 impl Exposure {
-    /// Without certificates a process may only listen on this machine, unless `insecure` is set.
+    /// Checks that a process may listen at `listen`. Without certificates, it may only listen on loopback, unless
+    /// `insecure` is set.
     pub(crate) fn check(options: &Options, listen: &str) -> Result<Self, Error> {
         if options.tls.is_some() || is_loopback(listen) {
             return Ok(Self::Protected);

@@ -1,4 +1,4 @@
-//! Planned stops.
+//! Planned stops (graceful shutdown).
 //!
 //! SIGTERM and SIGINT request a planned stop. So does the end of standard input, for a child of `quorate up`. A second
 //! signal, or [`STOP_TIMEOUT`], ends the process at once.
@@ -14,7 +14,7 @@ use crate::notify::{notify, print_message};
 use crate::options::Child;
 use crate::signals::{self, Signals};
 
-/// Above the upper limit of the setting `stop_timeout`.
+/// The time limit for a planned stop. It exceeds the maximum value of the setting `stop_timeout`.
 const STOP_TIMEOUT: Duration = Duration::from_secs(660);
 
 /// The documented exit code of a server or a node that had to stop.
@@ -26,7 +26,8 @@ pub type Stop = Pin<Box<dyn Future<Output = ()> + Send>>;
 /// Installs the signal handlers.
 pub(crate) fn on_signal(child: Child) -> Result<Stop, Error> {
     let mut signals = Signals::listen(&[Signal::TERM, Signal::INT])?;
-    // `parent_gone` completes when `alive` is dropped: when the parent's pipe closes, or never without one.
+    // `parent_gone` completes when `alive` is dropped, which happens when the parent's pipe closes. Without a pipe, it
+    // never completes.
     let (alive, parent_gone) = oneshot::channel::<()>();
     let alive = match child.parent_pipe {
         true => {

@@ -59,11 +59,11 @@ impl Supervisor {
 
     /// Runs `task` on a new thread with its own runtime. The task is expected to run until the process exits.
     ///
-    /// Tasks that it spawns are not supervised, which is right for connections. It must poll its other long-running
-    /// futures itself, or make them [`essential`](quorate_transport::sync::essential).
+    /// Any further tasks that `task` spawns are not supervised, which is appropriate for connections. `task` must poll
+    /// its other long-running futures itself, or make them [`essential`](quorate_transport::sync::essential).
     ///
     /// # Errors
-    /// When the operating system cannot start a thread.
+    /// Fails if the operating system cannot start a thread.
     pub fn spawn<Task: Future<Output = Result<(), TaskError>>>(
         &self,
         name: &'static str,
@@ -96,7 +96,7 @@ impl Supervisor {
     /// Runs the main role of the process until it ends, or until the first fault.
     ///
     /// # Errors
-    /// When a supervised thread ends, or any task of the process has a fatal panic.
+    /// Fails if a supervised thread exits, or if any task of the process has a fatal panic.
     pub(crate) async fn watch<T>(&mut self, role: impl Future<Output = T>) -> Result<T, Fault> {
         tokio::select! {
             biased;

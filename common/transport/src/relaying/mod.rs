@@ -1,10 +1,10 @@
 //! The relay: connects clients to other processes of the cluster, and of its shards. [`relay`](crate::relay) describes the
 //! protocol.
 //!
-//! The [`Listener`](crate::Listener)s of a process pass such clients to one [`Relay`], whose work runs on a thread of its
-//! own. The relay cannot tell a user from an unauthenticated client, because logins are end to end. So it evicts nobody.
-//! It divides its room evenly among the processes that it knows, and tells each target its share. The target stays well
-//! below that, and decides whom to close.
+//! The [`Listener`](crate::Listener)s of a process pass such clients to one [`Relay`], which runs on its own thread.
+//! Logins are end to end, so the relay cannot distinguish a user from an unauthenticated client, and therefore never
+//! evicts a connection. Instead it divides its capacity evenly among the processes that it knows, and reports each
+//! target's share to that target. The target stays well below its share, and decides which connections to close.
 //!
 //! * `targets`: finds the address of a target.
 //! * `pipe`: copies the bytes.
@@ -39,43 +39,47 @@ use crate::socket::{move_here, tcp_of};
 use crate::sync::Mutex;
 use crate::tls::{Socket, into_tcp};
 
-/// The most relayed handshakes in progress at a target.
+/// The maximum number of relayed handshakes in progress at a target.
 pub const RELAYED_HANDSHAKES_MAX: usize = 256;
 
-/// The most connections to one target. The target itself keeps fewer, so clients that only hold connections open cannot
-/// use them up.
+/// The maximum number of connections to one target. The target's own limit is lower, so clients that only hold
+/// connections open cannot exhaust this one.
 pub const TARGET_CONNECTIONS_MAX: usize = CLIENT_CONNECTIONS_MAX + RELAYED_HANDSHAKES_MAX + 256;
 
-/// The least share of a target. With less, even one client could not work.
+/// The minimum number of connections that a target is allotted. With fewer, even a single client could not work.
 const SHARE_MIN: usize = 16;
 
-/// The most handshakes that a relay makes with one target at once. They share the target's limit with those of its peers.
+/// The maximum number of concurrent handshakes between a relay and one target. They count towards the same limit at the
+/// target as the handshakes of its peers.
 pub const TARGET_DIALS_MAX: usize = 8;
 
-/// The most connections from one client address that wait for their turn at one target, or are being dialed. This keeps
-/// a flood from delaying the clients at other addresses, and the connections that are established. The limit is lower if
-/// the target's share is small.
+/// The maximum number of connections from one client address to one target that are being dialed or waiting to be
+/// dialed. This keeps a flood from delaying established connections and clients at other addresses. The limit is lower
+/// if the target's share is small.
 pub const ADDRESS_DIALS_MAX: usize = 32;
 
-/// The most clients that wait for the lookup of an unknown target, and the most that wait for the relay's thread.
+/// The maximum number of clients that can wait for the lookup of an unknown target, and also of clients that can wait
+/// for the relay's thread.
 pub const WAITING_MAX: usize = 256;
 
-/// The time to reach a target. It is shorter than a client's dial, so that the client learns the reason.
+/// The timeout for connecting to a target. It is shorter than a client's dial timeout, so that the client learns the
+/// reason for a failure.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// After a failed dial, a lookup has this long to show that the target has moved.
+/// The time to wait, after a failed dial, for a lookup to show that the target has moved.
 const MOVE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The time to send a client its answer.
+/// The timeout for sending the response to a client.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The most characters of an error in an answer. Each takes at most four bytes.
+/// The maximum number of characters of an error in a response. Each character takes at most four bytes.
 const REASON_CHARS_MAX: usize = 250;
 
-/// The most relayed connections of a process that may open this many files. Each takes two.
+/// Returns the maximum number of relayed connections for a process with this open file limit. Each connection uses two
+/// file descriptors.
 #[must_use]
 pub fn connections_max(open_files_max: usize) -> usize {
-    // The node and the gateways need their files, too.
+    // Leave file descriptors for the node and the gateways.
     let spare = open_files_max.saturating_sub(4_096);
     (spare / 4).max(open_files_max / 16).min(16_384)
 }
@@ -89,18 +93,19 @@ pub struct Config {
     pub servers: Vec<String>,
     /// The address of the node of this process, if it has one.
     pub node: Option<String>,
-    /// The most connections to all targets together: see [`connections_max`].
+    /// The maximum total number of connections to all targets: see [`connections_max`].
     pub connections_max: usize,
 }
 
-/// The way from the listeners of a process to its relay. Clones are the same relay.
+/// A handle through which the listeners of a process pass clients to its relay. Clones refer to the same relay.
 #[derive(Clone, Debug)]
 pub struct Relay {
     clients: mpsc::Sender<Client>,
     ports: Ports,
 }
 
-/// The cluster of each listener, by its services. A server that is not a registry member knows none, but its node does.
+/// The cluster of each listener, keyed by its services. A server that is not a registry member does not know its
+/// cluster, but its node does.
 type Ports = Arc<Mutex<BTreeMap<&'static [Service], KnownCluster>>>;
 
 fn cluster_of(ports: &Ports) -> Option<ClusterId> {
@@ -116,7 +121,8 @@ struct Client {
 }
 
 impl Relay {
-    /// Returns a relay and its work. The work spawns a task for each client, and ends when all clones of the relay are gone.
+    /// Returns a relay and the future that runs it. The future spawns a task for each client, and completes when all
+    /// clones of the relay are dropped.
     pub fn new(config: Config) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (clients, mut arrivals) = mpsc::channel(WAITING_MAX);
         let ports = Ports::default();
@@ -142,7 +148,7 @@ impl Relay {
         self.ports.lock().insert(served, cluster);
     }
 
-    /// The cluster of this process, once it knows that.
+    /// Returns the cluster of this process, once it is known.
     pub(crate) fn own_cluster(&self) -> Option<ClusterId> {
         cluster_of(&self.ports)
     }
@@ -160,11 +166,12 @@ struct Shared {
     connections: Arc<Semaphore>,
     connections_max: usize,
     waiting: Semaphore,
-    /// By the address of the target.
+    /// The limits of each target, keyed by its address.
     pools: PerKey<String, Pool>,
 }
 
-/// The limits for one target. Each of its connections holds one reference, so their count is that of the connections.
+/// The limits for one target. Each connection to the target holds one reference, so the reference count is the number
+/// of connections.
 struct Pool {
     dials: Semaphore,
     dials_of: PerKey<IpAddr, Semaphore>,
@@ -211,7 +218,7 @@ impl Shared {
         client: SocketAddr,
     ) -> Result<(TcpStream, RelaySlot), Refusal> {
         let own_cluster = cluster_of(&self.ports).ok_or(Refusal::UnknownTarget)?;
-        // Also for a known target, which may have moved.
+        // Refresh even if the target is known, because it may have moved.
         self.targets.refresh(own_cluster, target.cluster);
         let mut address = match self.targets.address(own_cluster, target) {
             Some(address) => address,
@@ -236,7 +243,7 @@ impl Shared {
         self.reach(&address, target.cluster, client).await
     }
 
-    /// Makes this machine's own handshake with the target, which proves that it belongs to `cluster`.
+    /// Performs this machine's own handshake with the target, which proves that the target belongs to `cluster`.
     async fn reach(
         &self,
         address: &str,

@@ -8,17 +8,17 @@ use tokio::net::TcpStream;
 use tokio::task::coop::consume_budget;
 use tokio::time::sleep;
 
-/// The most bytes that a connection holds in each direction. An idle one holds none.
+/// The maximum number of bytes that a connection buffers in each direction. An idle connection has no buffer.
 const BUFFER_BYTES: usize = 16 << 10;
 
-/// After one side has closed, the other has this long to take the remaining bytes. It is short because a connection that
-/// its target has evicted occupies the relay meanwhile.
+/// The time that one side has to read the remaining bytes after the other side has closed. It is short because a
+/// connection that its target has evicted still occupies the relay during this time.
 const LINGER: Duration = Duration::from_millis(100);
 
-/// How often a socket with unread input is checked for its end.
+/// The interval at which a socket with unread input is checked for closure.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns when either side has closed, even if the other does not read.
+/// Copies bytes in both directions. Returns when either side has closed, even if the other side is not reading.
 pub(super) async fn join(client: &TcpStream, target: &TcpStream) {
     let linger = async |socket| {
         closed(socket).await;
@@ -33,7 +33,7 @@ pub(super) async fn join(client: &TcpStream, target: &TcpStream) {
     }
 }
 
-/// Returns when the peer has closed or reset the connection. It reads nothing.
+/// Waits until the peer has closed or reset the connection, without reading any data.
 pub(super) async fn closed(socket: &TcpStream) {
     while socket.ready(Interest::READABLE).await.is_ok_and(|ready| !ready.is_read_closed()) {
         sleep(CHECK_INTERVAL).await;
@@ -49,7 +49,7 @@ async fn copy(from: &TcpStream, to: &TcpStream) {
             Ok(_) => {}
         }
         if write_all(to, &buffer).await.is_err() {
-            // The other direction may still have that side's last answer.
+            // The side that failed may have sent a final response, so give the other direction time to copy it.
             return sleep(LINGER).await;
         }
         // Waiting for readiness does not yield, and one fast connection must not starve the others.

@@ -1,11 +1,11 @@
 //! Finds the internal address of a relay's target.
 //!
-//! The relay asks the servers and nodes of a cluster, with the calls that clients use. It starts from the addresses of its
-//! own configuration, and for other shards from the shard map. Every address here comes from one of those, never from a
-//! client.
+//! The relay queries the servers and nodes of a cluster, with the same calls that clients use. It starts from the
+//! addresses in its own configuration and, for other shards, from the shard map. Every address comes from one of these
+//! sources, never from a client.
 //!
-//! Lookups run in the background, and only while clients arrive. Each answer counts as soon as it comes, so a process that
-//! hangs delays nothing that another one knows.
+//! Lookups run in the background, and only while clients are arriving. Each response is used as soon as it arrives, so
+//! a hung process does not delay information that another process can provide.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,19 +29,20 @@ use crate::relay::{Member, Target};
 use crate::service::Service;
 use crate::sync::{Mutex, essential};
 
-/// The least time between an answer and the same question to the same process.
+/// The minimum time between a response and the next identical query to the same process.
 pub const LOOKUP_PAUSE: Duration = Duration::from_millis(500);
 
-/// The timeout of one question, and of the search for an unknown target.
+/// The timeout for one query, and for the search for an unknown target.
 pub const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// With this many questions in progress or in their pause, no other shard is asked.
+/// The maximum number of queries that are in progress or pausing. At the limit, no queries are sent to other shards.
 pub const LOOKUPS_MAX: usize = 128;
 
-/// The most nodes of one cluster that are asked.
+/// The maximum number of nodes per cluster that are queried.
 const NODES_ASKED_MAX: usize = 8;
 
-/// For this long, an answer is not replaced by one of lower rank. Later it is, because its source may be gone.
+/// The time during which a response is not replaced by a lower-ranked one. After that it can be replaced, because its
+/// source may no longer exist.
 const PREFERRED_FOR: Duration = Duration::from_secs(3);
 
 /// The addresses that a relay knows.
@@ -50,17 +51,17 @@ pub(super) struct Targets {
     servers: Vec<String>,
     node: Option<String>,
     state: Mutex<State>,
-    /// Signals each answer.
+    /// Signalled on each response.
     answered: watch::Sender<()>,
 }
 
 #[derive(Default)]
 struct State {
-    /// Only the relay's own cluster and those of `sites` are ever asked, so only they get an entry.
+    /// Only the relay's own cluster and the clusters in `sites` are ever queried, so only they get an entry.
     clusters: BTreeMap<ClusterId, Cluster>,
     /// The addresses in the shard map, ranked by its version.
     sites: Ranked<EntryId, BTreeMap<ClusterId, Vec<String>>>,
-    /// The lookups that are in progress or in their pause.
+    /// The lookups that are in progress, or pausing before they may be repeated.
     lookups: BTreeSet<Lookup>,
 }
 
@@ -70,7 +71,7 @@ struct Cluster {
     registry: Ranked<Authority, Registry>,
 }
 
-/// The newest epoch that a process knows, and whether it is the leading server.
+/// The rank of a response: the newest epoch that the process knows, and whether it is the registry's leader.
 type Authority = (Epoch, bool);
 
 /// The names that only a server knows.
@@ -81,7 +82,7 @@ struct Registry {
     public: BTreeMap<String, String>,
 }
 
-/// The best recent answer to a question.
+/// The highest-ranked recent response to a query.
 #[derive(Default)]
 struct Ranked<R, T> {
     value: T,
@@ -97,11 +98,11 @@ struct Lookup {
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum TargetQuery {
-    /// To a server: the servers and the nodes.
+    /// Asks a server for the servers and the nodes.
     Registry,
-    /// To a node: the nodes.
+    /// Asks a node for the nodes.
     Nodes,
-    /// To a node: the shard map.
+    /// Asks a node for the shard map.
     Shards,
 }
 
@@ -138,7 +139,8 @@ impl Targets {
         }
     }
 
-    /// The number of processes that clients can name. For a shard that was never asked, this is an estimate.
+    /// Returns the number of processes that clients can ask to reach. For a shard that was never queried, the number is
+    /// an estimate.
     pub(super) fn count(&self) -> usize {
         let state = self.state.lock();
         let known = state.clusters.values().flat_map(Cluster::addresses);
@@ -147,7 +149,7 @@ impl Targets {
         known.len() + unasked.map(|(_, site)| 2 * site.len()).sum::<usize>()
     }
 
-    /// Asks until the target is known, for at most [`LOOKUP_TIMEOUT`].
+    /// Repeats the lookups until the target is known, for at most [`LOOKUP_TIMEOUT`].
     pub(super) async fn look_up(
         self: &Arc<Self>,
         own_cluster: ClusterId,
@@ -159,7 +161,7 @@ impl Targets {
                 if let Some(address) = self.address(own_cluster, target) {
                     return address;
                 }
-                // An answer may have named further processes to ask.
+                // A response may have listed further processes to query.
                 self.refresh(own_cluster, target.cluster);
                 let _ = timeout(LOOKUP_PAUSE / 4, answered.changed()).await;
             }
@@ -167,7 +169,7 @@ impl Targets {
         timeout(LOOKUP_TIMEOUT, search).await.ok()
     }
 
-    /// Waits until the target has another address than `old`, and returns that.
+    /// Waits until the target's address differs from `old`, and returns the new address.
     pub(super) async fn moved(
         &self,
         own_cluster: ClusterId,
@@ -183,11 +185,11 @@ impl Targets {
         }
     }
 
-    /// Starts those lookups for the targets in `cluster` that are neither in progress nor in their pause.
+    /// Starts the lookups for the targets in `cluster`, except those that are already in progress or pausing.
     pub(super) fn refresh(self: &Arc<Self>, own_cluster: ClusterId, cluster: ClusterId) {
         let mut state = self.state.lock();
         let mut wanted = state.lookups_in(own_cluster, &self.servers, self.node.as_slice());
-        // The map also decides the shares of the home cluster's processes.
+        // Always fetch the shard map, because it also affects the shares of the processes in our own cluster.
         let of_nodes = wanted.iter().filter(|it| it.question == TargetQuery::Nodes);
         let maps = of_nodes.map(|it| Lookup { question: TargetQuery::Shards, ..it.clone() });
         wanted.extend(maps.collect::<Vec<_>>());
@@ -210,7 +212,7 @@ impl Targets {
         self.state.lock().lookups.remove(&lookup);
     }
 
-    /// Asks one question and keeps the answer. `None` if there was none.
+    /// Sends one query and stores the response. Returns `None` if there was no response.
     async fn ask(&self, lookup: &Lookup) -> Option<()> {
         let request = match lookup.question {
             TargetQuery::Registry => {
@@ -234,7 +236,7 @@ impl Targets {
         Some(())
     }
 
-    /// Makes one call on a new connection. Only a process of the lookup's cluster gets it.
+    /// Makes one call on a new connection. The request is sent only if the process belongs to the lookup's cluster.
     async fn call<Req: Message, Resp: Message>(
         &self,
         lookup: &Lookup,
@@ -260,7 +262,7 @@ impl Targets {
 }
 
 impl State {
-    /// The questions for these processes of a cluster, and for those that earlier answers named.
+    /// Returns the queries for these processes of a cluster, and for the processes that earlier responses listed.
     fn lookups_in(&self, cluster: ClusterId, servers: &[String], nodes: &[String]) -> Vec<Lookup> {
         let known = self.clusters.get(&cluster);
         let more_servers = known.into_iter().flat_map(|it| &it.registry.value.servers);
@@ -272,11 +274,12 @@ impl State {
         all.map(|(at, question)| Lookup { cluster, address: at.clone(), question }).collect()
     }
 
-    /// The questions for another shard. Each address of its site is that of a server, or the public one of a node.
+    /// Returns the queries for another shard. Each address in `site` is either a server's address or a node's public
+    /// address.
     fn lookups_at_site(&self, cluster: ClusterId, site: &[String]) -> Vec<Lookup> {
         let mut nodes = Vec::new();
         if self.clusters.get(&cluster).is_none_or(|it| it.nodes.value.is_empty()) {
-            // The servers may be down.
+            // Query the nodes too, because the servers may be down.
             nodes.extend(site.iter().filter_map(|at| node_beside(at)).chain(site.iter().cloned()));
         }
         self.lookups_in(cluster, site, &nodes)

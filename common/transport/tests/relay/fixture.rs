@@ -87,7 +87,7 @@ impl Authority {
     }
 }
 
-/// A server or a node. Tests set what it knows.
+/// A fake server or node. Tests set the nodes and shards that it reports.
 pub(crate) struct Process {
     pub(crate) address: String,
     pub(crate) cluster: KnownCluster,

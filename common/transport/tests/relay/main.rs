@@ -111,7 +111,7 @@ async fn a_server_alone_relays_to_the_servers_and_nodes_of_another_shard() {
     let own_node = node(&authority, HOME).await;
     let far_server = server(&authority, OTHER).await;
     let far_node = node(&authority, OTHER).await;
-    // Processes that hang delay nothing.
+    // Hung processes must not delay the lookup.
     let (_port, hanging) = silent().await;
     relay.add(&hanging);
     relay.add(&own_node.address);
@@ -174,7 +174,7 @@ async fn the_client_itself_refuses_an_observer_certificate_behind_a_relay() {
     let (port, address) = silent().await;
     let relay = node(&authority, HOME).await;
     let member = relay.add(&address);
-    // The relay's own handshake reaches a machine, and the client's the observer.
+    // The relay's own handshake reaches a machine, but the client's handshake reaches the observer.
     let machine = relay.address.clone();
     let impostor = observer.address.clone();
     tokio::spawn(async move {
@@ -221,7 +221,7 @@ async fn a_relayed_connection_gets_no_peer_service_and_no_second_hop() {
         let targets = [relay.add(&target.address), Member::Listed(relay.address.clone())];
         for (member, served) in targets.iter().zip([Service::Kv, Service::Registry]) {
             for service in Service::ALL {
-                // The hellos of these two need a request: see below.
+                // The hellos of these two services need a request: see below.
                 if matches!(service, Service::Relay | Service::Relayed) {
                     continue;
                 }
@@ -282,7 +282,7 @@ async fn observers_and_machines_without_a_relay_say_that_they_do_not_relay() {
     }
 }
 
-/// A relay with room for one connection, and its target.
+/// Returns a relay with capacity for one connection, and its target.
 async fn small_relay(authority: &Authority) -> (Arc<Process>, Arc<Process>, Member) {
     let configure = |config| Some(Config { connections_max: 1, ..config });
     let relay = Process::start_with(HOME, Service::OF_SERVER, authority.machine(), configure).await;
