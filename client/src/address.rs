@@ -1,4 +1,4 @@
-//! Addresses as people type them.
+//! Parses and validates addresses.
 
 use std::net::{Ipv6Addr, SocketAddr};
 
@@ -8,7 +8,7 @@ pub const DEFAULT_PORT: u16 = 4747;
 /// The longest name that DNS allows.
 const HOST_BYTES_MAX: usize = 253;
 
-/// Why a text is not an address.
+/// The error for a string that is not a valid address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("'{text}' is not a valid address: {why}; use HOST:PORT, such as 127.0.0.1:{DEFAULT_PORT}")]
 pub struct BadAddress {
@@ -16,13 +16,13 @@ pub struct BadAddress {
     why: &'static str,
 }
 
-/// Checks an address and completes it: a host alone gets the [`DEFAULT_PORT`].
+/// Validates an address, and adds the [`DEFAULT_PORT`] if it has no port.
 ///
-/// Takes `127.0.0.1:4747`, `[::1]:4747`, `db.example:4747`, and each of them without the port.
-/// Nothing is looked up yet.
+/// Accepts `127.0.0.1:4747`, `[::1]:4747` and `db.example:4747`, each with or without the port. Does not resolve host
+/// names.
 ///
 /// # Errors
-/// When the text cannot be an address, with what is wrong about it.
+/// Fails if `text` is not a valid address. The error gives the reason.
 pub fn parse_address(text: &str) -> Result<String, BadAddress> {
     let wrong = |why| BadAddress { text: text.to_owned(), why };
     if text.is_empty() {

@@ -25,8 +25,8 @@ use crate::transaction::{self, Transaction};
 
 /// A client of a cluster, or of all its shards. The [crate's documentation](crate) has an example for each task.
 ///
-/// It is cheap to clone, and all clones share their connections. It works only as long as the tokio runtime in which it
-/// was made, because its background task runs there.
+/// A client is cheap to clone, and all clones share their connections. It stops working when the Tokio runtime that
+/// created it shuts down, because its background task runs there.
 #[derive(Clone, Debug)]
 pub struct Client {
     requester: Requester,
@@ -34,20 +34,20 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects to a cluster. One address that leads to any machine is enough, also through a tunnel or a load balancer.
-    /// The default port is 4747.
+    /// Connects to a cluster. One address of any machine is enough, even through a tunnel or a load balancer. The
+    /// default port is 4747.
     ///
-    /// It succeeds as soon as any process answers, even if there is no coordinator yet.
+    /// Succeeds as soon as any process responds, even if there is no coordinator yet.
     ///
     /// # Errors
-    /// When an address is malformed, or no process answers.
+    /// Fails if an address is malformed or no process responds.
     pub async fn connect(
         addresses: impl IntoIterator<Item = impl AsRef<str>>,
     ) -> Result<Self, ConnectError> {
         Self::connect_with(addresses, ConnectOptions::default()).await
     }
 
-    /// As [`connect`](Self::connect), with TLS, a login or a timeout.
+    /// Like [`connect`](Self::connect), but with options for TLS, a login or a timeout.
     pub async fn connect_with(
         addresses: impl IntoIterator<Item = impl AsRef<str>>,
         options: ConnectOptions,
@@ -57,7 +57,7 @@ impl Client {
         Ok(Self::from(router).with_timeout(timeout))
     }
 
-    /// A clone that tries each request for this long, with all its retries. The default is ten seconds.
+    /// Returns a clone with this timeout for each request, including all retries. The default is ten seconds.
     ///
     /// The timeout does not limit how long a watch, a lock or a cursor waits.
     #[must_use]
@@ -65,18 +65,19 @@ impl Client {
         Self { requester: Requester { timeout, ..self.requester.clone() }, ..*self }
     }
 
-    /// A clone whose reads and lists have this consistency. Transactions and locks are always linearizable.
+    /// Returns a clone whose reads and lists use this consistency level. Transactions and locks are always
+    /// linearizable.
     #[must_use]
     pub fn with_consistency(&self, consistency: Consistency) -> Self {
         Self { requester: self.requester.clone(), consistency }
     }
 
-    /// The value of a key; `None` if there is no such key.
+    /// Reads the value of a key. Returns `None` if the key does not exist.
     pub async fn read(&self, key: impl Into<Key>) -> Result<Option<Value>, Error> {
         Ok(self.read_record(key).await?.map(|record| record.0.value))
     }
 
-    /// The value of a key, parsed as JSON.
+    /// Reads the value of a key and parses it as JSON.
     pub async fn read_json<T: DeserializeOwned>(
         &self,
         key: impl Into<Key>,
@@ -84,13 +85,13 @@ impl Client {
         self.read_record(key).await?.map(|record| record.json()).transpose()
     }
 
-    /// The value of a key with its revision and other metadata.
+    /// Reads the value of a key together with its revision and other metadata.
     pub async fn read_record(&self, key: impl Into<Key>) -> Result<Option<Record>, Error> {
         let get = Get::of(Range::Key(key.into()));
         Ok(self.router().get(get, self.read_options()).await?.0.items.pop().map(Record))
     }
 
-    /// The records of some keys as a stream, in order and all as of one moment.
+    /// Returns the records of `keys` as a stream, in key order and from one consistent snapshot.
     pub async fn list(&self, keys: Keys) -> Result<List, Error> {
         List::begin(Listing::new(self.router(), Get::of(keys.0), self.read_options())).await
     }
@@ -143,13 +144,13 @@ impl Client {
         Ok(self.apply_with(&key, delete, options).await?.deleted() > 0)
     }
 
-    /// Deletes some keys atomically. Returns how many there were.
+    /// Deletes `keys` atomically. Returns the number of deleted keys.
     pub async fn delete_all(&self, keys: Keys) -> Result<u64, Error> {
         Ok(self.apply(Txn::of([Operation::Delete(Delete::of(keys.0))])).await?.deleted())
     }
 
-    /// Publishes an event, and returns its revision. No key changes. Watches of `key` get it if they
-    /// [ask for events](WatchOptions::events).
+    /// Publishes an event and returns its revision. No key is changed. Watches on `key` receive the event if they [ask
+    /// for events](WatchOptions::events).
     pub async fn publish(
         &self,
         key: impl Into<Key>,
@@ -158,19 +159,20 @@ impl Client {
         Ok(self.apply(Txn::publish(key, value)).await?.revision)
     }
 
-    /// A fresh token for a change of this key: see [`WriteOptions::token`].
+    /// Returns a new idempotency token for a change to this key. See [`WriteOptions::token`].
     pub async fn token(&self, key: impl Into<Key>) -> Result<Token, Error> {
         let key = key.into();
         let deadline = deadline_after(self.requester.timeout);
         self.router().shard_of(&key, self.requester.timeout).await?.token(time_left(deadline)).await
     }
 
-    /// Every change of some keys from now on, as a stream. To get their present values too, use [`List::into_watch`].
+    /// Returns a stream of all future changes to `keys`. To also get their current values, use [`List::into_watch`].
     pub async fn watch(&self, keys: Keys) -> Result<Watch, Error> {
         self.watch_with(keys, WatchOptions::default()).await
     }
 
-    /// As [`watch`](Self::watch), from an earlier revision, or with previous values or events.
+    /// Like [`watch`](Self::watch), but with options to start at an earlier revision, or to include previous values or
+    /// events.
     pub async fn watch_with(&self, keys: Keys, options: WatchOptions) -> Result<Watch, Error> {
         let mut changes = match options.after {
             // Revision 1 is the empty state, so there are no changes before it.
@@ -191,13 +193,13 @@ impl Client {
         Ok(Watch::new(changes))
     }
 
-    /// Runs code as a serializable transaction: all its writes are applied, or none, and no other write comes in between.
-    /// The code may run several times, so it should have no other effects. Its result is returned once its writes are
-    /// committed.
+    /// Runs `code` as a serializable transaction: its writes are applied atomically, and no other write comes in
+    /// between. The code may run several times, so it should have no other side effects. Returns the code's result once
+    /// its writes are committed.
     ///
     /// # Errors
-    /// Any error of the code or of the commit. [`Error::Unavailable`] if each run conflicted with other writes until the
-    /// timeout.
+    /// Fails with any error from the code or the commit. Fails with [`Error::Unavailable`] if every run conflicted with
+    /// other writes until the timeout.
     pub async fn transaction<T, E, Running>(
         &self,
         code: impl Fn(Transaction) -> Running,
@@ -209,30 +211,34 @@ impl Client {
         Ok(transaction::run(&self.requester, &[], code).await??)
     }
 
-    /// Begins a lease, and keeps it alive. Keys that are [written with it](WriteOptions::lease) are deleted `ttl` after this
-    /// process dies or is cut off.
+    /// Grants a lease and keeps it alive. Keys that are [written with the lease](WriteOptions::lease) are deleted `ttl`
+    /// after this process dies or loses contact with the cluster.
     ///
-    /// With shards, it stays in the shard of this client's addresses, and so must its keys. [`lease_for`](Self::lease_for)
-    /// has no such limit.
+    /// In a sharded cluster, the lease stays in the shard that this client's addresses belong to, and its keys must be
+    /// in that shard too. [`lease_for`](Self::lease_for) has no such restriction.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
         Lease::grant(&self.requester, ttl, |_| None).await
     }
 
-    /// As [`lease`](Self::lease), for this key and others in its shard. The lease moves with them.
+    /// Like [`lease`](Self::lease), but for `key` and other keys in the same shard. The lease moves between shards with
+    /// its keys.
     pub async fn lease_for(&self, key: impl Into<Key>, ttl: Duration) -> Result<Lease, Error> {
         let key = key.into();
         Lease::grant(&self.requester, ttl, |_| Some(key.clone())).await
     }
 
-    /// Waits for a lock and takes it. If this process dies or is cut off, the lock is released `ttl` later.
+    /// Acquires a lock, waiting until it is free. If this process dies or loses contact with the cluster, the lock is
+    /// released `ttl` later.
     ///
     /// # Errors
-    /// [`Error::Unavailable`] also if its lease ended while it waited, or its key was deleted.
+    /// Also fails with [`Error::Unavailable`] if the waiter's lease expires or is revoked, or its key is deleted,
+    /// during the wait.
     pub async fn lock(&self, name: &str, ttl: Duration) -> Result<Lock, Error> {
         self.election(name).campaign(Value::default(), ttl).await
     }
 
-    /// As [`lock`](Self::lock), but returns `None` if others still have the lock after `wait`. Zero tries once.
+    /// Like [`lock`](Self::lock), but returns `None` if another client still holds the lock after `wait`. With a `wait`
+    /// of zero, tries once.
     pub async fn try_lock(
         &self,
         name: &str,
@@ -242,18 +248,19 @@ impl Client {
         self.election(name).campaign_until(Value::default(), ttl, Some(wait), pending()).await
     }
 
-    /// A leader election by this name. It is a lock whose holder has a value.
+    /// Returns the leader election with this name. An election is a lock whose holder publishes a value.
     #[must_use]
     pub fn election(&self, name: &str) -> Election {
         Election::new(self.requester.clone(), name)
     }
 
-    /// Takes a cursor: a watch whose position the cluster keeps, so that it continues where it stopped, on any machine. A
-    /// new cursor begins now. While another reader has the cursor, this waits. If this process dies, the next reader waits
-    /// for `ttl`.
+    /// Acquires a cursor: a watch whose position is stored in the cluster, so that it can resume where it stopped, on
+    /// any machine. A new cursor starts at the current revision. This method waits while another reader holds the
+    /// cursor. If this process dies, the next reader waits for `ttl`.
     ///
     /// # Errors
-    /// If the name is invalid, the cursor follows other keys, or there are too many cursors. An outage only delays it.
+    /// Fails if the name is invalid, the cursor exists for different keys, or there are too many cursors. An outage
+    /// only delays the call.
     pub async fn cursor(
         &self,
         name: &str,
@@ -263,7 +270,7 @@ impl Client {
         CursorReader::take(&self.requester, &cursor_name(name)?, &keys.0, ttl).await
     }
 
-    /// As [`cursor`](Self::cursor), but tries once. `None` if another reader has it.
+    /// Like [`cursor`](Self::cursor), but tries only once. Returns `None` if another reader holds the cursor.
     pub async fn try_cursor(
         &self,
         name: &str,
@@ -273,7 +280,7 @@ impl Client {
         CursorReader::try_take(&self.requester, &cursor_name(name)?, &keys.0, ttl).await
     }
 
-    /// The level below this client, which speaks the wire protocol.
+    /// Returns the underlying router, which exposes the wire protocol.
     #[must_use]
     pub fn router(&self) -> &Router {
         &self.requester.router

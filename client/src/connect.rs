@@ -1,4 +1,4 @@
-//! Connecting, with TLS, a login or a timeout.
+//! Connection options: TLS, login and timeout.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,8 +10,8 @@ use crate::error::ConnectError;
 use crate::router::Router;
 use crate::time::DEFAULT_TIMEOUT;
 
-/// Without an explicit timeout, connecting gives up after this time if nothing listens at any address. It is long enough for
-/// a server to restart.
+/// The time after which connecting fails if nothing listens at any address, unless a timeout is set explicitly. It is
+/// long enough for a server to restart.
 pub const REFUSALS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The options of [`Client::connect_with`](crate::Client::connect_with).
@@ -25,20 +25,21 @@ pub struct ConnectOptions {
 }
 
 impl ConnectOptions {
-    /// Uses TLS, with the files that `quorate certs` makes: the cluster's `ca.pem`, and for mutual TLS (mTLS) a user's
-    /// `cert.pem` and `key.pem`. They are read again when they change.
+    /// Enables TLS with the files that `quorate certs` creates in `directory`: the cluster's `ca.pem`, and for mutual
+    /// TLS (mTLS) a user's `cert.pem` and `key.pem`. The files are reloaded when they change.
     pub fn tls(mut self, directory: impl Into<PathBuf>) -> Self {
         self.tls = Some(directory.into());
         self
     }
 
-    /// Logs in with a password. The first request checks it.
+    /// Logs in with a password. The password is not checked until the first request.
     pub fn login(mut self, user: impl Into<String>, password: impl Into<String>) -> Self {
         self.login = Some(Login::new(user.into(), password.into()));
         self
     }
 
-    /// How long to try to connect, and then each request: see [`Client::with_timeout`](crate::Client::with_timeout).
+    /// Sets the timeout for connecting and for each later request. See
+    /// [`Client::with_timeout`](crate::Client::with_timeout).
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = Some(timeout);
         self

@@ -1,7 +1,8 @@
-//! Cursors: watches whose position the cluster keeps, so that they go on where they stopped, on any machine.
+//! Cursors: watches whose position is stored in the cluster, so that they can resume where they stopped, on any
+//! machine.
 //!
-//! A reader holds its cursor with a lease, and moves it by compare-and-set. A move takes a revision. So unless the caller
-//! asks for one, a reader moves at most every [`MOVE_INTERVAL`].
+//! A reader holds its cursor with a lease, and moves it by compare-and-swap. Each move consumes a revision, so a reader
+//! moves its cursor at most once per [`MOVE_INTERVAL`] unless the caller requests a move.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -20,17 +21,18 @@ use crate::requester::Requester;
 use crate::router::{Changes, Cursors, POLL_TIMEOUT};
 use crate::transaction::{self, Transaction};
 
-/// The least time between two moves that the caller has not asked for.
+/// The minimum time between two automatic moves.
 const MOVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How far an idle cursor falls behind before it moves. Otherwise two of them would keep each other moving.
+/// The number of revisions that an idle cursor must fall behind before it moves. Without this threshold, two idle
+/// cursors would keep each other moving.
 const IDLE_REVISIONS_MIN: u64 = 100;
 
-/// How often a reader that stands by checks whether the cursor is free.
+/// The interval at which a standby reader checks whether the cursor is free.
 const STANDBY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The only reader of a cursor: see [`Client::cursor`](crate::Client::cursor). If it is dropped without [`close`](Self::close), the next reader
-/// waits until its lease has expired.
+/// The exclusive reader of a cursor, returned by [`Client::cursor`](crate::Client::cursor). If it is dropped without
+/// [`close`](Self::close), the next reader must wait until this reader's lease expires.
 #[derive(Debug)]
 pub struct CursorReader {
     requester: Requester,
@@ -38,38 +40,39 @@ pub struct CursorReader {
     range: Range,
     lease: Lease,
     changes: Changes,
-    /// Fetched, and not yet delivered. The last revision may be incomplete.
+    /// The changes that were fetched but not yet delivered. The last revision may be incomplete.
     fetched: VecDeque<KeyChange>,
     progress: ReaderProgress,
     moved_at: Instant,
 }
 
-/// What [`CursorReader::next`] returns.
+/// The result of [`CursorReader::next`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Delivery {
     /// All changes of the range at one revision.
     Changes { revision: Revision, changes: Vec<Change> },
-    /// The history outgrew its limit and dropped these revisions. They may have had changes of the range. The reader goes
-    /// on after them.
+    /// The history exceeded its size limit and dropped these revisions, which may have contained changes to the range.
+    /// The reader continues after them.
     Lost { first: Revision, last: Revision },
-    /// The lease has ended, or may have, so another reader may have the cursor. Close this one, and take the cursor again.
+    /// The lease may have expired or been revoked, so another reader may hold the cursor. Close this reader and acquire
+    /// the cursor again.
     Ended,
 }
 
-/// How far a reader has come.
+/// The progress of a reader.
 #[derive(Clone, Copy, Debug)]
 struct ReaderProgress {
-    /// Where we last knew the cursor to be. A move with an unknown outcome may have taken it further.
+    /// The last known position of the stored cursor. A move with an unknown outcome may have advanced it further.
     stored: Revision,
-    /// The last delivery that the caller is done with.
+    /// The last delivery that the caller has marked as done.
     done: Revision,
     delivered: Revision,
-    /// The range has no changes after `delivered` up to here.
+    /// The range has no changes after `delivered` up to this revision.
     searched: Revision,
 }
 
 impl CursorReader {
-    /// Takes a cursor, and stands by while another reader has it.
+    /// Acquires a cursor, waiting while another reader holds it.
     pub(crate) async fn take(
         requester: &Requester,
         name: &CursorName,
@@ -122,20 +125,21 @@ impl CursorReader {
         }
     }
 
-    /// Also delivers the events of the range. Without it, the cursor moves past them.
+    /// Also delivers the events published in the range. By default, the cursor skips them.
     #[must_use]
     pub fn with_events(mut self) -> Self {
         self.changes = self.changes.with_events();
         self
     }
 
-    /// Waits for the next revision with changes in the range. Goes on through outages that its lease survives. Cancel safe.
+    /// Waits for the next revision with changes in the range. Keeps waiting through an outage for as long as the lease
+    /// survives. This method is cancel safe.
     ///
     /// After each delivery, call [`done`](Self::done), [`commit`](Self::commit) or [`transaction`](Self::transaction).
-    /// Otherwise the next reader gets it again.
+    /// Otherwise the next reader receives the same delivery again.
     ///
     /// # Errors
-    /// `Refused` if the right to read the range has ended.
+    /// Fails with `Refused` if the user no longer has permission to read the range.
     pub async fn next(&mut self) -> Result<Delivery, Error> {
         loop {
             // A timer fires late in a process that was paused, so also look at the clock.
@@ -197,28 +201,31 @@ impl CursorReader {
         };
     }
 
-    /// Marks all deliveries as done. The cursor follows within ten seconds, during [`next`](Self::next), or at
-    /// [`close`](Self::close). After a crash, the next reader repeats what came since.
+    /// Marks all deliveries as done. The stored cursor is moved within ten seconds during [`next`](Self::next), or at
+    /// [`close`](Self::close). After a crash, the next reader receives everything since the last move again.
     pub fn done(&mut self) {
         self.progress.done = self.progress.delivered;
     }
 
-    /// As [`done`](Self::done), and moves the cursor now.
+    /// Like [`done`](Self::done), but also moves the cursor immediately.
     ///
     /// # Errors
-    /// `Failed` if the lease has ended. After any other error it is safe to call this again.
+    /// Fails with `Failed` if the lease has expired or was revoked. After any other error, it is safe to call this
+    /// method again.
     pub async fn commit(&mut self) -> Result<(), Error> {
         self.done();
         self.move_to(self.progress.finished()).await
     }
 
-    /// Runs code as [`Client::transaction`](crate::Client::transaction) does, and moves the cursor past all deliveries in the same transaction. So its
-    /// writes are applied exactly once for them.
+    /// Runs code like [`Client::transaction`](crate::Client::transaction), and moves the cursor past all deliveries in
+    /// the same transaction. The code's writes are therefore applied exactly once for those deliveries.
     ///
-    /// After an unknown outcome, call it again before [`next`](Self::next). It returns `None` if the first one was applied.
+    /// After an unknown outcome, call this method again before [`next`](Self::next). It returns `None` if the first
+    /// transaction was applied.
     ///
     /// # Errors
-    /// As [`Client::transaction`](crate::Client::transaction). `Failed` if the lease has ended.
+    /// Fails like [`Client::transaction`](crate::Client::transaction), and with `Failed` if the lease has expired or
+    /// was revoked.
     pub async fn transaction<T, E, Running>(
         &mut self,
         run: impl Fn(Transaction) -> Running,
@@ -243,15 +250,16 @@ impl CursorReader {
         Ok(result)
     }
 
-    /// Waits until the lease has only `margin` left, because keepalives fail. Work on a delivery must end by then.
+    /// Waits until the lease has only `margin` left because keepalives are failing. Work on a delivery must stop by
+    /// then.
     pub async fn ends_within(&mut self, margin: Duration) {
         self.lease.ends_within(margin).await;
     }
 
-    /// Moves the cursor past what is done, and lets the next reader have it.
+    /// Moves the cursor past the deliveries that are done, and releases it to the next reader.
     ///
     /// # Errors
-    /// Then the next reader may repeat deliveries, or wait until the lease has expired.
+    /// If this fails, the next reader may receive deliveries again, or may have to wait until the lease expires.
     pub async fn close(mut self) -> Result<(), Error> {
         if self.progress.wants_move() {
             self.move_to(self.progress.finished()).await?;
@@ -305,19 +313,20 @@ impl ReaderProgress {
         self.searched = revision;
     }
 
-    /// The furthest that the cursor may move.
+    /// Returns the furthest revision that the cursor may move to.
     fn finished(&self) -> Revision {
         if self.done == self.delivered { self.searched } else { self.done }
     }
 
-    /// Whether a move is worth a revision.
+    /// Returns whether the progress justifies a move, which consumes a revision.
     fn wants_move(&self) -> bool {
         let behind = self.finished().0.saturating_sub(self.stored.0);
         self.done > self.stored || behind >= IDLE_REVISIONS_MIN
     }
 }
 
-/// Where the cursor is, if a move failed because an earlier one of ours, with an unknown outcome, was applied.
+/// Returns the cursor's position if a move failed because one of our earlier moves, whose outcome was unknown, had been
+/// applied.
 fn moved_to(error: Error) -> Result<Revision, Error> {
     match error {
         Error::Failed(CommandError::Cursor(_, CursorError::Moved(at))) => Ok(at),
@@ -336,7 +345,7 @@ mod tests {
     #[test]
     fn a_cursor_moves_for_work_or_when_far_behind_and_never_past_an_open_delivery() {
         let table = [
-            // Stored, done, delivered and searched; where it moves.
+            // Each row has the stored, done, delivered and searched revisions, and the expected move.
             ([5, 5, 5, 5], None),
             ([5, 5, 5, 104], None),
             ([5, 5, 5, 105], Some(105)),

@@ -67,12 +67,13 @@ impl Record {
     /// The value, parsed as JSON.
     ///
     /// # Errors
-    /// [`Error::Json`] if it is not a `T`.
+    /// Fails with [`Error::Json`] if the value is not valid JSON for `T`.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
         from_json(self.key(), self.value())
     }
 
-    /// The revision of its last change, for [`WriteOptions::if_revision`](crate::WriteOptions::if_revision).
+    /// The revision of the key's last change, for use with
+    /// [`WriteOptions::if_revision`](crate::WriteOptions::if_revision).
     #[must_use]
     pub fn revision(&self) -> Revision {
         self.0.modified
@@ -84,13 +85,13 @@ impl Record {
         self.0.created
     }
 
-    /// The time of its last change, by the clock of the coordinator.
+    /// The time of the key's last change, by the coordinator's clock.
     #[must_use]
     pub fn time(&self) -> SystemTime {
         system_time(self.0.time)
     }
 
-    /// The lease with which the key ends, if it has one.
+    /// The lease that the key is attached to, if any.
     #[must_use]
     pub fn lease(&self) -> Option<LeaseId> {
         Some(self.0.lease).filter(|lease| *lease != LeaseId::NONE)
@@ -101,20 +102,20 @@ impl Record {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Change(KeyChange);
 
-/// What happened in a [`Change`].
+/// The kind of a [`Change`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ChangeKind {
     /// The key was created, or got a new value.
     Write,
-    /// The key was deleted, perhaps by the end of its lease.
+    /// The key was deleted, possibly because its lease expired or was revoked.
     Delete,
-    /// An event was published under the key, which has not changed.
+    /// An event was published under the key. The key itself did not change.
     Event,
 }
 
 impl Change {
-    /// What happened.
+    /// The kind of this change.
     #[must_use]
     pub fn kind(&self) -> ChangeKind {
         match &self.0 {
@@ -130,7 +131,7 @@ impl Change {
         &self.0.key
     }
 
-    /// The new value, or that of the event. `None` after a delete.
+    /// The new value, or the payload of an event. `None` for a delete.
     #[must_use]
     pub fn value(&self) -> Option<&Value> {
         self.0.item.as_ref().map(|item| &item.value)
@@ -139,18 +140,19 @@ impl Change {
     /// [`value`](Self::value), parsed as JSON.
     ///
     /// # Errors
-    /// [`Error::Json`] if it is not a `T`.
+    /// Fails with [`Error::Json`] if the value is not valid JSON for `T`.
     pub fn json<T: DeserializeOwned>(&self) -> Result<Option<T>, Error> {
         self.value().map(|value| from_json(self.key(), value)).transpose()
     }
 
-    /// The value before, if there was one and [`WatchOptions::previous`](crate::WatchOptions::previous) asks for it.
+    /// The previous value, if there was one and the watch uses
+    /// [`WatchOptions::previous`](crate::WatchOptions::previous).
     #[must_use]
     pub fn previous(&self) -> Option<&Value> {
         self.0.previous.as_ref().map(|item| &item.value)
     }
 
-    /// The revision of the change. All changes of one transaction in one shard have the same.
+    /// The revision of the change. All changes of one transaction in one shard have the same revision.
     #[must_use]
     pub fn revision(&self) -> Revision {
         self.0.revision
@@ -162,7 +164,7 @@ impl Change {
         system_time(self.0.time)
     }
 
-    /// The user who made the change. `None` for a client without a login, a machine, or the end of a lease.
+    /// The user who made the change. `None` for a client without a login, a machine, or a lease that ended.
     #[must_use]
     pub fn user(&self) -> Option<&str> {
         self.0.user.as_ref().map(quorate_protocol::access::Name::as_str)

@@ -1,8 +1,8 @@
 //! The header that says when a device took a reading, by the device's own clock.
 //!
-//! The time of a change says when it reached the cluster, which may be a week later. `quorate spool` writes this
-//! header, and the PostgreSQL sink reads it. It has nine bytes: `T`, and the microseconds since 1970 in UTC as a
-//! big-endian integer.
+//! The time of a change records when it reached the cluster, which may be a week after the reading. `quorate spool`
+//! writes this header, and the PostgreSQL sink reads it. The header has nine bytes: `T`, followed by the microseconds
+//! since 1970 in UTC as a big-endian integer.
 //!
 //! ```
 //! use quorate_client::device_time;
@@ -13,19 +13,20 @@
 
 use quorate_protocol::record::Headers;
 
-/// Tells these headers from others. Those of MQTT begin with `M`.
+/// The first byte, which distinguishes these headers from others. MQTT headers start with `M`.
 const TAG: u8 = b'T';
 
 /// The last microsecond of 29 December 9999. Every calendar library can show a time up to this one.
 pub const MICROS_MAX: u64 = 253_402_127_999_999_999;
 
-/// The headers for a time in microseconds since 1970. A time after [`MICROS_MAX`] is cut to it.
+/// Encodes a time in microseconds since 1970 as headers. Times after [`MICROS_MAX`] are clamped.
 #[must_use]
 pub fn encode(micros: u64) -> Headers {
     [[TAG].as_slice(), &micros.min(MICROS_MAX).to_be_bytes()].concat().into()
 }
 
-/// The microseconds since 1970, at most [`MICROS_MAX`]. `None` for any other headers: every client can write any bytes.
+/// Decodes the microseconds since 1970, at most [`MICROS_MAX`]. Returns `None` for any other headers, since any client
+/// can write arbitrary bytes.
 #[must_use]
 pub fn decode(headers: &Headers) -> Option<u64> {
     let bytes = headers.as_bytes().strip_prefix(&[TAG])?;

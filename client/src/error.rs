@@ -1,4 +1,4 @@
-//! Errors, sorted by what the caller must do.
+//! Errors, classified by what the caller must do.
 
 use quorate_protocol::command::{CommandError, LimitError, ShardError};
 use quorate_protocol::ids::Revision;
@@ -9,26 +9,26 @@ use quorate_transport::stub::{RpcError, unwrap_error};
 use crate::address::BadAddress;
 use crate::token::Token;
 
-/// Why a request failed. [`kind`](Self::kind) sorts errors by what the caller can do about them.
+/// The error of a failed request. [`kind`](Self::kind) classifies errors by what the caller can do about them.
 ///
-/// Only [`Unknown`](Self::Unknown) and [`Expired`](Self::Expired) leave open whether a change was applied. After any other
-/// error it certainly was not.
+/// Only [`Unknown`](Self::Unknown) and [`Expired`](Self::Expired) mean that a change may have been applied. After any
+/// other error, it was definitely not applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The cluster does not accept this request. It was certainly not applied.
+    /// The cluster refused the request. It was definitely not applied.
     #[error("refused: {0}")]
     Refused(Refused),
-    /// The data does not allow the request: a lease is missing, for example.
+    /// The current state of the store does not allow the request, for example because a lease does not exist.
     #[error(transparent)]
     Failed(CommandError),
-    /// A conditional write or delete has found the key at another revision.
+    /// A conditional write or delete found the key at a different revision.
     #[error("the condition was not met: {}", describe_revision(*.current))]
     Conflict {
         /// The revision of the key's last change; `None` if there is no such key.
         current: Option<Revision>,
     },
-    /// A transaction has required a lock that is no longer held.
+    /// A transaction required a lock that is no longer held.
     #[error("not applied: the lock was lost")]
     LockLost,
     /// A value cannot be converted from or to JSON.
@@ -48,24 +48,24 @@ pub enum Error {
         /// The oldest revision that is kept.
         oldest: Revision,
     },
-    /// No answer came in time, and nothing was changed.
+    /// No response arrived in time, and nothing was changed.
     #[error("unavailable: {why}")]
     Unavailable {
-        /// Why the last attempt failed.
+        /// The reason why the last attempt failed.
         why: String,
     },
-    /// The change may or may not have been applied. [`WriteOptions::again`] with this token repeats
-    /// it without the risk of applying it twice.
+    /// The change may or may not have been applied. Pass this token to [`WriteOptions::again`] to retry without the
+    /// risk of applying the change twice.
     ///
     /// [`WriteOptions::again`]: crate::WriteOptions::again
     #[error("outcome unknown, the request may or may not have been applied: {why}")]
     Unknown {
         /// Identifies the request.
         token: Token,
-        /// Why the last attempt failed.
+        /// The reason why the last attempt failed.
         why: String,
     },
-    /// The change may or may not have been applied, and the cluster has forgotten whether it was.
+    /// The change may or may not have been applied, and the cluster no longer remembers the outcome.
     #[error(
         "outcome unknown: the cluster no longer remembers whether the request was applied, \
          because too many changes were made since it was first sent"
@@ -76,7 +76,7 @@ pub enum Error {
     },
 }
 
-/// Only a faulty node answers a transaction with results that are not those of its operations.
+/// The message for a response whose results do not match the transaction's operations. Only a faulty node sends one.
 pub(crate) const MISMATCH: &str = "the response does not match the request; check that the client \
     and the cluster run compatible releases";
 
@@ -158,10 +158,10 @@ impl From<RpcError> for Error {
     }
 }
 
-/// The most addresses that a client takes.
+/// The maximum number of addresses that a client accepts.
 pub const ADDRESSES_MAX: usize = 64;
 
-/// Why a client could not connect.
+/// The error of a failed attempt to connect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
@@ -174,7 +174,7 @@ pub enum ConnectError {
     /// No process answered.
     #[error("cannot reach the cluster: {why}")]
     Unavailable {
-        /// Why each address failed.
+        /// The reason why each address failed.
         why: String,
     },
     /// The certificates cannot be read.

@@ -1,4 +1,4 @@
-//! Leases: keys that are deleted when their owner is gone.
+//! Leases, which delete keys automatically when their owner is gone.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,20 +20,20 @@ use crate::time::{after, millis, time_left};
 /// The shortest time between two renewals, however short the lease is.
 const RENEWAL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
-/// A lease: see [`Client::lease`](crate::Client::lease). It is kept alive until the last clone is dropped, and then it
-/// expires. [`Lease::revoke`] ends it at once.
+/// A lease, returned by [`Client::lease`](crate::Client::lease). It is kept alive until the last clone is dropped, and
+/// then expires. [`Lease::revoke`] revokes it immediately.
 #[derive(Clone, Debug)]
 pub struct Lease {
     id: LeaseId,
     key: Option<Key>,
     requester: Requester,
     alive_until: watch::Receiver<Instant>,
-    /// Ends when the last clone is dropped.
+    /// The renewal task, which is aborted when the last clone is dropped.
     _renewals: Arc<JoinSet<()>>,
 }
 
 impl Lease {
-    /// `key_of` names a key of the lease. The lease lives in its shard.
+    /// Grants a lease and starts renewing it. `key_of` returns a key of the lease, which determines the lease's shard.
     pub(crate) async fn grant(
         requester: &Requester,
         ttl: Duration,
@@ -69,14 +69,14 @@ impl Lease {
         self.id
     }
 
-    /// The earliest time at which the lease can end, by this machine's clock. A client that relies on the lease, such as
-    /// the holder of a lock, must stop by then.
+    /// Returns the earliest time at which the lease can expire, by this machine's clock. A client that relies on the
+    /// lease, such as a lock holder, must stop by then.
     #[must_use]
     pub fn alive_until(&self) -> Instant {
         *self.alive_until.borrow()
     }
 
-    /// Waits until the lease has ended, or may have.
+    /// Waits until the lease is known to be gone, or may have expired because renewals failed.
     pub async fn ended(&mut self) {
         self.ends_within(Duration::ZERO).await;
     }
@@ -93,14 +93,14 @@ impl Lease {
         }
     }
 
-    /// Ends the lease now, and deletes its keys.
+    /// Revokes the lease and deletes its keys.
     pub async fn revoke(self) -> Result<(), Error> {
         let leases = Leases::of_key(&self.requester.router, self.key.as_ref());
         leases.revoke(self.id, self.requester.change_options()).await
     }
 }
 
-/// Renews a lease until it has ended.
+/// Renews a lease until it expires or is revoked.
 async fn renew(
     requester: Requester,
     lease: LeaseId,
@@ -115,7 +115,8 @@ async fn renew(
         match leases.keep_alive(lease, (ttl / 3).max(RENEWAL_INTERVAL_MIN)).await {
             Ok(Some(until)) => drop(renewed.send_replace(until)),
             Ok(None) => return,
-            // Leases do not end without a coordinator, and a new one gives them their full time.
+            // Keep retrying. Leases do not expire without a coordinator, and a new coordinator resets them to their
+            // full TTL.
             Err(_) => sleep(ttl / 10).await,
         }
     }

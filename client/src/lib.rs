@@ -5,11 +5,11 @@
 //! Each level calls only the one below. Applications need only the first.
 //!
 //! 1. [`Client`], with the types at the root of this crate.
-//! 2. [`router`] sends requests of the wire protocol to the shards that own their keys. [`shards`] has its decisions.
-//! 3. [`connection`] gets one request answered by one cluster. Its retries and tokens are a pure state machine, which
-//!    Quorate's simulator runs too.
+//! 2. [`router`] sends wire protocol requests to the shards that own their keys. [`shards`] contains its routing logic.
+//! 3. [`connection`] sends one request to one cluster. Its retries and tokens are a pure state machine, which Quorate's
+//!    simulator also runs.
 //!
-//! The client caches no values, and never repeats a request that has ended.
+//! The client caches no values, and never retries a request after returning its result.
 
 mod client;
 mod connect;

@@ -1,8 +1,9 @@
 //! Locks and leader elections.
 //!
-//! A holder can lose its lock without noticing, if its process or its network hangs. So a lock alone protects nothing.
-//! Each holder has a *fencing token*, higher than that of all holders before. A write to this cluster can depend on the
-//! lock. Any other resource that the lock protects must check the token, and refuse lower ones than it has seen.
+//! A holder can lose its lock without noticing if its process or its network hangs, so a lock alone does not protect
+//! anything. Each holder gets a *fencing token* that is higher than those of all earlier holders. A write to this
+//! cluster can be made conditional on the lock. Any other resource that the lock protects must check the token, and
+//! refuse tokens lower than the highest it has seen.
 
 use std::future::pending;
 use std::time::Duration;
@@ -17,8 +18,8 @@ use crate::requester::Requester;
 use crate::router::{LockQueue, LockWaitOutcome, held_condition, wait_for_key};
 use crate::time::deadline_after;
 
-/// A lock that is held: see [`Client::lock`](crate::Client::lock). [`Lock::unlock`] releases it at once. If it is dropped
-/// instead, it is released when its lease ends.
+/// A held lock, returned by [`Client::lock`](crate::Client::lock). [`Lock::unlock`] releases it immediately. If it is
+/// dropped instead, it is released when its lease expires.
 #[derive(Debug)]
 pub struct Lock {
     requester: Requester,
@@ -27,12 +28,12 @@ pub struct Lock {
     lease: Lease,
 }
 
-/// Why a holder must stop: see [`Lock::lost_within`].
+/// The reason why a lock holder must stop. See [`Lock::lost_within`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// Renewals fail. The lock is safe for the margin, and no longer.
+    /// Lease renewals are failing. The lock is safe only for the remaining margin.
     Expiring,
-    /// An operator asks for the lock, with `quorate lock --break`. Stop, and then unlock.
+    /// An operator has requested the lock with `quorate lock --break`. Stop, and then unlock.
     Asked,
     /// The key is gone, so another client may hold the lock already. Stop at once.
     Gone,
@@ -49,9 +50,9 @@ pub struct Election {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Leader {
-    /// The value of its campaign.
+    /// The value that the leader campaigned with.
     pub value: Value,
-    /// Its fencing token.
+    /// The leader's fencing token.
     pub token: Revision,
 }
 
@@ -60,15 +61,16 @@ impl Election {
         Self { requester, name: name.to_owned() }
     }
 
-    /// Waits until this candidate is the leader. [`Election::leader`] returns its `value` to others. If this process dies or
-    /// is cut off, the next candidate takes over `ttl` later.
+    /// Waits until this candidate becomes the leader. Other clients get `value` from [`Election::leader`]. If this
+    /// process dies or loses contact with the cluster, the next candidate takes over `ttl` later.
     pub async fn campaign(&self, value: impl Into<Value>, ttl: Duration) -> Result<Lock, Error> {
         let taken = self.campaign_until(value, ttl, None, pending()).await?;
         Ok(taken.expect("this candidate never gives up"))
     }
 
-    /// As [`campaign`](Self::campaign), but leaves the queue and returns `None` if others still lead after `wait`, or at
-    /// once when `give_up` completes. If the future is dropped instead, others have to wait for its lease to end.
+    /// Like [`campaign`](Self::campaign), but leaves the queue and returns `None` if another candidate still leads
+    /// after `wait`, or as soon as `give_up` completes. If the future is dropped instead, other candidates must wait
+    /// for its lease to expire.
     pub async fn campaign_until(
         &self,
         value: impl Into<Value>,
@@ -101,7 +103,7 @@ impl Election {
         if let Ok(Some(token)) = token {
             return Ok(Some(Lock { requester: requester.clone(), key, token, lease }));
         }
-        // Otherwise the next in the queue would wait until the lease ends.
+        // Revoke the lease, or the next candidate in the queue would have to wait until it expires.
         let _ = lease.revoke().await;
         token.map(|_| None)
     }
@@ -122,7 +124,7 @@ fn lost_place() -> Error {
 }
 
 impl Lock {
-    /// The fencing token: higher than that of every holder before.
+    /// Returns the fencing token, which is higher than that of every earlier holder.
     #[must_use]
     pub fn token(&self) -> Revision {
         self.token
@@ -134,7 +136,8 @@ impl Lock {
         &self.key
     }
 
-    /// Waits until the holder must stop: the lock is lost, is asked for, or may be lost within `margin`.
+    /// Waits until the holder must stop: the lock is lost, an operator has requested it, or it may be lost within
+    /// `margin`.
     pub async fn lost_within(&mut self, margin: Duration) -> Loss {
         let token = self.token;
         let lease = self.lease.id();
@@ -154,7 +157,7 @@ impl Lock {
     /// Releases the lock.
     ///
     /// # Errors
-    /// After an error, the lock is released when its lease ends.
+    /// If this fails, the lock is released when its lease expires.
     pub async fn unlock(self) -> Result<(), Error> {
         self.lease.revoke().await
     }

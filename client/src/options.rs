@@ -10,21 +10,22 @@ use crate::lease::Lease;
 use crate::router::{ChangeOptions, Level, ReadOptions};
 use crate::token::Token;
 
-/// How current a read must be: see [`Client::with_consistency`](crate::Client::with_consistency).
+/// The consistency level of a read. See [`Client::with_consistency`](crate::Client::with_consistency).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Consistency {
     /// Linearizable. The coordinator answers, and a majority confirms it.
     #[default]
     Majority,
-    /// Linearizable too, but any node answers. So the read throughput grows with the number of nodes.
+    /// Also linearizable, but any node can answer, so read throughput grows with the number of nodes.
     Nearby,
     /// Committed, but possibly stale. Any node answers at once, even without a majority.
     Weak,
-    /// Weak, from a node that has this revision. Pass that of your last write to read your own writes. With shards, it must
-    /// be a revision of the shard that has the keys.
+    /// A weak read from a node that has reached this revision. Pass the revision of your last write to read your own
+    /// writes. In a sharded cluster, the revision must come from the shard that owns the keys.
     AtLeast(Revision),
-    /// Weak, with every write that was acknowledged this long before the call. The read fails if no node can promise that.
+    /// A weak read with bounded staleness: it includes every write that was acknowledged at least this long before the
+    /// call. The read fails if no node can guarantee that.
     MaxAge(Duration),
 }
 
@@ -45,13 +46,13 @@ impl Consistency {
 #[must_use]
 pub struct WriteOptions {
     lease: LeaseId,
-    /// Zero: the key must not exist.
+    /// The revision that the key must have. Zero means that the key must not exist.
     revision: Option<Revision>,
     change: ChangeOptions,
 }
 
 impl WriteOptions {
-    /// Deletes the written key when the lease ends.
+    /// Attaches the key to a lease. The key is deleted when the lease expires or is revoked.
     pub fn lease(mut self, lease: &Lease) -> Self {
         self.lease = lease.id();
         self
@@ -69,15 +70,15 @@ impl WriteOptions {
         self.if_revision(Revision(0))
     }
 
-    /// Sends the change under a token from [`Client::token`](crate::Client::token), with which nothing was sent yet. A program
-    /// that saves the token first can repeat the change after its own restart.
+    /// Sends the change with an unused token from [`Client::token`](crate::Client::token). A program that saves the
+    /// token first can safely repeat the change after it restarts.
     pub fn token(mut self, token: Token) -> Self {
         self.change = self.change.token(token);
         self
     }
 
-    /// Repeats the change of this token, which must have the same key, value and options. If it was applied before, you get
-    /// the first result, and nothing is applied twice.
+    /// Repeats the change that was sent with this token. The key, value and options must be the same. If the change was
+    /// already applied, you get the original result and nothing is applied twice.
     pub fn again(mut self, token: Token) -> Self {
         self.change = self.change.again(token);
         self
@@ -87,7 +88,7 @@ impl WriteOptions {
         self.lease
     }
 
-    /// If the condition fails, the transaction reads the key instead.
+    /// Builds the transaction for `operation`. If the condition fails, the transaction reads the key instead.
     pub(crate) fn into_request(self, key: &Key, operation: Operation) -> (Txn, ChangeOptions) {
         let mut txn = Txn::of([operation]);
         if let Some(revision) = self.revision {
@@ -110,7 +111,8 @@ pub struct WatchOptions {
 }
 
 impl WatchOptions {
-    /// Begins after this revision, and not now. A revision is of one shard, so the keys must be too.
+    /// Starts the watch after this revision instead of now. Revisions are specific to a shard, so all watched keys must
+    /// be in that shard.
     pub fn after(mut self, revision: Revision) -> Self {
         self.after = Some(revision);
         self

@@ -1,4 +1,4 @@
-//! The part of a client that its leases, locks, cursors and transactions keep.
+//! The client state that leases, locks, cursors and transactions keep for their own requests.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ impl Requester {
         ChangeOptions::default().timeout(self.timeout)
     }
 
-    /// For a linearizable read.
+    /// Returns the options for a linearizable read.
     pub(crate) fn read_options(&self) -> ReadOptions {
         ReadOptions::default().timeout(self.timeout)
     }

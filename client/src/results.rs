@@ -6,21 +6,21 @@ use quorate_protocol::ids::NodeId;
 use quorate_protocol::record::Value;
 use quorate_protocol::rpc::kv::Agreement;
 
-/// The answer to a command, its entry, and the node that replied.
+/// The log entry of a command, the command's result, and the node that replied.
 pub type Applied = (EntryId, Answer, NodeId);
 
 /// The result of a transaction that only reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueryResult {
-    /// What was read.
+    /// The result of each read operation.
     pub result: TxnResult,
     /// The last entry that the answering node had applied.
     pub applied: EntryId,
     /// The node that answered.
     pub by: NodeId,
-    /// For a weak read: the milliseconds since the answering node heard from its coordinator, or, if it
-    /// is the coordinator, from a majority. [`AGE_UNKNOWN`](quorate_protocol::rpc::kv::AGE_UNKNOWN) from an observer that has not caught
-    /// up since it started. `None` for the other levels.
+    /// For a weak read, the milliseconds since the answering node heard from its coordinator, or from a majority if it
+    /// is the coordinator. An observer that has not caught up since it started reports
+    /// [`AGE_UNKNOWN`](quorate_protocol::rpc::kv::AGE_UNKNOWN). `None` for the other consistency levels.
     pub heard_ms_ago: Option<u64>,
     /// The members that confirmed the read. Empty for a weak read.
     pub agreement: Agreement,
@@ -39,7 +39,7 @@ impl QueryResult {
 pub struct Committed {
     /// The entry of the transaction.
     pub entry_id: EntryId,
-    /// Whether its conditions held, and the result of each operation.
+    /// Whether the transaction's conditions held, and the result of each operation.
     pub result: TxnResult,
     /// The node that answered.
     pub by: NodeId,

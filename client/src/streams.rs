@@ -11,18 +11,18 @@ use crate::data::{Change, Record};
 use crate::error::Error;
 use crate::router::{Changes, Listing};
 
-/// The records of some keys in order, all as of one moment: see [`Client::list`](crate::Client::list).
+/// A stream of records in key order, from one consistent snapshot. Returned by [`Client::list`](crate::Client::list).
 ///
 /// Only one page of about a megabyte is in memory at a time. The stream ends after an error.
 #[must_use = "a stream does nothing unless it is polled"]
 pub struct List {
     records: BoxStream<'static, Result<Record, Error>>,
-    /// The changes after the moment of the list.
+    /// The changes after the list's snapshot.
     later: Changes,
 }
 
 impl List {
-    /// Fetches the first page, which fixes the moment.
+    /// Fetches the first page, which fixes the snapshot.
     pub(crate) async fn begin(mut listing: Listing) -> Result<Self, Error> {
         let first = listing.next().await?;
         let later = listing.changes().expect("a page was read");
@@ -34,7 +34,8 @@ impl List {
         Ok(Self { records: records.try_flatten().boxed(), later })
     }
 
-    /// Watches the same keys from the moment of this list. Together they miss no change, and have none twice.
+    /// Watches the same keys, starting from this list's snapshot. Together, the list and the watch neither miss nor
+    /// duplicate a change.
     pub fn into_watch(self) -> Watch {
         Watch::new(self.later)
     }
@@ -54,8 +55,8 @@ impl fmt::Debug for List {
     }
 }
 
-/// Every change of some keys, exactly once and in order: see [`Client::watch`](crate::Client::watch). With shards, the order
-/// holds for each key.
+/// A stream of every change to some keys, exactly once and in order. Returned by
+/// [`Client::watch`](crate::Client::watch). In a sharded cluster, changes are ordered per key.
 ///
 /// An outage only delays the changes. The stream ends only after an error: [`Error::Compacted`] if the history no longer
 /// has the next changes, or a refusal if the user may no longer read the keys.

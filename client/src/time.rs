@@ -8,7 +8,7 @@ use tokio::time::Instant;
 /// The default timeout of a request. It is longer than any failover with default settings.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Longer durations are cut to this.
+/// Longer durations are clamped to this value.
 const DURATION_MAX: Duration = Duration::from_secs(30 * 365 * 24 * 3_600);
 
 pub(crate) fn after(start: Instant, duration: Duration) -> Instant {

@@ -1,4 +1,4 @@
-//! Tokens, which make it safe to repeat a change.
+//! Idempotency tokens, which make it safe to repeat a change.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,17 +14,17 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// Identifies one change through all its attempts, so that it is applied at most once.
 ///
-/// A token comes from [`Client::token`](crate::Client::token), or from an [`Error::Unknown`](crate::Error::Unknown). It can
-/// be saved with serde, as one string, and used by another process of the same user. The token of a transaction across
-/// shards contains its keys and values.
+/// A token comes from [`Client::token`](crate::Client::token) or from an [`Error::Unknown`](crate::Error::Unknown). It
+/// serializes with serde as one string, and another process of the same user can use it. The token of a cross-shard
+/// transaction contains that transaction's keys and values.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token {
     wire: entry::Token,
     commit: Option<Arc<SentCommit>>,
 }
 
-/// The last step of a transaction across shards, with the results of the earlier ones. The deciding shard remembers only
-/// its own results.
+/// The commit step of a cross-shard transaction, with the results of the participants. They are kept here because the
+/// deciding shard remembers only its own results.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SentCommit {
     pub(crate) command: ShardCommand,
@@ -35,7 +35,7 @@ pub(crate) struct SentCommit {
 }
 
 impl Token {
-    /// The name of the change in traces.
+    /// Returns the id under which the change appears in traces.
     #[must_use]
     pub fn id(&self) -> TokenId {
         self.wire.id()
@@ -67,7 +67,7 @@ impl From<&Token> for entry::Token {
     }
 }
 
-// The wire types can be read back only from their own encoding, so that is wrapped in a string.
+// The wire types can be deserialized only from their own binary encoding, so wrap that encoding in a string.
 impl Serialize for Token {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         let bytes = postcard::to_stdvec(&(self.wire, self.commit()));

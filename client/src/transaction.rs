@@ -1,11 +1,12 @@
-//! Transactions as code, with optimistic concurrency.
+//! Interactive transactions with optimistic concurrency control.
 //!
-//! Reads are recorded with their revisions, and writes are buffered. At the end all of it is sent as one [`Txn`], with the
-//! condition that nothing that was read has changed. If something has, the code runs again. So transactions are
-//! serializable.
+//! Reads are recorded with their revisions, and writes are buffered. At commit, the writes are sent as one [`Txn`] with
+//! the condition that nothing that was read has changed. If something has changed, the code runs again. This makes
+//! transactions serializable.
 //!
-//! Without shards, all reads are of one revision, so a transaction that only reads needs no check. With shards, each read
-//! is of the present. If the check of such reads fails, the next run reads the same keys as of one moment of all shards.
+//! Without shards, all reads use the same revision, so a read-only transaction needs no validation. With shards, each
+//! read sees the latest data. If validating those reads fails, the next run reads the same keys from one consistent cut
+//! across all shards.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,41 +39,43 @@ pub struct Transaction(Arc<TransactionRun>);
 #[derive(Debug)]
 struct TransactionRun {
     requester: Requester,
-    /// Without shards: the revision of the first read. That read holds the lock, so that concurrent ones wait for it.
+    /// Without shards, the revision of the first read. That read holds the mutex, so that concurrent reads wait for its
+    /// revision.
     revision: tokio::sync::Mutex<Option<Revision>>,
-    /// With shards: one moment of the ranges that the last run has read.
+    /// With shards, a consistent cut of the ranges that the previous run read.
     cut: Cut,
     recorded: Mutex<Recorded>,
 }
 
 #[derive(Debug, Default)]
 struct Recorded {
-    /// All that was read, each with the revision of its shard.
+    /// Every range that was read, with the revision of its shard.
     seen: Vec<(Range, Revision)>,
-    /// For keys that were read without shards: the revision of the last change, or zero. This check needs no history.
+    /// For each key read without shards, the revision of its last change, or zero if it does not exist. Checking this
+    /// revision needs no history.
     modified: BTreeMap<Key, Revision>,
-    /// The number of reads that each have a moment of their own.
+    /// The number of reads that were not part of a shared snapshot.
     fresh_reads: usize,
-    /// A read was of `TransactionRun::revision` or `TransactionRun::cut`.
+    /// Whether any read used `TransactionRun::revision` or `TransactionRun::cut`.
     has_used_snapshot: bool,
-    /// The history has dropped the revision of a read.
+    /// Whether the revision of a read has been compacted.
     is_outdated: bool,
     /// The buffered writes; `None` deletes the key.
     written: BTreeMap<Key, Option<(Value, LeaseId)>>,
     published: Vec<Publish>,
-    /// The conditions of locks.
+    /// The conditions that the required locks are still held.
     held: Vec<Compare>,
 }
 
-/// The end of one run.
+/// The outcome of one run.
 enum RunOutcome {
     Valid,
-    /// Run again. With shards, it begins with one moment of these ranges.
+    /// The code must run again. With shards, the next run starts from a consistent cut of these ranges.
     Conflict(Vec<Range>),
 }
 
-/// Runs code as a transaction, with `more` operations at its end. The outer error is that of the code, the inner one that of
-/// the commit.
+/// Runs `code` as a transaction, with the operations in `more` appended. The outer error comes from the code, and the
+/// inner error from the commit.
 pub(crate) async fn run<T, E, Running>(
     requester: &Requester,
     more: &[Operation],
@@ -92,7 +95,7 @@ where
         let result = code(transaction.clone()).await;
         let verdict = match &result {
             Ok(_) => transaction.commit(more).await,
-            // The error may come from having seen half a change.
+            // The code may have failed because its reads were inconsistent.
             Err(_) => transaction.check_reads().await,
         };
         ranges = match verdict {
@@ -115,7 +118,7 @@ impl Transaction {
     /// Reads a key, or this transaction's own write of it.
     ///
     /// # Errors
-    /// Return the error from the code to end the transaction.
+    /// Fails if the read fails. Return the error from your code to abort the transaction.
     pub async fn read(&self, key: impl Into<Key>) -> Result<Option<Value>, Error> {
         let key = key.into();
         if let Some(written) = self.0.recorded.lock().written.get(&key) {
@@ -124,7 +127,7 @@ impl Transaction {
         Ok(self.fetch(Range::Key(key)).await?.pop().map(|item| item.value))
     }
 
-    /// As [`read`](Self::read), and parses the value as JSON.
+    /// Like [`read`](Self::read), but parses the value as JSON.
     pub async fn read_json<T: DeserializeOwned>(
         &self,
         key: impl Into<Key>,
@@ -133,8 +136,8 @@ impl Transaction {
         self.read(key.clone()).await?.map(|value| from_json(&key, &value)).transpose()
     }
 
-    /// Reads keys in order, with this transaction's own writes and deletes. Any change among these keys, also a new one,
-    /// counts as a conflict.
+    /// Reads keys in order, including this transaction's own writes and deletes. Any concurrent change in the range
+    /// counts as a conflict, including a new key.
     pub async fn list(&self, keys: Keys) -> Result<Vec<(Key, Value)>, Error> {
         let items = self.fetch(keys.0.clone()).await?;
         let mut all: BTreeMap<_, _> = items.into_iter().map(|it| (it.key, it.value)).collect();
@@ -152,10 +155,10 @@ impl Transaction {
         self.buffer(key.into(), Some((value.into(), LeaseId::NONE)));
     }
 
-    /// As [`write`](Self::write), with the value as JSON.
+    /// Like [`write`](Self::write), but serializes the value as JSON.
     ///
     /// # Errors
-    /// [`Error::Json`] if JSON cannot express the value.
+    /// Fails with [`Error::Json`] if the value cannot be serialized as JSON.
     pub fn write_json(
         &self,
         key: impl Into<Key>,
@@ -165,7 +168,7 @@ impl Transaction {
         to_json(&key, value).map(|value| self.write(key, value))
     }
 
-    /// As [`write`](Self::write), but the key is deleted when the lease ends.
+    /// Like [`write`](Self::write), but the key is deleted when the lease expires or is revoked.
     pub fn write_leased(&self, key: impl Into<Key>, value: impl Into<Value>, lease: &Lease) {
         self.buffer(key.into(), Some((value.into(), lease.id())));
     }
@@ -204,7 +207,7 @@ impl Transaction {
         Ok(Self(Arc::new(TransactionRun { requester, revision, cut, recorded })))
     }
 
-    /// Reads a range, and records that.
+    /// Reads a range and records the read for validation.
     #[boxed]
     async fn fetch(&self, range: Range) -> Result<Vec<Item>, Error> {
         let deadline = deadline_after(self.0.requester.timeout);
@@ -276,7 +279,7 @@ impl Transaction {
         Ok(items)
     }
 
-    /// Checks that all that was read was there at one moment.
+    /// Checks that all reads together form a consistent snapshot.
     #[boxed]
     async fn check_reads(&self) -> Result<RunOutcome, Error> {
         let recorded = std::mem::take(&mut *self.0.recorded.lock());
@@ -286,7 +289,7 @@ impl Transaction {
         let is_valid = match moments {
             _ if recorded.is_outdated => false,
             0 | 1 => true,
-            // Only conditions on the history also notice a key that came and went.
+            // Use conditions on the history, because only they detect a key that was created and then deleted.
             _ => self.holds(unchanged(seen.clone(), &BTreeMap::new())).await?,
         };
         let ranges =
@@ -335,9 +338,9 @@ fn write_operation((key, written): (Key, Option<(Value, LeaseId)>)) -> Operation
     }
 }
 
-/// One condition for each range that was read, however many keys it has.
+/// Returns one condition for each range that was read, regardless of how many keys it has.
 fn unchanged(mut seen: Vec<(Range, Revision)>, modified: &BTreeMap<Key, Revision>) -> Vec<Compare> {
-    // The oldest read of a range decides.
+    // If a range was read several times, keep its oldest revision.
     seen.sort();
     seen.dedup_by(|later, first| later.0 == first.0);
     let condition = |(range, revision)| match &range {

@@ -28,12 +28,12 @@ use crate::random::random;
 use crate::results::{Applied, QueryResult};
 use crate::time::{deadline_after, millis};
 
-/// The most reads and changes in flight on one connection. Further ones wait, within their deadlines.
+/// The maximum number of reads and changes in flight on one connection. Further requests wait, up to their deadlines.
 pub const REQUESTS_IN_FLIGHT_MAX: usize = 4_096;
 
-/// A connection to one cluster. All clones share it, and it ends with the last one.
+/// A connection to one cluster. All clones share the connection, which closes when the last clone is dropped.
 ///
-/// It works only as long as the tokio runtime in which it was made, because its task runs there.
+/// The connection stops working when the Tokio runtime that created it shuts down, because its task runs there.
 #[derive(Clone, Debug)]
 pub struct Connection(Arc<Inner>);
 
@@ -42,7 +42,7 @@ struct Inner {
     /// Only the shell steps the core. Handles read from it.
     core: Arc<Mutex<Core>>,
     links: Arc<Links>,
-    /// Each caller that waits has at most two orders in it.
+    /// Bounded in practice, because each waiting caller has at most two orders in the channel.
     orders: mpsc::UnboundedSender<Order>,
     last_id: AtomicU64,
     slots: Semaphore,
@@ -52,7 +52,7 @@ impl Connection {
     /// Starts a connection, and does not wait for an answer. The addresses are those of servers, nodes or observers.
     ///
     /// # Errors
-    /// When an address is malformed, or there is none.
+    /// Fails if an address is malformed or none is given.
     pub fn open(
         addresses: impl IntoIterator<Item = impl AsRef<str>>,
         credentials: Credentials,
@@ -65,14 +65,14 @@ impl Connection {
     /// Starts a connection to another shard, with the same credentials, and through the same relays if necessary.
     ///
     /// # Errors
-    /// When an address of the shard is malformed.
+    /// Fails if an address of the shard is malformed.
     pub fn open_shard(&self, shard: ShardId, site: &Site) -> Result<Self, ConnectError> {
         let given = parse_addresses(&site.addresses)?;
         Ok(Self::start(self.0.links.for_shard(given, site.cluster), shard))
     }
 
-    /// Its tokens end with the number `shard`, so that a request is repeated where it was first sent. Zero stands for
-    /// the addresses that the user gave.
+    /// Starts the shell task. The client id in the tokens ends with the number `shard`, so that a repeated request goes
+    /// to the shard that it was first sent to. Zero stands for the addresses that the user gave.
     fn start(links: Links, shard: ShardId) -> Self {
         let core = Core::new(Config {
             given: links.given().to_vec(),
@@ -90,11 +90,11 @@ impl Connection {
         Self(Arc::new(Inner { core, links, orders, last_id: AtomicU64::new(0), slots }))
     }
 
-    /// Waits until any process answers, even if there is no coordinator yet. If all addresses refuse the connection, it
+    /// Waits until any process responds, even if there is no coordinator yet. If all addresses refuse the connection,
     /// gives up after `refusals_for`.
     ///
     /// # Errors
-    /// Why each address failed.
+    /// Fails if no process responds. The error gives the reason for each address.
     pub async fn discover(
         &self,
         timeout: Duration,
@@ -140,7 +140,8 @@ impl Connection {
         }
     }
 
-    /// Whether the own node answers at once. Such a read takes no slot: without a majority, other requests may have them all.
+    /// Returns whether the node in this process answers the read immediately. Such a read takes no slot, because
+    /// without a majority other requests may hold all slots.
     pub(crate) fn is_local(&self, read: &Read) -> bool {
         self.0.links.own_node().is_some() && read.level == Level::Weak
     }
@@ -152,8 +153,8 @@ impl Connection {
         }
     }
 
-    /// The typed calls of a node, for those that change nothing. They are repeated until their deadline. A refusal is
-    /// returned as an [`Error`].
+    /// Returns a typed client for node RPCs that change nothing. The RPCs are retried until their deadline. A refusal
+    /// is returned as an [`Error`].
     #[must_use]
     pub fn calls(&self, route: Route) -> KvClient<Stub<'_>> {
         Stub { connection: self, route }.into()
@@ -165,13 +166,13 @@ impl Connection {
         coordinator.committed(stub::until(deadline_after(timeout))).await?.map_err(Error::Refused)
     }
 
-    /// The links to single processes, for calls that are made once.
+    /// Returns the links to individual processes, for calls that are not retried.
     #[must_use]
     pub fn links(&self) -> &Links {
         &self.0.links
     }
 
-    /// The known nodes and observers, without a call.
+    /// Returns the known nodes and observers, without sending an RPC.
     #[must_use]
     pub fn nodes(&self) -> Vec<(NodeId, Address)> {
         self.0.core.lock().nodes().iter().map(|(node, at)| (*node, at.clone())).collect()
@@ -183,7 +184,7 @@ impl Connection {
         self.0.core.lock().has_only_nodes()
     }
 
-    /// The newest revision in any answer, or of the own node, without a call.
+    /// Returns the newest revision seen in any response or on the node in this process, without sending an RPC.
     #[must_use]
     pub fn known_revision(&self) -> Revision {
         let own = self.0.links.own_node().map(OwnNode::revision);
@@ -202,14 +203,14 @@ impl Connection {
         // If the shell has ended, `reply` is dropped.
         let _ = self.0.orders.send(order);
         let mut guard = CancelOnDrop { orders: &self.0.orders, id: Some(id) };
-        // The shell answers every request that it has begun, even when it is dropped.
+        // The shell replies to every request that it has started, even when the shell is dropped.
         let outcome = outcome.await.unwrap_or_else(|_| Err(stopped(None)));
         guard.id = None;
         outcome
     }
 }
 
-/// Ends a request whose caller no longer waits, so that it is not tried again.
+/// Cancels a request when its caller stops waiting, so that it is not retried.
 struct CancelOnDrop<'a> {
     orders: &'a mpsc::UnboundedSender<Order>,
     id: Option<RequestId>,

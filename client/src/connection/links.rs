@@ -1,8 +1,8 @@
 //! The links to the processes of one cluster.
 //!
-//! An advertised address may belong to something else on the client's network, such as a local `quorate up`. So a process
-//! gets a login or a request only if its hello names our cluster. The one exception is a process whose address the user
-//! gave, which may have no cluster yet: it can be asked for its status, and gets an operator's commands.
+//! On the client's network, an advertised address may belong to something else, such as a local `quorate up`. A process
+//! therefore receives a login or a request only if its hello contains our cluster id. The one exception is a process
+//! whose address the user gave, which may have no cluster yet. It can receive status requests and operator commands.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,8 +25,8 @@ use super::core::{Address, Failure, FindAnswer};
 use super::own_node::OwnNode;
 use super::routes::{Destination, Routes};
 
-/// The most processes whose links are kept. Beyond that all are dropped and made again as needed; calls in flight keep
-/// theirs. A cluster has only a handful of nodes.
+/// The maximum number of processes whose links are cached. Beyond it, all links are dropped and recreated on demand,
+/// although calls in flight keep theirs. A cluster has only a handful of nodes.
 const PROCESSES_MAX: usize = 256;
 
 /// The timeout of a probe. It is much longer than a stalled disk can delay the answer.
@@ -37,7 +37,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(150);
 
 type KvLink = Link<KvRequest, KvResponse>;
 
-/// The links to each process. They are made when first needed, and connect at their first call.
+/// The links to each process. Links are created on demand, and connect on their first call.
 #[derive(Debug)]
 pub struct Links {
     given: Vec<Address>,
@@ -51,7 +51,8 @@ pub struct Links {
 #[derive(Debug)]
 struct Process {
     node: KvLink,
-    /// Without the password: a node checks that only once it has caught up, and its status is needed before.
+    /// A link without the password. A node can check passwords only once it has caught up, and its status is needed
+    /// before that.
     status: KvLink,
     registry: RegistryLink,
     discovery: Option<Discovery>,
@@ -59,8 +60,8 @@ struct Process {
     next_probe: Mutex<Option<Instant>>,
 }
 
-/// The links on which a given address is asked for the coordinator. Each carries one call at a time, so an answer always
-/// comes from the connection that was dialed last.
+/// The links used to ask a given address for the coordinator. Each carries one call at a time, so a response always
+/// comes from the most recently dialed connection.
 #[derive(Debug)]
 struct Discovery {
     server: RegistryLink,
@@ -72,7 +73,7 @@ struct Discovery {
 /// The cluster in the hello of a link's last connection.
 type PeerCluster = Arc<Mutex<ClusterId>>;
 
-/// The way to a node.
+/// A link to a node, over a socket or within this process.
 #[derive(Clone, Debug)]
 pub enum NodeLink {
     Socket(KvLink),
@@ -105,7 +106,7 @@ impl Links {
         &self.given
     }
 
-    /// The cluster; zero until a process has named it.
+    /// Returns the cluster id, or zero until a process has reported it.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.routes.cluster()
@@ -113,14 +114,15 @@ impl Links {
 
     pub(super) fn set_cluster(&self, cluster: ClusterId) {
         self.routes.set_cluster(cluster);
-        // A connection that was made before may be to another cluster. Discovery ignores those by itself.
+        // Earlier connections may lead to another cluster. The discovery links can stay, because discovery ignores
+        // other clusters itself.
         for process in self.processes.lock().values() {
             process.reconnect();
         }
     }
 
-    /// How long the first call to a process may wait for its connection on this network. A short timeout that is meant
-    /// for the process itself should be extended by this.
+    /// Returns the time that the first call to a process may spend connecting on this network. Add it to any short
+    /// timeout that is meant for the process itself.
     #[must_use]
     pub fn setup_time(&self) -> Duration {
         self.routes.setup_time()
@@ -136,7 +138,7 @@ impl Links {
         self.own_node.as_deref()
     }
 
-    /// Notes the advertised addresses of nodes. A relay finds a node by its id.
+    /// Records the advertised addresses of nodes. The node ids are needed because a relay finds a node by its id.
     pub fn learn<'a>(&self, nodes: impl IntoIterator<Item = (NodeId, &'a str)>) {
         self.routes.learn(nodes);
     }
@@ -177,7 +179,7 @@ impl Links {
         let found = match process.discovery.as_ref().filter(|_| own.is_none()) {
             Some(discovery) => discovery.find(is_node, deadline).await,
             None => {
-                // Any other node has proved to be of our cluster before it gets the question.
+                // Any other node has already proved that it belongs to our cluster before it receives the query.
                 let cluster = own.map_or_else(|| self.cluster(), OwnNode::cluster);
                 let info = KvClient::from(self.status(address)).coordinator(until(deadline)).await;
                 info.map(|info| FindAnswer { cluster, is_node: true, info }).map_err(unwrap_error)
@@ -189,8 +191,8 @@ impl Links {
         })
     }
 
-    /// Begins a probe of a node, unless there was one just now. If nothing at all comes back, the link gives its connection
-    /// up. The result says whether a connection could be made.
+    /// Starts a probe of a node, unless one is running or has just finished. If the probe gets no response at all, the
+    /// link drops its connection. The future returns whether a connection could be made.
     pub(super) fn probe(&self, address: &str) -> Option<impl Future<Output = bool> + use<>> {
         let process = self.get(address);
         process.next_probe.lock().take_if(|at| *at <= Instant::now())?;
@@ -201,7 +203,7 @@ impl Links {
         Some(async move {
             let answer = process.node.call(KvRequest::Coordinator {}, PROBE_TIMEOUT).await;
             *process.next_probe.lock() = Some(Instant::now() + PROBE_INTERVAL);
-            // The relay may be at fault. Then the connections to the other nodes would each cost a timeout too.
+            // The relay may be at fault. Reconnect to the other nodes too, or each of them would also cost a timeout.
             if matches!(answer, Err(CallError::TimedOut { .. })) {
                 for other in &others {
                     other.reconnect();
@@ -255,7 +257,7 @@ impl Links {
         let status =
             if is_same { node.clone() } else { self.link(Service::Kv, anonymous.clone()).0 };
         let discovery = self.given.contains(&address).then(|| {
-            // If the user's address fails, the nodes are asked anyway.
+            // A user-given address needs no relay here: if it fails, discovery queries the nodes anyway.
             let to = Destination { may_be_relayed: !is_typed, ..anonymous.clone() };
             let (server, server_cluster) = self.link(Service::Registry, to.clone());
             let (node, node_cluster) = self.link(Service::Kv, to);
@@ -319,7 +321,8 @@ impl Discovery {
     }
 }
 
-/// A process without a cluster may get one at any time, and tells that only in a new hello.
+/// Returns the peer's cluster id, and reconnects if it has none. A process can join a cluster at any time, and reports
+/// that only in a new hello.
 fn peer_cluster<Req: Message, Resp: Message>(
     link: &Link<Req, Resp>,
     noted: &PeerCluster,
@@ -368,8 +371,8 @@ impl Stub for NodeLink {
     }
 }
 
-/// Classifies the error of a link. The texts say nothing about the outcome: reads have none, and
-/// [`Error`](crate::Error) says it for changes.
+/// Classifies the error of a link. The messages do not mention whether the request was applied: that is irrelevant for
+/// reads, and [`Error`](crate::Error) reports it for changes.
 #[must_use]
 pub fn failure_of(error: &CallError) -> Failure {
     match error {

@@ -1,4 +1,4 @@
-//! A connection to one cluster: the lowest of the library's three levels. It knows nothing of shards.
+//! A connection to one cluster: the lowest of the library's three levels. This level is unaware of shards.
 //!
 //! Applications use [`Client`](crate::Client) instead. This module is public for Quorate's own tools and its simulator, and
 //! may change with any release.

@@ -11,16 +11,16 @@ use quorate_transport::CallError;
 
 /// The node or observer in the process of a gateway. It answers all reads and watches of the gateway's connection.
 pub trait OwnNode: Debug + Send + Sync {
-    /// The address at which other processes reach it.
+    /// Returns the address at which other processes reach the node.
     fn address(&self) -> &str;
 
-    /// Its cluster; zero until it has one.
+    /// Returns the node's cluster id, or zero until it has one.
     fn cluster(&self) -> ClusterId;
 
-    /// The shard of its state, if it is one.
+    /// Returns the node's shard id, if its cluster is a shard.
     fn shard(&self) -> Option<ShardId>;
 
-    /// The revision of its state, a moment ago.
+    /// Returns the revision of the node's state, which may be slightly stale.
     fn revision(&self) -> Revision;
 
     /// Whether to use [`call`](Self::call). Otherwise calls go through a socket.
@@ -32,6 +32,7 @@ pub trait OwnNode: Debug + Send + Sync {
         timeout: Duration,
     ) -> BoxFuture<'_, Result<KvResponse, CallError>>;
 
-    /// The coordinator `by` has committed this entry. The node may apply it without waiting for the next append.
+    /// Notifies the node that the coordinator `by` has committed this entry. The node may apply it without waiting for
+    /// the next append.
     fn note_committed(&self, entry_id: EntryId, by: NodeId);
 }

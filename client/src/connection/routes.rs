@@ -1,11 +1,12 @@
 //! The routes to a process: a direct connection, or one that another machine relays.
 //!
-//! A dial tries the direct route first. It adds a relay as soon as that fails or has been silent for a moment, and then one
-//! relay after the other. The first connection wins. If the direct route is unlikely to work, the first relay starts at
-//! once. While a process is reached through a relay, the direct route is tried again from time to time.
+//! A dial tries the direct route first. It adds a relay as soon as the direct route fails or stays unresponsive for a
+//! moment, and then adds further relays one at a time. The first connection to succeed wins. If the direct route is
+//! unlikely to work, the first relay starts immediately. While a process is reached through a relay, the direct route
+//! is retried periodically.
 //!
-//! The relays are the addresses that the user gave, and the nodes. A given address may be a load balancer that leads each
-//! connection to another machine, so it is tried again while a dial is silent.
+//! The relays are the addresses that the user gave, and the nodes. A given address may be a load balancer that sends
+//! each connection to a different machine, so it is retried while a dial gets no response.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -25,27 +26,29 @@ use tokio::time::{Instant, sleep_until};
 
 use super::core::Address;
 
-/// How long a dial may be silent before the next route is added: on a fast network, and on the slowest.
+/// The bounds of the delay before a dial with no response adds the next route: the minimum for a fast network, and the
+/// maximum for the slowest.
 const STAGGER_MIN: Duration = Duration::from_millis(250);
 const STAGGER_MAX: Duration = Duration::from_secs(3);
 
 /// A relayed connection takes about as long as this many direct handshakes with the relay.
 const HANDSHAKES_PER_RELAYED_DIAL: u32 = 3;
 
-/// The most routes that one dial tries at the same time.
+/// The maximum number of routes that one dial tries concurrently.
 const ATTEMPTS_MAX: usize = 12;
 
-/// How many relayed attempts must fail at the target, if a load balancer may have led some to a machine that is cut off.
+/// The number of relayed attempts that must fail to reach the target before a dial gives up, if a load balancer may
+/// have sent some of them to a disconnected machine.
 const BALANCED_VERDICTS: usize = 3;
 
 /// The time until the direct route is tried again. It doubles with each failure.
 const RETRY_DIRECT_MIN: Duration = Duration::from_secs(1);
 const RETRY_DIRECT_MAX: Duration = Duration::from_secs(30);
 
-/// For so long, a process that does not relay is not asked again.
+/// The time during which a process that does not relay is not asked again.
 const NO_RELAY_FOR: Duration = Duration::from_secs(10);
 
-/// The most addresses that are remembered. Beyond that, all are forgotten and learnt again.
+/// The maximum number of remembered addresses. Beyond it, all are forgotten and learned again.
 const ADDRESSES_MAX: usize = 1_024;
 
 /// The process that a link connects to, and how.
@@ -53,17 +56,18 @@ const ADDRESSES_MAX: usize = 1_024;
 pub(super) struct Destination {
     pub(super) address: Address,
     pub(super) credentials: Credentials,
-    /// The process must prove to be of our cluster.
+    /// Whether the process must prove that it belongs to our cluster.
     pub(super) requires_cluster: bool,
     pub(super) may_be_relayed: bool,
 }
 
-/// The knowledge of one connection about the network between the client and a cluster.
+/// Tracks which routes work between the client and a cluster, for one connection.
 #[derive(Debug)]
 pub(super) struct Routes {
-    /// The addresses that the user gave. They may be of another shard.
+    /// The addresses that the user gave. They may belong to another shard.
     typed: Vec<Address>,
-    /// A machine has other permissions through a relay, and a retry must have the same as the first attempt.
+    /// False for machines and observers. A machine has different permissions through a relay, and a retry must have the
+    /// same permissions as the first attempt.
     may_relay: bool,
     state: Mutex<State>,
 }
@@ -105,9 +109,9 @@ enum RouteChoice {
 /// The routes of one dial, after the direct one.
 #[derive(Debug)]
 struct Plan {
-    /// Each is tried once, when an earlier one has failed or is silent.
+    /// The routes that are tried once each, when an earlier route fails or does not respond.
     untried: VecDeque<RouteChoice>,
-    /// After those, these are tried in turn while the dial is silent.
+    /// The routes that are tried in rotation after `untried`, for as long as the dial gets no response.
     repeated: VecDeque<RouteChoice>,
     starts_with_relay: bool,
     was_relayed: bool,
@@ -115,12 +119,12 @@ struct Plan {
     stagger: Duration,
 }
 
-/// Why the routes of a dial have failed so far.
+/// The failures of a dial's routes so far.
 #[derive(Debug, Default)]
 struct Failures {
     direct: Option<ConnectError>,
     relayed: Option<(Address, RelayedError)>,
-    /// How often a relay could not reach the target.
+    /// The number of times that a relay could not reach the target.
     verdicts: usize,
 }
 
@@ -306,7 +310,7 @@ impl Routes {
         plan
     }
 
-    /// `slower` are the routes that began earlier, and are still silent.
+    /// Records a successful dial. `slower` lists the routes that started earlier and have not responded yet.
     fn note_success(
         &self,
         address: &Address,
@@ -335,7 +339,7 @@ impl Routes {
         state.note_direct(address);
     }
 
-    /// Returns an error that any other route would end with too.
+    /// Records a failed route. Returns the error if every other route would fail with it too.
     fn note_failure(
         &self,
         to: &Destination,
@@ -373,7 +377,7 @@ impl Routes {
         }
     }
 
-    /// If a process is reached through a relay and the time has come, returns a try of the direct route.
+    /// Returns a future that tries the direct route, if the process is reached through a relay and a retry is due.
     pub(super) fn retry_directly(
         self: &Arc<Self>,
         address: &str,
@@ -418,12 +422,12 @@ fn is_beside(server: &str, node: &str) -> bool {
 }
 
 impl State {
-    /// Whether nothing suggests that the advertised addresses work from here.
+    /// Returns true if there is no evidence that this client can reach the advertised addresses.
     fn is_outside(&self) -> bool {
         !self.has_advertised_address && self.direct.is_empty()
     }
 
-    /// How long a dial through a relay probably takes.
+    /// Estimates the duration of a dial through a relay.
     fn relayed_dial(&self) -> Duration {
         (self.handshake * HANDSHAKES_PER_RELAYED_DIAL).min(STAGGER_MAX)
     }
@@ -464,16 +468,18 @@ impl Plan {
 }
 
 impl Failures {
-    /// Whether to end the dial: a relay cannot reach the process, and the direct route is not worth the wait. The next
-    /// dial begins with another relay.
+    /// Returns whether to abandon the dial: a relay cannot reach the process, and the direct route is not worth waiting
+    /// for. The next dial starts with a different relay.
     fn is_conclusive(&self, plan: &Plan, pending: &[RouteChoice]) -> bool {
         let has_verdict = self.verdicts >= plan.verdicts_needed();
-        // Behind a load balancer, an earlier attempt may be silent just because it was led to the same dead machine.
+        // Behind a load balancer, an earlier attempt may be unanswered only because it was sent to the same dead
+        // machine.
         let expects_no_more = plan.untried.is_empty() && (plan.was_relayed || plan.is_outside);
         has_verdict && (pending.is_empty() || expects_no_more)
     }
 
-    /// A relay's failure proves nothing about the process, so the result is never a rejection if one might work later.
+    /// Builds the error for a failed dial. A relay's failure proves nothing about the process, so the error is never a
+    /// rejection if a relay might work later.
     fn explain(self, address: &str, is_outside: bool, may_relay: bool) -> ConnectError {
         let directly = self.direct.as_ref().map_or("no response".to_owned(), ToString::to_string);
         let Some((relay, error)) = self.relayed else {

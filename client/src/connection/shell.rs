@@ -22,7 +22,7 @@ use super::core::{Address, CallId, Core, Effect, Event, Outcome, Request, Reques
 use super::links::{Links, NodeLink, failure_of};
 use crate::error::Error;
 
-/// The most orders, and the most outcomes of calls, that are handled before other tasks get a turn.
+/// The maximum number of orders, and of call outcomes, that are handled before the shell yields to other tasks.
 const TURN_EVENTS_MAX: usize = 256;
 
 /// A message from a caller.
@@ -41,29 +41,29 @@ pub(super) struct Shell {
     /// The core counts its time from here.
     started: Instant,
     callers: HashMap<RequestId, Caller>,
-    /// Calls, probes and questions for the coordinator. Abandoned ones end without an event.
+    /// The calls, probes and coordinator queries in flight. Abandoned ones finish without an event.
     in_flight: FuturesUnordered<BoxFuture<'static, Option<Event>>>,
     timer: Pin<Box<Sleep>>,
     /// The time for which `timer` is set.
     timer_at: Option<Moment>,
-    /// Kept for its capacity.
+    /// A buffer that is reused to avoid allocations.
     effects: Vec<Effect>,
 }
 
-/// A request that has begun.
+/// A request in progress.
 struct Caller {
     reply: Reply,
     calls: Vec<Call>,
-    /// The last token that was sent for it.
+    /// The last token sent for this request.
     token: Option<Token>,
-    /// Its bar in a trace.
+    /// The request's span in a trace.
     span: Option<Span>,
 }
 
 struct Call {
     id: CallId,
     link: NodeLink,
-    /// The link's count when the call was made, or last reported as stalled.
+    /// The link's count of dead connections when the call was made or last reported as stalled.
     dead_connections: u64,
     abort: AbortHandle,
 }
@@ -91,7 +91,8 @@ impl Shell {
     /// Runs until the last handle is dropped.
     pub(super) async fn run(mut self) {
         self.step(Event::Timer);
-        // tokio's own budget would make each turn poll all calls that are ready, and let only a few of them finish.
+        // Opt out of Tokio's cooperative budget. With it, each turn would poll all ready calls but let only a few of
+        // them finish.
         tokio::task::unconstrained(poll_fn(|cx| self.poll(cx))).await;
     }
 
@@ -222,7 +223,7 @@ impl Shell {
         Some(calls.swap_remove(calls.iter().position(|call| call.id == id)?))
     }
 
-    /// Reports the calls whose connection was given up, and probes the current one.
+    /// Reports the calls whose connection was dropped as dead, and probes the current connection.
     fn check(&mut self, address: Address) {
         let calls = self.callers.values_mut().flat_map(|caller| &mut caller.calls);
         for call in calls.filter(|call| call.link.address() == &*address) {
@@ -248,7 +249,7 @@ impl Shell {
 }
 
 impl Drop for Shell {
-    /// The runtime may end while callers wait on another one.
+    /// Fails all pending requests. The shell's runtime may shut down while callers are waiting on another runtime.
     fn drop(&mut self) {
         for (_, caller) in self.callers.drain() {
             let _ = caller.reply.send(Err(stopped(caller.token)));
@@ -256,7 +257,7 @@ impl Drop for Shell {
     }
 }
 
-/// The error of a request whose shell has ended. `sent` is the token of a change that may be on its way.
+/// Returns the error for a request whose shell has stopped. `sent` is the token of a change that may be in flight.
 pub(super) fn stopped(sent: Option<Token>) -> Error {
     let why = "the client has stopped, because the Tokio runtime that created it has shut down";
     match sent {

@@ -1,4 +1,4 @@
-//! The shards as one request reaches them, for [`shards::core`](crate::shards::core).
+//! Gives one request access to the shards over real connections, for [`shards::core`](crate::shards::core).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,10 +23,10 @@ use crate::results::{Applied, QueryResult};
 use crate::shards::core::Shards;
 use crate::time::{deadline_after, time_left};
 
-/// How long a request waits for a map, or for a pause. It can do without them.
+/// The timeout for fetching the shard map or requesting a write pause. A request can proceed without either.
 const HINT_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// How long a client tries to abort a participant. After that, the participant asks the deciding shard.
+/// The timeout for aborting a participant. If the abort fails, the participant asks the deciding shard for the outcome.
 const ABORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) struct AcrossShards<'a> {
@@ -37,7 +37,7 @@ pub(super) struct AcrossShards<'a> {
 }
 
 impl<'a> AcrossShards<'a> {
-    /// Fetches the map first, if that is due. The cluster must be known to be sharded.
+    /// Starts a request, and first refreshes the shard map if that is due. The cluster must be known to be sharded.
     pub(super) async fn begin(
         own: &'a Shard,
         clusters: &'a Clusters,
@@ -66,7 +66,7 @@ impl<'a> AcrossShards<'a> {
     }
 }
 
-/// Says which shard does not answer.
+/// Adds the id of the unresponsive shard to an error.
 fn name_shard(shard: ShardId, error: Error) -> Error {
     match error {
         Error::Unavailable { why } => Error::Unavailable { why: format!("{shard}: {why}") },

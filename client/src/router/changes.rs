@@ -1,4 +1,4 @@
-//! Watches: every change of some keys, in order, also through failovers.
+//! Watches, which return every change to a range of keys in order, even across failovers.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use super::shard_polls::Polls;
 use crate::error::Error;
 use crate::shards::core::Cut;
 
-/// The timeout of a poll for changes in the past, which need no waiting.
+/// The timeout of a poll for past changes, which the node can return without waiting.
 const HISTORY_POLL_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// A watch that returns its changes in batches.
@@ -24,19 +24,19 @@ const HISTORY_POLL_TIMEOUT: Duration = Duration::from_millis(250);
 pub struct Changes {
     router: Router,
     watch: Watch,
-    /// Its position is a revision of the cluster of the router's addresses.
+    /// Whether the position is a revision of the cluster at the router's addresses.
     is_local: bool,
-    /// Once the range has had to do with another shard, these have the position.
+    /// The per-shard polls. Set once the range involves another shard, after which they hold the position.
     polls: Option<Box<Polls>>,
-    /// Changes that were fetched, and are beyond what the caller has asked for.
+    /// Fetched changes beyond the revision that the caller asked for.
     held: Vec<KeyChange>,
 }
 
 impl Changes {
     /// Watches a range: returns each change after a revision exactly once, in order. A failed node only delays changes.
     ///
-    /// A revision is of one shard, so a range that spans shards needs [`Listing::changes`](super::Listing::changes). Its
-    /// changes are in order for each key.
+    /// Revisions are specific to a shard, so use [`Listing::changes`](super::Listing::changes) for a range that spans
+    /// shards. Changes are then ordered per key.
     #[must_use]
     pub fn new(router: &Router, range: Range, after: Revision) -> Self {
         let watch = Watch {
@@ -50,8 +50,9 @@ impl Changes {
         Self { router: router.clone(), watch, is_local: false, polls: None, held: Vec::new() }
     }
 
-    /// Calls `each` with the changes of a key, and returns the oldest revision that is kept if older ones were dropped.
-    /// `now` is a read of the key: it has the last change even if the history no longer does.
+    /// Calls `each` with the past changes of a key. If older revisions were compacted, returns the oldest retained
+    /// revision. `now` is a current read of the key, which supplies the last change even if the history no longer has
+    /// it.
     pub async fn history<E: From<Error>>(
         router: &Router,
         key: &Key,
@@ -95,20 +96,21 @@ impl Changes {
         Ok(dropped)
     }
 
-    /// Begins after a cut that covers the range, instead of after one revision. The router must be sharded.
+    /// Starts after a cut that covers the range, instead of after a single revision. The router must be sharded.
     #[must_use]
     pub fn after_cut(self, cut: &Cut) -> Self {
         Self { polls: Some(Polls::after_cut(cut)), ..self }
     }
 
-    /// Says that the first revision is one of the cluster of the router's addresses, which was not sharded then.
+    /// Declares that the start revision belongs to the cluster at the router's addresses, which was not sharded at that
+    /// time.
     #[must_use]
     pub fn of_own_cluster(self) -> Self {
         Self { is_local: true, ..self }
     }
 
-    /// For each part of the range, its shard and the last revision that [`poll`](Self::poll) has returned completely. A
-    /// cluster that is not sharded counts as the first shard, which it may become.
+    /// Returns, for each part of the range, its shard and the last revision that [`poll`](Self::poll) has returned
+    /// completely. An unsharded cluster is reported as the first shard, which it may later become.
     #[must_use]
     pub fn cut(&self) -> Cut {
         let Watch { range, after, .. } = &self.watch;
@@ -147,8 +149,8 @@ impl Changes {
     /// Waits for the next changes. Cancel safe: if the future is dropped, the next call returns them.
     ///
     /// # Errors
-    /// [`Error::Compacted`] if the history no longer has the next changes: read the range, and watch it
-    /// from the revision of that answer. `Refused` if the range cannot be watched.
+    /// Fails with [`Error::Compacted`] if the history no longer has the next changes. In that case, read the range and
+    /// watch from the revision of that read. Fails with `Refused` if the range cannot be watched.
     pub async fn next(&mut self) -> Result<Vec<KeyChange>, Error> {
         loop {
             let changes = self.poll(POLL_TIMEOUT).await?;
@@ -158,7 +160,7 @@ impl Changes {
         }
     }
 
-    /// The next changes up to the revision `last`; `None` once all were returned.
+    /// Returns the next changes up to the revision `last`, or `None` once all have been returned.
     pub async fn next_until(&mut self, last: Revision) -> Result<Option<Vec<KeyChange>>, Error> {
         let end = WatchPosition { revision: last, changes: 0 };
         while self.position() < end {
@@ -171,8 +173,9 @@ impl Changes {
         Ok(None)
     }
 
-    /// The remaining changes of the revision that [`next`](Self::next) has returned last, or of an earlier one; `None` once
-    /// it is complete. Unlike [`next_until`](Self::next_until), this works over several shards.
+    /// Returns the remaining changes of `revision`, or `None` once that revision is complete. `revision` must be the
+    /// one that [`next`](Self::next) returned last, or an earlier one. Unlike [`next_until`](Self::next_until), this
+    /// works across shards.
     pub async fn rest_of(&mut self, revision: Revision) -> Result<Option<Vec<KeyChange>>, Error> {
         let Some(polls) = &mut self.polls else { return self.next_until(revision).await };
         while let Some(shard) = polls.shard_within(revision) {
@@ -186,7 +189,7 @@ impl Changes {
         Ok(None)
     }
 
-    /// Goes on after this revision.
+    /// Continues the watch after this revision.
     pub(crate) fn skip_to(&mut self, revision: Revision) {
         self.watch.after = WatchPosition { revision, changes: 0 };
         self.polls = None;
@@ -225,7 +228,7 @@ impl Changes {
 /// Waits until `test` returns something for a key, which may be missing. Continues through outages.
 ///
 /// # Errors
-/// `Refused` if the key cannot be read.
+/// Fails with `Refused` if the key cannot be read.
 pub async fn wait_for_key<T>(
     router: &Router,
     key: &Key,

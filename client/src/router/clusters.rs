@@ -19,7 +19,7 @@ use crate::random::random;
 /// A map that is older than this is fetched again before it is used. A shard in it may have been removed.
 const MAP_AGE_MAX: Duration = Duration::from_secs(10);
 
-/// The wait after so many earlier ones.
+/// Returns the backoff delay that follows `earlier` previous delays.
 pub(crate) fn backoff(earlier: u32) -> Duration {
     Duration::from_micros(Backoff::wait_us(earlier, random() as u64))
 }
@@ -28,7 +28,7 @@ pub(crate) fn backoff(earlier: u32) -> Duration {
 pub(super) struct Clusters {
     /// The connection to the addresses that the user gave.
     own: Connection,
-    /// The shard at those addresses, once it is known to be one.
+    /// The id of the shard at the user's addresses, once that cluster is known to be a shard.
     local: OnceLock<ShardId>,
     known: Mutex<KnownMap>,
 }
@@ -36,7 +36,7 @@ pub(super) struct Clusters {
 #[derive(Debug, Default)]
 struct KnownMap {
     map: Arc<ShardMap>,
-    /// When the map was last asked for, and at which shard.
+    /// The time of the last request for the map, and the shard that it was sent to.
     asked: Option<(Instant, ShardId)>,
     others: BTreeMap<ShardId, (Site, Connection)>,
 }
@@ -58,7 +58,7 @@ impl Clusters {
         update(Arc::make_mut(&mut self.known.lock().map))
     }
 
-    /// Takes the status of the shard at the user's addresses.
+    /// Records the status of the shard at the user's addresses.
     pub(super) fn learn(&self, status: &ShardStatus) {
         self.merge(status);
         self.local.get_or_init(|| status.id);

@@ -21,16 +21,16 @@ impl<'a> Cursors<'a> {
         Self(router)
     }
 
-    /// The cursors that the user may change, as one node has them. They may be a moment old.
+    /// Lists the cursors that the user may change. The list comes from one node and may be slightly stale.
     pub async fn list(self, timeout: Duration) -> Result<Vec<CursorInfo>, Error> {
         let found = self.0.calls(Level::Weak).cursors(within(timeout), self.0.acts_for()).await?;
         Ok(found.map_err(Error::Refused)?.0)
     }
 
-    /// Removes a cursor, so that it no longer holds the history back. Returns where it was.
+    /// Removes a cursor, so that it no longer holds back compaction. Returns its last position.
     ///
     /// # Errors
-    /// `Failed` if there is no such cursor, or it has a reader.
+    /// Fails with `Failed` if the cursor does not exist or has a reader.
     pub async fn remove(
         self,
         name: &CursorName,

@@ -32,16 +32,16 @@ use crate::shards::core::{self, Cut, Retries, Shards as _};
 use crate::time::{DEFAULT_TIMEOUT, deadline_after};
 use crate::token::Token;
 
-/// The most reads and changes in flight on behalf of one user.
+/// The maximum number of reads and changes in flight on behalf of one user.
 const USER_REQUESTS_MAX: usize = 256;
 
 /// Sends requests of the wire protocol to a cluster, or to its shards. Clones share their connections.
 #[derive(Clone, Debug)]
 pub struct Router {
-    /// The shard of its addresses.
+    /// The shard at the router's addresses.
     own: Shard,
     shared: Arc<Shared>,
-    /// It serves only that shard.
+    /// Whether the router sends requests only to `own`.
     is_pinned: bool,
 }
 
@@ -49,7 +49,7 @@ pub struct Router {
 struct Shared {
     clusters: Clusters,
     user_slots: PerKey<Option<Name>, Semaphore>,
-    /// By user and name of the lock.
+    /// The lock queue mirrors, keyed by user and lock name.
     lock_mirrors: PerKey<(Option<Name>, Key), tokio::sync::Mutex<Mirror>>,
 }
 
@@ -69,10 +69,10 @@ impl Router {
         }
     }
 
-    /// A router over a new connection. It does not wait for an answer.
+    /// Creates a router with a new connection, without waiting for the cluster to respond.
     ///
     /// # Errors
-    /// When an address is malformed.
+    /// Fails if an address is malformed.
     pub fn open(
         addresses: impl IntoIterator<Item = impl AsRef<str>>,
         credentials: Credentials,
@@ -80,23 +80,24 @@ impl Router {
         Connection::open(addresses, credentials, None).map(Self::new)
     }
 
-    /// A pinned router over a new connection, for addresses that the cluster has named. Unlike those of the user, they
-    /// must prove to be of the site's cluster, and are reached through a relay if necessary.
+    /// Creates a pinned router with a new connection, for addresses that the cluster reported. Unlike the user's
+    /// addresses, these must prove that they belong to the site's cluster, and are reached through a relay if
+    /// necessary.
     ///
     /// # Errors
-    /// When an address is malformed.
+    /// Fails if an address is malformed.
     pub fn open_site(&self, site: &Site) -> Result<Self, ConnectError> {
         Ok(Self::new(self.own.connection.open_shard(ShardId(0), site)?).pinned())
     }
 
-    /// The connection to the shard of its addresses.
+    /// Returns the connection to the shard at the router's addresses.
     #[must_use]
     pub fn connection(&self) -> &Connection {
         &self.own.connection
     }
 
-    /// For a gateway: the same connections, with only the permissions of `user`. The cluster follows this only if the
-    /// connection is a machine's. Calls to the registry stay the machine's.
+    /// Returns a router for a gateway that shares these connections but has only the permissions of `user`. The cluster
+    /// honors this only on a machine's connection. Calls to the registry keep the machine's permissions.
     #[must_use]
     pub fn on_behalf_of(&self, user: Principal) -> Self {
         let share =
@@ -112,23 +113,24 @@ impl Router {
         self.own.principal()
     }
 
-    /// The same router for the shard of its addresses only. Keys of other shards fail with [`CommandError::Moved`].
+    /// Returns a router that uses only the shard at this router's addresses. Keys of other shards fail with
+    /// [`CommandError::Moved`].
     #[must_use]
     pub fn pinned(&self) -> Self {
         Self { is_pinned: true, ..self.clone() }
     }
 
-    /// A pinned router that sends its reads and lists only to the node or observer at `address`. The address of a server
-    /// stands for the node on its machine. Changes and watches go their usual way.
+    /// Returns a pinned router that sends reads and lists only to the node or observer at `address`. A server's address
+    /// stands for the node on the same machine. Changes and watches are routed as usual.
     ///
     /// # Errors
-    /// When the address is malformed.
+    /// Fails if the address is malformed.
     pub fn via(&self, address: &str) -> Result<Self, BadAddress> {
         let via = Some(parse_address(address)?.into());
         Ok(Self { own: Shard { via, ..self.own.clone() }, ..self.pinned() })
     }
 
-    /// The typed calls of the process in this router's own shard that answers a read of this level.
+    /// Returns a typed client for the process in this router's own shard that answers reads of this level.
     #[must_use]
     pub fn calls(&self, level: Level) -> KvClient<Stub<'_>> {
         self.own.connection.calls(self.own.route(level, None))
@@ -171,12 +173,12 @@ impl Router {
         }
     }
 
-    /// A fresh token for the shard of its addresses: see [`ChangeOptions::token`].
+    /// Returns a new token for the shard at the router's addresses. See [`ChangeOptions::token`].
     pub async fn token(&self, timeout: Duration) -> Result<Token, Error> {
         Ok(self.own.connection.token(deadline_after(timeout)).await?.into())
     }
 
-    /// Runs a transaction that only reads. It reads everything at one moment, unless it is a weak read of several shards.
+    /// Runs a read-only transaction. The result is a consistent snapshot, unless it is a weak read of several shards.
     #[boxed]
     pub async fn query(&self, txn: Txn, options: ReadOptions) -> Result<QueryResult, Error> {
         check_limits(&txn)?;
@@ -193,7 +195,7 @@ impl Router {
         Ok(self.read_in_shards(&txn, options, deadline).await?.0)
     }
 
-    /// Runs one [`Get`]. Returns its result, and the [`QueryResult`] without it.
+    /// Runs one [`Get`]. Returns the `Get`'s result separately from the rest of the [`QueryResult`].
     pub async fn get(
         &self,
         get: Get,
@@ -206,13 +208,14 @@ impl Router {
         }
     }
 
-    /// Whether it knows that its cluster is one of several shards, and sends requests to all of them.
+    /// Returns whether the router knows that its cluster is a shard, and so routes requests to all shards.
     #[must_use]
     pub fn is_sharded(&self) -> bool {
         self.clusters().is_some_and(|clusters| clusters.local().is_some())
     }
 
-    /// Describes the shard of its addresses, by any of its nodes. `None` if the cluster is not sharded.
+    /// Fetches the status of the shard at the router's addresses from any of its nodes. Returns `None` if the cluster
+    /// is not sharded.
     pub async fn shard_status(&self, timeout: Duration) -> Result<Option<ShardStatus>, Error> {
         self.fetch_status(deadline_after(timeout)).await
     }
@@ -220,7 +223,7 @@ impl Router {
     /// A pinned router for one shard.
     ///
     /// # Errors
-    /// If the shard is not in the map. [`shard_status`](Self::shard_status) fetches that.
+    /// Fails if the shard is not in the map. [`shard_status`](Self::shard_status) fetches the map.
     pub fn shard(&self, shard: ShardId) -> Result<Self, Error> {
         let clusters = self.clusters().ok_or(Error::Failed(ShardError::NoShard(shard).into()))?;
         Ok(Self { own: self.own.with_connection(clusters.connection(shard)?), ..self.pinned() })
@@ -244,7 +247,7 @@ impl Router {
         map.shards.keys().map(|shard| Ok((*shard, self.shard(*shard)?))).collect()
     }
 
-    /// Takes the status of the shard of its addresses, from a caller that has it already.
+    /// Records the status of the shard at the router's addresses, if the caller already has it.
     pub fn learn(&self, status: &ShardStatus) {
         self.shared.clusters.learn(status);
     }
@@ -262,7 +265,7 @@ impl Router {
         self.shared.lock_mirrors.get((user, name.clone()), Default::default)
     }
 
-    /// A pinned router for the shard that has a key, as far as is known.
+    /// Returns a pinned router for the shard that owns a key, according to the cached map.
     pub(crate) fn known_owner(&self, key: &Key) -> Result<Self, Error> {
         match self.is_sharded() {
             true => self.shard(self.shared.clusters.map().shard_of(key)),
@@ -270,7 +273,8 @@ impl Router {
         }
     }
 
-    /// Finds out whether an error of our own cluster means that the request belongs to another shard. Returns it otherwise.
+    /// Succeeds if an error from our own cluster means that the request belongs to another shard. Otherwise returns
+    /// that error.
     #[boxed]
     pub(crate) async fn expect_shards(&self, error: Error, deadline: Instant) -> Result<(), Error> {
         let is_elsewhere = match &error {
@@ -294,7 +298,7 @@ impl Router {
         Ok(())
     }
 
-    /// Reads from the shards, and also returns the revision of each. The router must [be sharded](Self::is_sharded).
+    /// Reads from the shards, and also returns each shard's revision. The router must [be sharded](Self::is_sharded).
     #[boxed]
     pub(crate) async fn read_in_shards(
         &self,
@@ -374,7 +378,7 @@ impl Router {
         Ok(status)
     }
 
-    /// Sends a command under the caller's token. Only the shard of that token knows whether it was applied.
+    /// Sends a command with the caller's token. Only the token's shard knows whether the command was applied.
     async fn send_with(
         &self,
         token: Token,
@@ -416,7 +420,8 @@ impl Router {
     }
 }
 
-/// Peers cannot decode a transaction that exceeds the limits, so they would not even refuse it.
+/// Checks the limits on the client side. Peers cannot decode an oversized transaction, so they could not even refuse
+/// it.
 fn check_limits(txn: &Txn) -> Result<(), Error> {
     txn.validation_error().map_or(Ok(()), |why| Err(Error::invalid(why)))
 }

@@ -1,4 +1,4 @@
-//! Leases by their ids.
+//! Operations on leases by id.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use crate::connection::core::Route;
 use crate::error::Error;
 use crate::time::{after, deadline_after};
 
-/// Renews, lists and revokes the leases in the shard of a router's addresses, or in that of a key.
+/// Renews, lists and revokes leases, either in the shard at a router's addresses or in the shard that owns a key.
 #[derive(Clone, Copy, Debug)]
 pub struct Leases<'a> {
     router: &'a Router,
@@ -29,13 +29,14 @@ impl<'a> Leases<'a> {
         Self { router, key: None }
     }
 
-    /// For a lease that may be in any shard: in that of `key`, one of its keys.
+    /// Targets the shard that owns `key`, one of the lease's keys. Use this for a lease that may be in any shard.
     #[must_use]
     pub fn of_key(router: &'a Router, key: impl Into<Option<&'a Key>>) -> Self {
         Self { router, key: key.into() }
     }
 
-    /// Renews a lease for its full time. Returns the earliest time at which it can end, or `None` if it has ended.
+    /// Renews a lease for its full TTL. Returns the earliest time at which it can expire, or `None` if it has expired
+    /// or was revoked.
     pub async fn keep_alive(
         self,
         lease: LeaseId,
@@ -44,12 +45,14 @@ impl<'a> Leases<'a> {
         self.ask(lease, true, timeout).await
     }
 
-    /// The earliest time at which a lease can end without a further keepalive. `None` if it has ended.
+    /// Returns the earliest time at which a lease can expire without another keepalive, or `None` if it has expired or
+    /// was revoked.
     pub async fn ends(self, lease: LeaseId, timeout: Duration) -> Result<Option<Instant>, Error> {
         self.ask(lease, false, timeout).await
     }
 
-    /// Lists one lease with its keys, or all leases of this user without their keys. An administrator gets everybody's.
+    /// Lists one lease with its keys, or all of this user's leases without their keys. An administrator gets the leases
+    /// of all users.
     pub async fn list(
         self,
         lease: Option<LeaseId>,
@@ -67,7 +70,7 @@ impl<'a> Leases<'a> {
         }
     }
 
-    /// Ends a lease now, and deletes its keys. It is not an error if the lease has ended already.
+    /// Revokes a lease and deletes its keys. Succeeds even if the lease no longer exists.
     pub async fn revoke(self, lease: LeaseId, options: ChangeOptions) -> Result<(), Error> {
         let command = Command::Revoke { lease, granted_at: None, key: self.key.cloned() };
         match self.router.command(command, options).await {
@@ -85,7 +88,7 @@ impl<'a> Leases<'a> {
     ) -> Result<Option<Instant>, Error> {
         let deadline = deadline_after(timeout);
         let ask = |owner: Router| async move {
-            // The lease counts from when the coordinator gets the call, which is later.
+            // Measuring from now is conservative: the TTL starts later, when the coordinator receives the call.
             let sent_at = Instant::now();
             let coordinator = owner.connection().calls(Route::Coordinator);
             let key = self.key.cloned();

@@ -1,4 +1,4 @@
-//! Lists of keys in pages, all as of one moment.
+//! Paginated key listings from one consistent snapshot.
 
 use std::collections::VecDeque;
 
@@ -31,7 +31,7 @@ pub struct Listing {
     range: Range,
     /// The revision of the first page.
     at: Option<Revision>,
-    /// The moment of the list, if it is of a sharded cluster.
+    /// The cross-shard snapshot of the listing, if the cluster is sharded.
     cut: Option<Cut>,
     /// The parts of the cut that come after the current one.
     later: VecDeque<(Range, ShardId, Revision)>,
@@ -44,7 +44,8 @@ pub struct Listing {
 }
 
 impl Listing {
-    /// Sends nothing before the first [`next`](Self::next). The timeout applies to each page.
+    /// Creates a listing. Nothing is sent until the first call to [`next`](Self::next). The timeout applies to each
+    /// page.
     #[must_use]
     pub fn new(router: &Router, get: Get, options: ReadOptions) -> Self {
         Self {
@@ -68,11 +69,11 @@ impl Listing {
         Self { cut: Some(cut.within(&self.range)), ..self }
     }
 
-    /// The next page; `None` after the last one. A page may be empty.
+    /// Returns the next page, or `None` after the last page. A page may be empty.
     ///
     /// # Errors
-    /// See [`Error`]. `Failed` with `CommandError::Compacted` if listing took so long that the history no
-    /// longer has its revision.
+    /// Fails with `Failed` and `CommandError::Compacted` if the listing took so long that its revision was compacted.
+    /// See [`Error`] for other failures.
     pub async fn next(&mut self) -> Result<Option<Vec<Item>>, Error> {
         let deadline = deadline_after(self.options.timeout);
         if self.first.is_none() && !self.router.is_sharded() {
@@ -87,7 +88,7 @@ impl Listing {
         self.next_page(deadline).await
     }
 
-    /// Finds one moment of all shards that have a part of the range.
+    /// Takes a consistent cut across all shards that own part of the range.
     #[boxed]
     async fn take_cut(&mut self, deadline: Instant) -> Result<(), Error> {
         let Some(get) = self.get.clone() else { return Ok(()) };
@@ -115,7 +116,7 @@ impl Listing {
         Ok(())
     }
 
-    /// Goes on with the next part of the cut, if there is one.
+    /// Continues with the next part of the cut, if there is one.
     fn next_part(&mut self, get: &Get) -> Result<Option<Get>, Error> {
         let part = if get.reverse { self.later.pop_back() } else { self.later.pop_front() };
         let Some((range, shard, at)) = part.filter(|_| !self.more || get.count) else {
@@ -139,10 +140,10 @@ impl Listing {
         self.more |= more;
         // The next page may come from a node that lags.
         self.options.at_least = self.options.at_least.max(at);
-        // All pages are of one revision, so they are as old as the first.
+        // All pages have the same revision, so only the first needs the age check.
         self.options.max_age = None;
         if self.router.connection().links().own_node().is_some() || is_of_observer {
-            // The same state has the same revision, so there is nothing left to confirm.
+            // Later pages read the same state at the same revision, so they need no confirmation by a majority.
             self.options.level = Level::Weak;
         }
         let limit = get.limit.map(|limit| limit.saturating_sub(items.len() as u32));
@@ -155,7 +156,7 @@ impl Listing {
         Ok(Some(items))
     }
 
-    /// All pages at once, for lists that fit into memory.
+    /// Fetches all pages. Use this only for lists that fit in memory.
     pub async fn all(mut self) -> Result<Vec<Item>, Error> {
         let mut all = Vec::new();
         while let Some(items) = self.next().await? {
@@ -164,25 +165,27 @@ impl Listing {
         Ok(all)
     }
 
-    /// The number of all keys, if the [`Get`] asks for it, once the last page is here.
+    /// Returns the total number of keys, if the [`Get`] requests a count. Valid once the last page has been read.
     #[must_use]
     pub fn count(&self) -> Option<u64> {
         self.count
     }
 
-    /// The first answer, without its keys: for its revision, and the node that gave it.
+    /// Returns the first response without its keys, which gives the revision and the node that answered.
     #[must_use]
     pub fn first(&self) -> Option<&QueryResult> {
         self.first.as_ref()
     }
 
-    /// The revision of each shard, once the first page is here. `None` if the cluster is not sharded.
+    /// Returns the revision of each shard, once the first page has been read. Returns `None` if the cluster is not
+    /// sharded.
     #[must_use]
     pub fn cut(&self) -> Option<&Cut> {
         self.cut.as_ref()
     }
 
-    /// Watches what happens in the range after the moment of this list. `None` before the first page.
+    /// Returns a watch on the range that starts right after this listing's snapshot. Returns `None` before the first
+    /// page.
     #[must_use]
     pub fn changes(&self) -> Option<Changes> {
         let changes = Changes::new(&self.router, self.range.clone(), self.at?);
@@ -192,20 +195,20 @@ impl Listing {
         })
     }
 
-    /// Whether the last page is here.
+    /// Returns whether the last page has been read.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.get.is_none()
     }
 
-    /// Whether the range has more keys than the limit, once the last page is here.
+    /// Returns whether the range has more keys than the limit. Valid once the last page has been read.
     #[must_use]
     pub fn more(&self) -> bool {
         self.more
     }
 }
 
-/// The keys of a range that one shard has.
+/// The part of a range that one shard owns.
 #[derive(Clone, Debug)]
 pub struct ShardListing {
     pub range: Range,
@@ -216,7 +219,7 @@ pub struct ShardListing {
 }
 
 impl ShardListing {
-    /// A range at one moment, cut where its owner changes. A cluster that is not sharded has one part. This needs the
+    /// Splits a range by owning shard, at one consistent snapshot. An unsharded cluster yields one part. Requires
     /// permission to read the range.
     #[boxed]
     pub async fn all(
@@ -236,7 +239,7 @@ impl ShardListing {
         cut.0.iter().cloned().map(part).collect()
     }
 
-    /// The revision that this shard had at a time, for [`Get::at`]. Times are those of the coordinators' clocks.
+    /// Returns the revision that this shard had at `time`, for [`Get::at`]. Times refer to the coordinators' clocks.
     pub async fn revision_at(
         &self,
         time: Timestamp,

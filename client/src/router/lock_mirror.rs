@@ -40,7 +40,7 @@ impl Mirror {
         self.created.len()
     }
 
-    /// `changes` are all changes below the name of the lock, up to the revision `to`.
+    /// Applies `changes`, which must be all changes under the lock's name up to the revision `to`.
     pub(super) fn advance(&mut self, name: &[u8], changes: Vec<KeyChange>, to: Revision) {
         for KeyChange { key, item, .. } in changes {
             if let Some(created) = self.created.remove(&key) {
@@ -63,8 +63,8 @@ impl Mirror {
     }
 }
 
-/// Whether a key is in the queue of this lock or election. Other keys may have the same prefix, but only those of the
-/// queue end with the id of their own lease.
+/// Returns whether a key is in the queue of this lock or election. Other keys may have the same prefix, but only queue
+/// keys end with the id of their own lease.
 #[must_use]
 pub fn is_in_queue(item: &Item, name: &[u8]) -> bool {
     let end = item.key.as_bytes().strip_prefix(name).and_then(|rest| rest.strip_prefix(b"/"));

@@ -1,8 +1,8 @@
-//! The queue of a lock or an election: keys below its name, each bound to the lease of its client.
+//! The queue of a lock or an election: the keys under its name, each attached to its client's lease.
 //!
-//! The oldest key holds the lock. Every other client waits until the key before its own is deleted, by its owner or with
-//! its lease. A client whose own key is gone has left the queue, whether it waits or holds the lock. A change of the
-//! holder's key asks it to let go.
+//! The client with the oldest key holds the lock. Every other client waits until the key just before its own is
+//! deleted, either by its owner or with its lease. A client whose key is deleted has left the queue, whether it was
+//! waiting or holding the lock. A write to the holder's key asks the holder to release the lock.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -26,16 +26,16 @@ use super::options::{ChangeOptions, ReadOptions};
 use crate::error::Error;
 use crate::time::DEFAULT_TIMEOUT;
 
-/// How often a process that waits for a lock calls the coordinator.
+/// The interval at which a process that waits for a lock calls the coordinator.
 const ROUTE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long after the end of a lease its keys are normally deleted, at most.
+/// The maximum expected delay between a lease's expiry and the deletion of its keys.
 const EXPIRY_DELAY: Duration = Duration::from_secs(1);
 
-/// A shorter queue is read again. For a longer one, it is cheaper to fetch only its changes.
+/// The minimum queue length at which fetching only the changes is cheaper than rereading the queue.
 const FOLLOWED_KEYS_MIN: usize = 32;
 
-/// If fetching those takes longer, the queue is read again too.
+/// The timeout for fetching a queue's changes. After it, the whole queue is reread instead.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The queue of one lock or election, for programs that write its keys themselves.
@@ -45,14 +45,14 @@ pub struct LockQueue<'a> {
     name: Key,
 }
 
-/// How the wait for a lock ended: see [`LockQueue::wait_for_turn`].
+/// The result of [`LockQueue::wait_for_turn`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockWaitOutcome {
     /// Our key is the first in the queue.
     Ours,
-    /// Others are still before it.
+    /// The wait timed out with other keys still ahead of ours.
     TimedOut,
-    /// Our key was deleted, or its lease ended.
+    /// Our key was deleted, or its lease expired or was revoked.
     Lost,
 }
 
@@ -61,7 +61,8 @@ pub enum LockWaitOutcome {
 pub struct BreakOutcome {
     /// The key of the holder.
     pub holder: Item,
-    /// Whether the lock was taken from it, because it neither let go nor expired in time. It may still be at work.
+    /// Whether the lock was taken by force, because the holder neither released it nor expired in time. The holder may
+    /// still be running.
     pub is_forced: bool,
 }
 
@@ -71,7 +72,7 @@ impl<'a> LockQueue<'a> {
         Self { router, name: name.as_ref().into() }
     }
 
-    /// The holder, and then those that wait, in order. Also returns the revision at which the queue was read.
+    /// Returns the holder followed by the waiters in order, and the revision at which the queue was read.
     pub async fn read(&self) -> Result<(Vec<Item>, Revision), Error> {
         self.read_with(false, ReadOptions::default()).await
     }
@@ -110,8 +111,8 @@ impl<'a> LockQueue<'a> {
         }
     }
 
-    /// Keeps calling the coordinator, once for all waiters of this process. Otherwise each waiter would notice a dead
-    /// connection only in its turn, and those delays would add up along the queue.
+    /// Calls the coordinator periodically, on behalf of all waiters in this process. Otherwise each waiter would notice
+    /// a dead connection only when its turn comes, and those delays would add up along the queue.
     async fn check_route(&self, shared: &Mutex<Mirror>, key: &Key) -> Infallible {
         loop {
             sleep(ROUTE_CHECK_INTERVAL).await;
@@ -129,10 +130,12 @@ impl<'a> LockQueue<'a> {
         }
     }
 
-    /// Takes the lock or the leadership from its holder, so that the next in the queue gets it. `None`: there is no holder.
+    /// Takes the lock or the leadership from its holder, so that the next client in the queue gets it. Returns `None`
+    /// if there is no holder.
     ///
-    /// The holder is asked to let go. If it is cut off or dead, its lease ends. So there are never two holders, unless the
-    /// lock has to be taken by force: after `wait`, or by default after the time of the lease.
+    /// The holder is first asked to release the lock. If it is unreachable or dead, its lease expires. There are
+    /// therefore never two holders, unless the lock must be taken by force, which happens after `wait`, or by default
+    /// after the lease's TTL.
     pub async fn break_lock(&self, wait: Option<Duration>) -> Result<Option<BreakOutcome>, Error> {
         let Some(holder) = self.read().await?.0.into_iter().next() else { return Ok(None) };
         let touch = Put::touch(holder.key.clone());
@@ -153,7 +156,8 @@ impl<'a> LockQueue<'a> {
     async fn take_by_force(&self, holder: &Item) -> Result<(), Error> {
         let leases = Leases::of_key(self.router, &holder.key);
         match leases.revoke(holder.lease, ChangeOptions::default()).await {
-            // The lease is another user's. The permission to write its key is enough to take the lock.
+            // The lease belongs to another user. Delete the key instead: write permission on the key is enough to take
+            // the lock.
             Err(Error::Refused(Refused::Denied(_))) => {
                 let compares = vec![held_condition(holder.key.clone(), holder.created)];
                 self.router.txn(Txn { compares, ..Txn::delete(holder.key.clone()) }).await.map(drop)
@@ -195,7 +199,8 @@ impl<'a> LockQueue<'a> {
         options: ReadOptions,
     ) -> Result<(Vec<Item>, Revision), Error> {
         let get = Operation::Get(Get { keys_only, ..Get::of(self.range()) });
-        // The order of the queue is that of its revisions, so it must be in one shard. Only then is this branch allowed.
+        // The queue is ordered by revision, so it must be in one shard. The else branch enforces that, because it is
+        // not allowed across shards.
         let txn = Txn { otherwise: vec![get.clone()], ..Txn::of([get]) };
         let mut found = self.router.query(txn, options).await.map_err(|error| match error {
             Error::Failed(CommandError::Shard(why)) if matches!(*why, ShardError::Invalid(_)) => {

@@ -1,17 +1,20 @@
-//! The shard router: the middle one of the library's three levels. Its requests are those of the wire protocol.
+//! The shard router: the middle of the library's three levels. It sends wire protocol requests.
 //!
 //! Applications use [`Client`](crate::Client) instead. This module is public for Quorate's own tools, and for programs that
 //! need a feature of the protocol that `Client` lacks, such as a declarative [`Txn`](command::Txn). It may change with any
 //! release.
 //!
-//! A router sends everything to the cluster that it was given, until that answers `Moved`. Only then does it fetch the map,
-//! and from then on it sends each request to the owner of its keys. So a cluster that was never sharded pays nothing.
+//! A router sends every request to the cluster that it was given, until that cluster responds with `Moved`. Only then
+//! does it fetch the shard map and start to send each request to the shard that owns its keys. A cluster that was never
+//! sharded therefore has no routing overhead.
 //!
-//! * `handle`: [`Router`], which sends one request; `options`: its parameters.
-//! * `listing`, `changes`, `leases`, `lock_queue`, `cursors`: the operations that are built from such requests.
-//! * `poll`, `shard_polls`: the polls of a watch, at one shard and at several.
+//! * `handle`: [`Router`], which sends one request.
+//! * `options`: the options of a request.
+//! * `listing`, `changes`, `leases`, `lock_queue`, `cursors`: operations that are built from such requests.
+//! * `poll`, `shard_polls`: the polls of a watch, on one shard and on several.
 //! * `across_shards`: runs [`shards::core`](crate::shards::core) over real connections.
-//! * `shard`: the requests to one shard; `clusters`: the map, and the connection to each shard.
+//! * `shard`: the requests to one shard.
+//! * `clusters`: the shard map, and the connection to each shard.
 
 mod handle;
 mod options;

@@ -8,7 +8,7 @@ use quorate_protocol::rpc::kv::Level;
 use crate::time::DEFAULT_TIMEOUT;
 use crate::token::Token;
 
-/// How to read.
+/// The options of a read.
 ///
 /// ```
 /// use std::time::Duration;
@@ -44,24 +44,25 @@ impl ReadOptions {
         self
     }
 
-    /// Waits until the answering node has this revision. Pass the revision of your last write or read,
-    /// and weak reads never go back in time. With shards, it must be a revision of the shard that has the keys.
+    /// Waits until the answering node has reached this revision. Pass the revision of your last write or read, so that
+    /// weak reads never go back in time. In a sharded cluster, the revision must come from the shard that owns the
+    /// keys.
     #[must_use]
     pub fn at_least(mut self, revision: Revision) -> Self {
         self.at_least = revision;
         self
     }
 
-    /// Accepts a weak read only if it has every write that was acknowledged this long before the call. If no node that
-    /// answers can promise that, the read fails at once with [`Error::Unavailable`](crate::Error::Unavailable). The
-    /// other levels are never old.
+    /// Accepts a weak read only if it includes every write that was acknowledged at least this long before the call. If
+    /// no responding node can guarantee that, the read fails immediately with
+    /// [`Error::Unavailable`](crate::Error::Unavailable). The other levels are never stale.
     #[must_use]
     pub fn max_age(mut self, max_age: impl Into<Option<Duration>>) -> Self {
         self.max_age = max_age.into();
         self
     }
 
-    /// How long to try.
+    /// Sets the timeout, including all retries.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
@@ -69,11 +70,11 @@ impl ReadOptions {
     }
 }
 
-/// How to write or delete.
+/// The options of a write or a delete.
 ///
-/// The token identifies the request through all its retries. By default the client makes one. A
-/// program that must be able to repeat a request after its own restart gets a token from
-/// [`Router::token`](super::Router::token), saves it, and passes it here.
+/// The token identifies the request across all its retries. By default, the client generates one. To be able to repeat
+/// a request after your program restarts, get a token from [`Router::token`](super::Router::token), save it, and pass
+/// it here.
 #[derive(Clone, Debug)]
 pub struct ChangeOptions {
     pub(crate) timeout: Duration,
@@ -88,7 +89,7 @@ impl Default for ChangeOptions {
 }
 
 impl ChangeOptions {
-    /// How long to try.
+    /// Sets the timeout, including all retries.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
@@ -103,8 +104,8 @@ impl ChangeOptions {
         self
     }
 
-    /// Repeats the request of this token, which must have the same key and value. If it was applied
-    /// before, you get the first answer, and nothing is applied twice.
+    /// Repeats the request that was sent with this token. The key and value must be the same. If the request was
+    /// already applied, you get the original result and nothing is applied twice.
     ///
     /// An earlier attempt may still be in flight, so a refusal is reported as
     /// [`Error::Unknown`](crate::Error::Unknown).

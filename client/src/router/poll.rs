@@ -24,7 +24,7 @@ pub struct Polled {
     pub access_changed: Revision,
 }
 
-/// One long poll, for a reader that keeps its own position. It gives each node `timeout` to answer.
+/// Sends one long poll, for a reader that tracks its own position. Each node gets `timeout` to respond.
 pub async fn poll(router: &Router, watch: Watch, timeout: Duration) -> Result<Polled, Error> {
     match poll_reply(router, watch, timeout).await? {
         WatchReply::Changes { changes, up_to, access_changed } => {
@@ -39,7 +39,7 @@ pub async fn poll(router: &Router, watch: Watch, timeout: Duration) -> Result<Po
     }
 }
 
-/// As [`poll`], with the node's reply as it is, for a watch that asks for tenures.
+/// Like [`poll`], but returns the node's raw reply. Use this for a watch that requests tenures.
 pub async fn poll_reply(
     router: &Router,
     watch: Watch,

@@ -19,15 +19,15 @@ use crate::error::Error;
 use crate::results::{Applied, QueryResult};
 use crate::time::millis;
 
-/// How long a read waits for one node before it tries another.
+/// The time that a read waits for one node before it tries another.
 const NODE_TIMEOUT: Millis = Millis(500);
 
-/// A connection, and the user for whom it calls.
+/// A connection to one shard, and the user on whose behalf it sends requests.
 #[derive(Clone, Debug)]
 pub(super) struct Shard {
     pub(super) connection: Connection,
     pub(super) user: Option<Arc<User>>,
-    /// The only address that it reads from.
+    /// If set, reads go only to this address.
     pub(super) via: Option<Address>,
 }
 
@@ -40,7 +40,7 @@ pub(super) struct User {
 }
 
 impl Shard {
-    /// The same user at another shard.
+    /// Returns a handle for the same user on another shard.
     pub(super) fn with_connection(&self, connection: Connection) -> Self {
         Self { connection, user: self.user.clone(), via: None }
     }
@@ -68,7 +68,7 @@ impl Shard {
     ) -> Result<QueryResult, Error> {
         let ReadOptions { mut level, at_least, max_age, .. } = options;
         let route = self.route(level, max_age);
-        // A nearby read is as linearizable, and needs no coordinator at that address.
+        // A nearby read is equally linearizable, and does not require the node at that address to be the coordinator.
         if level == Level::Majority && route != Route::Coordinator {
             level = Level::Nearby;
         }

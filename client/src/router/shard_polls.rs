@@ -1,4 +1,4 @@
-//! The polls of a watch over shards: one for each, which stays under way while the others are answered.
+//! The polls of a cross-shard watch. Each shard has one poll, which stays in flight while other shards respond.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,7 +23,7 @@ use crate::error::Error;
 use crate::shards::core::{Cut, Interrupted, Poll, Watcher, one_revision};
 use crate::time::DEFAULT_TIMEOUT;
 
-/// Stands for the only shard of a client that knows no others.
+/// The placeholder id for the only shard of a client that knows no other shards.
 const ONLY: ShardId = ShardId(0);
 
 type Calls = BTreeMap<ShardId, (Poll, BoxFuture<'static, Result<WatchReply, Error>>)>;
@@ -32,7 +32,7 @@ pub(crate) struct Polls {
     watcher: Watcher,
     /// The mutex only makes a watch `Sync`.
     calls: Mutex<Calls>,
-    /// How often the shard of the first revision was guessed wrongly.
+    /// The number of wrong guesses about which shard the start revision belongs to.
     guesses: u32,
     /// The shard that has answered last.
     last: ShardId,
@@ -53,7 +53,8 @@ impl Polls {
         Self::of(Watcher::after_cut(cut))
     }
 
-    /// Goes on with a watch that has only a position. `is_local`: it has been polling our own cluster.
+    /// Continues a watch that has only a position and no cut. `is_local` is true if the watch has been polling our own
+    /// cluster.
     #[boxed]
     pub(crate) async fn after(
         router: &Router,
@@ -85,12 +86,13 @@ impl Polls {
         self.watcher.cut()
     }
 
-    /// The shard that has answered last, if it has returned only a part of this revision.
+    /// Returns the shard that responded last, if it has returned only part of this revision.
     pub(crate) fn shard_within(&self, revision: Revision) -> Option<ShardId> {
         self.watcher.is_within(self.last, revision).then_some(self.last)
     }
 
-    /// Waits for the next answer of any shard, or of `only` one. `watch` has the range, and what to return. Cancel safe.
+    /// Waits for the next response from any shard, or from `only` if given. `watch` specifies the range and what to
+    /// return. This method is cancel safe.
     #[boxed]
     pub(crate) async fn poll(
         &mut self,
@@ -110,7 +112,7 @@ impl Polls {
                 (poll, ask(router.clone(), shard, watch, timeout).boxed())
             });
         }
-        // The shard that has answered last comes last, so that a busy one starves no other.
+        // Check the shard that responded last after all others, so that a busy shard cannot starve them.
         let last = self.last;
         let (shard, reply) = poll_fn(|context| {
             let heard = calls.iter_mut().filter(|(shard, _)| only.is_none_or(|it| it == **shard));
@@ -127,7 +129,7 @@ impl Polls {
         calls.remove(&shard);
         self.last = shard;
         let reply = reply?;
-        // Tenures may interrupt the watch halfway. The next call must then find the same.
+        // Applying tenures may fail halfway. Save the state, so that the next call fails in the same way.
         let before = matches!(reply, WatchReply::Tenures { .. }).then(|| self.watcher.clone());
         let taken = match reply {
             WatchReply::Changes { changes, up_to, .. } => {
@@ -159,7 +161,7 @@ impl Polls {
                 let [(_, owner)] = router.owners(&watch.range, shard).await[..] else {
                     return Err(one_revision(&watch.range));
                 };
-                // The range may be on its way.
+                // The range may be moving between shards.
                 sleep(backoff(self.guesses)).await;
                 self.guesses += 1;
                 self.watcher = Watcher::after(&watch.range, owner, self.watcher.position());
@@ -189,7 +191,7 @@ async fn ask(
                 Err(Error::Unavailable { .. }) => {}
                 answer => return answer,
             },
-            // It was removed, and its history with it.
+            // The shard was removed, together with its history.
             Err(_) if shard <= map.last => {
                 return Ok(WatchReply::Compacted { oldest: watch.after.revision });
             }

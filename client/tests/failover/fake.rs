@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 
 const CLUSTER: ClusterId = ClusterId(1);
 
-/// How a fake reacts to a request.
+/// The reaction of a fake process to a request.
 pub(crate) enum Do<Resp> {
     Answer(Resp),
     /// Never answers.
@@ -35,7 +35,7 @@ pub(crate) struct Fake {
     _tasks: JoinSet<()>,
 }
 
-/// A server that names the coordinator, with `answer`, and has the default settings.
+/// Starts a fake server that reports the coordinator given by `answer`, and has the default settings.
 pub(crate) async fn server(answer: impl Fn() -> CoordinatorInfo + Send + Sync + 'static) -> Fake {
     start(CLUSTER, Service::OF_SERVER, move |request| match request {
         RegistryRequest::Coordinator {} => Do::Answer(RegistryResponse::Coordinator(answer())),
@@ -105,8 +105,8 @@ async fn serve<Req: Message, Resp: Message>(
     }
 }
 
-/// A proxy in front of a process that can forget its connections: they stay open, but nothing arrives
-/// any more. New connections work.
+/// A proxy that can blackhole its existing connections: they stay open, but no more data passes. New connections still
+/// work.
 pub(crate) struct Gateway {
     pub(crate) address: String,
     forgotten: watch::Sender<()>,
@@ -144,7 +144,7 @@ impl Gateway {
     }
 }
 
-/// A proxy in front of a process that holds back each of its answers.
+/// Starts a proxy that delays each response from a process.
 pub(crate) async fn far_away(address: &str, delay: Duration) -> Fake {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let target = address.to_owned();
@@ -228,7 +228,7 @@ pub(crate) fn usual(
 pub(crate) struct Seen(Arc<Mutex<Vec<Token>>>);
 
 impl Seen {
-    /// Records a change. Returns how many there were before it.
+    /// Records a change. Returns the number of changes recorded before it.
     pub(crate) fn note(&self, change: &Change) -> usize {
         let mut seen = self.0.lock().unwrap();
         seen.push(change.token);

@@ -1,4 +1,4 @@
-//! The client against processes that misbehave on purpose.
+//! Tests the client against processes that misbehave on purpose.
 
 #![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
 
@@ -55,7 +55,7 @@ async fn node(
     .await
 }
 
-/// A server that names this coordinator, and a client that knows only the server.
+/// Starts a server that reports this coordinator, and connects a client that knows only the server.
 async fn connect(known: &Known, said: CoordinatorInfo) -> (Client, fake::Fake) {
     set(known, said);
     let server = server(known).await;
@@ -380,7 +380,7 @@ async fn a_node_that_has_not_registered_does_not_hide_the_coordinator() {
     let seen = Seen::default();
     let member = node(&known, &seen, |_| applied(5)).await;
     set(&known, coordinates(1, &member.address, 1));
-    // It knows no nodes, and has promised a newer epoch than all others.
+    // The new node knows no other nodes, and has promised a newer epoch than all of them.
     let knows_nobody = CoordinatorInfo { electing: false, ..electing(9) };
     let newcomer =
         fake::node(move |request| usual(&request, &knows_nobody).unwrap_or(Do::Hold)).await;
@@ -394,7 +394,7 @@ async fn a_silent_process_does_not_hide_the_status_of_the_others() {
     let seen = Seen::default();
     let member = node(&known, &seen, |_| applied(5)).await;
     set(&known, coordinates(1, &member.address, 1));
-    // It accepts connections and never answers.
+    // This listener accepts connections and never responds.
     let hole = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let hole = hole.local_addr().map(|at| (hole, at.to_string())).unwrap();
     let client = Client::connect([&hole.1, &member.address]).await.unwrap();
@@ -433,7 +433,8 @@ async fn a_process_of_another_cluster_or_of_none_gets_no_request() {
     for cluster in [ClusterId(2), ClusterId(0)] {
         let foreign = fake::node_of(cluster, |request| panic!("it got {request:?}")).await;
         let (client, _server) = connect(&known(), coordinates(1, &foreign.address, 1)).await;
-        // After an unanswered request, the outcome would be unknown.
+        // Supply a token so that the write is the first request. If it were sent and not answered, its outcome would be
+        // unknown.
         let token = Token {
             client: ClientId(1 << 16),
             request: RequestNumber(1),

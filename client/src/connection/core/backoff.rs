@@ -1,24 +1,25 @@
-//! The waits between attempts: exponential, bounded, and with jitter.
+//! Bounded exponential backoff with jitter, for the delays between attempts.
 
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::Moment;
 
-/// The first wait. A planned change of the coordinator takes a few milliseconds.
+/// The first delay. A planned change of coordinator takes a few milliseconds.
 const WAIT_FIRST_US: u64 = 1_000;
 
-/// The longest wait. It is short, because a failover takes tens of milliseconds once it has started, and twenty attempts
-/// a second are a negligible load for a coordinator.
+/// The maximum delay. It is short because a failover takes tens of milliseconds once it has started, and twenty
+/// attempts a second are a negligible load for a coordinator.
 const WAIT_MAX_US: u64 = 50_000;
 
-/// The waits of one request.
+/// The backoff state of one request.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Backoff {
     waits: u32,
 }
 
 impl Backoff {
-    /// The wait in microseconds after so many `earlier` ones: between half a step and a whole one, which spreads the
-    /// clients out. Steps grow by half only, so that the end of an outage is noticed soon.
+    /// Returns the delay in microseconds that follows `earlier` previous delays. The delay is between half and all of
+    /// the current step, which spreads clients out. Steps grow by a factor of only 1.5, so that clients soon notice the
+    /// end of an outage.
     #[must_use]
     pub fn wait_us(earlier: u32, random: u64) -> u64 {
         let step = (0..earlier.min(16)).fold(WAIT_FIRST_US, |step, _| step * 3 / 2);
@@ -26,7 +27,7 @@ impl Backoff {
         half + random % (half + 1)
     }
 
-    /// The end of the next wait.
+    /// Returns the time at which the next delay ends.
     pub(super) fn next(&mut self, now: Moment, rng: &mut SeededRng) -> Moment {
         let wait_us = Self::wait_us(self.waits, rng.next_u64());
         self.waits = self.waits.saturating_add(1);

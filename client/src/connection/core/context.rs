@@ -13,36 +13,36 @@ use super::preferences::Preferences;
 use super::tokens::Tokens;
 use crate::error::Error;
 
-/// The failure of a call that had less time than this says nothing about the cluster.
+/// The minimum time that a call must have had for its failure to say anything about the cluster.
 const TIME_MIN: Millis = Millis(20);
 
 /// An input for one request.
 #[derive(Debug)]
 pub(super) enum Input {
-    /// The request begins, or its timer has ended.
+    /// The request is starting, or its timer has fired.
     Wake,
     Cancel,
     Answered(CallId, Result<KvResponse, Failure>),
     Stalled(CallId),
-    /// No connection can be made to the node at which the request waits.
+    /// The node that the request is waiting for cannot be reached.
     Unreachable,
-    /// A discovery round has ended, and the request has waited for that.
+    /// The discovery round that the request was waiting for has ended.
     Discovered,
     /// The target that the request follows was replaced.
     NewCoordinator,
 }
 
-/// The end of an exchange: an answer that is no refusal, or why there is none.
+/// The result of an exchange: a response other than a refusal, or an error.
 pub(super) type Reply = Result<(NodeId, KvResponse), Error>;
 
-/// The state of all requests.
+/// The state shared by all requests.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) discovery: Discovery,
     pub(super) preferences: Preferences,
     pub(super) tokens: Tokens,
     pub(super) rng: SeededRng,
-    /// The newest index known to be committed. New tokens start from it.
+    /// The latest index known to be committed. New tokens use it as their start index.
     pub(super) committed: Option<Index>,
     pub(super) newest_entry: EntryId,
     pub(super) revision: Revision,
@@ -74,16 +74,16 @@ impl Shared {
     }
 }
 
-/// The things that one request waits for.
+/// The calls, timers and other events that one request is waiting for.
 #[derive(Debug)]
 pub(super) struct WaitState {
     pub(super) deadline: Moment,
     pub(super) attempts: Vec<Attempt>,
     pub(super) wake_at: Option<Moment>,
     pub(super) awaits_round: bool,
-    /// The generation of the target, if the request wants to know when that is replaced.
+    /// The generation of the target, if the request must be notified when that target is replaced.
     pub(super) follows: Option<u64>,
-    /// The caller has gone, and will not see the outcome.
+    /// The caller has stopped waiting and will not see the outcome.
     pub(super) is_cancelled: bool,
     calls: u32,
     last_sent_at: Moment,
@@ -95,7 +95,7 @@ pub(super) struct Attempt {
     pub(super) call: CallId,
     pub(super) address: Address,
     pub(super) sent_at: Moment,
-    /// The request has an alternative if the connection is dead.
+    /// Whether to probe the connection if the call is slow. Set if the request has an alternative to a dead connection.
     pub(super) is_checked: bool,
 }
 
@@ -121,7 +121,7 @@ impl WaitState {
         self.attempts.iter().any(|attempt| *attempt.address == *address)
     }
 
-    /// Whether another input is certain to come.
+    /// Returns whether the request is guaranteed to receive another input.
     pub(super) fn will_end(&self) -> bool {
         self.wake_at.is_some() || !self.attempts.is_empty()
     }
@@ -140,7 +140,7 @@ impl Context<'_> {
         self.now >= self.waiting.deadline
     }
 
-    /// Whether the last call began too close to the deadline for its failure to explain anything.
+    /// Returns whether the last call started too close to the deadline for its failure to be meaningful.
     pub(super) fn had_no_time(&self) -> bool {
         self.waiting.last_sent_at + TIME_MIN > self.waiting.deadline
     }
@@ -172,7 +172,7 @@ impl Context<'_> {
         self.effects.extend(abandoned.map(|attempt| Effect::Abandon(attempt.call)));
     }
 
-    /// Ends all waiting, before the request does something else.
+    /// Abandons the request's calls and clears everything that it waits for, before it moves to another step.
     pub(super) fn reset(&mut self) {
         self.abandon_calls();
         self.waiting.wake_at = None;
@@ -185,7 +185,7 @@ impl Context<'_> {
         self.waiting.wake_at = Some(at.min(self.waiting.deadline));
     }
 
-    /// Causes a discovery round. Wakes the request when that ends, or at its deadline.
+    /// Requests a discovery round. Wakes the request when the round ends, or at the request's deadline.
     pub(super) fn await_round(&mut self) {
         self.shared.discovery.refresh();
         self.waiting.awaits_round = true;

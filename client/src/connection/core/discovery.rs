@@ -1,13 +1,13 @@
-//! Finds the cluster and its coordinator, also after a failover.
+//! Discovers the cluster and its coordinator, initially and after a failover.
 //!
-//! Discovery runs in *rounds*, and only when a request needs one. A round asks the given addresses. It also asks all known
-//! nodes if none of those answered last time, or a request is slow or has failed. The answer with the newest epoch names the
-//! *target*, to which requests for the coordinator go. A stale answer is harmless: a node that does not coordinate says
-//! so, and the request goes elsewhere.
+//! Discovery runs in *rounds*, and only when a request needs one. A round queries the given addresses. It also queries
+//! all known nodes if none of the given addresses responded last time, or if a request is slow or has failed. The
+//! response with the newest epoch determines the *target*, the node that receives requests for the coordinator. A stale
+//! response is harmless: a node that is not the coordinator refuses the request, which is then sent elsewhere.
 //!
-//! The first round with an answer decides which cluster this is. Answers of other clusters are ignored from then on.
+//! The first round that gets a response fixes the cluster id. From then on, responses from other clusters are ignored.
 //!
-//! An observer answers that it is the only node, and the coordinator. So its clients need no route to the cluster.
+//! An observer reports itself as the only node and as the coordinator, so its clients need no route to the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,27 +21,27 @@ use crate::error::ConnectError;
 /// The shortest time between two rounds.
 const ROUND_INTERVAL: Millis = Millis(25);
 
-/// The timeout of asking one process: on a fast link, and on the slowest.
+/// The bounds of the timeout for querying one process: the minimum for a fast link, and the maximum for the slowest.
 const ASK_TIMEOUT_MIN: Millis = Millis(250);
 const ASK_TIMEOUT_MAX: Millis = Millis(4_000);
 
 /// The round trips of a call that needs a new connection: TCP, TLS, the hello, the call, and one to spare.
 const ASK_ROUND_TRIPS: u64 = 5;
 
-/// How long a silent address is waited for before an observer that is cut off may decide which cluster this is.
+/// The time to wait for an unresponsive address before a disconnected observer may determine the cluster id.
 const SILENT_MACHINE_TIMEOUT: Millis = Millis(2_000);
 
-/// If a request finds the known addresses older than this, a round updates them.
+/// The maximum age of the known addresses. A request that finds them older triggers a round to refresh them.
 const ADDRESSES_AGE_MAX: Millis = Millis(10_000);
 
-/// The coordinator, as far as is known.
+/// The node currently believed to be the coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct CoordinatorTarget {
     pub(super) node: NodeId,
     pub(super) address: Address,
-    /// Rises whenever the target is replaced.
+    /// Increases whenever the target is replaced.
     pub(super) generation: u64,
-    /// The newest epoch in which it was named.
+    /// The newest epoch in which this node was reported as the coordinator.
     pub(super) epoch: Epoch,
 }
 
@@ -66,10 +66,11 @@ pub(super) struct Discovery {
     is_wanted: bool,
     /// The next round asks all known nodes.
     asks_everyone: bool,
-    /// The next round leaves out the target, unless its address was given.
+    /// The next round skips the target, unless the target's address was given.
     skips_target: bool,
     may_begin_at: Moment,
-    /// Follows the fastest answer of a round. Until the first answer, it doubles each time that it runs out.
+    /// The timeout for querying one process. It adapts to the fastest response of each round. Until the first response,
+    /// it doubles each time it expires.
     ask_timeout: Millis,
 }
 
@@ -127,7 +128,8 @@ impl Discovery {
         self.target.as_ref()
     }
 
-    /// Whether a request may go to this address now. Any other node must first prove to be of the cluster.
+    /// Returns whether a request may be sent to this address now. Until the cluster id is known, only the node in this
+    /// process qualifies.
     pub(super) fn may_call(&self, address: &Address) -> bool {
         self.cluster.is_some() || self.own_node.as_ref() == Some(address)
     }
@@ -145,7 +147,7 @@ impl Discovery {
         self.silence.as_ref()
     }
 
-    /// Causes a round.
+    /// Requests a round.
     pub(super) fn refresh(&mut self) {
         self.is_wanted = true;
     }
@@ -154,36 +156,37 @@ impl Discovery {
         self.is_wanted |= self.answered_at.is_none_or(|at| now > at + ADDRESSES_AGE_MAX);
     }
 
-    /// Causes a round that asks all known nodes. Behind a load balancer, the one given address may lead to a machine that
-    /// is cut off from the others.
+    /// Requests a round that queries all known nodes. Behind a load balancer, the single given address may lead to a
+    /// machine that is cut off from the others.
     pub(super) fn ask_everyone(&mut self) {
         self.is_wanted = true;
         self.asks_everyone = true;
     }
 
-    /// A call to the target is slow. A round ends with its last answer, so one that asked a dead target would delay the
-    /// news of its successor.
+    /// Requests a round that skips the target, after a call to the target was slow. A round ends only with its last
+    /// response, so querying a dead target would delay the discovery of its successor.
     pub(super) fn ask_all_but_target(&mut self) {
         self.ask_everyone();
         self.skips_target = true;
     }
 
-    /// A request has failed at this target.
+    /// Records that a request failed at this target, and requests a round.
     pub(super) fn doubt(&mut self, target: &CoordinatorTarget) {
         self.is_doubted |= self.generation == target.generation;
         self.is_wanted = true;
     }
 
-    /// This target does not coordinate, and names another node.
+    /// Switches to the node that `target` suggested when it reported that it is not the coordinator.
     pub(super) fn follow_hint(&mut self, target: &CoordinatorTarget, node: NodeId, address: &str) {
         self.doubt(target);
-        // The new target stays in doubt: the hint may be old, so the next round may replace it, whatever the epoch.
+        // The new target stays in doubt. The hint may be stale, so the next round may replace the target regardless of
+        // the epoch.
         if self.generation == target.generation && *target.address != *address {
             self.replace_target(node, address.into());
         }
     }
 
-    /// Why no coordinator can be reached, if no attempt has given a better reason.
+    /// Explains why no coordinator can be reached. Used when no attempt has produced a better reason.
     pub(super) fn why_unavailable(&self) -> String {
         match (self.silence.as_ref().map(explain_silence), &self.target) {
             (Some(ConnectError::Unavailable { why }), _) => why,
@@ -220,7 +223,8 @@ impl Discovery {
             return;
         }
         let mut asked: BTreeSet<_> = self.given.iter().chain(&self.own_node).cloned().collect();
-        // A node that is cut off from the others still answers, with old data. A server notices that it is cut off.
+        // Also query all known nodes if no server was given. A node that is cut off from the others still responds,
+        // with stale data, whereas a server detects that it is cut off.
         if self.asks_everyone || self.is_doubted || self.has_only_nodes() {
             let skipped = self.target.as_ref().filter(|_| self.skips_target).map(|it| &it.address);
             asked.extend(self.nodes.values().filter(|address| Some(*address) != skipped).cloned());
@@ -256,7 +260,7 @@ impl Discovery {
                 if found.is_node && self.given.contains(&address) {
                     self.given_nodes.insert(address.clone());
                 }
-                // An observer names only itself, and does not know how this client reaches it.
+                // An observer lists only itself, and does not know the address at which this client reaches it.
                 let named = found.info.coordinator.iter_mut().chain(&mut found.info.nodes);
                 for (_, at) in named.filter(|(node, _)| node.is_observer()) {
                     *at = address.to_string();
@@ -312,12 +316,13 @@ impl Discovery {
         }
         self.asks_everyone |= self.given.iter().all(|address| failures.contains_key(address));
         self.silence = answers.is_empty().then_some(failures);
-        // The addresses of a process without a cluster could be anybody's.
+        // Ignore the addresses reported by a process without a cluster, because they could belong to any cluster.
         let trusted = answers.into_values().filter(|found| Some(found.cluster) == self.cluster);
         self.learn(now, trusted.map(|found| found.info).collect());
     }
 
-    /// Whether only cut-off observers have answered, perhaps just because they are nearer than the cluster's machines.
+    /// Returns whether only disconnected observers have responded, possibly just because they are closer than the
+    /// cluster's machines.
     fn may_miss_a_machine(
         &self,
         answers: &BTreeMap<Address, FindAnswer>,
@@ -331,8 +336,9 @@ impl Discovery {
             && failures.values().any(is_slow)
     }
 
-    /// The given addresses may be of several shards, or of an observer that still has the cluster from before a restore.
-    /// Machines count more than observers, and among equals the first address decides.
+    /// Chooses the cluster from the responses. The given addresses may belong to several shards, or to an observer that
+    /// still has the cluster from before a restore. Machines take precedence over observers, and in a tie the first
+    /// address wins.
     fn choose_cluster(&self, answers: &BTreeMap<Address, FindAnswer>) -> Option<ClusterId> {
         let in_order = self.own_node.iter().chain(&self.given).filter_map(|it| answers.get(it));
         let rank =
@@ -342,8 +348,8 @@ impl Discovery {
     }
 
     fn learn(&mut self, now: Moment, mut answers: Vec<CoordinatorInfo>) {
-        // The best answer comes last. One without nodes is the worst, whatever its epoch: it comes from a node that has
-        // not registered.
+        // Sort the best response last. A response without nodes ranks lowest regardless of its epoch, because it comes
+        // from a node that has not registered.
         answers.sort_by_key(|found| {
             // Through an observer, a request takes one more hop.
             let is_direct = found.coordinator.as_ref().map(|(node, _)| !node.is_observer());
@@ -365,7 +371,8 @@ impl Discovery {
             (Some((node, address)), Some(target))
                 if target.node == node && *target.address == *address =>
             {
-                // Requests in flight stay at the same coordinator. If it is dead, the next attempt doubts it again.
+                // Requests in flight stay with the same coordinator. If it is dead, the next failed attempt puts it in
+                // doubt again.
                 target.epoch = best.epoch;
                 self.is_doubted = false;
             }
@@ -383,7 +390,7 @@ fn is_observer(found: &FindAnswer) -> bool {
     found.info.nodes.iter().any(|(node, _)| node.is_observer())
 }
 
-/// Why none of these processes answered. Addresses with the same reason share it.
+/// Combines the failures of these addresses into one error. Addresses that failed for the same reason are grouped.
 pub fn explain_silence(failures: &BTreeMap<Address, Failure>) -> ConnectError {
     const PLACEHOLDER: &str = "\0";
     let mut sharing: BTreeMap<String, Vec<&str>> = BTreeMap::new();
@@ -397,7 +404,7 @@ pub fn explain_silence(failures: &BTreeMap<Address, Failure>) -> ConnectError {
     }
     let reasons = sharing.into_iter().map(|(why, addresses)| {
         let addresses = addresses.join(", ");
-        // Most reasons name the address themselves.
+        // Most reasons already contain the address.
         match why.contains(PLACEHOLDER) {
             true => why.replace(PLACEHOLDER, &addresses),
             false => format!("{addresses}: {why}"),

@@ -27,30 +27,30 @@ pub struct CallId {
     pub number: u32,
 }
 
-/// Work for the core. `user` names the user for whom a gateway calls.
+/// A request for the core to execute. `user` is the user on whose behalf a gateway sends it.
 #[derive(Clone, Debug)]
 pub enum Request {
     /// Applies a command at most once. Ends with [`Outcome::Applied`].
     Change { command: Command, user: Option<Principal>, delivery: Delivery },
     /// Issues a token for a later change. Ends with [`Outcome::Token`].
     Token,
-    /// Ends with [`Outcome::Read`]. If `waits_for_locks`, a read that meets a lock is repeated.
+    /// Reads keys. Ends with [`Outcome::Read`]. If `waits_for_locks` is set, a read that hits a lock is retried.
     Read { read: Read, user: Option<Principal>, route: Route, waits_for_locks: bool },
     /// Any other call that is safe to repeat. Ends with [`Outcome::Response`], which is never a refusal.
     Call { request: KvRequest, route: Route },
-    /// Waits until a process answers, and ends with [`Outcome::Discovered`]. If no address is silent and all fail, it
-    /// gives up after `refusals_for`, or at once if that cannot change.
+    /// Waits until a process responds, and ends with [`Outcome::Discovered`]. If every address fails without timing
+    /// out, gives up after `refusals_for`, or immediately if the failures are permanent.
     Discover { refusals_for: Millis },
 }
 
-/// The token of a change.
+/// The source of a change's token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Delivery {
-    /// The core issues one. It may issue another, once it knows that the first was not applied.
+    /// The core issues the token. It may issue another one once it knows that the first was not applied.
     NewToken,
-    /// The caller's, with which nothing was sent yet.
+    /// A token from the caller that has not been used yet.
     First(Token),
-    /// The caller's, with which an earlier attempt may still be in flight.
+    /// A token from the caller that was used for an earlier attempt, which may still be in flight.
     Again(Token),
 }
 
@@ -58,8 +58,7 @@ pub enum Delivery {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Route {
     Coordinator,
-    /// One node after the other, each for at most `timeout`. The request also moves on from a node whose state may be
-    /// older than `max_age`.
+    /// Tries the nodes in turn, each for at most `timeout`. Also skips a node whose state may be older than `max_age`.
     AnyNode {
         timeout: Millis,
         max_age: Option<Millis>,
@@ -71,7 +70,7 @@ pub enum Route {
     },
 }
 
-/// The result of a request that has not failed.
+/// The result of a successful request.
 #[derive(Clone, Debug)]
 pub enum Outcome {
     Applied(Applied),
@@ -84,20 +83,20 @@ pub enum Outcome {
 /// An input of the core.
 #[derive(Debug)]
 pub enum Event {
-    /// From a caller. Exactly one [`Effect::Finish`] follows, at the deadline at the latest.
+    /// A caller starts a request. Exactly one [`Effect::Finish`] follows, no later than the deadline.
     Begin { id: RequestId, request: Request, deadline: Moment },
-    /// From a caller that no longer waits. The request finishes at once, as if its time were up.
+    /// A caller has stopped waiting. The request finishes immediately, as if it had timed out.
     Cancel(RequestId),
     /// The outcome of an [`Effect::Call`].
     Answered(CallId, Result<KvResponse, Failure>),
-    /// After an [`Effect::Check`]: the connection of this call seems dead. The answer may still come. It is reported
-    /// once for each dead connection.
+    /// After an [`Effect::Check`]: this call's connection appears to be dead, although the response may still arrive.
+    /// Reported once for each dead connection.
     Stalled(CallId),
     /// After an [`Effect::Check`]: no connection to this node can be made.
     Unreachable(Address),
     /// The outcome of an [`Effect::Find`].
     Found(Address, Result<FindAnswer, Failure>),
-    /// The time of [`Core::next_timer`](super::Core::next_timer) has come.
+    /// The time returned by [`Core::next_timer`](super::Core::next_timer) has been reached.
     Timer,
 }
 
@@ -111,7 +110,7 @@ pub enum Effect {
         request: KvRequest,
         deadline: Moment,
     },
-    /// The outcome of this call is no longer needed. Do not send it, if it still waits.
+    /// The outcome of this call is no longer needed. Do not send the call if it is still queued.
     Abandon(CallId),
     /// Calls to this node are slow. Probe the connection, and report [`Event::Stalled`] or [`Event::Unreachable`].
     Check(Address),
@@ -122,7 +121,7 @@ pub enum Effect {
         is_node: bool,
         deadline: Moment,
     },
-    /// From now on, only processes that prove to be of this cluster may get a login or a request.
+    /// From now on, send logins and requests only to processes that prove that they belong to this cluster.
     Identify(ClusterId),
     Finish(RequestId, Result<Outcome, Error>),
 }
@@ -130,28 +129,28 @@ pub enum Effect {
 /// A process's answer to [`Effect::Find`].
 #[derive(Clone, Debug)]
 pub struct FindAnswer {
-    /// The cluster in the hello of the connection that carried the answer. Zero if the process had none.
+    /// The cluster id in the hello of the connection that carried the response. Zero if the process has no cluster.
     pub cluster: ClusterId,
     pub is_node: bool,
     pub info: CoordinatorInfo,
 }
 
-/// Why a call has no answer. The texts are only for people.
+/// The reason why a call got no response. The strings are for display only.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
     /// The request was not sent, because no connection was made in time.
     Silent(String),
-    /// The request was not sent, for another reason that may pass.
+    /// The request was not sent, for another reason that may be temporary.
     NotSent(String),
-    /// The request was not sent, and will not be until an operator does something.
+    /// The request was not sent, and cannot be sent until an operator intervenes.
     Rejected(String),
     /// The request was not sent, because the process is a server and not a node.
     NotNode(String),
     /// The request was not sent, and no node would accept it: the login is refused, or the request is too large.
     Refused(Refused),
-    /// The request may have been executed, but the time is up.
+    /// The request timed out, and may have been executed.
     TimedOut(String),
-    /// The request may have been executed, but the connection broke.
+    /// The connection broke, and the request may have been executed.
     Lost(String),
 }
 

@@ -1,14 +1,17 @@
 //! The state machine of a connection to one cluster: discovery, tokens, retries, backoff and deadlines.
 //!
-//! It is pure: [`Core::step`] takes the time and an [`Event`], and returns [`Effect`]s. The library runs it over sockets,
-//! and the simulator over a simulated network. The rules are the client's half of "Answers" in `docs/internals/protocol.md`.
+//! The state machine is pure: [`Core::step`] takes the time and an [`Event`], and returns [`Effect`]s. The library runs
+//! it over sockets, and the simulator runs it over a simulated network. It implements the client side of "Answers" in
+//! `docs/internals/protocol.md`.
 //!
 //! * `message`: requests, events and effects.
-//! * `task`: one request from its beginning to its outcome. Exactly-once delivery is decided here.
-//! * `to_coordinator`, `to_any_node`, `to_one_node`: the three ways to get one message answered.
-//! * `context`: the state that those share.
+//! * `task`: the life cycle of one request. Implements exactly-once delivery.
+//! * `to_coordinator`, `to_any_node`, `to_one_node`: the three ways to route a message and get its response.
+//! * `context`: the state that those modules share.
 //! * `discovery`: finds the cluster and its coordinator.
-//! * `tokens`, `preferences`, `backoff`: the ids of changes, the order of nodes, and the waits between attempts.
+//! * `tokens`: the ids of changes.
+//! * `preferences`: the order in which nodes are tried.
+//! * `backoff`: the delays between attempts.
 
 mod message;
 mod task;
@@ -48,13 +51,13 @@ const CHECK_INTERVAL: Millis = Millis(100);
 /// The parameters of a [`Core`].
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The addresses to start from, of servers, nodes or observers.
+    /// The initial addresses, of servers, nodes or observers.
     pub given: Vec<Address>,
     /// The cluster, if it is known in advance. Otherwise the first answers decide.
     pub cluster: Option<ClusterId>,
-    /// The node in the same process, if there is one. It is always asked for the coordinator.
+    /// The node in the same process, if any. Every discovery round queries it.
     pub own_node: Option<Address>,
-    /// The id in all tokens. No other client may have it.
+    /// The client id used in all tokens. It must be unique among clients.
     pub client: ClientId,
     pub rng: SeededRng,
 }
@@ -79,7 +82,7 @@ struct Pending {
 }
 
 impl Core {
-    /// The first discovery round begins with the first step.
+    /// Creates a core. The first step starts the first discovery round.
     #[must_use]
     pub fn new(config: Config) -> Self {
         let Config { given, cluster, own_node, client, rng } = config;
@@ -110,7 +113,7 @@ impl Core {
             Event::Stalled(call) => self.drive(now, call.request, Input::Stalled(call), effects),
             Event::Unreachable(address) => self.report_unreachable(now, &address, effects),
             Event::Found(address, found) => {
-                // Discovery gives up on a connection sooner than a probe does.
+                // Discovery detects a failed connection sooner than a probe does.
                 if matches!(found, Err(Failure::Silent(_))) {
                     self.report_unreachable(now, &address, effects);
                 }
@@ -135,7 +138,7 @@ impl Core {
         self.shared.discovery.begin_round_if_due(now, effects);
     }
 
-    /// When the next [`Event::Timer`] is due. An earlier one is harmless.
+    /// Returns when the next [`Event::Timer`] is due. Delivering it earlier is harmless.
     #[must_use]
     pub fn next_timer(&self) -> Option<Moment> {
         let request = self.timers.first().map(|(at, _)| *at);
@@ -154,13 +157,13 @@ impl Core {
         self.shared.discovery.has_only_nodes()
     }
 
-    /// The newest entry in any answer.
+    /// Returns the newest entry seen in any response.
     #[must_use]
     pub fn newest_entry(&self) -> EntryId {
         self.shared.newest_entry
     }
 
-    /// The newest revision in any answer.
+    /// Returns the newest revision seen in any response.
     #[must_use]
     pub fn revision(&self) -> Revision {
         self.shared.revision
@@ -182,7 +185,7 @@ impl Core {
         }
     }
 
-    /// A slow call may wait at a coordinator that was replaced, or on a connection that has lost its other end.
+    /// Checks for slow calls. A slow call may be waiting at a replaced coordinator, or on a half-open connection.
     fn check_calls(&mut self, now: Moment, effects: &mut Vec<Effect>) {
         self.check_at = None;
         let mut slow = BTreeSet::new();
@@ -204,7 +207,7 @@ impl Core {
         self.requests.iter().filter(|(_, it)| test(&it.waiting)).map(|(id, _)| *id).collect()
     }
 
-    /// Hands an input to a request, unless that has ended.
+    /// Passes an input to a request, unless the request has finished.
     fn drive(&mut self, now: Moment, id: RequestId, input: Input, effects: &mut Vec<Effect>) {
         let Some(Pending { task, waiting }) = self.requests.get_mut(&id) else { return };
         // The outcome of an abandoned call may already have been on its way.

@@ -8,7 +8,7 @@ use quorate_protocol::time::{Millis, Moment};
 
 use super::message::Address;
 
-/// For this long, a silent node is asked only if no other one answers at all.
+/// The time during which an unresponsive node is tried only if no other node responds at all.
 const SILENT_FOR: Millis = Millis(3_000);
 
 #[derive(Debug, Default)]
@@ -16,11 +16,12 @@ pub(super) struct Preferences(BTreeMap<NodeId, Preference>);
 
 #[derive(Debug)]
 struct Preference {
-    /// When the node last failed a request. The one that failed longest ago, or never, is asked first.
+    /// The last time that a request failed at this node. Nodes that never failed are tried first, then those that
+    /// failed longest ago.
     failed_at: Option<Moment>,
-    /// Whether it gave no answer at all then.
+    /// Whether the last failure was a complete lack of response.
     was_silent: bool,
-    /// A random order of the nodes that never failed, so that many clients spread their load.
+    /// A random rank that orders the nodes that never failed, so that clients spread their load.
     rank: u64,
 }
 
@@ -40,7 +41,7 @@ impl Preferences {
         }
     }
 
-    /// These nodes, the best one last.
+    /// Returns the nodes sorted by preference, with the best one last.
     pub(super) fn order(
         &mut self,
         now: Moment,

@@ -1,8 +1,8 @@
-//! One request, from its beginning to its outcome.
+//! The life cycle of one request, from its start to its outcome.
 //!
-//! A change keeps its token through all attempts, so it is applied at most once. It gets a new token only when the cluster
-//! has said that the old one was not applied and never will be. Its error says "not applied" only if no attempt can
-//! have been.
+//! A change keeps its token across all attempts, so it is applied at most once. It gets a new token only after the
+//! cluster confirms that the old one was not applied and never will be. An error reports "not applied" only if none of
+//! the attempts can have been applied.
 
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Answer, Command, CommandError};
@@ -23,7 +23,7 @@ use super::to_one_node::ToOneNode;
 use crate::error::{ConnectError, Error, MISMATCH};
 use crate::results::QueryResult;
 
-/// `None` while the request continues.
+/// The result of a request, or `None` while it is still running.
 type TaskResult = Option<Result<Outcome, Error>>;
 
 #[derive(Debug)]
@@ -74,7 +74,7 @@ impl Task {
     }
 }
 
-/// One message on its way.
+/// The delivery of one message, including its retries.
 #[derive(Debug)]
 pub(super) enum Exchange {
     Coordinator(ToCoordinator),
@@ -129,13 +129,13 @@ pub(super) struct ChangeTask {
     user: Option<Principal>,
     delivery: Delivery,
     stage: ChangeStage,
-    /// The waits for a lock.
+    /// The backoff for waiting on a lock.
     backoff: Backoff,
 }
 
 #[derive(Debug)]
 enum ChangeStage {
-    /// The change has not begun, or waits for a lock. No token of it can still be applied.
+    /// The change has not started, or is waiting for a lock. None of its earlier tokens can still be applied.
     Pausing,
     Issuing(TokenTask),
     Sending(Token, ToCoordinator),
@@ -178,7 +178,8 @@ impl ChangeTask {
         self.handle(Input::Wake, cx)
     }
 
-    /// `is_uncertain`: another attempt than the answered one may have been applied.
+    /// Handles the final reply for `token`. `is_uncertain` means that an attempt other than the answered one may have
+    /// been applied.
     fn conclude(
         &mut self,
         token: Token,
@@ -193,7 +194,7 @@ impl ChangeTask {
             Ok((by, KvResponse::Change(ChangeReply::Applied { entry_id, answer }))) => {
                 cx.shared.note_answer(entry_id, &answer);
                 match answer {
-                    // A command of a shard may hold locks itself, so it must not wait for others.
+                    // A shard command may hold locks itself, so it must not wait for other locks.
                     Answer::Failed(CommandError::Locked)
                         if is_own_token && !matches!(self.command, Command::Shard(_)) =>
                     {
@@ -209,11 +210,11 @@ impl ChangeTask {
                 }
             }
             Ok((_, KvResponse::Change(ChangeReply::Expired { now }))) => {
-                // The index may fall: the old one may be of an abandoned history.
+                // The index may decrease, because the previous one may belong to an abandoned history.
                 cx.shared.committed = Some(now);
                 if is_own_token && !is_uncertain {
-                    // This was the only attempt that arrived, and it was not applied. The token was too old, because this
-                    // client was idle while others wrote, or it is of an abandoned history.
+                    // This was the only attempt that arrived, and it was not applied. Either the token was too old,
+                    // because this client was idle while others wrote, or it belongs to an abandoned history.
                     cx.shared.tokens.close(token);
                     return match cx.is_late() {
                         true => Some(Err(Error::unavailable(
@@ -231,7 +232,8 @@ impl ChangeTask {
             Err(Error::Unavailable { why }) if is_uncertain => unknown(why),
             Err(error) => Err(error),
         };
-        // The caller may repeat a change whose outcome is unknown, or whose token it has chosen, at any time.
+        // Keep the token open if the outcome is unknown or the caller chose the token. The caller may repeat such a
+        // change at any time.
         let is_unknown = matches!(outcome, Err(Error::Unknown { .. }));
         let may_be_repeated = is_unknown && !cx.waiting.is_cancelled;
         if is_own_token && !may_be_repeated {
@@ -241,7 +243,7 @@ impl ChangeTask {
     }
 }
 
-/// Whether an answer that is no failure is of the kind that a command gets.
+/// Returns whether a successful answer has the type that `command` should produce.
 fn fits(command: &Command, answer: &Answer) -> bool {
     match command {
         Command::Grant { .. } => *answer == Answer::Done,
@@ -249,7 +251,7 @@ fn fits(command: &Command, answer: &Answer) -> bool {
     }
 }
 
-/// A transaction across shards has locked a key. The request begins again after a wait, if there is time.
+/// Schedules a retry after a cross-shard transaction has locked a key. Fails if the retry would be past the deadline.
 fn wait_for_lock(backoff: &mut Backoff, cx: &mut Context<'_>) -> TaskResult {
     let end = backoff.next(cx.now, &mut cx.shared.rng);
     if end >= cx.waiting.deadline {
@@ -325,14 +327,14 @@ fn too_old(by: NodeId, age: Millis, max_age: Millis) -> Error {
 #[derive(Debug)]
 pub(super) struct DiscoverTask {
     refusals_until: Moment,
-    /// The first round that begins after the request. Only that has fresh answers.
+    /// The first round that starts after the request. Earlier rounds may have stale responses.
     first_round: Option<u64>,
 }
 
 impl DiscoverTask {
     fn handle(&mut self, input: &Input, cx: &mut Context<'_>) -> Option<Result<(), ConnectError>> {
         let discovery = &cx.shared.discovery;
-        // The very first round counts even if it has begun, because nothing older is known.
+        // The very first round counts even if it has already started, because no older information exists.
         let next_round =
             if discovery.is_in_first_round() { 1 } else { discovery.rounds_begun() + 1 };
         let first_round = *self.first_round.get_or_insert(next_round);

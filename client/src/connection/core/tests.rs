@@ -1,4 +1,4 @@
-//! Cases that the simulator does not reach, or does not judge.
+//! Tests for cases that the simulator does not reach or does not check.
 
 use quorate_protocol::command::{Command, Txn};
 use quorate_protocol::ids::{Epoch, Index};
@@ -31,7 +31,7 @@ impl Shell {
         Self { core, now: Moment(0), effects: Vec::new(), requests: 0 }
     }
 
-    /// Has asked the server of cluster 1, whose coordinator is `a:2`, and has issued a token.
+    /// Creates a shell that has discovered cluster 1, whose coordinator is `a:2`, and has issued a token.
     fn connected() -> (Self, Delivery) {
         let mut shell = Self::new(&["a:1"]);
         shell.begin(Request::Token);
@@ -241,7 +241,7 @@ fn an_idle_core_has_no_timer() {
     assert_eq!(shell.core.next_timer(), None);
 }
 
-/// Otherwise an application that only sends its own tokens would get `Expired` permanently.
+/// Without a newer start index, an application that only sends its own tokens would get `Expired` forever.
 #[test]
 fn the_token_after_an_expired_one_starts_from_a_newer_index() {
     let (mut shell, delivery) = Shell::connected();
@@ -252,7 +252,8 @@ fn the_token_after_an_expired_one_starts_from_a_newer_index() {
     assert!(matches!(shell.outcome(), Some(Ok(Outcome::Token(token))) if token.born == Index(90)));
 }
 
-/// A round ends with its last answer, so a coordinator without power would delay the news of its successor.
+/// A round ends only with its last response, so querying a powered-off coordinator would delay the discovery of its
+/// successor.
 #[test]
 fn the_round_for_a_slow_call_does_not_wait_for_the_same_node() {
     let (mut shell, delivery) = Shell::connected();

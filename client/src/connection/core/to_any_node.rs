@@ -1,7 +1,8 @@
-//! Gets one message answered by any node: a weak or nearby read, or a watch.
+//! Sends a message that any node can answer: a weak read, a nearby read or a watch.
 //!
-//! A client stays with one node for as long as that answers. It moves on if the node is silent, refuses, or has an old
-//! state. A *pass* asks each node once. If all answers of a pass are old, the freshest one is returned.
+//! A client keeps using one node for as long as that node responds. It moves to the next node if the current one is
+//! unresponsive, refuses the request, or has a stale state. A *pass* tries each node once. If all responses in a pass
+//! are stale, the freshest one is returned.
 
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse, ReadReply, Refused};
@@ -19,12 +20,12 @@ const AGE_MAX: Millis = Millis(1_000);
 #[derive(Debug)]
 pub(super) struct ToAnyNode {
     request: KvRequest,
-    /// How long one node may take.
+    /// The timeout for each node.
     timeout: Millis,
     max_age: Millis,
     backoff: Backoff,
     pass: Pass,
-    /// Why the last attempt failed.
+    /// The reason why the last attempt failed.
     why: Option<String>,
 }
 
@@ -35,7 +36,8 @@ struct Pass {
     current: Option<Candidate>,
     has_answer: bool,
     freshest: Option<(NodeId, KvResponse)>,
-    /// A node that lags may not know of a new user or permission yet, so the others are asked too.
+    /// A permission error from one node. A lagging node may not know a new user or permission yet, so the other nodes
+    /// are tried too.
     denied: Option<Refused>,
 }
 
@@ -129,7 +131,8 @@ impl ToAnyNode {
         cx.abandon_calls();
         cx.shared.preferences.note_failure(cx.now, node, is_silent);
         if is_silent {
-            // The connections to other nodes may have the same broken route. A round finds that out for all at once.
+            // The connections to other nodes may use the same broken route. A discovery round checks all of them at
+            // once.
             cx.shared.discovery.ask_everyone();
         }
         if self.why.is_none() || !cx.had_no_time() {
@@ -149,7 +152,7 @@ impl ToAnyNode {
     }
 }
 
-/// How old the state behind an answer may be. Only weak reads have an age.
+/// Returns how stale the state behind a response may be. Only weak reads have an age.
 fn age(response: &KvResponse) -> Millis {
     match response {
         KvResponse::Read(ReadReply::Served { heard_ms_ago, .. }) => {

@@ -1,10 +1,11 @@
-//! Gets one message answered by the coordinator.
+//! Sends a message to the coordinator, and retries until it is answered.
 //!
-//! * An attempt that could not be sent was certainly not applied. An attempt that was sent but not answered may have been
-//!   applied: from then on the exchange is *uncertain*.
-//! * A slow attempt is not repeated at the same coordinator. The message is sent again only if there is a new coordinator.
-//! * A connection can lose its other end without notice. If it seems dead, a copy is sent on a new connection. The old one
-//!   may only be slow, so its answer counts too.
+//! * An attempt that could not be sent was definitely not applied. An attempt that was sent but not answered may have
+//!   been applied, and from then on the exchange is *uncertain*.
+//! * A slow attempt is not repeated at the same coordinator. The message is sent again only if there is a new
+//!   coordinator.
+//! * A connection can become half-open without notice. If it appears to be dead, a copy of the message is sent on a new
+//!   connection. The old connection may only be slow, so its response is still accepted.
 
 use quorate_protocol::ids::Epoch;
 use quorate_protocol::rpc::kv::{ChangeReply, KvRequest, KvResponse, Refused};
@@ -16,10 +17,10 @@ use super::discovery::CoordinatorTarget;
 use super::message::Failure;
 use crate::error::Error;
 
-/// The most copies of a message in flight at one coordinator.
+/// The maximum number of copies of a message in flight to one coordinator.
 const COPIES_MAX: usize = 3;
 
-/// The wait before a lost copy is replaced, while others are still in flight.
+/// The delay before a lost copy is replaced while other copies are still in flight.
 const COPY_DELAY: Millis = Millis(100);
 
 /// If a coordinator refuses a request this close to the deadline, it saw the request too late.
@@ -30,12 +31,12 @@ pub(super) struct ToCoordinator {
     request: KvRequest,
     /// The target of the last attempt.
     target: Option<CoordinatorTarget>,
-    /// The newest epoch of any target. The waits start anew with each.
+    /// The newest epoch of any target. The backoff resets with each new epoch.
     epoch: Epoch,
     backoff: Backoff,
     has_followed_hint: bool,
     is_uncertain: bool,
-    /// Why the last attempt failed.
+    /// The reason why the last attempt failed.
     why: Option<String>,
 }
 
@@ -52,13 +53,14 @@ impl ToCoordinator {
         }
     }
 
-    /// After the end: whether any attempt may have been executed, other than the one that was answered.
+    /// Returns whether any attempt other than the answered one may have been executed. Call this after the exchange has
+    /// finished.
     pub(super) fn is_uncertain(&self) -> bool {
         self.is_uncertain
     }
 
-    /// An error is about the last attempt only. It is `Refused` if another one would be refused too, and otherwise
-    /// `Unavailable`.
+    /// Handles an input, and returns the reply once the exchange has finished. An error describes only the last
+    /// attempt. It is `Refused` if a retry would also be refused, and `Unavailable` otherwise.
     pub(super) fn handle(&mut self, input: Input, cx: &mut Context<'_>) -> Option<Reply> {
         let is_in_flight = !cx.waiting.attempts.is_empty();
         let reply = match input {
@@ -143,7 +145,7 @@ impl ToCoordinator {
         }
         let Some(refused) = response.refused() else { return Some(Ok((target.node, response))) };
         self.why = Some(match refused {
-            // A coordinator also says this to a request whose deadline has passed.
+            // A coordinator also returns this refusal for a request whose deadline has passed.
             Refused::NotServing if cx.now + DEADLINE_MARGIN >= cx.waiting.deadline => {
                 format!(
                     "{} at {} did not process the request before the timeout",
@@ -161,7 +163,8 @@ impl ToCoordinator {
                 if !std::mem::replace(&mut self.has_followed_hint, true) {
                     return self.send(cx);
                 }
-                // Two nodes may point at each other, so later hints wait, even though the target has changed.
+                // Two nodes may redirect to each other, so back off after the first hint even though the target has
+                // changed.
                 cx.waiting.follows = None;
                 self.pause(cx)
             }

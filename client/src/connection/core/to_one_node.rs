@@ -1,4 +1,4 @@
-//! Gets one message answered by one node or observer: a gateway's own, or the one that the user has named.
+//! Sends a message to one specific node or observer: the gateway's own, or the one that the user specified.
 
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{KvRequest, Refused};
@@ -15,7 +15,7 @@ pub(super) struct ToOneNode {
     address: Address,
     may_be_server: bool,
     backoff: Backoff,
-    /// Why the last attempt failed.
+    /// The reason why the last attempt failed.
     why: Option<String>,
 }
 
@@ -24,7 +24,8 @@ impl ToOneNode {
         Self { request, address, may_be_server: true, backoff: Backoff::default(), why: None }
     }
 
-    /// The reply names no node: only the address is known.
+    /// Handles an input, and returns the reply once the exchange has finished. The reply has no real node id, because
+    /// only the address is known.
     pub(super) fn handle(&mut self, input: Input, cx: &mut Context<'_>) -> Option<Reply> {
         let why = match input {
             Input::Cancel => return Some(self.give_up(cx)),
@@ -80,7 +81,7 @@ impl ToOneNode {
     }
 }
 
-/// Whether waiting for the node would not change its refusal.
+/// Returns whether a refusal is final, so that waiting for the node would not help.
 fn is_final(refused: &Refused) -> bool {
     refused.is_permanent() || matches!(refused, Refused::NoMajority { .. } | Refused::Denied(_))
 }

@@ -1,12 +1,12 @@
-//! Tokens: the ids of changes, and which answers the cluster must keep.
+//! Issues tokens, which identify changes and tell the cluster which results it must keep for retries.
 
 use std::collections::BTreeSet;
 
 use quorate_protocol::entry::Token;
 use quorate_protocol::ids::{ClientId, Index, RequestNumber};
 
-/// The largest distance between the numbers of open requests. A request further back is no longer open:
-/// otherwise one that stays open would make the cluster keep all later answers.
+/// The maximum distance between the numbers of open requests. Older requests are closed automatically. Otherwise, one
+/// request that stays open would make the cluster keep all later results.
 const OPEN_MAX: u64 = 16_384;
 
 /// Issues tokens. Each token's `done` allows the cluster to drop older answers.
@@ -23,7 +23,7 @@ impl Tokens {
         Self { client, last: 0, open: BTreeSet::new() }
     }
 
-    /// Opens the next request and returns its token. `born` is the newest index that is known to be committed.
+    /// Opens the next request and returns its token. `born` is the start index: the latest index known to be committed.
     pub(super) fn issue(&mut self, born: Index) -> Token {
         self.last += 1;
         let request = self.last;
@@ -35,7 +35,7 @@ impl Tokens {
         Token { client: self.client, request: RequestNumber(request), done, born }
     }
 
-    /// The answer to this request is no longer needed.
+    /// Closes a request whose result is no longer needed.
     pub(super) fn close(&mut self, token: Token) {
         assert_eq!(token.client, self.client, "only own tokens are closed");
         self.open.remove(&token.request.0);

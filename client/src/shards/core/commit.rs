@@ -1,4 +1,5 @@
-//! Changes. One that spans shards is an optimistic two-phase commit, which its *home* decides.
+//! Routes changes to shards. A change that spans shards uses an optimistic two-phase commit, whose outcome is recorded
+//! by the *deciding shard*.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,7 @@ use crate::token::SentCommit;
 /// Sends a command to the shard that it is for, and follows its keys if they move.
 ///
 /// # Errors
-/// See [`Error`]. After `Unknown`, the request may only be repeated at the shard of its token.
+/// See [`Error`]. After `Unknown`, the request may be repeated only at the shard that its token belongs to.
 pub async fn change(shards: &impl Shards, command: &Command) -> Result<Applied, Error> {
     let mut retries = Retries::default();
     loop {
@@ -39,7 +40,7 @@ pub async fn change(shards: &impl Shards, command: &Command) -> Result<Applied, 
     }
 }
 
-/// The result has the revision of the home.
+/// Makes one attempt at a two-phase commit. The result has the revision of the deciding shard.
 async fn attempt(shards: &impl Shards, txn: &Txn, split: &Split) -> Result<Applied, Error> {
     let first =
         |parts: &mut dyn Iterator<Item = (&ShardId, &Txn)>| parts.next().map(|(shard, _)| *shard);
@@ -59,7 +60,7 @@ async fn attempt(shards: &impl Shards, txn: &Txn, split: &Split) -> Result<Appli
             Ok((_, Answer::Txn(result), _)) if result.succeeded => {
                 drop(results.insert(*shard, result));
             }
-            // One condition that fails is the answer, whatever the other parts say.
+            // One failed condition determines the result, regardless of the other participants.
             Ok(failed) => ended = Some(Ok(failed)),
             Err(error) => drop(ended.get_or_insert(Err(never_committed(error)))),
         }
@@ -72,7 +73,7 @@ async fn attempt(shards: &impl Shards, txn: &Txn, split: &Split) -> Result<Appli
     };
     match outcome {
         Ok(applied) if has_succeeded(&applied) => Ok(complete(txn, &commit, applied)),
-        // It may have committed. The parts find out from the home.
+        // The transaction may have committed. The participants learn the outcome from the deciding shard.
         Err(Error::Unknown { token, why }) => {
             Err(Error::Unknown { token: token.with_commit(commit), why })
         }
@@ -102,7 +103,8 @@ pub(crate) fn complete(txn: &Txn, commit: &SentCommit, applied: Applied) -> Appl
     }
 }
 
-/// Whatever has become of a part, the transaction is not applied without a `Commit`.
+/// Converts an unknown outcome at a participant to a definite failure. Without a `Commit`, the transaction is never
+/// applied.
 fn never_committed(error: Error) -> Error {
     match error {
         Error::Unknown { why, .. } => Error::Unavailable { why },

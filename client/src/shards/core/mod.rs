@@ -1,11 +1,11 @@
-//! The decisions of a client. They are `async` functions over a trait, without a clock, a socket or randomness
-//! of their own, so the simulator runs the real ones.
+//! The client's logic for sharded clusters. It consists of `async` functions over a trait, with no clock, sockets or
+//! randomness of their own, so the simulator can run the production code.
 //!
-//! * `retry`: what to do about `Moved` and `Locked`.
-//! * `split`: cuts a transaction by shard, and joins the results.
-//! * `commit`: changes, with two phases if they span shards.
-//! * `read`: reads, twice if they span shards.
-//! * `watch`: a position for each range.
+//! * `retry`: handles `Moved` and `Locked`.
+//! * `split`: splits a transaction by shard, and joins the results.
+//! * `commit`: changes, with two-phase commit if they span shards.
+//! * `read`: reads, in two rounds if they span shards.
+//! * `watch`: tracks a position for each part of a watched range.
 
 mod retry;
 mod split;
@@ -34,7 +34,7 @@ pub use read::{cut, read};
 pub use retry::Retries;
 pub use watch::{Interrupted, Poll, Watcher};
 
-/// The shards, as one request of a client reaches them. Each call tries until the request's time is up.
+/// The access to the shards for one client request. Each method retries until the request's deadline.
 #[expect(
     async_fn_in_trait,
     reason = "each user knows the type, and so whether its futures are Send"
@@ -45,28 +45,30 @@ pub trait Shards {
     fn update_map<T>(&self, update: impl FnOnce(&mut ShardMap) -> T) -> T;
     /// The shard of the address that the client was given.
     fn local(&self) -> ShardId;
-    /// Adds what a shard knows to the map, if it answers soon.
+    /// Merges a shard's map into the client's copy, if the shard responds quickly.
     async fn refresh_map(&self, from: ShardId);
-    /// Sends a command under one new token. An answer that is a failure is returned as [`Error::Failed`].
+    /// Sends a command with one new token. A failure result is returned as [`Error::Failed`].
     async fn change(&self, shard: ShardId, command: Command) -> Result<Applied, Error>;
     async fn read(&self, shard: ShardId, txn: Txn, level: Level) -> Result<QueryResult, Error>;
-    /// An entry that a shard has committed, the newer the better.
+    /// Returns an entry that the shard has committed, as the start index of an attempt. A newer entry is better.
     async fn start_entry(&self, shard: ShardId) -> Result<EntryId, Error>;
-    /// Drops a part if that is possible soon, also after the request's time is up.
+    /// Aborts a participant if that can be done quickly, even after the request's deadline.
     async fn abort(&self, shard: ShardId, attempt: AttemptId);
-    /// Asks a shard to hold back writes. Returns whether it does.
+    /// Asks a shard to pause writes. Returns whether the shard did so.
     async fn pause(&self, shard: ShardId, time: Millis) -> bool;
-    /// Waits for a random time, which grows with `round`. Fails with this reason if the request's time is up.
+    /// Waits for a random time that grows with `round`. Fails with the reason `why` if the request's deadline has
+    /// passed.
     async fn back_off(&self, round: u32, why: &str) -> Result<(), Error>;
     fn new_attempt(&self) -> AttemptId;
 }
 
-/// One moment of several shards: for each part of some ranges, its owner and that shard's revision.
+/// A consistent snapshot across shards. For each part of some ranges, it records the owning shard and that shard's
+/// revision.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cut(pub Vec<(Range, ShardId, Revision)>);
 
 impl Cut {
-    /// The same moment for a part of its keys.
+    /// Restricts the cut to `range`.
     #[must_use]
     pub fn within(&self, range: &Range) -> Self {
         // The parts may overlap, if several ranges were read. All parts of one shard have the same revision.
@@ -82,7 +84,7 @@ impl Cut {
         )
     }
 
-    /// Whether it has a revision for every key of the range.
+    /// Returns whether the cut has a revision for every key in the range.
     pub(crate) fn covers(&self, range: &Range) -> bool {
         let mut covered = RangeMap::of(false);
         for (part, ..) in self.0.iter().filter(|(part, ..)| part.overlaps(range)) {
@@ -92,14 +94,14 @@ impl Cut {
     }
 }
 
-/// The keys that are in both ranges, if there are any.
+/// Returns the intersection of two ranges, if it is not empty.
 #[must_use]
 pub fn common_keys(one: &Range, other: &Range) -> Option<Range> {
     let end = one.end().into_iter().chain(other.end()).min();
     one.overlaps(other).then(|| Range::Span(one.first().max(other.first()).clone(), end))
 }
 
-/// The error for one revision that is meant for the keys of several shards.
+/// Returns the error for using a single revision with keys from several shards.
 #[must_use]
 pub fn one_revision(range: &Range) -> Error {
     invalid(format!(

@@ -1,5 +1,6 @@
-//! Reads. One that spans shards reads each. When all have answered, it asks each whether anything has changed since. If
-//! not, all of it was there at once, between the two rounds.
+//! Routes reads to shards. A read that spans shards takes two rounds. The first reads from each shard. When all have
+//! responded, the second asks each shard whether the keys have changed since. If none have, all values existed together
+//! at some moment between the two rounds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,16 +16,17 @@ use super::{Cut, Shards};
 use crate::error::Error;
 use crate::results::QueryResult;
 
-/// After so many tries that met a change, the shards are asked for a pause.
+/// The number of attempts that may conflict with a change before the shards are asked to pause writes.
 const TRIES_BEFORE_PAUSE: u32 = 2;
 
-/// The same for tries that met a lock. Under many transactions, a range is never free of locks by itself.
+/// The number of attempts that may hit a lock before the shards are asked to pause writes. Under a heavy transaction
+/// load, a range is otherwise never free of locks.
 const LOCKS_BEFORE_PAUSE: u32 = 6;
 
-/// The pause ends earlier if the read succeeds.
+/// The maximum length of a write pause. The pause ends earlier if the read succeeds.
 const PAUSE: Millis = Millis(200);
 
-/// Runs a transaction that only reads. A weak read of several shards shows each at a moment of its own.
+/// Runs a read-only transaction. A weak read of several shards may see each shard at a different moment.
 ///
 /// # Errors
 /// See [`Error`].
@@ -39,7 +41,7 @@ pub async fn read(
     outcome
 }
 
-/// One moment of a range, at which its pages can be read.
+/// Returns a consistent cut of a range, at which its pages can be read.
 ///
 /// # Errors
 /// See [`Error`].
@@ -51,14 +53,14 @@ pub async fn cut(
     read(shards, &cut_of_ranges([range.clone()]), level).await
 }
 
-/// A read that returns nothing but one moment of these ranges.
+/// Builds a read that returns no keys, only a consistent cut of these ranges.
 pub(crate) fn cut_of_ranges(ranges: impl IntoIterator<Item = Range>) -> Txn {
     let ranges: BTreeSet<_> = ranges.into_iter().collect();
     let compares = ranges.into_iter().map(|range| Compare::unchanged(range, ANY)).collect();
     Txn { compares, ..Txn::default() }
 }
 
-/// Nothing has changed after this revision, so a condition on it only meets the locks of its range.
+/// The highest possible revision. Nothing has changed after it, so a condition with it only checks its range for locks.
 const ANY: Revision = Revision(u64::MAX);
 
 async fn read_until_quiet(
@@ -109,7 +111,7 @@ async fn read_until_quiet(
         if changed >= TRIES_BEFORE_PAUSE {
             *paused = asked;
             if !pause(shards, paused, PAUSE).await {
-                // A pause of some only uses up their time for one.
+                // Release the shards that paused. A partial pause is useless, and only uses up their pause allowance.
                 pause(shards, &std::mem::take(paused), Millis(0)).await;
                 round = changed + TRIES_BEFORE_PAUSE;
             }
@@ -118,12 +120,13 @@ async fn read_until_quiet(
     }
 }
 
-/// One key is free between two of its writers, so it is worth no pause.
+/// Returns whether `txn` reads a single key. Such a read needs no pause, because the key is unlocked between any two
+/// writers.
 fn reads_one_key(txn: &Txn) -> bool {
     matches!(cut_of(txn, ShardId::FIRST, ANY).0[..], [(Range::Key(_), ..)])
 }
 
-/// Returns whether all of them pause.
+/// Asks the shards to pause writes. Returns whether all of them did.
 async fn pause(shards: &impl Shards, all: &[ShardId], time: Millis) -> bool {
     join_all(all.iter().map(|shard| shards.pause(*shard, time)))
         .await
@@ -131,7 +134,7 @@ async fn pause(shards: &impl Shards, all: &[ShardId], time: Millis) -> bool {
         .all(|pauses| pauses)
 }
 
-/// What a part has read of the present.
+/// Returns the cut of the ranges that `part` reads at the current revision, excluding historical reads.
 fn cut_of(part: &Txn, shard: ShardId, revision: Revision) -> Cut {
     let compared = part.all_compares().into_iter().map(|it| it.range.clone());
     let read = part.footprints().filter(|it| it.at.is_none()).map(|it| it.range.into_owned());
@@ -148,7 +151,8 @@ async fn read_all(
     parts.keys().zip(answers).map(|(shard, found)| Ok((*shard, found?))).collect()
 }
 
-/// `None`: something has changed between the two rounds. The result has the highest revision of the shards.
+/// Reads from the shards, then checks that nothing has changed. Returns `None` if something changed between the two
+/// rounds. The result has the highest revision among the shards.
 async fn read_twice(
     shards: &impl Shards,
     txn: &Txn,
@@ -171,7 +175,8 @@ async fn read_twice(
             cut.0.push((range, *shard, revision));
         }
     }
-    // Then this was the second round, of a transaction that has read by itself.
+    // A transaction that only checks for changes is already the second round of its caller's own reads, so it needs no
+    // further round.
     let is_check = txn.then.is_empty()
         && txn
             .compares

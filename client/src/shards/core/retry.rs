@@ -1,4 +1,4 @@
-//! Tries again after an answer that says that nothing was done, and that another try may work.
+//! Retries a request after an error that means that nothing was applied and another attempt may succeed.
 
 use quorate_protocol::command::{CommandError, ShardError};
 use quorate_protocol::ids::ShardId;
@@ -7,20 +7,21 @@ use quorate_protocol::shard::Moved;
 use super::Shards;
 use crate::error::Error;
 
-/// While a key is in no shard, the map is fetched in every so many rounds.
+/// The number of retries between two fetches of the shard map, while no shard owns a key.
 const ROUNDS_PER_REFRESH: u32 = 8;
 
-/// The tries of one request.
+/// The retry state of one request.
 #[derive(Debug, Default)]
 pub struct Retries {
     round: u32,
 }
 
 impl Retries {
-    /// Learns from an error, and waits if the next try needs that.
+    /// Updates the shard map from an error, and backs off if the next attempt requires it.
     ///
     /// # Errors
-    /// The same error, if another try would not help or is not safe. `Unavailable` if the time is up.
+    /// Returns the same error if a retry would be useless or unsafe. Fails with `Unavailable` if the deadline has
+    /// passed.
     pub async fn after(&mut self, shards: &impl Shards, error: Error) -> Result<(), Error> {
         let Error::Failed(failure) = &error else { return Err(error) };
         let ask = match failure {
@@ -42,7 +43,7 @@ impl Retries {
     }
 }
 
-/// Takes a shard's hint. Returns whether the key has another owner now.
+/// Applies a shard's hint to the map. Returns whether the key now has a different owner.
 async fn follow(shards: &impl Shards, moved: &Moved) -> bool {
     let Some((range, owner)) = &moved.hint else { return false };
     if !shards.map().shards.contains_key(&owner.shard) {

@@ -1,4 +1,4 @@
-//! Cuts a transaction by shard, and joins the results of its parts.
+//! Splits a transaction by shard, and joins the results of the participants.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use quorate_protocol::shard::{ShardMap, is_in_no_map};
 use super::{invalid, one_revision};
 use crate::error::Error;
 
-/// Who owns which keys, for one try.
+/// The owners of the keys, as known for one attempt.
 pub(super) struct Owners<'a> {
     pub(super) map: &'a ShardMap,
     pub(super) local: ShardId,
@@ -99,8 +99,8 @@ impl Owners<'_> {
     }
 }
 
-/// Whether a condition on a range holds if it does on each piece. A piece without keys counts as one missing key, so a
-/// missing key must meet it.
+/// Returns whether a condition on a range holds whenever it holds on each piece. An empty piece counts as one missing
+/// key, so a missing key must satisfy the condition.
 fn holds_piece_by_piece(compare: &Compare) -> bool {
     let number = match compare.target {
         Target::Unchanged(_) => return true,
@@ -115,7 +115,7 @@ fn holds_piece_by_piece(compare: &Compare) -> bool {
     }
 }
 
-/// The results of `txn`, from those of its parts. All of them have succeeded.
+/// Builds the results of `txn` from those of its participants, all of which must have succeeded.
 pub(super) fn join(
     txn: &Txn,
     places: &[Vec<ShardId>],

@@ -1,7 +1,8 @@
-//! A watch over shards. It has a shard and a revision for each part of its range, and one poll for each shard.
+//! A cross-shard watch. It tracks a shard and a revision for each part of its range, and keeps one poll for each shard.
 //!
-//! A shard tells when it has owned each part: its [`Tenure`]s. A part stays with its shard until the watch has all changes
-//! up to the revision at which it was given away. Then it goes to the next owner, and waits until that has taken it.
+//! Each shard reports its [`Tenure`]s: the revisions during which it owned each part. The watch follows a part at one
+//! shard until it has all changes up to the revision at which the part was moved away. It then follows the part at the
+//! next owner, and waits until that shard has received it.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,7 @@ use super::Cut;
 /// The position of a poll that only waits for a range to arrive.
 const NEVER: WatchPosition = WatchPosition { revision: Revision(u64::MAX), changes: 0 };
 
-/// What to ask one shard.
+/// The parameters of the poll for one shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Poll {
     pub range: Range,
@@ -23,24 +24,24 @@ pub struct Poll {
     pub tenures_seen: Revision,
 }
 
-/// Why a watch cannot go on.
+/// The reason why a watch cannot continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Interrupted {
-    /// Changes are lost. A part can be watched again from this revision.
+    /// Changes were lost to compaction. The affected part can be watched again from the revision `oldest`.
     Compacted { oldest: Revision },
-    /// The revision that it began with is of no part of the range at this shard.
+    /// The watch's start revision does not belong to this shard for any part of the range.
     Elsewhere,
-    /// That revision is of some parts only.
+    /// The watch's start revision belongs to this shard for only some parts of the range.
     SeveralShards,
 }
 
-/// Where a part of the range is watched.
+/// The shard and revision at which a part of the range is watched.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ShardWatch {
     shard: ShardId,
     /// The watch has all changes up to this revision.
     after: Revision,
-    /// It has come to this shard, and is not part of its poll yet.
+    /// The part has just moved to this shard, and is not included in the shard's poll yet.
     is_new: bool,
 }
 
@@ -48,12 +49,12 @@ struct ShardWatch {
 struct Stream {
     tenures: RangeMap<Tenure>,
     tenures_seen: Revision,
-    /// The position, while it is in the middle of a revision. No part joins then.
+    /// The position, if it is in the middle of a revision. No new part joins the poll during that time.
     partial: Option<WatchPosition>,
 }
 
 impl Default for Stream {
-    /// A shard that says nothing else has always owned everything.
+    /// Until a shard reports its tenures, assume that it has always owned everything.
     fn default() -> Self {
         let tenures = RangeMap::of(Tenure { end: TenureEnd::Open, ..Tenure::default() });
         Self { tenures, tenures_seen: Revision(0), partial: None }
@@ -65,11 +66,12 @@ impl Default for Stream {
 pub struct Watcher {
     places: RangeMap<Option<ShardWatch>>,
     streams: BTreeMap<ShardId, Stream>,
-    /// It has begun with a revision, and we do not know yet whether that is of this shard.
+    /// The watch started from a bare revision, and we do not know yet whether that revision belongs to this shard.
     is_guess: bool,
 }
 
-/// The last revision up to which a shard has the next changes of a part. `None`: it has not got that part yet.
+/// Returns the last revision up to which a shard can supply the next changes of a part. Returns `None` if the shard has
+/// not received the part yet.
 fn last_revision(tenure: &Tenure, after: Revision) -> Option<Revision> {
     match tenure.end {
         TenureEnd::Open => Some(Revision(u64::MAX)),
@@ -79,7 +81,7 @@ fn last_revision(tenure: &Tenure, after: Revision) -> Option<Revision> {
 }
 
 impl Watcher {
-    /// Watches what happens after a cut.
+    /// Starts a watch after a cut.
     #[must_use]
     pub fn after_cut(cut: &Cut) -> Self {
         let mut watcher =
@@ -93,7 +95,7 @@ impl Watcher {
         watcher
     }
 
-    /// Watches a range after a position, which is probably one of this shard.
+    /// Starts a watch on a range after a position that probably belongs to `shard`.
     #[must_use]
     pub fn after(range: &Range, shard: ShardId, after: WatchPosition) -> Self {
         let mut watcher = Self::after_cut(&Cut(vec![(range.clone(), shard, after.revision)]));
@@ -104,7 +106,7 @@ impl Watcher {
         Self { is_guess: true, ..watcher }
     }
 
-    /// The parts at a shard, cut by its tenures.
+    /// Returns the parts watched at a shard, split at its tenure boundaries.
     fn parts_at(&self, shard: ShardId) -> Vec<(Range, ShardWatch, Tenure)> {
         let Some(stream) = self.streams.get(&shard) else { return Vec::new() };
         let mut parts = Vec::new();
@@ -118,14 +120,15 @@ impl Watcher {
         parts
     }
 
-    /// What to ask each shard now. The answer to a poll that is no longer among these must be dropped.
+    /// Returns the poll to send to each shard now. The caller must discard the response to any poll that is no longer
+    /// in this set.
     #[must_use]
     pub fn polls(&self) -> BTreeMap<ShardId, Poll> {
         let poll = |(shard, stream): (&ShardId, &Stream)| {
             let parts = self.parts_at(*shard);
             let first = parts.first()?.0.first().clone();
             let end = parts.last()?.0.end();
-            // A user's rights may be for exactly one key.
+            // A user may have permission for exactly one key.
             let range = if end == Some(first.successor()) {
                 Range::Key(first)
             } else {
@@ -142,7 +145,7 @@ impl Watcher {
         self.streams.iter().filter_map(poll).collect()
     }
 
-    /// The lowest position of any part. It means something only while one shard has the range.
+    /// Returns the lowest position of any part. It is meaningful only while one shard owns the whole range.
     #[must_use]
     pub fn position(&self) -> WatchPosition {
         let of = |place: &ShardWatch| {
@@ -154,10 +157,11 @@ impl Watcher {
         self.places.iter().filter_map(|(_, place)| place.as_ref().map(of)).min().unwrap_or(NEVER)
     }
 
-    /// The complete revisions that the watch has returned. [`after_cut`](Self::after_cut) continues from there.
+    /// Returns the cut up to which the watch has returned complete revisions. [`after_cut`](Self::after_cut) resumes
+    /// from it.
     ///
-    /// No part spans two tenures. So if the next answer has a change, the watch has all earlier revisions of that
-    /// change's part. That does not hold for a neighbour which has left the shard meanwhile.
+    /// No part spans two tenures. So if the next response contains a change, the watch has all earlier revisions of
+    /// that change's part. This does not hold for a neighboring part that has left the shard in the meantime.
     #[must_use]
     pub fn cut(&self) -> Cut {
         let mut parts = Vec::new();
@@ -176,10 +180,10 @@ impl Watcher {
         partial.is_some_and(|it| it.revision < revision)
     }
 
-    /// A shard has answered with changes. Returns those that are new.
+    /// Handles a shard's response with changes. Returns the changes that are new.
     ///
     /// # Errors
-    /// If changes are lost.
+    /// Fails if changes were lost.
     pub fn take_changes(
         &mut self,
         shard: ShardId,
@@ -198,10 +202,10 @@ impl Watcher {
         Ok(changes)
     }
 
-    /// A shard has answered that its tenures have changed.
+    /// Handles a shard's report that its tenures have changed.
     ///
     /// # Errors
-    /// If changes are lost, or the first revision was not one of this shard.
+    /// Fails if changes were lost, or the start revision does not belong to this shard.
     pub fn take_tenures(
         &mut self,
         shard: ShardId,
@@ -215,7 +219,8 @@ impl Watcher {
             stream.tenures.set(range, tenure);
             stream.tenures_seen = stream.tenures_seen.max(tenure.changed);
         }
-        // `up_to` is the position of the other parts. One that has only just arrived may be further back, so it joins anew.
+        // `up_to` is the position of the other parts. A part that has just arrived may be further behind, so it rejoins
+        // the poll as a new part.
         for (range, place, _) in awaited {
             for (piece, tenure) in stream.tenures.cut(&range) {
                 if last_revision(tenure, place.after).is_some() {
@@ -240,7 +245,8 @@ impl Watcher {
         self.advance(shard, up_to)
     }
 
-    /// Moves the parts at a shard up to a position, and hands on those that are complete there.
+    /// Advances a shard's parts to a position, and passes the parts that are complete at this shard on to their next
+    /// owners.
     fn advance(&mut self, shard: ShardId, up_to: WatchPosition) -> Result<(), Interrupted> {
         let parts = self.parts_at(shard);
         if let Some((_, _, tenure)) =
@@ -275,7 +281,7 @@ impl Watcher {
         for (range, place) in new.collect::<Vec<_>>() {
             let stream = self.streams.entry(place.shard).or_default();
             if stream.partial.is_none() {
-                // Its poll gets a larger range, whose tenures we have not seen.
+                // The shard's poll now covers a larger range, whose tenures we have not seen.
                 *stream = Stream::default();
                 self.places.set(&range, &Some(ShardWatch { is_new: false, ..place }));
             }
