@@ -15,13 +15,13 @@ use tokio::time::{sleep, timeout};
 
 use crate::{Operator, shards};
 
-/// How often a shard is asked whether it has the users.
+/// The interval between checks of whether a shard has received a change to the users.
 const USERS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long each shard may take to name its state machine version.
+/// The timeout for each shard to report its state machine version.
 const VERSIONS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The users and roles of a cluster. All calls but [`check_login`](Self::check_login) are for administrators.
+/// The users and roles of a cluster. All methods except [`check_login`](Self::check_login) require an administrator.
 #[derive(Clone, Copy, Debug)]
 pub struct Access<'a>(&'a Router);
 
@@ -31,8 +31,9 @@ impl<'a> Access<'a> {
         Self(router)
     }
 
-    /// Changes users and roles, all or nothing. Every request that begins afterwards meets the new rights, except for
-    /// weak reads and watches at a node that lags: those see nothing that was written after the change.
+    /// Changes users and roles atomically. The new permissions apply to every request that starts afterwards. The
+    /// exceptions are weak reads and watches on a lagging node, which cannot see anything written after the change
+    /// either.
     pub async fn change(
         self,
         changes: Vec<AccessChange>,
@@ -42,8 +43,9 @@ impl<'a> Access<'a> {
         self.0.command(Command::Access(changes), options).await.map(drop)
     }
 
-    /// Refuses changes that a cluster or a shard would not understand. A coordinator checks only the version of its own
-    /// shard, and one of release 1.0 hangs up instead.
+    /// Refuses changes that the cluster or one of its shards would not understand. The client must check this because a
+    /// coordinator checks only the version of its own shard, and a release 1.0 coordinator closes the connection
+    /// instead.
     async fn check_versions(self, changes: &[AccessChange]) -> Result<(), Error> {
         let needed = changes.iter().map(AccessChange::since_version).max().unwrap_or(1);
         if needed == 1 {
@@ -63,15 +65,15 @@ impl<'a> Access<'a> {
         Ok(())
     }
 
-    /// As [`change`](Self::change), and waits until every shard has the change, at most for `wait`. Returns
-    /// the shards that may still go by the old rights.
+    /// Calls [`change`](Self::change), then waits up to `wait` for every shard to receive the change. Returns the
+    /// shards that may still use the old permissions.
     pub async fn change_everywhere(
         self,
         changes: Vec<AccessChange>,
         options: ChangeOptions,
         wait: Duration,
     ) -> Result<Vec<ShardId>, Error> {
-        // First, because the change may end our login.
+        // List the shards first, because the change may invalidate our login.
         let shards = self.0.shards(wait).await?;
         self.check_versions(&changes).await?;
         let (_, answer, _) = self.0.command(Command::Access(changes), options).await?;
@@ -79,7 +81,7 @@ impl<'a> Access<'a> {
             return Ok(Vec::new());
         };
         let at_first = users_at(first, wait).await;
-        // A command that has changed nothing is not copied.
+        // A command that changed nothing is not copied to the other shards, so do not wait for its revision.
         let wanted = at_first.as_ref().map_or(result.revision, |at| result.revision.min(*at));
         let is_denied = |error: &Error| matches!(error, Error::Refused(Refused::Denied(_)));
         let has_ended_login = at_first.as_ref().is_err_and(is_denied);
@@ -98,35 +100,35 @@ impl<'a> Access<'a> {
         Ok(join_all(waits).await.into_iter().flatten().collect())
     }
 
-    /// Whether access control is on.
+    /// Returns whether access control is enabled.
     pub async fn is_on(self, options: ReadOptions) -> Result<bool, Error> {
         Ok(self.system_key::<()>(&SystemKey::Switch, options).await?.is_some())
     }
 
-    /// One user.
+    /// Returns the user with this name, if it exists.
     pub async fn user(self, name: &Name, options: ReadOptions) -> Result<Option<User>, Error> {
         let user: Option<User> = self.system_key(&SystemKey::User(name.clone()), options).await?;
         Ok(user.filter(|user| !user.is_removed))
     }
 
-    /// One role.
+    /// Returns the role with this name, if it exists.
     pub async fn role(self, name: &Name, options: ReadOptions) -> Result<Option<Role>, Error> {
         self.system_key(&SystemKey::Role(name.clone()), options).await
     }
 
-    /// All users, by name.
+    /// Returns all users, sorted by name.
     pub async fn users(self, options: ReadOptions) -> Result<Vec<(Name, User)>, Error> {
         let mut users: Vec<(Name, User)> = self.system_keys(SystemKey::users(), options).await?;
         users.retain(|(_, user)| !user.is_removed);
         Ok(users)
     }
 
-    /// All roles, by name.
+    /// Returns all roles, sorted by name.
     pub async fn roles(self, options: ReadOptions) -> Result<Vec<(Name, Role)>, Error> {
         self.system_keys(SystemKey::roles(), options).await
     }
 
-    /// Fails unless the store lets this client in at all.
+    /// Checks that the store accepts this client's login.
     pub async fn check_login(self, options: ReadOptions) -> Result<(), Error> {
         self.0.query(Txn::default(), options).await.map(drop)
     }
@@ -156,7 +158,7 @@ impl<'a> Access<'a> {
     }
 }
 
-/// The revision of the first shard as of which the coordinator of this shard has the users.
+/// Returns the revision of the first shard up to which this shard's coordinator has copied the users.
 async fn users_at(shard: &Router, timeout: Duration) -> Result<Revision, Error> {
     let found = shard.calls(Level::Majority).shard(within(timeout), shard.acts_for()).await?;
     Ok(found.map_err(Error::Refused)?.map(|status| status.users_at).unwrap_or_default())

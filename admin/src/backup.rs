@@ -1,4 +1,4 @@
-//! Backups: all keys as of one revision, as lines of JSON.
+//! The backup format: all keys at one revision, as JSON Lines.
 //!
 //! ```text
 //! {"quorate_backup":1,"revision":R}
@@ -8,10 +8,11 @@
 //! {"keys":N,"crc32c":"..."}                the checksum of all lines before
 //! ```
 //!
-//! A backup of several shards is one moment of all of them. Its first line has `"revisions":{"1":R,"2":R}` instead.
+//! A backup of several shards is a consistent snapshot across all of them. Its first line has
+//! `"revisions":{"1":R,"2":R}` instead of `revision`.
 //!
-//! A key with headers has the field `headers_base64`. A key with a lease has `lease` and `ttl_ms`; it is left out if the
-//! time to live of its lease is unknown. If there are leases or quotas, the format is 2, which release 1.0 refuses.
+//! A key with headers has the field `headers_base64`. A key with a lease has `lease` and `ttl_ms`, and is omitted if
+//! the lease's TTL is unknown. A backup that contains leases or quotas has format 2, which release 1.0 refuses to read.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -39,20 +40,20 @@ use quorate_client::router::{Leases, Listing, ReadOptions, Router};
 use crate::Operator;
 use crate::json::{item_json, put_from_json, take_bytes, to_json};
 
-/// How long a backup waits for the settings. The servers may have no majority.
+/// The timeout for reading the settings. It is short because the servers may have no majority.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a backup waits for a coordinator to name leases.
+/// The timeout for a coordinator to list its leases.
 const LEASES_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How many leases are looked up at once.
+/// The maximum number of concurrent lease lookups.
 const LEASE_CALLS_MAX: usize = 16;
 
-/// The moment of a backup.
+/// The point in time that a backup captures.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AsOf {
     Revision(Revision),
-    /// Its keys are from several shards, and each has revisions of its own.
+    /// The keys come from several shards, each with its own revision.
     Shards(BTreeMap<ShardId, Revision>),
 }
 
@@ -64,7 +65,7 @@ enum AsOfJson {
 }
 
 impl AsOf {
-    /// No key of the backup has a higher revision.
+    /// Returns an upper bound on the revisions of the keys in the backup.
     #[must_use]
     pub fn highest(&self) -> Revision {
         match self {
@@ -73,7 +74,7 @@ impl AsOf {
         }
     }
 
-    /// The field `revision` or `revisions`.
+    /// Returns a JSON object with the field `revision` or `revisions`.
     #[must_use]
     pub fn json(&self) -> Json {
         to_json(match self {
@@ -103,7 +104,7 @@ impl fmt::Display for AsOf {
     }
 }
 
-/// The end of a summary: how many keys with a lease were left out.
+/// Returns the suffix of a summary message that says how many keys with a lease were omitted.
 #[must_use]
 pub fn left_out(expiring: u64) -> String {
     match expiring {
@@ -112,7 +113,7 @@ pub fn left_out(expiring: u64) -> String {
     }
 }
 
-/// A backup under way.
+/// A backup in progress.
 #[derive(Debug)]
 pub struct Backup {
     client: Router,
@@ -120,9 +121,9 @@ pub struct Backup {
     listing: Listing,
     stage: BackupStage,
     revision: Option<Revision>,
-    /// The revision of each shard that has a part of the keys.
+    /// The revision of each shard that holds some of the keys.
     revisions: BTreeMap<ShardId, Revision>,
-    /// Of the first answer, if that was to a weak read.
+    /// The age of the first response, if that was a weak read.
     age_ms: Option<u64>,
     writer: BackupWriter,
     is_plain: bool,
@@ -131,7 +132,8 @@ pub struct Backup {
     has_settings: bool,
 }
 
-/// Makes the lines of a backup. Call its methods in their order here; [`keys`](Self::keys) alone makes an export.
+/// Produces the lines of a backup. Call the methods in the order in which they are declared. Calling only
+/// [`keys`](Self::keys) produces an export.
 #[derive(Debug, Default)]
 pub struct BackupWriter {
     lines: Vec<u8>,
@@ -144,7 +146,7 @@ pub struct BackupWriter {
 /// The time to live of each lease.
 pub type Ttls = BTreeMap<LeaseId, Millis>;
 
-/// What a backup is reading.
+/// The section that a backup is currently reading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum BackupStage {
     Keys,
@@ -153,7 +155,7 @@ enum BackupStage {
     Done,
 }
 
-/// What a backup has besides keys.
+/// The contents of a backup other than keys.
 #[derive(Debug, Default)]
 pub struct BackupSetup {
     /// Users, roles, and whether access control is on.
@@ -165,7 +167,8 @@ pub struct BackupSetup {
 }
 
 impl Backup {
-    /// Makes a backup of these keys, as of `at`, or else of the first call to [`Backup::next`].
+    /// Creates a backup of the keys in `range` at revision `at`. Without `at`, the first call to [`Backup::next`] fixes
+    /// the revision.
     #[must_use]
     pub fn new(client: &Router, range: Range, at: Option<Revision>, options: ReadOptions) -> Self {
         Self {
@@ -184,14 +187,14 @@ impl Backup {
         }
     }
 
-    /// Leaves out the first and the last line. The others can then be edited, but damage is not noticed.
+    /// Omits the first and the last line. The remaining lines can then be edited, but corruption cannot be detected.
     #[must_use]
     pub fn plain(mut self) -> Self {
         self.is_plain = true;
         self
     }
 
-    /// The next lines; `None` once the backup is complete.
+    /// Returns the next lines, or `None` once the backup is complete.
     #[boxed]
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, Error> {
         match self.stage {
@@ -217,7 +220,7 @@ impl Backup {
             self.revisions = cut.0.iter().map(|(_, shard, at)| (*shard, *at)).collect();
         }
         let Some(items) = items else {
-            // With shards, the users are the first one's, as they are now.
+            // In a sharded cluster, read the current users of the first shard.
             let at = self.revision.filter(|_| self.listing.cut().is_none());
             let users = Get { at, ..Get::system(SystemKey::all()) };
             self.listing = Listing::new(
@@ -242,7 +245,8 @@ impl Backup {
         Ok(())
     }
 
-    /// Call it once the revision is fixed: a lease that is missing then has ended since, or is another user's.
+    /// Reads the TTL of each lease. Call this after the revision is fixed: a missing lease has then expired or been
+    /// revoked since, or belongs to another user.
     async fn read_leases(&self) -> Result<Ttls, Error> {
         let shards = self.revisions.keys().map(|id| self.client.shard(*id));
         let mut shards = shards.collect::<Result<Vec<_>, _>>()?;
@@ -264,7 +268,7 @@ impl Backup {
         Ok(ttls)
     }
 
-    /// Looks up the leases of these keys one by one, if there may be more leases than a list holds.
+    /// Looks up the leases of these keys individually, if the lease list may have been truncated.
     async fn read_other_leases(&mut self, items: &[Item]) -> Result<(), Error> {
         let known = &self.writer.ttls;
         if known.len() < LEASES_MAX {
@@ -300,7 +304,7 @@ impl Backup {
             Ok(None) => {
                 self.stage = BackupStage::End;
                 self.has_users = true;
-                // Each shard has settings of its own. A backup has those of the first.
+                // Each shard has its own settings. A backup contains those of the first shard.
                 let first =
                     self.client.shard(ShardId::FIRST).unwrap_or_else(|_| self.client.clone());
                 if let Ok(settings) = Operator::new(&first).settings(SETTINGS_TIMEOUT).await {
@@ -318,13 +322,14 @@ impl Backup {
         Ok(())
     }
 
-    /// For a backup by weak reads: how old it may be, as in [`QueryResult`](quorate_client::router::QueryResult).
+    /// Returns how stale the backup may be if it uses weak reads, as in
+    /// [`QueryResult`](quorate_client::router::QueryResult).
     #[must_use]
     pub fn heard_ms_ago(&self) -> Option<u64> {
         self.age_ms
     }
 
-    /// The moment of the backup, once its first lines are here.
+    /// Returns the point in time of the backup. Valid once the first lines have been read.
     #[must_use]
     pub fn as_of(&self) -> AsOf {
         match self.revisions.len() {
@@ -333,25 +338,26 @@ impl Backup {
         }
     }
 
-    /// Whether it has the users and roles, once it is complete. Only an administrator's backup of all keys has.
+    /// Returns whether the completed backup contains the users and roles. Only an administrator's backup of all keys
+    /// does.
     #[must_use]
     pub fn has_users(&self) -> bool {
         self.has_users
     }
 
-    /// Whether it also has the settings. It lacks them if no server leads.
+    /// Returns whether the backup contains the settings. They are missing if the registry has no leader.
     #[must_use]
     pub fn has_settings(&self) -> bool {
         self.has_settings
     }
 
-    /// How many keys it has so far.
+    /// Returns the number of keys backed up so far.
     #[must_use]
     pub fn keys(&self) -> u64 {
         self.writer.key_count()
     }
 
-    /// How many keys were left out because they have a lease.
+    /// Returns the number of keys that were omitted because they have a lease.
     #[must_use]
     pub fn expiring(&self) -> u64 {
         self.writer.expiring()
@@ -384,14 +390,14 @@ struct LastLine {
 }
 
 impl BackupWriter {
-    /// The first line.
+    /// Writes the first line.
     pub fn begin(&mut self, as_of: &AsOf, ttls: Ttls, has_quotas: bool) {
         let format = if ttls.is_empty() && !has_quotas { 1 } else { 2 };
         self.ttls = ttls;
         self.line(&to_json(FirstLine { quorate_backup: format, as_of: as_of.json() }));
     }
 
-    /// The next keys. Leaves out those whose lease was not given to [`begin`](Self::begin).
+    /// Writes the next keys. Omits keys whose lease was not passed to [`begin`](Self::begin).
     pub fn keys(&mut self, items: &[Item]) {
         for item in items {
             let mut fields = item_json(item, Some(&item.value));
@@ -408,9 +414,9 @@ impl BackupWriter {
         }
     }
 
-    /// The next system keys of [`SystemKey::all`].
+    /// Writes the next system keys from [`SystemKey::all`].
     pub fn users(&mut self, items: &[Item]) {
-        // The version of the rules belongs to this cluster.
+        // The state machine version is specific to this cluster, so it is not backed up.
         for item in items
             .iter()
             .filter(|item| SystemKey::of(&item.key) != Some(SystemKey::StateMachineVersion))
@@ -421,7 +427,7 @@ impl BackupWriter {
         }
     }
 
-    /// The settings, with the revoked certificates.
+    /// Writes the settings and the revoked certificates.
     pub fn settings(&mut self, settings: &Settings) {
         let revoked: Vec<_> = settings.revoked.iter().map(ToString::to_string).collect();
         // Release 1.0 cannot restore a setting that it does not know.
@@ -433,23 +439,23 @@ impl BackupWriter {
         self.line(&to_json(SettingsLine { settings, revoked }));
     }
 
-    /// The last line.
+    /// Writes the last line.
     pub fn end(&mut self) {
         self.line(&to_json(LastLine { keys: self.keys, crc32c: format!("{:08x}", self.checksum) }));
     }
 
-    /// The lines since the last call.
+    /// Returns the lines written since the last call.
     pub fn take_lines(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.lines)
     }
 
-    /// How many keys it has so far.
+    /// Returns the number of keys written so far.
     #[must_use]
     pub fn key_count(&self) -> u64 {
         self.keys
     }
 
-    /// How many keys were left out because they have a lease.
+    /// Returns the number of keys that were omitted because they have a lease.
     #[must_use]
     pub fn expiring(&self) -> u64 {
         self.expiring
@@ -474,13 +480,13 @@ pub struct BackupReader<R> {
     ttls: Ttls,
 }
 
-/// Why a backup cannot be used.
+/// The reason why a backup cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum BadBackup {
     /// An I/O error.
     #[error("cannot be read: {0}")]
     Unreadable(#[from] io::Error),
-    /// Not a backup, or one in a newer format.
+    /// The file is not a backup, or has a newer format.
     #[error(
         "is not a backup that this release can read; if a newer release created it, use that release"
     )]
@@ -491,24 +497,24 @@ pub enum BadBackup {
          export`, or delete the first and last lines of the backup"
     )]
     Damaged {
-        /// The number of the line, from one.
+        /// The line number, starting at 1.
         line: u64,
-        /// What is wrong with it.
+        /// The problem with the line.
         why: &'static str,
     },
 }
 
 impl<R: BufRead> BackupReader<R> {
-    /// Reads a backup from here.
+    /// Creates a reader for the backup in `from`.
     pub fn new(from: R) -> Self {
         let (setup, ttls) = Default::default();
         Self { from, line: 0, checksum: 0, as_of: None, keys: 0, setup, ttls }
     }
 
-    /// The write that restores the next key; `None` at the end of a complete backup.
+    /// Returns the write that restores the next key, or `None` at the end of a complete backup.
     ///
     /// # Errors
-    /// When the backup is damaged, or ends too early.
+    /// Fails if the backup is corrupt or truncated.
     pub fn next_key(&mut self) -> Result<Option<Put>, BadBackup> {
         let mut text = Vec::new();
         loop {
@@ -538,7 +544,7 @@ impl<R: BufRead> BackupReader<R> {
                         "has a checksum or key count that does not match the preceding lines",
                     ));
                 }
-                // Empty lines and a second checksum may follow, from `etcdctl snapshot save`.
+                // `etcdctl snapshot save` may append empty lines and a second checksum.
                 return match self.from.fill_buf()?.starts_with(b"{") {
                     true => Err(damaged("is the end of a backup, but another backup follows")),
                     false => Ok(None),
@@ -559,25 +565,25 @@ impl<R: BufRead> BackupReader<R> {
         }
     }
 
-    /// The leases of the keys that were read.
+    /// Returns the leases of the keys read so far.
     #[must_use]
     pub fn ttls(&self) -> &Ttls {
         &self.ttls
     }
 
-    /// The moment of the backup, once the first key was read.
+    /// Returns the point in time of the backup. Valid once the first key has been read.
     #[must_use]
     pub fn as_of(&self) -> AsOf {
         self.as_of.clone().unwrap_or(AsOf::Revision(Revision(0)))
     }
 
-    /// The users and settings, once all keys were read.
+    /// Returns the users and settings. Call this after all keys have been read.
     #[must_use]
     pub fn into_setup(self) -> BackupSetup {
         self.setup
     }
 
-    /// How many keys were read.
+    /// Returns the number of keys read so far.
     #[must_use]
     pub fn keys(&self) -> u64 {
         self.keys
@@ -585,7 +591,7 @@ impl<R: BufRead> BackupReader<R> {
 }
 
 impl BackupSetup {
-    /// Takes a line of a backup. `None` if it is invalid.
+    /// Adds the contents of one backup line. Returns `None` if the line is invalid.
     fn add(&mut self, fields: &Json) -> Option<()> {
         if let Some(path) = fields["system"].as_str() {
             let key = [Key::SYSTEM_PREFIX, path.as_bytes()].concat().into();

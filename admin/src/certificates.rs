@@ -1,8 +1,8 @@
 //! The certificate authority of a cluster, and the certificates of its machines and users.
 //!
-//! All machine certificates share one DNS name, which Quorate checks, so that they stay valid when an address changes.
-//! They also have the name of the machine, which browsers and etcd's clients check. The transport's `tls` module says
-//! what a certificate allows.
+//! All machine certificates share one DNS name. Quorate checks only that name, so a certificate stays valid when an
+//! address changes. Each certificate also contains the machine's own name, which browsers and etcd clients check. The
+//! transport's `tls` module describes what a certificate allows.
 
 use std::fs;
 use std::net::IpAddr;
@@ -33,7 +33,7 @@ const AUTHORITY_DAYS: u32 = 3_650;
 /// Certificates are valid from an hour ago, because the clocks of machines differ.
 const BACKDATED: Duration = Duration::from_secs(3_600);
 
-/// On the curve P-256: with the default of `rcgen`, P-384, a connection costs both ends milliseconds.
+/// Generates a P-256 key. With P-384, the default of `rcgen`, each handshake takes milliseconds at both ends.
 fn new_key() -> Result<KeyPair, AdminError> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(AdminError::unavailable)
 }
@@ -55,7 +55,7 @@ pub struct Issued {
     pub serial: Serial,
 }
 
-/// Creates an authority in this directory. Refuses to replace one.
+/// Creates a certificate authority in `directory`. Fails if one exists there.
 pub fn init(directory: &Path) -> Result<(), AdminError> {
     if directory.join(AUTHORITY_KEY).exists() {
         return Err(AdminError::invalid(format!(
@@ -127,12 +127,12 @@ pub fn renew(authority: &Path, directory: &Path, days: u32) -> Result<(), AdminE
     sign(authority, directory, (&owner, serial), &other_names(directory)?, days)
 }
 
-/// The names in Quorate's own domain say who the holder is.
+/// Returns whether `name` is in Quorate's own domain. Such names are reserved because they identify the holder.
 fn is_reserved(name: &str) -> bool {
     format!(".{}", name.to_ascii_lowercase()).ends_with(".quorate.internal")
 }
 
-/// The names and addresses in a certificate, after that of its directory.
+/// Returns the additional host names and addresses in a certificate: those that follow the name of its directory.
 fn other_names(directory: &Path) -> Result<Vec<String>, AdminError> {
     let text = fs::read(directory.join(CERTIFICATE)).map_err(AdminError::invalid)?;
     let chain = Certificate::load_pem_chain(&text).map_err(AdminError::invalid)?;
@@ -156,7 +156,7 @@ fn random<const N: usize>() -> Result<[u8; N], AdminError> {
     Ok(bytes)
 }
 
-/// Writes a new key and its certificate: for a user, an observer or a machine.
+/// Writes a new key and certificate for a user, an observer or a machine.
 fn sign(
     authority_dir: &Path,
     directory: &Path,
@@ -188,14 +188,15 @@ fn sign(
     let mut params =
         CertificateParams::new([&names, also].concat()).map_err(AdminError::invalid)?;
     params.distinguished_name.push(DnType::CommonName, name);
-    // All authorities have the same name. OpenSSL needs this to pick the right one, and requires it in strict mode.
+    // All authorities have the same name. OpenSSL needs this extension to pick the right one, and requires it in strict
+    // mode.
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     if owner.name().is_none() {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     }
-    // No two certificates of an authority may have the same number, so each renewal adds four bytes of its own.
+    // Serial numbers must be unique within an authority, so each renewal appends four random bytes.
     let number = [&serial.0[..], &random::<4>()?].concat();
     params.serial_number = Some(SerialNumber::from(number));
     valid_for(&mut params, days);
@@ -207,7 +208,7 @@ fn sign(
     write(directory, CERTIFICATE, &certificate.pem())
 }
 
-/// The name of a directory, which may be given as `.` or `..`.
+/// Returns the name of a directory, which may be given as `.` or `..`.
 fn name_of(directory: &Path) -> Result<String, AdminError> {
     let path = directory.canonicalize().unwrap_or_default();
     let name = directory.file_name().or(path.file_name());
@@ -220,7 +221,7 @@ fn name_of(directory: &Path) -> Result<String, AdminError> {
     Ok(name.to_string_lossy().into_owned())
 }
 
-/// The parameters of the certificate of an authority.
+/// Returns the parameters for a certificate authority's own certificate.
 fn authority() -> Result<CertificateParams, AdminError> {
     let mut params = CertificateParams::new([]).map_err(AdminError::unavailable)?;
     params.distinguished_name.push(DnType::CommonName, "Quorate cluster authority");

@@ -1,11 +1,11 @@
-//! The error of an operator's procedure.
+//! The errors of administrative procedures.
 
 use std::fmt::Display;
 
 use quorate_client::{ConnectError, Error};
 use quorate_protocol::rpc::registry::RegistryError;
 
-/// Why a procedure failed, and what the operator can do about it.
+/// The reason why a procedure failed, with hints for the operator.
 #[derive(Debug, thiserror::Error)]
 #[error("{kind}{}", hints.iter().map(|hint| format!("\n{hint}")).collect::<String>())]
 pub struct AdminError {
@@ -40,7 +40,7 @@ pub enum ErrorKind {
     Registry(#[from] OperatorError),
 }
 
-/// Why a call of an [`Operator`](crate::Operator) failed.
+/// The reason why an [`Operator`](crate::Operator) call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OperatorError {
     /// The server refused the call.
@@ -49,7 +49,7 @@ pub enum OperatorError {
     /// No process answered, and nothing was changed.
     #[error("unavailable: {why}")]
     Unavailable { why: String },
-    /// The call was sent, but not answered. It is safe to repeat it.
+    /// The call was sent, but no response arrived. It is safe to retry.
     #[error("no response, so the operation may or may not have been applied: {why}")]
     Unknown { why: String },
 }
@@ -60,15 +60,15 @@ impl From<RegistryError> for OperatorError {
     }
 }
 
-/// Why there is no status of a server.
+/// The reason why no server status is available.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoServer {
     #[error(transparent)]
     Unreachable(ConnectError),
-    /// Nodes of 1.0 do not say where their servers are.
+    /// Release 1.0 nodes do not report the addresses of their servers.
     #[error("the given addresses belong to nodes, not to servers")]
     OnlyNodes,
-    /// Observers know only themselves.
+    /// Only observers were given, and they do not know the addresses of other processes.
     #[error(
         "this command requires a machine of the cluster, not an observer; specify a machine's address \
          with --server"

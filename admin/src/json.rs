@@ -1,4 +1,4 @@
-//! What the JSON of backups, of the command line and of the dashboard has in common.
+//! JSON helpers shared by backups, the command line and the dashboard.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -11,11 +11,12 @@ use quorate_protocol::record::Value;
 use serde::Serialize;
 use serde_json::Value as Json;
 
-/// All output passes through this function. It sorts the fields by name, so their order in a struct does not matter.
+/// Converts a value to JSON with its fields sorted by name, so their order in a struct does not matter. All JSON output
+/// passes through this function.
 ///
 /// # Panics
 ///
-/// If JSON cannot express the value, such as a map whose keys are structs.
+/// Panics if JSON cannot represent the value, such as a map whose keys are structs.
 #[must_use]
 pub fn to_json(value: impl Serialize) -> Json {
     serde_json::to_value(value).expect("output is plain data")
@@ -27,7 +28,7 @@ pub fn to_json(value: impl Serialize) -> Json {
 pub struct BytesField<'a>(BTreeMap<Cow<'static, str>, Cow<'a, str>>);
 
 impl<'a> BytesField<'a> {
-    /// The field `name`.
+    /// Creates a field called `name` that holds `bytes`.
     #[must_use]
     pub fn new(name: &'static str, bytes: &'a [u8]) -> Self {
         Self(BTreeMap::from([match std::str::from_utf8(bytes) {
@@ -37,7 +38,7 @@ impl<'a> BytesField<'a> {
     }
 }
 
-/// A range as the field `key`, or `prefix`, or `from` and perhaps `to`. For `#[serde(flatten)]`.
+/// The JSON fields of a range, for `#[serde(flatten)]`: either `key`, or `prefix`, or `from` with an optional `to`.
 #[derive(Clone, Debug, Serialize)]
 pub struct RangeFields<'a> {
     #[serde(flatten)]
@@ -88,7 +89,7 @@ struct ItemJson<'a> {
     lease: Option<String>,
 }
 
-/// A key as JSON, perhaps with its value: the format of backups and of the command line.
+/// Converts a key, and optionally its value, to the JSON format of backups and the command line.
 #[must_use]
 pub fn item_json(item: &Item, value: Option<&Value>) -> Json {
     let has_headers = value.is_some() && !item.headers.is_empty();
@@ -102,7 +103,8 @@ pub fn item_json(item: &Item, value: Option<&Value>) -> Json {
     })
 }
 
-/// The write that restores what [`item_json`] has made, without a lease. `None` if the fields are invalid.
+/// Converts the output of [`item_json`] to a write that restores the key, without a lease. Returns `None` if the fields
+/// are invalid.
 #[must_use]
 pub fn put_from_json(fields: &Json) -> Option<Put> {
     let put = Put::of(take_bytes(fields, "key")?.into(), take_bytes(fields, "value")?.into());

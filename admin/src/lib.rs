@@ -1,15 +1,19 @@
-//! The operator's library: the procedures behind `quorate status`, `machine`, `user`, `certs`, `backup` and `restore`.
+//! The administration library: the procedures behind `quorate status`, `machine`, `user`, `certs`, `backup` and
+//! `restore`.
 //!
-//! * `operator`: the calls to single servers and nodes; `access`: reads and changes users and roles.
-//! * [`health`]: judges a cluster by what its processes report.
+//! * `operator`: RPCs to individual servers and nodes.
+//! * `access`: reads and changes users and roles.
+//! * [`health`]: assesses a cluster from the status reports of its processes.
 //! * [`membership`]: adds, removes, replaces and drains machines.
 //! * [`users`]: changes users and revokes certificates on all shards.
-//! * [`quotas`]: sets quotas, and reports their usage; `usage`: adds that and the costliest users to a status.
+//! * [`quotas`]: sets quotas and reports their usage.
+//! * `usage`: adds quota usage and the most expensive users to a status report.
 //! * [`certificates`]: the certificate authority of a cluster.
-//! * [`backup`]: the backup format, and taking a backup; [`restore`]: writing one to a cluster.
+//! * [`backup`]: defines the backup format and takes backups.
+//! * [`restore`]: writes a backup to a cluster.
 //! * [`shards`]: runs a step on each shard.
 //! * [`json`]: the shared parts of JSON output.
-//! * `error`, `progress`: how these procedures fail, and how they report their steps.
+//! * `error`, `progress`: the errors and progress reports of these procedures.
 //!
 //! Everything here uses the router of [`quorate_client`]. This crate does not parse arguments, and does not print.
 

@@ -1,7 +1,7 @@
 //! Adds, removes, replaces and drains machines.
 //!
-//! The registry changes one seat at a time. So each command handles one machine after the other, and waits for each.
-//! All commands may be repeated.
+//! The registry changes one member at a time, so each command processes machines sequentially and waits for each one.
+//! All commands are safe to repeat.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -22,22 +22,22 @@ use crate::{AdminError, Progress, users};
 /// The pause before a command is repeated, or its effect is checked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long a status waits for a process that hangs.
+/// The timeout for a status request to an unresponsive process.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A machine, as an operator names it.
+/// A machine, as specified by an operator.
 #[derive(Clone, Debug)]
 pub enum Machine {
     Node(NodeId),
-    /// The address of its server, or of its node.
+    /// The address of the machine's server or node.
     Address(String),
 }
 
-/// What the registry has of one machine.
+/// The registry's entries for one machine.
 struct MachineParts {
-    /// The address of its server, if that has a seat.
+    /// The address of the machine's server, if that is a registry member.
     server: Option<String>,
-    /// Its node, and those that this one has replaced.
+    /// The machine's node, and the earlier nodes that it replaced.
     nodes: Members,
 }
 
@@ -84,17 +84,17 @@ impl MachineParts {
     }
 }
 
-/// What the registry knows of a machine's certificate.
+/// The registry's knowledge of a machine's certificate.
 #[derive(Clone, Copy)]
 enum Certificate {
     Unknown,
-    /// Other machines use it too.
+    /// Other machines use the same certificate.
     Shared(Serial),
     Own(Serial),
 }
 
 impl Certificate {
-    /// What becomes of it when the machine goes.
+    /// Describes what happens to the certificate when the machine is removed.
     fn fate(self) -> String {
         match self {
             Self::Unknown => "the registry does not know this machine's certificate; if no other \
@@ -116,14 +116,14 @@ impl Certificate {
 /// The registry of a cluster, as an operator uses it.
 pub struct Registry<'a> {
     client: Router,
-    /// The time for each machine.
+    /// The timeout for each machine.
     timeout: Duration,
     has_tls: bool,
     progress: &'a dyn Progress,
 }
 
 impl<'a> Registry<'a> {
-    /// Connects to all servers that `given` knows of, because its own addresses may be the ones to remove.
+    /// Connects to all servers that `given` knows of, because the addresses in `given` may be the ones being removed.
     pub async fn connect(
         given: &Router,
         has_tls: bool,
@@ -139,7 +139,7 @@ impl<'a> Registry<'a> {
         Ok(Self { client, timeout, has_tls, progress })
     }
 
-    /// The health of the cluster now.
+    /// Returns the current health of the cluster.
     pub async fn health(&self) -> Health {
         Health::take(&self.client, STATUS_TIMEOUT).await
     }
@@ -149,8 +149,8 @@ impl<'a> Registry<'a> {
         Ok(status)
     }
 
-    /// Sends a command until it is carried out. It may be refused at first: the registry needs a moment to notice that a
-    /// machine has started or stopped, or to choose another leader.
+    /// Retries a command until it succeeds or times out. The registry may refuse it at first, because it needs a moment
+    /// to notice that a machine has started or stopped, or to elect a new leader.
     async fn command(&self, command: AdminCommand) -> Result<(), OperatorError> {
         let deadline = Instant::now() + self.timeout;
         loop {
@@ -161,7 +161,7 @@ impl<'a> Registry<'a> {
         }
     }
 
-    /// Waits until the leader's status passes `test`. Returns whether it did in time.
+    /// Waits until the leader's status passes `test`. Returns false on timeout.
     async fn wait_until(&self, test: impl Fn(&ServerStatus) -> bool) -> bool {
         let deadline = Instant::now() + self.timeout;
         while Instant::now() < deadline {
@@ -199,7 +199,7 @@ impl<'a> Registry<'a> {
     #[boxed(?Send)]
     pub async fn remove(&self, machines: &[Machine]) -> Result<(), AdminError> {
         let status = self.status().await?;
-        // All are looked up first, so that a typing error removes none.
+        // Look up all machines first, so that a typo does not leave only some of them removed.
         let found = machines.iter().map(|machine| MachineParts::of(machine, &status));
         let found = found.collect::<Result<Vec<_>, _>>()?;
         let is_named = |seat: &SeatStatus| found.iter().any(|it| it.has_server(&seat.address));
@@ -229,7 +229,7 @@ impl<'a> Registry<'a> {
         self.settle(certificate, &nodes).await
     }
 
-    /// The certificate of a machine with these nodes. `None` without TLS.
+    /// Returns the certificate of the machine with these nodes, or `None` without TLS.
     async fn certificate(&self, nodes: &Members) -> Result<Option<Certificate>, AdminError> {
         if !self.has_tls {
             return Ok(None);
@@ -246,8 +246,8 @@ impl<'a> Registry<'a> {
         }))
     }
 
-    /// Says what becomes of the certificate of a machine that goes. Its registry revokes it, but those of other shards
-    /// must be told.
+    /// Reports what happens to the certificate of a removed machine. The machine's own registry revokes it, but the
+    /// registries of other shards must be notified.
     async fn settle(
         &self,
         certificate: Option<Certificate>,
@@ -274,11 +274,12 @@ impl<'a> Registry<'a> {
         revoked.map_err(|error| error.hint(by_hand))
     }
 
-    /// Gives the place of a permanently lost machine to the one at the address `new`.
+    /// Replaces a permanently lost machine with the one at the address `new`.
     #[boxed(?Send)]
     pub async fn replace(&self, old: Machine, new: String) -> Result<(), AdminError> {
         let old = match old {
-            // Either port names the machine. If the command is repeated, it may have neither any more.
+            // Either port identifies the machine. If the command is repeated, the registry may no longer know either
+            // one.
             Machine::Address(address) => {
                 self.status().await?.seat_beside(&address).unwrap_or(address)
             }
@@ -306,7 +307,8 @@ impl<'a> Registry<'a> {
         self.settle(certificate, &nodes).await
     }
 
-    /// Moves the coordinator away from a machine, so that it can be stopped. Refuses if the others would not be enough.
+    /// Moves the coordinator role off a machine so that it can be stopped. Refuses if the cluster would be unavailable
+    /// without that machine.
     #[boxed(?Send)]
     pub async fn drain(&self, machine: &Machine) -> Result<(), AdminError> {
         let parts = MachineParts::of(machine, &self.status().await?)?;

@@ -1,4 +1,4 @@
-//! Calls for operators: the status of a cluster, its settings, and an operator's commands.
+//! Administrative RPCs: cluster status, settings and operator commands.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -26,43 +26,43 @@ use tokio::time::Instant;
 
 use crate::error::{NoServer, OperatorError};
 
-/// A node names its servers, and they name the newest nodes.
+/// The maximum number of discovery rounds. A node reports its servers, which in turn report the newest nodes.
 const STATUS_ROUNDS: usize = 3;
 
-/// The first contact gets this many timeouts, because the speed of the network is unknown until then.
+/// The factor by which the timeout is multiplied for the first contact, when the network latency is still unknown.
 const FIRST_CONTACT_TIMEOUTS: u32 = 3;
 
-/// The status of a cluster, as far as its processes answered.
+/// The status of a cluster, collected from the processes that responded.
 #[derive(Clone, Debug)]
 pub struct ClusterStatus {
-    /// The cluster, if any process that answered belongs to one.
+    /// The cluster id, if any responding process belongs to a cluster.
     pub cluster: Option<ClusterId>,
-    /// The address and status of a server, preferably the leader; or why there is none. Its `listed` and `zones` have
-    /// those of all servers that answered.
+    /// The address and status of a server, preferably the leader, or the reason why there is none. The status's
+    /// `listed` and `zones` are merged from all responding servers.
     pub server: Result<(String, ServerStatus), NoServer>,
-    /// The servers that answered and whose list names no other.
+    /// The responding servers whose `--cluster` list contains no other server.
     pub alone_in_list: Vec<String>,
-    /// Every known node: given by the user, or named by another process.
+    /// Every known node, whether given by the user or reported by another process.
     pub nodes: Vec<NodeReport>,
     /// The given addresses that did not answer, and why. Each may belong to a server or a node.
     pub silent: BTreeMap<String, String>,
-    /// None of the given addresses is one that the cluster advertises, as behind a tunnel or a load balancer. Then this
-    /// client may have no route to the advertised ones. False if no process answered.
+    /// True if the cluster advertises none of the given addresses, for example behind a tunnel or a load balancer. This
+    /// client may then have no route to the advertised addresses. False if no process responded.
     pub is_outside: bool,
 }
 
 /// One node of a cluster.
 #[derive(Clone, Debug)]
 pub struct NodeReport {
-    /// Its id, if any process knows it.
+    /// The node's id, if any process knows it.
     pub node: Option<NodeId>,
-    /// Its address.
+    /// The address at which the node was contacted.
     pub address: String,
-    /// Its status, or why it did not answer.
+    /// The node's status, or the reason why it did not respond.
     pub status: Result<NodeStatus, String>,
 }
 
-/// What was found at an address.
+/// The result of probing an address.
 enum Probed {
     Server(ServerStatus),
     Node(Result<NodeStatus, String>, BTreeMap<NodeId, String>),
@@ -70,7 +70,8 @@ enum Probed {
 }
 
 impl Probed {
-    /// A given address may have answered before the connection knew its cluster.
+    /// Discards a response from another cluster. A given address may have responded before the connection knew its
+    /// cluster id.
     fn of_cluster(self, address: &str, ours: ClusterId) -> Self {
         let theirs = match &self {
             // A server without a registry reports a provisional id.
@@ -88,7 +89,7 @@ impl Probed {
     }
 }
 
-/// An operator's calls to the processes of one cluster: the shard of a router's addresses.
+/// Sends administrative RPCs to the processes of one cluster: the shard that the router's addresses belong to.
 #[derive(Clone, Copy, Debug)]
 pub struct Operator<'a>(&'a Router);
 
@@ -116,7 +117,7 @@ impl<'a> Operator<'a> {
         let mut silent = BTreeMap::new();
         let mut servers_of_nodes = BTreeSet::new();
         let mut other_seats = BTreeSet::new();
-        // Each further round asks the processes that became known in the one before.
+        // Each later round queries the processes discovered in the previous round.
         for _ in 0..STATUS_ROUNDS {
             let asks = asked.iter().map(|at| self.probe(at, named.contains_key(at), timeout));
             let answers = join_all(asks).await;
@@ -151,7 +152,7 @@ impl<'a> Operator<'a> {
                 break;
             }
         }
-        // A silent address is a node's if another process says so.
+        // An unresponsive address belongs to a node if another process reports it as one.
         let (nodes, silent): (BTreeMap<_, _>, BTreeMap<_, _>) =
             silent.into_iter().partition(|(address, _)| named.contains_key(address));
         statuses.extend(nodes.into_iter().map(|(address, why)| (address, Err(explain(&why)))));
@@ -182,7 +183,7 @@ impl<'a> Operator<'a> {
         }
     }
 
-    /// The addresses at which this client reaches the nodes.
+    /// Returns the addresses at which this client reaches the nodes.
     fn addresses(self, status: &ServerStatus) -> BTreeMap<NodeId, String> {
         let is_machine = self.links().is_machine();
         let address = |known: &Registration| match is_machine {
@@ -192,7 +193,7 @@ impl<'a> Operator<'a> {
         status.nodes.iter().map(|(node, known)| (*node, address(known))).collect()
     }
 
-    /// Asks a process for its status. Unless it is known to be a node, it may be a server.
+    /// Requests the status of a process. Tries it as a server first, unless it is known to be a node.
     async fn probe(self, address: &str, is_node: bool, timeout: Duration) -> Probed {
         let links = self.links();
         let deadline = deadline_after(timeout);
@@ -211,7 +212,7 @@ impl<'a> Operator<'a> {
         Probed::Node(status, nodes.into_iter().collect())
     }
 
-    /// The status of the node at this address.
+    /// Returns the status of the node at this address.
     pub async fn status_of(
         self,
         address: &str,
@@ -222,7 +223,7 @@ impl<'a> Operator<'a> {
         status.map_err(|why| OperatorError::Unavailable { why })
     }
 
-    /// The measurements of the node at this address.
+    /// Returns the metrics of the node at this address.
     pub async fn metrics_of(
         self,
         address: &str,
@@ -236,7 +237,8 @@ impl<'a> Operator<'a> {
         }
     }
 
-    /// Checks that the node at this address serves: a majority confirms what is committed, and the node has applied it.
+    /// Checks that the node at this address can serve reads: a majority confirms the commit point, and the node has
+    /// applied it.
     pub async fn check_serving(
         self,
         address: &str,
@@ -264,14 +266,15 @@ impl<'a> Operator<'a> {
         self.links().node(address).into()
     }
 
-    /// A process at an address that the user has not given must prove to be of the cluster, so that must be known.
+    /// Learns the cluster id before contacting an address that the user did not give, because the process there must
+    /// prove that it belongs to this cluster.
     async fn prepare_call(self, address: &str, timeout: Duration) {
         if !self.links().is_machine() && !self.links().given().iter().any(|it| **it == *address) {
             let _ = self.identify(timeout).await;
         }
     }
 
-    /// Waits until a given address has said which cluster this is, or all have failed.
+    /// Waits until one of the given addresses reports the cluster id, or all have failed.
     async fn identify(self, timeout: Duration) -> Result<(), quorate_client::ConnectError> {
         match self.links().cluster() == ClusterId::default() {
             true => self.0.connection().discover(timeout, Duration::ZERO).await,
@@ -291,7 +294,7 @@ impl<'a> Operator<'a> {
         self.0.connection().nodes().into_iter().map(|(node, at)| (node, at.to_string())).collect()
     }
 
-    /// The settings in force. Through an observer, they may be a moment old.
+    /// Returns the current settings. An observer may return slightly stale settings.
     pub async fn settings(self, timeout: Duration) -> Result<Settings, OperatorError> {
         let context = within(timeout);
         self.identify(timeout).await.map_err(unavailable)?;
@@ -308,10 +311,10 @@ impl<'a> Operator<'a> {
         Ok(self.leader().settings(context).await.map_err(unwrap_error::<OperatorError>)??)
     }
 
-    /// Changes one setting. Returns the settings then in force.
+    /// Changes one setting and returns the resulting settings.
     ///
     /// # Errors
-    /// `Refused` if there is no such setting, or the value is invalid.
+    /// Fails with `Refused` if the setting does not exist or the value is invalid.
     pub async fn set_setting(
         self,
         name: &str,
@@ -329,7 +332,7 @@ impl<'a> Operator<'a> {
     /// Runs an operator's command.
     ///
     /// # Errors
-    /// `Refused` if it is impossible, or would lose data.
+    /// Fails with `Refused` if the command is impossible or would lose data.
     pub async fn admin(
         self,
         command: AdminCommand,
@@ -346,7 +349,8 @@ impl<'a> Operator<'a> {
         Leader(self).into()
     }
 
-    /// The given addresses, and the seats behind them. If they are all of nodes, the servers that those name.
+    /// Returns the server addresses to try: the given addresses and the registry members behind them. If all given
+    /// addresses are nodes, returns the servers that those nodes report.
     async fn servers(self, deadline: Instant) -> Result<Vec<String>, OperatorError> {
         let given: Vec<_> = self.links().given().iter().map(ToString::to_string).collect();
         let nodes = self.known_nodes();
@@ -355,7 +359,7 @@ impl<'a> Operator<'a> {
             return Err(OperatorError::Unavailable { why: NoServer::OnlyObservers.to_string() });
         }
         if !self.0.connection().has_only_nodes() {
-            // The one address may be a load balancer, which has chosen a machine that is cut off from the leader.
+            // A single address may be a load balancer that has picked a machine that is cut off from the leader.
             let [only] = &given[..] else { return Ok(given) };
             let status = RegistryClient::from(self.links().registry(only));
             let seats = match status.status(until(deadline)).await {
@@ -388,7 +392,7 @@ fn unavailable(error: quorate_client::ConnectError) -> OperatorError {
     }
 }
 
-/// Sends calls to whichever server leads. Its errors are [`OperatorError`]s.
+/// Sends RPCs to the current registry leader. Errors are returned as [`OperatorError`]s.
 struct Leader<'a>(Operator<'a>);
 
 impl Stub for Leader<'_> {
@@ -421,19 +425,20 @@ impl Stub for Leader<'_> {
     }
 }
 
-/// The status of the leader, or else of the server that knows most, with what the others add to it.
+/// Returns the status of the leader, or else of the most up-to-date server, merged with the reports of the other
+/// servers.
 fn merge(
     mut servers: Vec<(String, ServerStatus)>,
     silent: &BTreeMap<String, CallError>,
 ) -> Option<(String, ServerStatus)> {
-    // Among equals, the first address wins.
+    // In a tie, the first address wins.
     servers.reverse();
     servers.sort_by_key(|(_, it)| {
         (it.leads, it.active.as_ref().map(|view| view.epoch), !it.nodes.is_empty())
     });
     let (address, mut best) = servers.pop()?;
     for seat in &mut best.servers {
-        // The leader notices only after a moment that a server has stopped or lost its disk.
+        // The leader takes a moment to notice that a server has stopped or lost its disk.
         let votes = |own: &SeatStatus| own.address == seat.address && own.votes;
         let denies =
             |it: &ServerStatus| it.address == seat.address && !it.servers.iter().any(votes);
@@ -448,7 +453,7 @@ fn merge(
     Some((address, best))
 }
 
-/// The other seats of a server's registry, if the client has reached that server under none of their addresses.
+/// Returns the other members of a server's registry, if none of the given addresses is the address of a member.
 fn unnamed_seats(status: &ServerStatus, given: &[String]) -> Vec<String> {
     let seats = status.servers.iter().map(|seat| &seat.address);
     if status.nodes.is_empty() || seats.clone().any(|seat| given.contains(seat)) {
@@ -457,7 +462,7 @@ fn unnamed_seats(status: &ServerStatus, given: &[String]) -> Vec<String> {
     seats.filter(|seat| **seat != status.address).cloned().collect()
 }
 
-/// Whether the cluster advertises addresses, and none of the given ones.
+/// Returns whether the cluster advertises addresses and none of them is a given address.
 fn is_outside(
     given: &[String],
     servers: &[(String, ServerStatus)],
@@ -467,7 +472,7 @@ fn is_outside(
         let names = |(_, it): &(String, ServerStatus)| {
             it.address == *address || it.servers.iter().any(|seat| seat.address == *address)
         };
-        // The registry does not know a server's address for clients, but that of the node beside it.
+        // The registry does not know a server's client address, but it knows that of the node on the same machine.
         let is_beside_node = node_beside(address).is_some_and(|node| nodes.contains_key(&node));
         servers.iter().any(names) || nodes.contains_key(address) || is_beside_node
     };
@@ -480,13 +485,13 @@ fn add_named(named: &mut BTreeMap<String, NodeId>, nodes: BTreeMap<NodeId, Strin
     named.extend(nodes.into_iter().map(|(node, address)| (address, node)));
 }
 
-/// One report for each node. If a node has several addresses, the one that answers is reported.
+/// Returns one report for each node. If a node has several addresses, the report uses the one that responds.
 fn report(
     statuses: BTreeMap<String, Result<NodeStatus, String>>,
     named: &BTreeMap<String, NodeId>,
 ) -> Vec<NodeReport> {
     let reports = statuses.into_iter().map(|(address, status)| {
-        // The node itself knows best: what others know of its address may be old.
+        // Prefer the id that the node itself reports, because other processes may have a stale entry for this address.
         let own = status.as_ref().ok().and_then(|status| status.node);
         NodeReport { node: own.or_else(|| named.get(&address).copied()), address, status }
     });

@@ -2,9 +2,9 @@
 
 /// Receives the steps of a procedure while it runs. The command line prints them on standard error.
 pub trait Progress: Sync {
-    /// A step has finished, or the operator should know of something. The text is one sentence for people.
+    /// Reports a finished step or a notice for the operator. `text` is one human-readable sentence.
     fn message(&self, text: &str);
 
-    /// A restore has written `done` of `all` keys.
+    /// Reports that a restore has written `done` of `all` keys.
     fn keys_written(&self, _done: u64, _all: u64) {}
 }

@@ -34,7 +34,7 @@ impl Quota {
         to_json(QuotaJson { shard: self.shard.map(|id| id.0), usage: &self.usage })
     }
 
-    /// The usage, rounded down. It can be above 100 if the quota was lowered.
+    /// Returns the usage in percent, rounded down. The result can exceed 100 if the quota was lowered.
     #[must_use]
     pub fn percent(&self) -> u64 {
         self.usage.bytes.saturating_mul(100) / self.usage.bytes_max.max(1)
@@ -52,9 +52,9 @@ pub async fn set(
     Ok(users::change_access(client, vec![change], timeout, progress).await?)
 }
 
-/// All quotas of all shards. For administrators only.
+/// Returns the quotas of all shards. Requires an administrator.
 pub async fn list(client: &Router, timeout: Duration) -> Result<Vec<Quota>, AdminError> {
-    // Others would get empty metrics instead of a refusal.
+    // Check for administrator permissions first. Other users would get empty metrics instead of an error.
     Access::new(client).is_on(ReadOptions::default().timeout(timeout)).await?;
     let mut all = Vec::new();
     for (id, shard) in shards::each(client, timeout).await? {

@@ -7,7 +7,7 @@ use quorate_client::router::{Router, ShardId};
 
 use crate::AdminError;
 
-/// A client for each shard, or the one client of a cluster that is not sharded.
+/// Returns a client for each shard, or a single client if the cluster is not sharded.
 pub async fn each(
     client: &Router,
     timeout: Duration,
@@ -19,7 +19,7 @@ pub async fn each(
     })
 }
 
-/// Names the shard in which a step failed.
+/// Returns a function that adds the shard's id to an error.
 pub fn failed_in<E: Into<AdminError>>(shard: Option<ShardId>) -> impl Fn(E) -> AdminError {
     move |error| match shard {
         Some(shard) => {

@@ -1,4 +1,4 @@
-//! Who uses a cluster. Nodes tell that only to administrators.
+//! Reports the resource usage of users and quotas. Nodes return this data only to administrators.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -18,7 +18,7 @@ use crate::quotas::Quota;
 /// The costliest users and the quotas of a cluster.
 #[derive(Debug, Default)]
 pub struct Usage {
-    /// The users who cost most, each at the node where it does.
+    /// The users with the highest cost. Each cost is from the node where that user costs most.
     pub costliest: Vec<UserCost>,
     pub quotas: Vec<Quota>,
 }
@@ -65,7 +65,7 @@ impl Usage {
         Self { costliest: all, quotas }
     }
 
-    /// The whole output of `status --json`.
+    /// Returns the complete output of `status --json`.
     #[must_use]
     pub fn status_json(&self, health: &Health, shards: Option<&ShardsHealth>) -> Json {
         let cost = |it: &UserCost| {

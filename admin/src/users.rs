@@ -10,10 +10,10 @@ use quorate_protocol::rpc::registry::AdminCommand;
 use crate::{Access, Operator};
 use crate::{AdminError, ErrorKind, Progress};
 
-/// How long a change of users waits for the other shards.
+/// The maximum time to wait for a change of users to reach the other shards.
 const USERS_WAIT: Duration = Duration::from_secs(2);
 
-/// Changes users and roles, and warns of the shards that do not have the change soon.
+/// Changes users and roles, and warns about shards that do not receive the change in time.
 pub async fn change_access(
     client: &Router,
     changes: Vec<AccessChange>,
@@ -32,7 +32,7 @@ pub async fn change_access(
 
 /// Revokes the certificate of a machine, an observer or root.
 ///
-/// Each shard has a registry of its own. Ours comes first, because that needs no node.
+/// Each shard has its own registry. The client's own shard is updated first, because that works without any node.
 pub async fn revoke_at_servers(
     client: &Router,
     serial: Serial,

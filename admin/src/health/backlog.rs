@@ -1,4 +1,4 @@
-//! What waits for readers that are away: the history behind cursors, and the messages for MQTT devices.
+//! Backlogs kept for absent readers: the history that cursors retain, and the messages queued for MQTT devices.
 
 use std::cmp::Reverse;
 
@@ -8,24 +8,25 @@ use quorate_protocol::rpc::kv::DeviceCounts;
 use super::Health;
 use super::margin::Warning;
 
-/// The most cursors that one warning names.
+/// The maximum number of cursors listed in one warning.
 const NAMED_MAX: usize = 3;
 
-/// The warning about the message log begins at this part of its limit.
+/// The percentage of its size limit at which the message log triggers a warning.
 const LOG_PERCENT_MAX: u64 = 80;
 
 impl Health {
-    /// Whether a cursor needs attention. Then its name is worth a call.
+    /// Returns whether any cursor needs attention. Only then is it worth an RPC to fetch the cursor names.
     pub(super) fn has_late_cursors(&self) -> bool {
         self.newest_state().is_some_and(|it| it.cursors.far_behind > 0 || it.cursors.lost > 0)
     }
 
-    /// Warns of cursors and devices that will lose something, and of cursors that have.
+    /// Returns warnings for cursors and devices that are about to miss data, and for cursors that already have.
     pub fn backlog_warnings(&self) -> impl Iterator<Item = Warning> {
         [self.lost_cursors(), self.far_cursors(), self.full_log()].into_iter().flatten()
     }
 
-    /// The state of the MQTT broker, with the connections of all gateways that answer. `None` if it is not in use.
+    /// Returns the MQTT broker's counts, with the connections summed over all responding gateways. Returns `None` if
+    /// the broker is not in use.
     pub fn devices(&self) -> Option<DeviceCounts> {
         let nodes = self.found.nodes.iter().filter_map(|node| node.status.as_ref().ok());
         let gateways = nodes.filter_map(|status| Some((status.applied, status.devices?)));
@@ -34,7 +35,7 @@ impl Health {
         Some(DeviceCounts { online, ..newest })
     }
 
-    /// The address of each MQTT gateway that answers: the host of its node, with its port.
+    /// Returns the address of each responding MQTT gateway: its node's host with the MQTT port.
     pub fn mqtt_addresses(&self) -> Vec<String> {
         let addresses = self.found.nodes.iter().filter_map(|node| {
             let (host, _) = node.address.rsplit_once(':')?;
@@ -74,7 +75,7 @@ impl Health {
         })
     }
 
-    /// Words for `count` cursors, with the names that the caller may see.
+    /// Describes `count` cursors for a warning, listing the names that the caller is allowed to see.
     fn name_cursors(&self, count: u32, is_meant: impl Fn(&CursorInfo) -> bool) -> String {
         let mut meant: Vec<_> = self.cursors.iter().filter(|it| is_meant(it)).collect();
         meant.sort_by_key(|it| Reverse(it.behind));

@@ -36,7 +36,7 @@ struct HealthJson<'a> {
     mqtt: Option<MqttJson>,
 }
 
-/// The default stands for no view.
+/// The default value means that there is no view.
 #[derive(Default, Serialize)]
 struct ViewJson {
     epoch: Option<u64>,
@@ -117,7 +117,7 @@ struct NodeJson<'a> {
 }
 
 impl Health {
-    /// Everything as JSON.
+    /// Returns the complete health report as JSON.
     pub fn json(&self) -> Json {
         let server = match &self.found.server {
             Ok((address, server)) => ServerJson::Reachable {
@@ -175,7 +175,7 @@ impl Health {
         })
     }
 
-    /// One object for each of `found.nodes`.
+    /// Returns one JSON object for each entry of `found.nodes`.
     pub fn nodes_json(&self) -> Vec<Json> {
         let coordinator = self.view.as_ref().map(|view| view.coordinator);
         let coordinator =
@@ -218,13 +218,13 @@ impl Health {
         nodes.map(to_json).collect()
     }
 
-    /// The role of a node in the view shown. The view overrides what the node reports: a deposed coordinator may not
-    /// know yet that it was deposed.
+    /// Returns the role of a node in the displayed view. The view overrides the node's own report, because a deposed
+    /// coordinator may not know yet that it was deposed.
     fn role(&self, id: Option<NodeId>, status: Option<&NodeStatus>) -> &'static str {
         let says = |role| status.is_some_and(|status| status.role == role);
         match id.zip(self.view.as_ref()) {
             _ if id.is_some_and(NodeId::is_observer) => "observer",
-            // It may be a member that was restarted, and has not registered yet.
+            // The node may be a restarted member that has not registered yet.
             _ if says(Role::Joining) => "joining",
             Some((id, view)) if view.coordinator == id => "coordinator",
             _ if says(Role::TakingOver) => "taking over",

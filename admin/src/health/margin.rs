@@ -1,7 +1,7 @@
-//! How many machines a cluster may lose, and what an operator should fix.
+//! Computes how many failures a cluster tolerates, and what an operator should fix.
 //!
-//! The figures err on the safe side, because scripts wait for them before they take the next machine down. A server
-//! counts once it votes, and a node once it is a member that answers and has its data.
+//! The figures are conservative, because scripts wait for them before they take the next machine down. A server counts
+//! only once it votes. A node counts only once it is a member, responds and has its data.
 
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::registry::{SeatStatus, ServerStatus};
@@ -10,7 +10,7 @@ use quorate_protocol::view::{Members, View};
 
 use super::Health;
 
-/// Something that needs an operator, although the cluster serves.
+/// A problem that needs an operator's attention even though the cluster is available.
 #[derive(Clone, Debug)]
 pub struct Warning {
     pub what: String,
@@ -18,12 +18,13 @@ pub struct Warning {
 }
 
 impl Health {
-    /// How many arbitrary machines may be lost right now without an outage or data loss.
+    /// Returns how many arbitrary machines can fail right now without an outage or data loss.
     pub fn may_lose(&self) -> usize {
         self.serving_view().map_or(0, |view| self.spare_seats().min(self.spare_nodes(view)))
     }
 
-    /// [`may_lose`](Self::may_lose) in words, with the number of machines. During an outage, only that number.
+    /// Describes [`may_lose`](Self::may_lose) and the number of machines in words. During an outage, gives only the
+    /// number of machines.
     pub fn tolerance(&self) -> String {
         let Some(server) = self.server() else {
             return "unknown: no server answers".to_owned();
@@ -91,7 +92,7 @@ impl Health {
         }
     }
 
-    /// Whether the cluster goes on without the machine that has this server and this node.
+    /// Returns whether the cluster stays available without the machine that runs this server and this node.
     pub fn can_do_without(&self, server: Option<&str>, node: Option<NodeId>) -> bool {
         let Some(view) = self.serving_view() else { return false };
         let votes = self.seats().iter().any(|it| it.votes && Some(it.address.as_str()) == server);
@@ -102,8 +103,8 @@ impl Health {
         !needs_server && !needs_node
     }
 
-    /// What is missing, if the cluster serves but would not survive another loss. `None` if nothing is missing, even if
-    /// the cluster is too small to survive any loss.
+    /// Describes what is missing if the cluster is available but cannot tolerate another failure. Returns `None` if
+    /// nothing is missing, even if the cluster is too small to tolerate any failure.
     pub fn degraded(&self) -> Option<String> {
         let view = self.serving_view()?;
         if self.server().is_some_and(ServerStatus::is_leaderless) {
@@ -112,7 +113,7 @@ impl Health {
                     .to_owned(),
             );
         }
-        // This client's own network does not make the cluster degraded.
+        // A fault in this client's own network does not make the cluster degraded.
         let is_cut_off = |seat: &SeatStatus| {
             let beside = self.server().map(|server| server.nodes.beside(&seat.address));
             seat.heard && beside.is_some_and(|it| it.iter().any(|node| self.is_out_of_reach(node)))
@@ -137,7 +138,7 @@ impl Health {
                  no further failure"
             ));
         }
-        // A machine whose server and node are both absent is named once.
+        // List a machine only once if both its server and its node are absent.
         let is_named = |seat: &SeatStatus| {
             let beside = self.server().map(|server| server.nodes.beside(&seat.address));
             beside.is_some_and(|nodes| nodes.iter().any(|node| absent_nodes.contains(&node)))
@@ -155,7 +156,7 @@ impl Health {
         ))
     }
 
-    /// Says that writes are refused, if they are.
+    /// Returns a message if the store is full and refuses writes.
     pub fn full(&self) -> Option<String> {
         let status = self.status_of(self.serving_view()?.coordinator).filter(|it| it.is_full())?;
         Some(format!(
@@ -165,7 +166,7 @@ impl Health {
         ))
     }
 
-    /// Says what may be lost, if the cluster has several machines and acknowledges writes that only one has.
+    /// Returns a data loss warning if the cluster has several machines but may acknowledge writes that are on only one.
     pub fn one_copy_risk(&self) -> Option<String> {
         let server = self.server().filter(|server| server.size > 1 && server.copies == 1)?;
         let when = match self.has_one_copy() {
@@ -183,12 +184,12 @@ impl Health {
         self.view.as_ref().is_some_and(|view| view.members.len() == 1)
     }
 
-    /// Warns of mismatches between the seats and the `--cluster` lists.
+    /// Returns warnings for mismatches between the registry members and the `--cluster` lists.
     pub fn list_warnings(&self) -> impl Iterator<Item = Warning> {
         self.alone_in_list().into_iter().chain(self.seatless())
     }
 
-    /// The machines that could found a second cluster.
+    /// Warns about machines that could bootstrap a second cluster because their `--cluster` lists only themselves.
     pub fn alone_in_list(&self) -> Option<Warning> {
         let alone = self.found.alone_in_list.join(" and ");
         let seats: Vec<_> = self.seats().iter().map(|seat| seat.address.as_str()).collect();
@@ -201,7 +202,7 @@ impl Health {
         })
     }
 
-    /// The machines that should have a seat and have none.
+    /// Warns about machines that should be registry members but are not.
     fn seatless(&self) -> Option<Warning> {
         let server = self.server().filter(|server| !server.is_leaderless())?;
         let has_seat = |address: &String| self.seats().iter().any(|seat| seat.address == *address);
@@ -226,7 +227,7 @@ impl Health {
                 remedy: remedy.to_owned(),
             });
         }
-        // More than five seats are rarely worth their cost.
+        // More than five registry members are rarely worth their cost.
         let tolerates = |seats: usize| seats.min(5).saturating_sub(1) / 2;
         let seats = self.seats().len();
         let applicants = server.applicants.join(" ");
@@ -244,13 +245,13 @@ impl Health {
         self.server().map_or(&[], |server| &server.servers)
     }
 
-    /// How many more servers vote than a majority needs.
+    /// Returns the number of voting servers in excess of a majority.
     fn spare_seats(&self) -> usize {
         let votes = self.seats().iter().filter(|seat| seat.votes).count();
         votes.saturating_sub(self.seats().len() / 2 + 1)
     }
 
-    /// How many more members are present than a takeover and the required copies need.
+    /// Returns the number of present members in excess of what a takeover and the required copies need.
     fn spare_nodes(&self, view: &View) -> usize {
         self.spare_of(view, self.present(view).len())
     }
@@ -258,11 +259,12 @@ impl Health {
     fn spare_of(&self, view: &View, present: usize) -> usize {
         let copies = self.server().map_or(0, |server| server.copies as usize);
         let needed = view.members.takeover_quorum().max(copies);
-        // Two members that do not reach each other cannot serve together, so each such pair counts as one.
+        // Two members that cannot reach each other cannot form a quorum together, so each such pair counts as one
+        // member.
         present.saturating_sub(needed + self.broken_links(view).len())
     }
 
-    /// The pairs of present members in which at least one suspects the other.
+    /// Returns the pairs of present members in which at least one suspects the other.
     fn broken_links(&self, view: &View) -> Vec<(NodeId, NodeId)> {
         let present = self.present(view);
         let suspects =
@@ -272,7 +274,7 @@ impl Health {
         pairs.filter(|&(one, other)| suspects(one, other) || suspects(other, one)).collect()
     }
 
-    /// The members that answer, count for writes, and have a state.
+    /// Returns the members that respond, count towards write quorums and do not need a snapshot transfer.
     fn present(&self, view: &View) -> Members {
         let has_state = |node| self.status_of(node).is_some_and(|status| !status.needs_copy);
         view.members.filter(|node| has_state(node) && self.counts(view, node))

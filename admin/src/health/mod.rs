@@ -1,14 +1,14 @@
-//! The health of a cluster, judged from what its processes report.
+//! Assesses the health of a cluster from the status reports of its processes.
 //!
-//! The epoch and the coordinator are those of the newest *active* view that the server or any node reports. The list of
-//! nodes has every one that is known from an answering process, the given addresses, or the members of the view.
+//! The epoch and the coordinator come from the newest *active* view that the server or any node reports. The node list
+//! includes every node known from a responding process, the given addresses, or the members of the view.
 //!
-//! * `reach`: whether a silent node is down, or only unreachable from here.
-//! * `margin`: how many machines may be lost, and what an operator should fix.
-//! * `backlog`: cursors and devices that are behind.
-//! * `observers`: how far each observer is.
-//! * `shards`: the other shards, if the cluster is one.
-//! * `json`: all of it as JSON.
+//! * `reach`: decides whether an unresponsive node is down or only unreachable from this client.
+//! * `margin`: how many failures the cluster tolerates, and what an operator should fix.
+//! * `backlog`: cursors and devices that lag behind.
+//! * `observers`: the progress of each observer.
+//! * `shards`: the other shards, if the cluster is a shard.
+//! * `json`: the JSON form of the report.
 
 mod reach;
 mod margin;
@@ -37,7 +37,7 @@ pub use observers::{Observer, ObserverState};
 pub use reach::{CHECK_NETWORK, Reach};
 pub use shards::{ShardHealth, ShardsHealth};
 
-/// How long to wait before asking a coordinator again that is changing its view.
+/// The delay before polling a coordinator again while it changes its view.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The state of the cluster at one moment.
@@ -46,19 +46,19 @@ pub struct Health {
     pub found: ClusterStatus,
     /// The newest active view that any process reported.
     pub view: Option<View>,
-    /// The observers that answered, or have lately reported to a node that did.
+    /// The observers that responded, or recently reported to a node that responded.
     pub observers: Vec<Observer>,
     /// The cursors that the caller may see. Only fetched if one needs attention.
     cursors: Vec<CursorInfo>,
-    /// This client is outside the cluster's network, or has seen that it cannot reach a running node.
+    /// True if this client is outside the cluster's network, or has failed to reach a running node.
     may_lack_route: bool,
 }
 
 impl Health {
-    /// Asks every process, and waits at most `timeout` for each.
+    /// Requests the status of every process, waiting at most `timeout` for each.
     ///
-    /// A coordinator that adds or removes a member does not serve for some milliseconds. That is not an outage, so
-    /// ask again.
+    /// A coordinator pauses for a few milliseconds while it adds or removes a member. That is not an outage, so this
+    /// method retries.
     #[boxed]
     pub async fn take(client: &Router, timeout: Duration) -> Self {
         let deadline = Instant::now() + timeout;
@@ -66,7 +66,7 @@ impl Health {
             let mut health = Self::of(Operator::new(client).status(timeout).await);
             if !health.takes_over() || Instant::now() >= deadline {
                 if health.has_late_cursors() {
-                    // Without the right, the warning has no names.
+                    // If the caller lacks permission to list cursors, the warning omits their names.
                     health.cursors = Cursors::new(client).list(timeout).await.unwrap_or_default();
                 }
                 return health;
@@ -75,11 +75,12 @@ impl Health {
         }
     }
 
-    /// As [`take`](Self::take), but looks a second time if the cluster hears a node that seems to be down. By then the
-    /// cluster has noticed a crash, so if it still hears the node, the fault is on the way from this client.
+    /// Like [`take`](Self::take), but checks a second time if the cluster still hears from a node that appears to be
+    /// down. The delay is long enough for the cluster to detect a crash. If it still hears from the node, the fault is
+    /// in the network between this client and the node.
     #[boxed]
     pub async fn diagnose(client: &Router, timeout: Duration) -> Self {
-        // The margin is for a node that died just now: its last message may still be on the way.
+        // The extra time covers a node that has just crashed: its last message may still be in flight.
         let noticed_at = Instant::now() + Duration::from_millis(reach::HEARD_MS_MAX + 300);
         let first = Self::take(client, timeout).await;
         if first.may_lack_route || !first.hears_a_silent_node() {
@@ -90,7 +91,7 @@ impl Health {
         Self { may_lack_route: second.hears_a_silent_node(), ..second }
     }
 
-    /// The status of the node whose state is furthest, if any has one.
+    /// Returns the status of the node with the most recent state, if any node has a state.
     pub fn newest_state(&self) -> Option<&NodeStatus> {
         let all = self.found.nodes.iter().filter_map(|node| node.status.as_ref().ok());
         all.filter(|status| !status.needs_copy)
@@ -105,9 +106,9 @@ impl Health {
             return Self { found, view, observers, cursors: Vec::new(), may_lack_route };
         }
         if let Ok((_, server)) = &found.server {
-            // The registry names all servers, so any other silent address is listed with the nodes.
+            // The registry lists all servers, so any other unresponsive address is shown with the nodes.
             found.silent.retain(|at, _| !server.servers.iter().any(|seat| seat.address == *at));
-            // A node may still name one that was removed.
+            // A node may still list another node that has been removed.
             let is_removed = |node| !server.nodes.contains_key(&node) && server.leads;
             found.nodes.retain(|report| !report.node.is_some_and(is_removed));
             let silent = std::mem::take(&mut found.silent).into_iter();
@@ -134,13 +135,13 @@ impl Health {
         self.found.server.is_ok() || self.found.nodes.iter().any(|node| node.status.is_ok())
     }
 
-    /// Whether the coordinator of the active view answers, and is taking over.
+    /// Returns whether the coordinator of the active view responds and is in a takeover.
     fn takes_over(&self) -> bool {
         self.view.as_ref().is_some_and(|view| self.role_of(view.coordinator) == Role::TakingOver)
     }
 
-    /// Why the cluster does not serve, or why that [is unknown](Self::is_unknown); `None` if it serves. If only
-    /// observers answered: why they do not follow it.
+    /// Returns why the cluster is unavailable, or why its availability [is unknown](Self::is_unknown). Returns `None`
+    /// if it is available. If only observers responded, returns why they are not following the cluster.
     pub fn outage(&self) -> Option<String> {
         if self.is_of_observers() {
             return self.observers_outage();
@@ -175,7 +176,7 @@ impl Health {
         })
     }
 
-    /// Says so if too few nodes or servers answer to replace a coordinator.
+    /// Returns a message if too few nodes or servers respond to replace a coordinator.
     fn lost_majority(&self) -> Option<String> {
         let gone = |present: usize, all: usize, what: &str| {
             let verb = if present == 1 { "answers" } else { "answer" };
@@ -194,15 +195,16 @@ impl Health {
         (seats.len() > 1 && heard * 2 <= seats.len()).then(|| gone(heard, seats.len(), "servers"))
     }
 
-    /// Whether this member counts for writes: it is registered and undamaged, and the coordinator hears it. If it does
-    /// not answer us, the coordinator knows whether it is there.
+    /// Returns whether this member counts towards write quorums: it is registered, has not lost data, and the
+    /// coordinator does not suspect it. If the member does not respond to this client, the coordinator's opinion
+    /// decides.
     fn counts(&self, view: &View, node: NodeId) -> bool {
         let coordinator = self.status_of(view.coordinator);
         !coordinator.is_some_and(|it| it.suspects.contains(&node))
             && self.status_of(node).is_none_or(|it| it.role != Role::Joining && !it.lost_data)
     }
 
-    /// What the node says of its role; `Joining` if it does not answer.
+    /// Returns the role that the node reports, or `Joining` if it does not respond.
     fn role_of(&self, node: NodeId) -> Role {
         self.status_of(node).map_or(Role::Joining, |status| status.role)
     }
@@ -212,7 +214,7 @@ impl Health {
         reports.find_map(|report| report.status.as_ref().ok())
     }
 
-    /// Everything that an operator should know, although the cluster may serve.
+    /// Returns all warnings for the operator. There can be warnings even if the cluster is available.
     pub fn warnings(&self) -> Vec<String> {
         let others =
             self.list_warnings().chain(self.backlog_warnings()).chain(self.observer_warnings());
@@ -230,8 +232,8 @@ impl Health {
     }
 }
 
-/// The newest active view that any process reports. Nodes may still report views of an incarnation that the server has
-/// abandoned: ignore those.
+/// Returns the newest active view that any process reports. Ignores views from an incarnation that the server has
+/// abandoned, which nodes may still report.
 fn newest_view(found: &ClusterStatus) -> Option<View> {
     let server = found.server.as_ref().ok().map(|(_, server)| server);
     let by_server = server.and_then(|server| server.active.clone());

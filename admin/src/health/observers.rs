@@ -1,4 +1,5 @@
-//! Observers. No list of them exists: each reports to the node that it follows, and that remembers it for a while.
+//! The health of observers. There is no central list of observers: each one reports to the node that it follows, and
+//! that node remembers the report for a while.
 
 use std::collections::BTreeMap;
 
@@ -13,33 +14,33 @@ use super::margin::Warning;
 use crate::json::to_json;
 use crate::{ClusterStatus, NodeReport};
 
-/// An observer reports about once a second. After this long without a report, it is silent.
+/// An observer counts as silent after this long without a report. Observers report about once a second.
 const SILENT_AFTER: Millis = Millis(5_000);
 
-/// An observer with an older state is behind, even if it names no problem.
+/// An observer whose state is older than this counts as behind, even if it reports no problem.
 const AGE_MAX: Millis = Millis(5_000);
 
-/// The most observers that one warning names.
+/// The maximum number of observers listed in one warning.
 const NAMED_MAX: usize = 3;
 
-/// An observer, by its newest report.
+/// An observer, as described by its latest report.
 #[derive(Clone, Debug)]
 pub struct Observer {
     pub report: ObserverReport,
     pub state: ObserverState,
-    /// How many revisions it lacks. `None` if no node answers.
+    /// The number of revisions by which the observer lags. `None` if no node responds.
     pub lag: Option<u64>,
 }
 
-/// Whether an observer keeps up.
+/// Whether an observer is keeping up with the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ObserverState {
     Following,
-    /// It has started, and knows of no problem.
+    /// The observer is still catching up after its start, and reports no problem.
     CatchingUp,
-    /// It reports, but its state is old.
+    /// The observer sends reports, but its state is stale.
     Behind,
-    /// It has stopped, or is cut off.
+    /// The observer has stopped or is unreachable.
     Silent,
 }
 
@@ -54,7 +55,7 @@ impl ObserverState {
         }
     }
 
-    /// `own` is the observer's status, if we asked it.
+    /// Classifies an observer. `own` is the observer's own status, if we queried it directly.
     fn of(report: &ObserverReport, own: Option<&NodeStatus>) -> Self {
         let is_old = |age| own.map_or(age > AGE_MAX, |status| status.is_behind);
         match report.age {
@@ -82,19 +83,19 @@ struct ObserverJson<'a> {
 }
 
 impl Observer {
-    /// How old its state may be. `None` if it does not know, or is silent.
+    /// Returns how stale the observer's state may be, or `None` if the observer does not know or is silent.
     #[must_use]
     pub fn age(&self) -> Option<Millis> {
         self.report.age.filter(|_| self.state != ObserverState::Silent)
     }
 
-    /// Its id with its address.
+    /// Returns the observer's id and address.
     #[must_use]
     pub fn name(&self) -> String {
         format!("{} at {}", self.report.observer, self.report.address)
     }
 
-    /// Why it does not follow, if it does not.
+    /// Returns why the observer is not following the cluster, or `None` if it is.
     #[must_use]
     pub fn trouble(&self) -> Option<String> {
         let ObserverReport { problem, heard_ago, .. } = &self.report;
@@ -131,12 +132,13 @@ impl Observer {
 }
 
 impl Health {
-    /// Whether only observers answered. They are then in `found.nodes`, and nothing is known about the machines.
+    /// Returns whether only observers responded. In that case they are listed in `found.nodes`, and nothing is known
+    /// about the machines.
     pub fn is_of_observers(&self) -> bool {
         has_only_observers(&self.found)
     }
 
-    /// Why none of the observers that answered follows the cluster; `None` if one does.
+    /// Returns why none of the responding observers follows the cluster, or `None` if at least one does.
     pub(super) fn observers_outage(&self) -> Option<String> {
         let troubles: Option<Vec<_>> = self.observers.iter().map(Observer::trouble).collect();
         troubles?.into_iter().next()
@@ -144,7 +146,7 @@ impl Health {
 
     /// Warns of the observers that are silent or behind.
     pub(super) fn observer_warnings(&self) -> impl Iterator<Item = Warning> {
-        // With only observers, that is an outage.
+        // If only observers responded, these states are reported as an outage instead.
         let states = [ObserverState::Silent, ObserverState::Behind];
         let states = states.into_iter().filter(|_| !self.is_of_observers());
         states.filter_map(|state| {
@@ -163,8 +165,8 @@ impl Health {
     }
 }
 
-/// All observers that any process names, by id. Takes those that we asked ourselves out of the machines, unless nothing
-/// else has answered.
+/// Returns all observers that any process reports, sorted by id. Removes the observers that we queried directly from
+/// the machines in `found`, unless nothing else responded.
 pub(super) fn separate(found: &mut ClusterStatus) -> Vec<Observer> {
     let answers = found.nodes.iter().filter_map(|it| Some((&it.address, it.status.as_ref().ok()?)));
     let nodes = answers.clone().filter(|(_, status)| status.role != Role::Observer);
@@ -174,7 +176,7 @@ pub(super) fn separate(found: &mut ClusterStatus) -> Vec<Observer> {
         let own = Some(status).filter(|status| status.role == Role::Observer);
         for mut report in status.observers.iter().cloned() {
             match own {
-                // It may not know how others reach it.
+                // The observer may not know the address at which others reach it.
                 Some(_) => report.address.clone_from(address),
                 None => report.source = report.source.or(status.node),
             }

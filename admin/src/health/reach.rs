@@ -1,8 +1,8 @@
-//! Tells "this client cannot reach it" from "it is down".
+//! Distinguishes a node that is down from a node that this client cannot reach.
 //!
-//! A client at the advertised addresses takes a silent node for down at once, because the cluster notices a crash only
-//! after a moment. A client that may lack a route goes by what the answering processes hear. Either way, only a node
-//! that answers counts for [`Health::may_lose`].
+//! A client that uses the advertised addresses treats an unresponsive node as down immediately, because the cluster
+//! takes a moment to detect a crash. A client that may have no route to the node relies on what the responding
+//! processes hear from it. In both cases, only responding nodes count for [`Health::may_lose`].
 
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
@@ -11,7 +11,7 @@ use quorate_protocol::view::{Members, View};
 
 use super::{Health, Warning};
 
-/// With the default settings, the leading server hears of every live node three times within this time.
+/// With the default settings, the registry leader hears of every live node three times in this interval.
 pub(super) const HEARD_MS_MAX: u64 = 1_500;
 
 /// The remedy if this client cannot reach a machine that may be running.
@@ -22,10 +22,10 @@ pub const CHECK_NETWORK: &str = "check the network between this client and the a
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reach {
     Answers,
-    /// It does not answer this client, but the cluster hears it.
+    /// The node does not respond to this client, but the cluster hears from it.
     Unreachable,
     Down,
-    /// It does not answer this client, which may lack a route, and no answering process knows more.
+    /// The node does not respond to this client, which may have no route to it, and no responding process knows more.
     Unknown,
 }
 
@@ -51,12 +51,12 @@ impl Health {
         }
     }
 
-    /// Whether silence may be the fault of this client's network, and so proves nothing.
+    /// Returns whether this client's network may be at fault, so that a missing response proves nothing.
     pub fn may_lack_route(&self) -> bool {
         self.may_lack_route
     }
 
-    /// Whether the cluster itself hears a node. `None` if no answering process can tell.
+    /// Returns whether the cluster itself hears from a node, or `None` if no responding process knows.
     pub fn is_heard(&self, node: NodeId) -> Option<bool> {
         if self.registered_nodes().next().is_some() {
             return Some(self.registered_nodes().any(|it| !it.suspects.contains(&node)));
@@ -65,16 +65,18 @@ impl Health {
         if self.leader_hears(node) {
             return Some(true);
         }
-        // The leader learns of the other nodes from the coordinator, so without one its silence means little.
+        // The leader learns about the other nodes from the coordinator. Without a coordinator, a lack of news about a
+        // node means little.
         if self.view.as_ref().is_some_and(|view| self.leader_hears(view.coordinator)) {
             return Some(false);
         }
-        // The server on the same machine stands for the node.
+        // Use the server on the same machine as a proxy for the node.
         let beside = server.seat_beside(&server.nodes.get(&node)?.address)?;
         server.servers.iter().find(|seat| seat.address == beside).map(|seat| seat.heard)
     }
 
-    /// Whether it is unknown if the cluster serves. [`outage`](Self::outage) then says why.
+    /// Returns true if this client cannot determine whether the cluster is available. [`outage`](Self::outage) then
+    /// gives the reason.
     pub fn is_unknown(&self) -> bool {
         if !self.may_lack_route || self.is_of_observers() {
             return false;
@@ -84,7 +86,7 @@ impl Health {
         has_no_word && self.lost_majority().is_none()
     }
 
-    /// Names the nodes that may be running although they do not answer this client.
+    /// Warns about nodes that may be running even though they do not respond to this client.
     pub fn reach_warning(&self) -> Option<Warning> {
         let nodes = self.found.nodes.iter().filter_map(|report| report.node);
         let names = nodes.filter(|node| self.is_out_of_reach(*node)).map(|node| node.to_string());
@@ -104,13 +106,14 @@ impl Health {
         })
     }
 
-    /// Whether all that this client knows of an outage comes from the machine at the end of its tunnel.
+    /// Returns whether the only evidence of an outage comes from the one machine that this client reaches through a
+    /// tunnel.
     fn may_see_a_minority(&self) -> bool {
         self.found.is_outside && self.server().is_some_and(ServerStatus::is_leaderless)
     }
 
-    /// Says so if the cluster serves, but this client cannot reach its coordinator, or cannot confirm that another
-    /// machine may be stopped. A health check must not pass then.
+    /// Returns a message if the cluster is available, but this client cannot reach the coordinator or cannot confirm
+    /// that another machine can be stopped. A health check must fail in that case.
     pub fn unconfirmed(&self) -> Option<String> {
         let coordinator = self.serving_view()?.coordinator;
         if self.is_out_of_reach(coordinator) {
@@ -138,7 +141,8 @@ impl Health {
         silent.filter_map(|report| report.node).any(|node| self.is_heard(node) == Some(true))
     }
 
-    /// Whether the answering processes show that a coordinator serves which this client cannot reach.
+    /// Returns whether the responding processes show that the coordinator is active even though this client cannot
+    /// reach it.
     pub(super) fn serves_unseen(&self, view: &View) -> bool {
         let is_following = |it: &NodeStatus| {
             it.view.as_ref() == Some(view)

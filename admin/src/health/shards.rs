@@ -1,4 +1,5 @@
-//! The health of all shards: which serve, what moves, and which parts of transactions wait for a home.
+//! The health of all shards: their availability, the ranges being moved, and the transaction participants that wait for
+//! a deciding shard.
 
 use std::time::Duration;
 
@@ -18,33 +19,33 @@ use crate::json::to_json;
 use quorate_client::Error;
 use quorate_client::router::Router;
 
-/// The most ranges of one shard that are named.
+/// The maximum number of ranges listed for one shard.
 const NAMED_MAX: usize = 3;
 
-/// All shards at one moment.
+/// The health of all shards at one moment.
 #[derive(Clone, Debug)]
 pub struct ShardsHealth {
-    /// The shard of the client's addresses.
+    /// The shard that the client's addresses belong to.
     pub own: ShardId,
-    /// Or why the map cannot be read. That needs a login.
+    /// All shards, or the error from reading the shard map. Reading the map requires a login.
     pub all: Result<Vec<ShardHealth>, Error>,
 }
 
-/// One shard.
+/// The health of one shard.
 #[derive(Clone, Debug)]
 pub struct ShardHealth {
     pub id: ShardId,
     pub addresses: Vec<String>,
     pub health: Health,
-    /// `None` if no node tells.
+    /// `None` if no node reports the shard's status.
     pub status: Option<ShardStatus>,
-    /// What it owns: as it says, or else by the map.
+    /// The ranges that the shard owns, as reported by the shard, or else according to the map.
     pub ranges: Vec<Range>,
 }
 
 impl ShardsHealth {
-    /// Asks every process of every shard. `own` is the health of the client's cluster. Returns `None`, without a call, if
-    /// that is not a shard.
+    /// Requests the status of every process in every shard. `own` is the health of the client's own cluster. Returns
+    /// `None` without sending an RPC if that cluster is not a shard.
     #[boxed]
     pub async fn take(client: &Router, own: &Health, timeout: Duration) -> Option<Self> {
         let id = own.newest_state()?.shard?;
@@ -60,7 +61,7 @@ impl ShardsHealth {
         Some(Self { own: id, all: join_all(each).await.into_iter().collect() })
     }
 
-    /// The shards; none if the map cannot be read.
+    /// Iterates over the shards. Yields nothing if the map could not be read.
     pub fn iter(&self) -> impl Iterator<Item = &ShardHealth> {
         self.all.iter().flatten()
     }
@@ -69,7 +70,7 @@ impl ShardsHealth {
         self.iter().any(|it| it.id == shard && matches!(it.state(), "down" | "suspended"))
     }
 
-    /// What needs an operator. The machines of our own shard are left to [`Health`].
+    /// Returns the problems that need an operator. [`Health`] covers the machines of the client's own shard.
     #[must_use]
     pub fn warnings(&self) -> Vec<Warning> {
         let mut all = Vec::new();
@@ -203,7 +204,7 @@ impl ShardHealth {
         Ok(Self { id, addresses: map.shards[&id].addresses.clone(), health, status, ranges })
     }
 
-    /// Why it does not serve; `None` if it does.
+    /// Returns why the shard is unavailable, or `None` if it is available.
     #[must_use]
     pub fn outage(&self) -> Option<String> {
         match self.health.reached() {
@@ -223,7 +224,7 @@ impl ShardHealth {
         }
     }
 
-    /// What it is giving away, and to whom.
+    /// Returns the range that the shard is moving away, and the destination shard.
     #[must_use]
     pub fn moving(&self) -> Option<(Range, ShardId)> {
         let status = self.status.as_ref()?;
@@ -231,7 +232,7 @@ impl ShardHealth {
         status.order.clone().or(outgoing)
     }
 
-    /// Its first ranges, for people.
+    /// Formats the shard's first few ranges for display.
     #[must_use]
     pub fn keys_text(&self) -> String {
         let named: Vec<_> = self.ranges.iter().take(NAMED_MAX).map(ToString::to_string).collect();
@@ -242,7 +243,7 @@ impl ShardHealth {
         }
     }
 
-    /// What it is busy with, and why its last move failed.
+    /// Describes the shard's work in progress, and why its last move failed.
     #[must_use]
     pub fn notes(&self) -> Vec<String> {
         let Some(status) = &self.status else { return Vec::new() };

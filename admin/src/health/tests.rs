@@ -87,7 +87,7 @@ fn the_newest_view_of_the_current_incarnation_is_shown() {
         }
         (newest, newest_view(&found).map(|view| view.epoch.0))
     };
-    // The second value: after the server has abandoned that incarnation.
+    // The second value is the result after the server has abandoned that incarnation.
     assert_eq!(newest(Some(view(3, 1)), view(4, 2)), (Some(4), None));
     assert_eq!(newest(None, view(4, 2)), (Some(4), None));
     assert_eq!(newest(Some(view(3, 1)), view(2, 2)), (Some(3), None));
@@ -155,7 +155,7 @@ fn it_does_not_serve_without_a_majority() {
     assert_eq!(outage(|_| {}), None);
     assert_eq!(outage(|all| all[0].suspects = vec![NodeId(3)]), None);
     assert_eq!(outage(|all| all[0].suspects = vec![NodeId(2), NodeId(3)]), few);
-    // Two that started again with empty disks.
+    // Two nodes restarted with empty disks.
     assert_eq!(outage(|all| all[1..].iter_mut().for_each(|it| it.role = Role::Joining)), few);
     assert_eq!(outage(|all| all[1..].iter_mut().for_each(|it| it.lost_data = true)), few);
 }
@@ -225,8 +225,8 @@ fn a_silent_address_that_the_cluster_does_not_know_is_not_a_learner() {
     assert_eq!(old["role"], "unknown");
 }
 
-/// Three healthy machines, as a client sees them through a tunnel to the leading server. `answering` are the nodes that
-/// it reaches too.
+/// Returns the status of three healthy machines, as seen through a tunnel to the registry leader. `answering` lists the
+/// nodes that the client can also reach.
 fn from_outside(answering: &[u32]) -> ClusterStatus {
     let report = |id| {
         let role = if id == 1 { Role::Coordinator } else { Role::Member };
@@ -260,14 +260,14 @@ fn as_follower(found: &mut ClusterStatus) {
     server.heard_ms_ago = Vec::new();
 }
 
-/// Every answering node suspects these.
+/// Makes every responding node suspect `nodes`.
 fn suspect(found: &mut ClusterStatus, nodes: &[u32]) {
     for status in found.nodes.iter_mut().filter_map(|it| it.status.as_mut().ok()) {
         status.suspects = nodes.iter().copied().map(NodeId).collect();
     }
 }
 
-/// The verdict, the reach of each node, `may_lose`, and why a health check fails.
+/// Summarizes the verdict, the reachability of each node, `may_lose`, and why a health check fails.
 fn judged(found: ClusterStatus) -> String {
     let health = Health::of(found);
     let verdict = match health.outage() {
@@ -323,7 +323,7 @@ fn from_outside_a_silent_node_is_judged_by_what_the_cluster_hears() {
             },
             "unknown; unknown unknown unknown; 0",
         ),
-        // At the advertised addresses, a killed machine is down before the others notice.
+        // A client at the advertised addresses reports a killed machine as down before the other machines notice.
         (&[1, 2], |it| it.is_outside = false, "serving; answers answers down; 0 degraded"),
     ];
     for (row, (answering, change, wanted)) in table.into_iter().enumerate() {
@@ -377,7 +377,7 @@ fn an_unreachable_node_is_not_taken_for_one_that_the_cluster_can_do_without() {
     assert!(health.can_do_without(None, Some(NodeId(3))));
 }
 
-/// The report of an observer at revision 90, which is so many seconds old.
+/// Returns the report of an observer at revision 90, received `heard_s_ago` seconds ago.
 fn report(observer: u128, heard_s_ago: u64) -> ObserverReport {
     ObserverReport {
         observer: NodeId::of_observer(DiskId(observer)),

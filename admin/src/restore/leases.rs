@@ -1,4 +1,4 @@
-//! Grants the leases of restored keys, with their old ids and their full time.
+//! Grants the leases of restored keys, with their original ids and their full TTL.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,15 +10,15 @@ use quorate_client::{Error, LeaseId};
 
 use crate::backup::Ttls;
 
-/// How many leases are granted at once.
+/// The maximum number of concurrent lease grants.
 const CALLS_MAX: usize = 64;
 
-/// Where a lease lives.
+/// Determines which shard holds a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeasePlacement {
-    /// It moves to another shard with its keys.
+    /// The lease moves to another shard together with its keys.
     WithKeys,
-    /// It stays in its shard, because etcd's clients renew it without naming a key.
+    /// The lease stays in its shard, because etcd clients renew it without specifying a key.
     InShard,
 }
 

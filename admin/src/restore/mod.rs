@@ -32,18 +32,19 @@ use setup::Setup;
 pub use leases::{LeasePlacement, grant_leases};
 pub use source::RestoreSource;
 
-/// The size of a transaction of `restore`, in keys and approximate bytes.
+/// The maximum size of a `restore` transaction, in keys and in approximate bytes.
 pub const BATCH_KEYS: u64 = 500;
 pub const BATCH_BYTES: usize = 512 << 10;
 
-/// How many existing keys are read at once.
+/// The maximum number of concurrent reads of existing keys.
 const READS_MAX: usize = 64;
 
-/// How long a raised limit may take to reach the coordinator, and the pause between two attempts until then.
+/// The maximum time for a raised limit to reach the coordinator. Refused writes are retried during this time.
 pub const SETTINGS_DELAY: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Makes the revision of one cluster or shard [jump], beyond its own and beyond `old`. This drops its history.
+/// Makes the revision of one cluster or shard [jump] past both its current revision and `old`. This discards its
+/// history.
 pub async fn jump_past(
     shard: &Router,
     old: Revision,
@@ -66,23 +67,23 @@ pub async fn jump_past(
 /// The destination and the options of a restore.
 pub struct Restore<'a> {
     pub client: &'a Router,
-    /// The time for each request.
+    /// The timeout for each request.
     pub timeout: Duration,
-    /// The keys of the file to restore.
+    /// The range of keys to restore from the file.
     pub range: Range,
     pub existing: Existing,
     /// Only report what would be written.
     pub is_dry_run: bool,
     /// Whether to restore users and settings even if this is not a complete restore into an empty cluster.
     pub all: bool,
-    /// How many keys of the file an earlier attempt has written.
+    /// The number of keys in the file that an earlier attempt has already written.
     pub skip: u64,
-    /// Every write requires these conditions: the locks that the caller holds.
+    /// The conditions that every write requires. They check that the caller still holds its locks.
     pub fence: Vec<Compare>,
     pub progress: &'a dyn Progress,
 }
 
-/// What a restore does if the cluster has keys in its range.
+/// The action to take if the cluster already has keys in the restored range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Existing {
     Refuse,
@@ -90,17 +91,17 @@ pub enum Existing {
     Keep,
 }
 
-/// What became of the keys in the range.
+/// Counts what the restore did with the keys in the range.
 #[derive(Debug, Default)]
 struct Counts {
     written: u64,
     kept: u64,
-    /// Written keys that had another value. Only a dry run counts them.
+    /// The number of written keys that had a different value. Only a dry run counts them.
     changed: u64,
 }
 
 impl Restore<'_> {
-    /// Checks the whole file, and then writes it to the cluster. Messages call it `file`.
+    /// Validates the whole file, then writes it to the cluster. `file` is the name to use in messages.
     #[boxed(?Send)]
     pub async fn run(&self, opened: &File, file: &Path) -> Result<(), AdminError> {
         let mut checked = RestoreSource::new(opened, file)?;
@@ -184,7 +185,7 @@ impl Restore<'_> {
         }
     }
 
-    /// Restores those of these keys that are in the range, and that may be written.
+    /// Restores the keys of a batch that are in the range and are allowed to be written.
     async fn restore_batch(
         &self,
         (mut puts, ttls): (Vec<Put>, &Ttls),
@@ -195,7 +196,7 @@ impl Restore<'_> {
         let failed = |error| AdminError::from(error).hint(resume);
         puts.retain(|put| self.range.contains(&put.key));
         let existing = self.read_existing(&puts).await.map_err(failed)?;
-        // A key that still has its lease and value may be a lock. Writing it again would end that.
+        // A key that still has its lease and value may be a held lock. Rewriting the key would break the lock.
         let stays = |put: &Put| {
             existing.get(&put.key).is_some_and(|item| {
                 let is_held = item.lease != LeaseId::NONE && put.lease == Some(item.lease);
@@ -231,7 +232,7 @@ impl Restore<'_> {
         self.write_batch((puts, compares), limits_hold, resume).await
     }
 
-    /// Reads the keys of these writes, if that decides anything.
+    /// Reads the existing keys for these writes, where the result affects what is written or reported.
     async fn read_existing(&self, puts: &[Put]) -> Result<BTreeMap<Key, Item>, Error> {
         let needs_all = self.is_dry_run || self.existing == Existing::Keep;
         let may_be_held =
@@ -258,7 +259,7 @@ impl Restore<'_> {
         }
     }
 
-    /// Refuses a cluster that has keys in a range, unless the caller has said what to do with them.
+    /// Fails if the cluster has keys in `range`, unless the caller chose to overwrite or keep them.
     pub async fn check_empty(&self, range: &Range) -> Result<(), AdminError> {
         if self.existing == Existing::Refuse && !self.is_empty(range).await? {
             let place = if *range == Range::all() { "" } else { " in that range" };
@@ -282,8 +283,8 @@ impl Restore<'_> {
         Ok(())
     }
 
-    /// Makes every shard continue far above a revision of another cluster. A client that remembers one from there is told
-    /// that it is compacted, and reads again.
+    /// Advances the revision of every shard far past `old`, a revision of another cluster. A client that resumes from a
+    /// revision of that cluster gets a "compacted" error and reads again.
     pub async fn skip_past(&self, old: Revision) -> Result<(), Error> {
         for (_, shard) in shards::each(self.client, self.timeout).await? {
             jump_past(&shard, old, self.timeout, self.progress).await?;
@@ -291,8 +292,8 @@ impl Restore<'_> {
         Ok(())
     }
 
-    /// Writes keys in one transaction, under conditions. A refusal before `limits_hold` is retried. `resume` says how to continue after an
-    /// error.
+    /// Writes keys in one conditional transaction. Retries a refused write until the instant `limits_hold`. `resume` is
+    /// the hint that tells the user how to continue after an error.
     pub async fn write_batch(
         &self,
         (puts, mut compares): (Vec<Put>, Vec<Compare>),

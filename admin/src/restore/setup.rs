@@ -1,8 +1,8 @@
-//! Restores what a backup has besides keys: settings, revoked certificates, users and roles.
+//! Restores the contents of a backup other than keys: settings, revoked certificates, users and roles.
 //!
-//! Limits that the backup raises come before the keys. All other settings come after them, because keys may be older
-//! than a pattern or a limit. Users come last, because they may end the login of the restore itself.
-//! Each shard has settings of its own, and each gets those of the backup.
+//! Limits that the backup raises are applied before the keys. All other settings are applied after the keys, because a
+//! key may predate a pattern or a limit that would reject it. Users are restored last, because that may invalidate the
+//! login of the restore itself. Each shard has its own settings, and each receives those of the backup.
 
 use std::time::Duration;
 
@@ -17,10 +17,10 @@ use quorate_protocol::units::{self, SIZES};
 
 use crate::{AdminError, Progress, shards, users};
 
-/// The settings that can keep keys out if they are too low.
+/// The settings that cause keys to be rejected if they are too low.
 const LIMITS: [&str; 4] = ["log_bytes_max", "state_bytes_max", "key_bytes_max", "value_bytes_max"];
 
-/// More than a restored record takes in a command, besides its key and value.
+/// An upper bound on the size of a restored record in a command, excluding its key and value.
 const RECORD_OVERHEAD: usize = 16;
 
 pub(super) struct Setup<'a> {
@@ -40,8 +40,8 @@ impl<'a> Setup<'a> {
         Self { client, wanted, timeout, progress }
     }
 
-    /// Before the keys. Returns whether it has raised any. What fails here is tried again, and reported, by
-    /// [`finish`](Self::finish).
+    /// Raises limits before the keys are written, and returns whether any limit was raised. [`finish`](Self::finish)
+    /// retries and reports anything that fails here.
     pub(super) async fn raise_limits(&self) -> bool {
         if self.wanted.settings.is_empty() {
             return false;
@@ -71,7 +71,8 @@ impl<'a> Setup<'a> {
         now.version != version
     }
 
-    /// After the keys. The users are written even if the settings fail: without them, the keys are open to everybody.
+    /// Restores the settings and users after the keys are written. Writes the users even if the settings fail, because
+    /// without users everybody can access the keys.
     pub(super) async fn finish(self) -> Result<(), AdminError> {
         let settings = self.write_settings().await;
         let has_switch = self.wanted.access.iter().any(|it| restores(it, &SystemKey::Switch));
@@ -117,13 +118,13 @@ impl<'a> Setup<'a> {
     }
 }
 
-/// The value of a limit. Zero is none.
+/// Parses the value of a limit. Zero means unlimited.
 fn bytes_allowed(value: &str) -> u64 {
     units::parse(value, SIZES).filter(|bytes| *bytes > 0).unwrap_or(u64::MAX)
 }
 
-/// The settings that differ, in an order in which each step keeps the rules between them. Those that fit nowhere come
-/// last, for the server to say why.
+/// Returns the settings that differ, ordered so that each step satisfies the constraints between settings. Settings
+/// that are invalid in every position come last, so that the server reports the reason.
 fn steps(mut now: Settings, wanted: &[(String, String)]) -> Vec<&(String, String)> {
     let mut left: Vec<_> =
         wanted.iter().filter(|(name, value)| now.get(name).as_ref() != Ok(value)).collect();
@@ -139,13 +140,14 @@ fn restores(change: &AccessChange, system: &SystemKey) -> bool {
     matches!(change, AccessChange::Restore { key, .. } if SystemKey::of(key).as_ref() == Some(system))
 }
 
-/// One transaction, unless the changes do not fit. Then root and the switch are in the last.
+/// Splits the changes into transactions, using only one if they fit. The root user and the access control switch go in
+/// the last transaction.
 fn transactions(changes: Vec<AccessChange>) -> Vec<Vec<AccessChange>> {
     let last = [SystemKey::User(Name::root()), SystemKey::Switch];
     let (mut sorted, others): (Vec<_>, Vec<_>) =
         changes.into_iter().partition(|change| last.iter().any(|key| restores(change, key)));
     sorted.extend(others);
-    // They are filled from the last one back, so that those two stay together.
+    // Fill the transactions from last to first, so that root and the switch stay together.
     let mut all: Vec<Vec<_>> = Vec::new();
     let mut room = 0;
     for change in sorted {

@@ -19,18 +19,18 @@ use crate::{AdminError, Progress};
 /// A file that can be restored.
 pub enum RestoreSource {
     Backup(BackupReader<BufReader<File>>),
-    /// Lines as `list --json` prints them, without a checksum, and how many keys that expire were left out so far.
+    /// Lines in the format of `list --json`, without a checksum, and the number of expiring keys skipped so far.
     Plain(Enumerate<io::Split<BufReader<File>>>, u64),
 }
 
 impl RestoreSource {
-    /// Reads `opened` from its beginning. Errors call it `file`.
+    /// Reads `opened` from the beginning. `file` is the name to use in errors.
     pub fn new(mut opened: &File, file: &Path) -> Result<Self, AdminError> {
         let cannot = |error: io::Error| bad(file, &error.into());
         opened.rewind().map_err(cannot)?;
         let mut from = BufReader::new(opened.try_clone().map_err(cannot)?);
         let start = from.fill_buf().map_err(cannot)?;
-        // An empty file may be what is left of a backup, so it is refused as a damaged one.
+        // An empty file may be a truncated backup, so it is rejected as corrupt.
         Ok(match start.is_empty() || start.starts_with(br#"{"quorate_backup""#) {
             true => Self::Backup(BackupReader::new(from)),
             false => Self::Plain(from.split(b'\n').enumerate(), 0),
@@ -68,9 +68,10 @@ impl RestoreSource {
         Ok(())
     }
 
-    /// The writes of the next transaction, and the number of keys that were read for them; zero at the end.
+    /// Returns the writes of the next transaction and the number of keys read for them. The number is zero at the end
+    /// of the file.
     fn next_batch(&mut self, file: &Path) -> Result<(Vec<Put>, u64), AdminError> {
-        // A transaction changes a key only once. If several lines have the same key, the last one counts.
+        // A transaction can change a key only once. If several lines have the same key, the last one wins.
         let mut batch = BTreeMap::new();
         let mut count = 0;
         let mut bytes = 0;
@@ -83,7 +84,7 @@ impl RestoreSource {
         Ok((batch.into_values().collect(), count))
     }
 
-    /// The write that restores the next key; `None` at the end.
+    /// Returns the write that restores the next key, or `None` at the end of the file.
     pub fn next_key(&mut self, file: &Path) -> Result<Option<Put>, AdminError> {
         let (lines, expiring) = match self {
             Self::Backup(reader) => return reader.next_key().map_err(|why| bad(file, &why)),
@@ -92,7 +93,8 @@ impl RestoreSource {
         for (at, text) in lines {
             let text = text.map_err(|error| bad(file, &error.into()))?;
             let fields: Json = serde_json::from_slice(&text).unwrap_or_default();
-            // Without its lease, the key of a lock would stay for ever. Only a backup has its time to live.
+            // Skip keys with a lease: without the lease, a lock's key would never expire. Only a backup records the
+            // TTL.
             if !fields["lease"].is_null() {
                 *expiring += 1;
                 continue;
