@@ -9,7 +9,8 @@ use quorate_cli_common::exit::Failure;
 
 const PROGRAM: &str = "quorate-ledger";
 
-/// Replaces this process by the program, which is beside this one or on the `PATH`. Returns only if that fails.
+/// Replaces this process with `quorate-ledger`, found next to this executable or on the `PATH`. Returns only on
+/// failure.
 pub(crate) fn exec(arguments: &[OsString]) -> Failure {
     let beside = std::env::current_exe().map(|path| path.with_file_name(PROGRAM));
     let program = beside.ok().filter(|path| path.is_file()).unwrap_or_else(|| PROGRAM.into());

@@ -1,16 +1,16 @@
 //! The `quorate` binary: the command line, the shell, and the processes of a cluster.
 //!
-//! The commands, by who types them:
+//! The commands, grouped by audience:
 //!
-//! * `data`: applications and their developers: read, write, watch, lock and the like.
-//! * `shell`: the same people at a prompt or in a script.
+//! * `data`: applications and their developers (read, write, watch, lock and so on).
+//! * `shell`: the same users, at a prompt or in a script.
 //! * `admin`: operators.
-//! * `daemon`: service managers: a server, a node, or both.
-//! * `up`, `demo`, `bench`, `trace`: people who try Quorate out, measure it, or look into it.
+//! * `daemon`: service managers, which run a server, a node, or both.
+//! * `up`, `demo`, `bench`, `trace`: people who try out, measure or debug Quorate.
 //! * `ledger`: users of the separate program `quorate-ledger`.
 //!
-//! `args` defines the command line. The crates `common` and `local` in this folder hold what the commands share, and the
-//! cluster of `up` and `demo`.
+//! `args` defines the command line. Two more crates are in this folder: `common` has the code that the commands share,
+//! and `local` runs the cluster for `up` and `demo`.
 //!
 //! The protocol is in the libraries, not here. The commands of a layer, such as `device`, `spool` and `sink`, are in its crate.
 

@@ -15,7 +15,7 @@ use crate::args::TraceCommand;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{print_data, print_message};
 
-/// How many findings are printed one by one.
+/// The maximum number of findings that are printed individually.
 const FINDINGS_PRINTED_MAX: usize = 20;
 
 /// Runs a subcommand of `quorate trace`.
@@ -69,7 +69,7 @@ fn shown_key(key: &str) -> String {
     Key::from(key).to_string()
 }
 
-/// Prints what `write` finds in a trace. `write` returns how many events or requests that are.
+/// Prints what `write` finds in a trace. `write` returns the number of events or requests that it found.
 fn answer(
     dirs: &[PathBuf],
     write: impl FnOnce(&Trace, &mut Vec<u8>) -> io::Result<usize>,

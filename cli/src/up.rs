@@ -1,4 +1,4 @@
-//! `quorate up`: a whole cluster on this machine, as real processes. [`quorate_local`] keeps track of them.
+//! `quorate up`: runs a whole cluster on this machine as real processes. [`quorate_local`] supervises them.
 
 mod shards;
 
@@ -33,7 +33,7 @@ use shards::Shards;
 
 const NODES_DEFAULT: u32 = 3;
 
-/// How often to check for ended processes.
+/// The interval for checking whether a process has exited.
 const SUPERVISE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Starts a cluster, or kills or restarts a machine of a running one.
@@ -82,7 +82,7 @@ fn run(args: &Start) -> Result<Code, Failure> {
         let client = match started {
             Ok(client) => client,
             Err(failure) => {
-                // Closes the pipes of its machines, which then stop at once.
+                // Dropping the clusters closes the pipes to their machines, which then stop immediately.
                 drop((cluster, shards));
                 if let Err(failure) = control::stop(&dir).await {
                     print_message(&failure.to_string());
@@ -138,7 +138,8 @@ fn plan(args: &Start) -> Result<(Cluster, u32), Failure> {
                     "cannot create a temporary directory: {error}; set TMPDIR to a writable directory"
                 ))
             })?;
-            // Keep it: the process that stops the cluster removes it, which may be another one.
+            // Do not delete the directory on drop. The process that stops the cluster removes it, and that may be a
+            // different process.
             Some(scratch.keep())
         }
         false => None,
@@ -146,8 +147,8 @@ fn plan(args: &Start) -> Result<(Cluster, u32), Failure> {
     Ok((Cluster::new(dir, RuntimeFile { scratch, ..runtime }, args.launch.detach), nodes))
 }
 
-/// How many nodes to start. New ones are added. Starting fewer than exist may leave the cluster without a majority, so
-/// ask whether to start all.
+/// Returns the number of nodes to start, which can include new ones. Starting fewer nodes than exist may leave the
+/// cluster without a majority, so in that case it asks whether to start all.
 fn choose_nodes(
     wanted: Option<u32>,
     existing: u32,
@@ -171,12 +172,12 @@ fn choose_nodes(
     }
 }
 
-/// Asks a question if somebody can answer it. Otherwise the answer is no.
+/// Asks a yes/no question if standard input is a terminal. Otherwise the answer is no.
 fn ask_at_terminal(question: &str) -> Result<bool, Failure> {
     if shell::is_interactive() { ask(question) } else { Ok(false) }
 }
 
-/// Starts all processes, and waits until the cluster serves.
+/// Starts all processes, and waits until the cluster is available.
 async fn start(
     cluster: &mut Cluster,
     shards: &mut Shards,
@@ -255,7 +256,8 @@ fn print_next_step(is_detached: bool, dir: &Path) {
     }
 }
 
-/// Says where the dashboards are. The coordinator's comes last: that is the machine that people kill to see a failover.
+/// Lists the dashboard addresses. The coordinator's comes last, because that is the machine that people kill to see a
+/// failover.
 fn describe_dashboards(cluster: &Cluster, status: &ClusterStatus) -> String {
     let view = status.server.as_ref().ok().and_then(|(_, server)| server.active.as_ref());
     let mut nodes: Vec<_> = cluster.runtime.nodes.iter().collect();

@@ -1,4 +1,4 @@
-//! Addresses as they are typed.
+//! Parses addresses from the command line.
 
 use quorate_client::parse_address;
 pub use quorate_process::port::with_port;

@@ -1,5 +1,9 @@
-//! Finds the cluster to connect to: `--server` or `--context`, else the cluster of `quorate up` in this directory or a
-//! parent, else the current context, else the default port on this machine.
+//! Finds the cluster to connect to. The first of these applies:
+//!
+//! 1. `--server` or `--context`.
+//! 2. The `quorate up` cluster in this directory or a parent.
+//! 3. The current context.
+//! 4. The default port on this machine.
 //!
 //! A command that seems to be meant for a ledger is refused, so that it never reaches a cluster by mistake.
 
@@ -21,24 +25,26 @@ use crate::local::{self, runtime::RuntimeFile};
 use crate::output::print_message;
 use crate::password::ask_password;
 
-/// How long a command waits for the status of processes that do not answer.
+/// The timeout for status requests to unresponsive processes.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long the node of `--via` is tried directly before the cluster's machines are asked to relay.
+/// The time for which the `--via` node is tried directly, before the cluster's machines are asked to relay.
 const VIA_HEAD_START: Duration = Duration::from_secs(1);
 
-/// Tells a command that `lock`, `register` or `watch --exec` runs how its parent has named the cluster.
+/// The environment variable that tells a child of `lock`, `register` or `watch --exec` which option its parent used to
+/// select the cluster.
 const OUTER_VARIABLE: &str = "QUORATE_OUTER_CLUSTER";
 
-/// The option with which this process has named its cluster.
+/// The option that this process used to select its cluster.
 static NAMED_CLUSTER: OnceLock<String> = OnceLock::new();
 
-/// The environment variable for a command that this process runs, if any.
+/// Returns the environment variable to set for child commands, if any.
 pub fn variable_for_child() -> Option<(&'static str, &'static str)> {
     NAMED_CLUSTER.get().map(|option| (OUTER_VARIABLE, option.as_str()))
 }
 
-/// A command does not inherit options. So it warns if its parent has named a cluster, and it has not.
+/// Warns if the parent process selected a cluster with an option and this process did not. Child commands do not
+/// inherit options.
 fn note_named_cluster(connect: &ConnectArgs) {
     let servers = &connect.cluster.server;
     if let Some(name) = &connect.context {
@@ -58,12 +64,12 @@ fn note_named_cluster(connect: &ConnectArgs) {
 #[derive(Clone, Debug)]
 pub struct ClusterTarget {
     pub addresses: Vec<String>,
-    /// What to do if no process answers.
+    /// The advice to show if no process responds.
     pub hint: &'static str,
     pub credentials: Credentials,
-    /// Try for the whole timeout even if nothing listens. By default that is reported sooner.
+    /// Keep trying for the whole timeout even if nothing is listening. By default, that error is reported sooner.
     pub waits_for_listener: bool,
-    /// With `--via`: the cluster's addresses, whose machines may relay to that node.
+    /// With `--via`, the addresses of the cluster's machines, which can relay to that node.
     pub relays: Vec<String>,
 }
 
@@ -76,8 +82,8 @@ impl ClusterTarget {
 
     /// Uses the given addresses, else the cluster in `dir`, else the default.
     ///
-    /// An empty `--server` and a stopped cluster in `dir` are errors, not fallbacks: the command would reach another
-    /// cluster.
+    /// An empty `--server` and a stopped cluster in `dir` are errors. Falling back would send the command to a
+    /// different cluster.
     pub fn find(cluster: &ClusterArgs, dir: &Path) -> Result<Self, Failure> {
         let tls = cluster.secure.tls.as_deref().map(Tls::open).transpose();
         let credentials =
@@ -116,12 +122,13 @@ impl ClusterTarget {
         Ok(Self { credentials, ..Self::plain(addresses, hint) })
     }
 
-    /// As [`ClusterTarget::find`], with the context and the login of `--user`. May ask for the password.
+    /// Like [`ClusterTarget::find`], but also applies the context and the `--user` login. May prompt for the password.
     pub fn with_login(connect: &ConnectArgs) -> Result<Self, Failure> {
         Self::with_login_via(connect, None)
     }
 
-    /// As [`ClusterTarget::with_login`]. `via` replaces the cluster's addresses: the rest of it may be stopped or out of reach.
+    /// Like [`ClusterTarget::with_login`], but `via` replaces the cluster's addresses. The other machines may be
+    /// stopped or unreachable.
     pub fn with_login_via(connect: &ConnectArgs, via: Option<&str>) -> Result<Self, Failure> {
         check_meant_for_cluster(connect)?;
         note_named_cluster(connect);
@@ -190,7 +197,7 @@ impl ClusterTarget {
         found.map(|()| router).map_err(|error| self.explain(error))
     }
 
-    /// Why no process answered, and what to do.
+    /// Converts a connection error to a failure with advice for the user.
     pub fn explain(&self, error: ConnectError) -> Failure {
         match error {
             ConnectError::Unavailable { .. } => Failure::from(error).hint(self.hint),
@@ -198,13 +205,14 @@ impl ClusterTarget {
         }
     }
 
-    /// A client for these addresses. Does not connect yet.
+    /// Creates a client for these addresses without connecting yet.
     pub fn client_of(&self, addresses: &[String]) -> Result<Router, Failure> {
         Ok(Router::open(addresses, self.credentials.clone())?)
     }
 }
 
-/// In 1.0, these commands went to a ledger if the environment or the directory named one.
+/// Refuses the command if the environment or the directory specifies a ledger. In release 1.0, such commands went to
+/// the ledger.
 fn check_meant_for_cluster(connect: &ConnectArgs) -> Result<(), Failure> {
     if std::env::var_os("QUORATE_LEDGER").is_some_and(|file| !file.is_empty()) {
         return Err(Failure::usage(
@@ -223,14 +231,14 @@ fn check_meant_for_cluster(connect: &ConnectArgs) -> Result<(), Failure> {
     })
 }
 
-/// Skips empty ones.
+/// Parses addresses, skipping empty strings.
 fn parse_addresses(texts: &[String]) -> Result<Vec<String>, Failure> {
     let texts = texts.iter().map(|text| text.trim()).filter(|text| !text.is_empty());
     texts.map(quorate_client::parse_address).collect::<Result<_, _>>().map_err(Failure::usage)
 }
 
-/// The context to use, if any. Given addresses replace all but `--context` entirely, so that a saved login never reaches
-/// another cluster.
+/// Returns the context to use, if any. Explicit addresses override every context except one given with `--context`, so
+/// that a saved login is never sent to another cluster.
 fn context_name(connect: &ConnectArgs) -> Result<Option<String>, Failure> {
     let has_addresses = !connect.cluster.server.is_empty();
     match &connect.context {
@@ -243,7 +251,7 @@ fn context_name(connect: &ConnectArgs) -> Result<Option<String>, Failure> {
     }
 }
 
-/// The directory of the cluster of `quorate up`, if there is one, running or stopped.
+/// Returns the directory of the `quorate up` cluster, running or stopped, if one exists.
 pub fn local_cluster() -> Option<PathBuf> {
     let dir = data_dir();
     let is_absent = matches!(RuntimeFile::read(&dir), Ok(None)) && local::existing_nodes(&dir) == 0;
@@ -256,14 +264,15 @@ pub fn data_dir() -> PathBuf {
     given.map_or_else(nearest_dir, PathBuf::from)
 }
 
-/// `.quorate` here, else in the nearest parent directory that has one, as git finds its repository.
+/// Returns `.quorate` in the current directory, or else in the nearest parent that has one, the way git finds its
+/// repository.
 pub fn nearest_dir() -> PathBuf {
     let here = PathBuf::from(DATA_DEFAULT);
     if here.exists() {
         return here;
     }
-    // Everybody can write to /tmp. A `.quorate` of another user there must not redirect our commands, nor may a link to
-    // another directory of ours.
+    // Everybody can write to /tmp. Do not let another user redirect our commands with a `.quorate` there, or with a
+    // symlink to another directory that we own.
     let is_ours = |dir: &PathBuf| {
         dir.is_dir() && dir.symlink_metadata().is_ok_and(|found| found.uid() == getuid().as_raw())
     };

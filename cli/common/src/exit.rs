@@ -16,29 +16,30 @@ pub enum Code {
     Missing = 1,
     /// The command line is wrong. clap uses the same code.
     Usage = 2,
-    /// Certainly not done: the cluster refused.
+    /// The cluster refused the request, so it was definitely not applied.
     Refused = 3,
-    /// It may or may not have been done.
+    /// The request may or may not have been applied.
     Unknown = 4,
-    /// Certainly not done: no process answered.
+    /// No process responded, and the request was definitely not applied.
     Unavailable = 5,
-    /// Certainly not done: a condition does not hold.
+    /// A condition was false, so the request was definitely not applied.
     Unmet = 6,
-    /// From `status`: the cluster serves, but a machine is missing, and it would not survive another loss. From
-    /// `doctor`: the cluster serves, but something needs attention.
+    /// For `status`: the cluster is available, but a machine is missing and it cannot tolerate another failure. For
+    /// `doctor`: the cluster is available, but something needs attention.
     Degraded = 7,
 }
 
-/// Why the process, or one step of a script, ends early.
+/// The reason why the process, or one step of a script, exits early.
 #[derive(Debug)]
 pub enum Failure {
     Error {
         code: Code,
         why: String,
-        /// The exit status of a command that `lock`, `elect` or `register` ran. It becomes that of this process.
+        /// The exit status of a command that `lock`, `elect` or `register` ran. This process exits with the same
+        /// status.
         status: Option<u8>,
     },
-    /// The reader of standard output has had enough, as `head` does. That ends the process without a message.
+    /// The reader of standard output closed the pipe, as `head` does. The process exits without a message.
     StdoutClosed,
 }
 
@@ -48,36 +49,36 @@ impl Failure {
         Self::Error { code, why: why.to_string(), status: None }
     }
 
-    /// The user has to change the command line or a file.
+    /// Creates an error that the user must fix by changing the command line or a file.
     pub fn usage(why: impl fmt::Display) -> Self {
         Self::new(Code::Usage, why)
     }
 
-    /// A process, or something on this machine, is not available.
+    /// Creates an error for an unavailable process or local resource.
     pub fn unavailable(why: impl fmt::Display) -> Self {
         Self::new(Code::Unavailable, why)
     }
 
-    /// The operating system refused to do this.
+    /// Returns a function that converts an operating system error to the failure "cannot `what`: error".
     pub fn cannot<E: fmt::Display>(what: impl fmt::Display) -> impl FnOnce(E) -> Self {
         move |error| Self::unavailable(format!("cannot {what}: {error}"))
     }
 
-    /// Refused, so certainly not done.
+    /// Creates an error for a request that was refused, and so definitely not applied.
     pub fn refused(why: impl fmt::Display) -> Self {
         Self::new(Code::Refused, why)
     }
 
-    /// The command run by `lock`, `elect` or `register` failed.
+    /// Creates an error for a failed child command of `lock`, `elect` or `register`.
     pub fn command_failed(status: ExitStatus) -> Self {
         let number = status.code().or(status.signal().map(|signal| 128 + signal));
         let number = number.and_then(|number| u8::try_from(number).ok()).unwrap_or(1);
-        // As in a shell, 126 and 127 mean that it could not be started.
+        // As in a shell, 126 and 127 mean that the command could not be started.
         let code = if matches!(number, 126 | 127) { Code::Usage } else { Code::Refused };
         Self::Error { code, why: format!("the command failed with {status}"), status: Some(number) }
     }
 
-    /// The command could not be started. A shell uses the same codes.
+    /// Creates an error for a command that could not be started, with the exit status that a shell would use.
     pub fn cannot_run(program: &str, error: &std::io::Error) -> Self {
         let status = if error.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 };
         Self::Error {

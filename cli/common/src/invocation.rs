@@ -1,4 +1,4 @@
-//! What each program does before and after its command: it finds the options, and reports errors as text or as JSON.
+//! The entry point shared by all programs: parses the options, runs the command, and reports errors as text or JSON.
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -13,7 +13,7 @@ use crate::output;
 /// A command, and the format for its errors.
 pub type Parsed<Command> = Result<(Command, Format), clap::Error>;
 
-/// Parses the words of this process, runs the command, and prints its error.
+/// Parses the arguments of this process, runs the command, and prints any error.
 pub fn main<Command>(
     parse: fn(&[OsString]) -> Parsed<Command>,
     run: fn(Command) -> Result<Code, Failure>,
@@ -50,7 +50,7 @@ pub fn main<Command>(
     })
 }
 
-/// Whether words that could not be parsed, or the environment, ask for JSON.
+/// Returns whether the environment, or a command line that failed to parse, requests JSON output.
 fn asks_for_json(words: &[OsString]) -> bool {
     let words: Vec<_> = words.iter().filter_map(|word| word.to_str()).collect();
     let options = words.split(|word| *word == "--").next().unwrap_or_default();
@@ -88,12 +88,13 @@ pub fn options_after_command(root: &clap::Command, words: &[OsString]) -> Vec<Os
         depth += 1;
     }
     let (path, arguments) = rest.split_at(depth);
-    // Without a known command, clap prints help or says what is wrong. The options would only distract it.
+    // Without a known command, clap prints help or an error. Drop the options, which would only cause a misleading
+    // error.
     let options = if path.is_empty() { &[] } else { options };
     [std::slice::from_ref(program), path, options, arguments].concat()
 }
 
-/// How many words an option takes, with its value. `None` if no command has such an option.
+/// Returns the number of words that an option and its value occupy, or `None` if no command has this option.
 fn option_width(root: &clap::Command, word: &str) -> Option<usize> {
     if let Some(long) = word.strip_prefix("--") {
         let name = long.split('=').next();

@@ -1,13 +1,16 @@
 //! The code that all commands share, whether they are in `cli/` or in a layer.
 //!
-//! * `args`: shared arguments; `connect`: finds the cluster that they name.
-//! * `context`: saved connections; `local`: the files of a cluster on this machine.
-//! * `exit`: exit codes and errors; `output`: standard output and standard error.
-//! * `invocation`: what each program does before and after its command.
+//! * `args`: shared arguments.
+//! * `connect`: finds the cluster that the arguments specify.
+//! * `context`: saved connections.
+//! * `local`: the files of a cluster on this machine.
+//! * `exit`: exit codes and errors.
+//! * `output`: standard output and standard error.
+//! * `invocation`: the entry point shared by all programs.
 //! * `data`: the input and output of commands on keys.
-//! * `password`, `address`, `logging`, `signals`, `process`: small services of a command-line process.
+//! * `password`, `address`, `logging`, `signals`, `process`: utilities for command-line processes.
 //!
-//! Apart from `quorate context`, nothing here knows a particular command.
+//! Apart from `quorate context`, this crate contains no code for a specific command.
 
 pub mod args;
 pub mod connect;

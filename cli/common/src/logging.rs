@@ -11,7 +11,7 @@ pub fn trace_only(role: &str, asked: &Tracing) -> Guard {
     logging::trace_only(role, &trace(asked))
 }
 
-/// The mode of a long-running command.
+/// Returns the process mode for a long-running command.
 pub fn service(filter: &str, format: Format, tracing: &Tracing, child: Child) -> ProcessMode {
     let format = match format {
         Format::Text => logging::Format::Text,

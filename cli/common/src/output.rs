@@ -1,7 +1,7 @@
-//! Printing: data goes to standard output, messages for people go to standard error.
+//! Console output. Data goes to standard output, and human-readable messages go to standard error.
 //!
 //! A single command prints only its data, such as a value. In scripts and in the shell, every command prints one line,
-//! and what is not data is in parentheses.
+//! and anything other than data is in parentheses.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -17,23 +17,23 @@ use crate::args::Format;
 pub struct CommandOutput {
     /// The data asked for, such as a value.
     pub data: Option<Vec<u8>>,
-    /// A script prints this if there is no data.
+    /// The text that a script prints if there is no data.
     pub note: String,
     pub json: Json,
     pub code: Code,
-    /// The node that answered, and its revision: for `--verbose`.
+    /// The node that answered and its revision, shown with `--verbose`.
     pub origin: String,
 }
 
 impl CommandOutput {
-    /// Done, without data.
+    /// Creates a successful result without data.
     pub fn done(note: impl Into<String>, json: impl Serialize) -> Self {
         let note = note.into();
         let origin = String::new();
         Self { data: None, note, json: to_json(json), code: Code::Done, origin }
     }
 
-    /// Done, with this text as data.
+    /// Creates a successful result with `text` as its data.
     pub fn text(text: impl Into<Vec<u8>>, json: impl Serialize) -> Self {
         Self { data: Some(text.into()), ..Self::done("", json) }
     }
@@ -42,7 +42,7 @@ impl CommandOutput {
         Self { code: Code::Missing, ..Self::done(format!("no such key: {key}"), json) }
     }
 
-    /// A condition does not hold.
+    /// Creates the result of a command whose condition was false.
     pub fn unmet(why: String, json: impl Serialize) -> Self {
         Self { code: Code::Unmet, ..Self::done(why, json) }
     }
@@ -51,7 +51,7 @@ impl CommandOutput {
         Self { origin, ..self }
     }
 
-    /// What a single command prints on standard output.
+    /// Returns the standard output of a command that runs on its own.
     pub fn for_command(&self, format: Format) -> Option<Vec<u8>> {
         match format {
             Format::Json => Some(line(self.json.to_string().as_bytes())),
@@ -59,7 +59,7 @@ impl CommandOutput {
         }
     }
 
-    /// What a command of a script or of the shell prints.
+    /// Returns the output of a command that runs in a script or in the shell.
     pub fn for_script(&self, format: Format) -> Vec<u8> {
         self.for_command(format).unwrap_or_else(|| match self.code {
             Code::Missing => line(b"(no such key)"),
@@ -93,7 +93,7 @@ pub fn print_data(data: impl AsRef<[u8]>) -> Result<(), Failure> {
     })
 }
 
-/// One line of JSON, with its line break.
+/// Formats a value as one line of JSON, including the line break.
 pub fn json_line(value: impl Serialize) -> String {
     format!("{}\n", to_json(value))
 }
@@ -103,7 +103,7 @@ pub fn print_message(text: &str) {
     let _ = writeln!(io::stderr().lock(), "{text}");
 }
 
-/// Prints an error as one line of JSON. It goes to standard error, because a command may have printed data before.
+/// Prints an error as one line of JSON. Uses standard error, because the command may already have printed data.
 pub fn print_json_error(code: Code, message: &str) {
     let error = match code {
         Code::Done => return,
@@ -125,7 +125,7 @@ struct ErrorJson<'a> {
     message: &'a str,
 }
 
-/// The same for any name and exit status.
+/// Prints an error with an arbitrary name and exit status as one line of JSON on standard error.
 pub fn print_named_error(error: &str, code: u8, message: &str) {
     print_message(&to_json(ErrorJson { error, code, message }).to_string());
 }
@@ -157,7 +157,7 @@ fn bar(done: u64, all: u64) -> String {
     format!("[{:WIDTH$}]", "#".repeat(filled))
 }
 
-/// Continues if `--yes` was given, or if the user confirms.
+/// Succeeds if `--yes` was given or the user confirms.
 pub fn confirm(yes: bool, question: &str) -> Result<(), Failure> {
     if yes {
         return Ok(());
@@ -168,12 +168,13 @@ pub fn confirm(yes: bool, question: &str) -> Result<(), Failure> {
     Err(Failure::usage("nothing was changed; add --yes to proceed without confirmation"))
 }
 
-/// Whether a person can see a question, and answer it.
+/// Returns whether the process runs interactively, so that a user can see and answer a prompt.
 pub fn is_at_terminal() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
-/// Continues if the user confirms. Scripts of 1.0 expect no question, so call it only [at a terminal](is_at_terminal).
+/// Succeeds if the user confirms. Scripts written for 1.0 do not expect a prompt, so call this only [at a
+/// terminal](is_at_terminal).
 pub fn confirm_at_terminal(question: &str) -> Result<(), Failure> {
     if ask(question)? { Ok(()) } else { Err(Failure::usage("nothing was changed")) }
 }
@@ -187,7 +188,7 @@ pub fn ask(question: &str) -> Result<bool, Failure> {
     Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
 }
 
-/// A size for people, rounded up.
+/// Formats a size in human-readable units, rounded up.
 pub fn size(bytes: u64) -> String {
     match bytes {
         ..1_024 => format!("{bytes} B"),
@@ -196,7 +197,7 @@ pub fn size(bytes: u64) -> String {
     }
 }
 
-/// Aligns the columns, with two spaces in between.
+/// Formats rows as a table with aligned columns, two spaces apart.
 pub fn table(rows: &[impl AsRef<[String]>]) -> String {
     let mut widths = Vec::new();
     for row in rows.iter().map(AsRef::as_ref) {

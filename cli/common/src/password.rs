@@ -9,7 +9,8 @@ use super::output::print_message;
 
 /// Reads a password from an environment variable, or from the terminal without echo.
 ///
-/// A login and a new user have different variables. Otherwise, a script would give the new user its own password.
+/// Logging in and creating a user use different variables. Otherwise, a script would give the new user the script's own
+/// password.
 pub fn ask_password(prompt: &str, variable: &str) -> Result<String, Failure> {
     if let Ok(password) = std::env::var(variable) {
         return Ok(password);
@@ -25,7 +26,7 @@ pub fn ask_password(prompt: &str, variable: &str) -> Result<String, Failure> {
     let mut silent = found.clone();
     silent.local_modes.remove(LocalModes::ECHO);
     tcsetattr(&stdin, OptionalActions::Flush, &silent).map_err(Failure::usage)?;
-    // Only now, because earlier input is echoed, and then discarded.
+    // Print the prompt only after turning echo off, because earlier input is echoed and then discarded.
     print_message(&format!("{prompt}:"));
     let mut password = String::new();
     let read = stdin.lock().read_line(&mut password);

@@ -1,4 +1,4 @@
-//! The runtime and the limits of this process.
+//! The async runtime and the resource limits of this process.
 
 pub use quorate_process::raise_open_files;
 

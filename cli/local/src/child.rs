@@ -10,17 +10,17 @@ use std::time::Duration;
 
 use quorate_cli_common::exit::Failure;
 
-/// How long a process may take to listen. A node replays its log first.
+/// The maximum time for a process to start listening. A node replays its log first.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A larger log is truncated at the next start.
+/// A log file larger than this is truncated at the next start.
 const LOG_BYTES_KEPT: u64 = 1 << 20;
 
-/// How much of the log is shown if a process fails.
+/// The maximum amount of the log to show if a process fails.
 const TAIL_BYTES: u64 = 4_096;
 const TAIL_LINES: usize = 8;
 
-/// The process of one machine or observer, which we started.
+/// A child process that runs one machine or observer.
 #[derive(Debug)]
 pub(crate) struct ChildProcess {
     /// `node` or `observer`.
@@ -32,11 +32,11 @@ pub(crate) struct ChildProcess {
     _alive: Option<ChildStdin>,
 }
 
-/// Starts a machine or an observer, and waits until it listens. Returns it with the address for its clients. If it
-/// fails, the error has the end of its log.
+/// Starts a machine or an observer, and waits until it listens. Returns the process and its client address. On failure,
+/// the error includes the end of the process's log.
 ///
-/// `slot` is the number of its directory, and `log` the file for its standard error. If it is `detached`, it outlives
-/// this process.
+/// `slot` is the number of the process's directory, and `log` is the file for its standard error. A `detached` process
+/// outlives this one.
 pub(crate) fn start(
     role: &'static str,
     slot: u32,
@@ -56,7 +56,7 @@ pub(crate) fn start(
     if detached {
         command.arg("--own-session").stdin(Stdio::null());
     } else {
-        // In its own process group, so that Ctrl-C only reaches us, and we can stop it in order.
+        // Use a separate process group, so that Ctrl-C reaches only us and we can stop the child cleanly.
         command.arg("--parent-pipe").stdin(Stdio::piped()).process_group(0);
     }
     let mut child = command.spawn().map_err(Failure::cannot(format!("start {role} {slot}")))?;
@@ -66,7 +66,7 @@ pub(crate) fn start(
     match wait_ready(&mut started, out) {
         Ok(address) => Ok((started, address)),
         Err(why) => {
-            // It may have ended already.
+            // The child may have exited already.
             let _ = started.child.kill();
             let _ = started.child.wait();
             Err(started.failed(&why))
@@ -89,7 +89,7 @@ fn wait_ready(started: &mut ChildProcess, out: ChildStdout) -> Result<String, St
         Err(mpsc::RecvTimeoutError::Timeout) => {
             Err(format!("did not start listening within {} s", READY_TIMEOUT.as_secs()))
         }
-        // It closes its output when it ends.
+        // The child closes its output when it exits.
         Ok(_) | Err(mpsc::RecvTimeoutError::Disconnected) => Err(match started.child.wait() {
             Ok(status) => format!("exited during startup ({status})"),
             Err(error) => format!("exited during startup ({error})"),
@@ -98,7 +98,7 @@ fn wait_ready(started: &mut ChildProcess, out: ChildStdout) -> Result<String, St
 }
 
 impl ChildProcess {
-    /// Returns an error if the process has ended, with the end of its log.
+    /// Fails if the process has exited. The error includes the end of its log.
     pub(crate) fn check(&mut self) -> Result<(), Failure> {
         match self.child.try_wait() {
             Ok(Some(status)) => Err(self.failed(&format!("exited ({status})"))),
@@ -106,7 +106,7 @@ impl ChildProcess {
         }
     }
 
-    /// An error that names the process, with the end of its log.
+    /// Creates an error that identifies the process and includes the end of its log.
     pub(crate) fn failed(&self, why: &str) -> Failure {
         let tail = tail(&self.log);
         let tail = if tail.is_empty() { "(the log is empty)".to_owned() } else { tail };

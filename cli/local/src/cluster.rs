@@ -22,16 +22,16 @@ use quorate_cli_common::local::process::{POLL_INTERVAL, Process};
 use quorate_cli_common::local::runtime::{MachineEntry, RuntimeFile};
 use quorate_cli_common::output::print_message;
 
-/// How long a node may take to register.
+/// The maximum time for a node to register.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a cluster may take to serve.
+/// The maximum time for a cluster to become available.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long to wait for the last nodes to become members, once the cluster serves.
+/// The maximum time to wait for the remaining nodes to become members, once the cluster is available.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a request for the status of the cluster may take.
+/// The timeout for a cluster status request.
 pub const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The prefix of the names of temporary directories.
@@ -50,7 +50,7 @@ pub struct Cluster {
     started: Vec<ChildProcess>,
     /// The observers that we started.
     pub(crate) observers: Vec<ChildProcess>,
-    /// Whether the processes that it starts outlive this one.
+    /// Whether the started processes outlive this process.
     pub(crate) detached: bool,
 }
 
@@ -66,22 +66,22 @@ impl Cluster {
         }
     }
 
-    /// Starts the machines. If the runtime file of a killed cluster is left, its ports are used again.
+    /// Starts the machines. If a killed cluster left its runtime file behind, reuses its ports.
     ///
-    /// If an existing machine fails to start, for example because of damaged files, the others may be enough, so it is
-    /// only reported. If a new one fails, the start fails.
+    /// If an existing machine fails to start, for example because of corrupt files, the failure is only reported, since
+    /// the other machines may be enough. If a new machine fails, the whole start fails.
     #[boxed(?Send)]
     pub async fn start(&mut self, nodes: u32, alphanumeric: bool) -> Result<Router, Failure> {
         let before = RuntimeFile::read(&self.dir).ok().flatten();
         if let Some(scratch) = before.as_ref().and_then(|before| before.scratch.as_deref()) {
-            // Left by an `up` that was killed.
+            // A killed `quorate up` left this directory behind.
             remove_scratch(scratch);
         }
         let before = before.filter(|_| self.runtime.scratch.is_none()).map(|before| before.nodes);
         let mut known = self.saved_addresses();
         known.extend(before.into_iter().flatten().map(|node| (node.slot, node.server)));
         let addresses = ports::choose(nodes, &known)?;
-        // An even number of seats survives no more losses than one fewer.
+        // Use an odd number of registry members. Four tolerate one failure, the same as three.
         let seats = match nodes {
             ..3 => 1,
             3 | 4 => 3,
@@ -98,7 +98,8 @@ impl Cluster {
                 Err(failure) => return Err(failure),
             }
         }
-        // If any has started, report later: a report forgets the machines that have ended, before their errors are read.
+        // If any machine has started, report failures later. `report_failed` discards exited machines, and their errors
+        // have not been read yet.
         if self.started.is_empty() {
             self.report_failed(std::mem::take(&mut failed))?;
         }
@@ -117,7 +118,7 @@ impl Cluster {
         self.runtime.nodes.iter().map(|node| (node.slot, node.server.clone())).collect()
     }
 
-    /// Keeps the addresses for the next start, because the map of the shards has them.
+    /// Saves the addresses for the next start, because the shard map refers to them.
     pub fn save_addresses(&self) -> Result<(), Failure> {
         let mut addresses = self.saved_addresses();
         addresses.extend(self.addresses());
@@ -126,13 +127,13 @@ impl Cluster {
         std::fs::write(&path, text).map_err(Failure::cannot(format!("write {}", path.display())))
     }
 
-    /// Empty unless it has been a shard.
+    /// Returns the saved addresses. The result is empty unless the cluster has been a shard.
     pub fn saved_addresses(&self) -> BTreeMap<u32, String> {
         let text = std::fs::read_to_string(self.files().join(ADDRESSES_FILE));
         text.ok().and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
     }
 
-    /// Reports the nodes that failed to start. Returns an error if none is left.
+    /// Reports the nodes that failed to start. Returns an error if no node is running.
     fn report_failed(&mut self, mut failed: Vec<Failure>) -> Result<(), Failure> {
         self.started.retain_mut(|started| started.check().is_ok());
         let last = if self.started.is_empty() { failed.pop() } else { None };
@@ -148,7 +149,7 @@ impl Cluster {
         last.map_or(Ok(()), Err)
     }
 
-    /// Waits until the cluster serves and every node is a member.
+    /// Waits until the cluster is available and every node is a member.
     #[boxed(?Send)]
     pub async fn wait_serving(&mut self, client: &Router) -> Result<(), Failure> {
         let deadline = Instant::now() + SERVE_TIMEOUT;
@@ -162,7 +163,7 @@ impl Cluster {
             let committed = client.connection().committed(ASK_TIMEOUT).await;
             let status = Operator::new(client).status(ASK_TIMEOUT).await;
             let serves = match committed {
-                // Access control is on, and we have no login. The status needs none.
+                // Access control is on and we have no login. Use the status instead, which needs no login.
                 Err(Error::Refused(Refused::Denied(_))) => {
                     Health::of(status.clone()).outage().is_none()
                 }
@@ -252,7 +253,8 @@ impl Cluster {
             let shard = self.runtime.shard.map(|it| format!("shard-{it}-")).unwrap_or_default();
             command.arg("--trace").arg(dir).args(["--trace-name", &format!("{shard}{name}")]);
         }
-        // A further shard has etcd ports of its own: 2381 for the second, 2383 for the third. Devices use the first.
+        // Each additional shard has its own etcd ports: 2381 for the second, 2383 for the third. Only the first shard
+        // runs MQTT.
         let (etcd, mqtt) = match self.runtime.shard {
             None => (Some(ETCD_PORT), Some(quorate_mqtt::PORT)),
             Some(shard) => {
@@ -290,9 +292,9 @@ impl Cluster {
         Ok(process)
     }
 
-    /// Notes a machine that was started.
+    /// Records a started machine in the runtime file.
     fn adopt(&mut self, started: ChildProcess, entry: MachineEntry) -> Result<(), Failure> {
-        // The earlier process of this directory has ended, because the directory is locked while it runs.
+        // Any earlier process for this slot has exited, because a running process locks its directory.
         self.started.retain(|earlier| earlier.slot != entry.slot);
         self.started.push(started);
         self.runtime.nodes.retain(|node| node.slot != entry.slot);
@@ -380,8 +382,8 @@ pub fn remove_scratch(scratch: &Path) {
     }
 }
 
-/// A free port for a dashboard: 4780 for the first machine, 4781 for the second, and so on. If another cluster has
-/// that one, 100 higher, up to nine times.
+/// Returns a free dashboard port: 4780 for the first machine, 4781 for the second, and so on. If the port is taken,
+/// tries up to nine more in steps of 100.
 fn dashboard_port(slot: u32) -> Option<u16> {
     let first = quorate_http::PORT.checked_add(u16::try_from(slot).ok()?.checked_sub(1)?)?;
     let mut ports = (first..=u16::MAX).step_by(100).take(10);

@@ -1,6 +1,6 @@
 //! Kills, restarts and stops the machines of a cluster: `quorate up kill`, `quorate up restart` and `quorate down`.
 //!
-//! The runtime file says which processes there are, and a [`lock`] lets one command at a time change them.
+//! The runtime file lists the processes, and a [`lock`] ensures that only one command changes them at a time.
 
 use std::fs::File;
 use std::path::Path;
@@ -24,19 +24,19 @@ use quorate_cli_common::output::print_message;
 /// The file that [`lock`] locks.
 const LOCK: &str = "orders.lock";
 
-/// How long `quorate up` may take to stop its cluster.
+/// The maximum time for `quorate up` to stop its cluster.
 const SUPERVISOR_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// How long processes may take to stop. Above the default of the setting `stop_timeout`.
+/// The maximum time for processes to stop. Longer than the default of the setting `stop_timeout`.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long a killed process may take to end.
+/// The maximum time for a killed process to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long `kill coordinator` waits for an election to end.
+/// The maximum time that `kill coordinator` waits for an election to finish.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The pause between two looks at the election.
+/// The interval for polling the election.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Kills a machine of the cluster in `dir`.
@@ -56,7 +56,7 @@ pub async fn kill(dir: &Path, victim: impl Into<Victim>) -> Result<(), Failure> 
     Ok(())
 }
 
-/// The coordinator that serves now.
+/// Returns the active coordinator.
 async fn coordinator(cluster: &Cluster) -> Result<NodeId, Failure> {
     let client = Router::open(cluster.runtime.addresses(), Credentials::default())?;
     let deadline = Instant::now() + ELECTION_TIMEOUT;
@@ -73,10 +73,11 @@ async fn coordinator(cluster: &Cluster) -> Result<NodeId, Failure> {
     }
 }
 
-/// Starts a machine of the cluster in `dir` again, and kills it first if it runs. Without a node, starts all machines
+/// Restarts a machine of the cluster in `dir`, killing it first if it is running. Without `node`, starts all machines
 /// and observers that are down.
 ///
-/// They no longer belong to a `quorate up` in the foreground: if that is killed, they run until `quorate down`.
+/// The restarted processes no longer belong to a foreground `quorate up`. If that command is killed, they keep running
+/// until `quorate down`.
 pub async fn restart(dir: &Path, node: impl Into<Option<NodeId>>) -> Result<(), Failure> {
     let (mut cluster, _lock) = open(dir).await?;
     let node = node.into();
@@ -91,9 +92,9 @@ pub async fn restart(dir: &Path, node: impl Into<Option<NodeId>>) -> Result<(), 
         print_message("all machines are already running; to restart one, specify its number");
         return Ok(());
     }
-    // So that no other cluster takes their ports in between.
+    // Hold the port lock so that no other cluster takes the ports during the restart.
     let port_lock = ports::lock().await;
-    // Start all before waiting for any: registering takes a majority.
+    // Start all machines before waiting for any of them, because registering requires a majority.
     for entry in &entries {
         kill_process(entry.process).await?;
         cluster.start_machine(entry.slot, &entry.server, entry.id, false)?;
@@ -135,7 +136,7 @@ pub async fn restart_all(dir: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The processes that run in `dir`, and the [`lock`] on them.
+/// Returns the cluster that runs in `dir`, together with its [`lock`].
 pub async fn open(dir: &Path) -> Result<(Cluster, File), Failure> {
     let (runtime, lock) = read_locked(dir).await?.ok_or_else(|| {
         Failure::usage(format!(
@@ -152,7 +153,7 @@ async fn read_locked(dir: &Path) -> Result<Option<(RuntimeFile, File)>, Failure>
         return Ok(None);
     }
     let lock = lock(dir).await?;
-    // Read it again: another command may have changed it.
+    // Read the file again: another command may have changed it before we got the lock.
     Ok(RuntimeFile::read(dir)?.map(|runtime| (runtime, lock)))
 }
 
@@ -167,8 +168,8 @@ pub async fn kill_process(process: Process) -> Result<(), Failure> {
     }
 }
 
-/// Stops the cluster in `dir`, even if a `quorate up` runs it in the foreground.
-/// `up` is the command that starts it, for messages.
+/// Stops the cluster in `dir`, even if `quorate up` is running it in the foreground. `up` is the start command to
+/// mention in messages.
 pub async fn down(dir: &Path, up: &str) -> Result<Code, Failure> {
     if !dir.exists() && dir != Path::new(DATA_DEFAULT) {
         return Err(Failure::unavailable(format!(
@@ -188,7 +189,7 @@ pub async fn down(dir: &Path, up: &str) -> Result<Code, Failure> {
         }
     }
     stop(dir).await?;
-    // Processes that are not in the runtime file, because the command that started them was killed.
+    // Find processes that are missing from the runtime file because the command that started them was killed.
     let locks_of = |slot| {
         [
             format!("node-{slot}/node/lock"),
@@ -218,7 +219,7 @@ pub async fn down(dir: &Path, up: &str) -> Result<Code, Failure> {
 pub async fn stop(dir: &Path) -> Result<(), Failure> {
     let dirs: Vec<_> = further_shards(dir).into_iter().map(|it| shard_dir(dir, it)).collect();
     let further = join_all(dirs.iter().map(|dir| stop_shard(dir))).await;
-    // The first comes last: its directory has those of the others.
+    // Stop the first shard last, because its directory contains those of the other shards.
     stop_shard(dir).await?;
     further.into_iter().collect()
 }

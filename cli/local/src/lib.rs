@@ -1,8 +1,10 @@
 //! Starts and supervises the processes of a cluster on this machine, for `quorate up` and `quorate demo`.
 //!
-//! * `cluster`: supervises all processes; `child`: starts one.
-//! * `observers`: starts the observers, and waits for them.
-//! * `ports`: chooses the ports; `control`: kills, restarts and stops.
+//! * `cluster`: supervises all processes.
+//! * `child`: starts one process.
+//! * `observers`: starts the observers and waits for them.
+//! * `ports`: chooses the ports.
+//! * `control`: kills, restarts and stops processes.
 //!
 //! The layout of the cluster's directory is in [`quorate_cli_common::local`], because every command reads it.
 

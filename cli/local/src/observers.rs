@@ -1,4 +1,4 @@
-//! The observers of a cluster on this machine. The cluster does not depend on them, so they start once it serves.
+//! The observers of a local cluster. The cluster does not depend on them, so they start once it is available.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -13,13 +13,13 @@ use quorate_cli_common::local::process::{POLL_INTERVAL, Process};
 use quorate_cli_common::local::runtime::ObserverEntry;
 use quorate_cli_common::output::print_message;
 
-/// How long to wait for the observers to catch up.
+/// The maximum time to wait for the observers to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Cluster {
     /// Starts the observers with these numbers, and waits until they follow the cluster.
     ///
-    /// If an existing one fails to start, that is only reported. If a new one does, the start fails.
+    /// If an existing observer fails to start, the failure is only reported. If a new one fails, the whole start fails.
     pub async fn start_observers(
         &mut self,
         client: &Router,
@@ -44,7 +44,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns its address.
+    /// Starts an observer and returns its address.
     fn start_observer(&mut self, slot: u32) -> Result<String, Failure> {
         let program = std::env::current_exe().map_err(Failure::cannot("find this program"))?;
         let files = self.files().to_owned();
@@ -69,7 +69,7 @@ impl Cluster {
         Ok(address)
     }
 
-    /// The error says why it does not follow.
+    /// Waits until the observer follows the cluster. The error explains why it does not.
     async fn wait_following(
         &mut self,
         client: &Router,

@@ -10,21 +10,23 @@ use quorate_protocol::view::node_beside;
 use quorate_cli_common::address::OBSERVER_PORT;
 use quorate_cli_common::exit::Failure;
 
-/// Tried if the default ports are taken. Below the ephemeral ports, which the system uses for outgoing connections.
+/// The ports to try if the default ports are taken. They lie below the ephemeral range, which the system uses for
+/// outgoing connections.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
 
-/// How many random ports to try.
+/// The maximum number of random ports to try.
 const ATTEMPTS_MAX: usize = 1_000;
 
-/// Waits until no other cluster of this user chooses ports. Hold it until the processes listen. If the lock cannot be
-/// taken, continue without it: at worst, a port is taken and the start fails.
+/// Takes the lock that lets only one of this user's clusters choose ports at a time. Hold it until the processes
+/// listen. Returns `None` if locking fails. The caller can continue anyway: at worst, a port is taken and the start
+/// fails.
 pub async fn lock() -> Option<File> {
     let user = rustix::process::getuid().as_raw();
     lock_file(&std::env::temp_dir().join(format!("quorate-ports-{user}.lock"))).await.ok()
 }
 
-/// Chooses an address for each server: the one it had before, else a default port, else a random one. Default ports are
-/// only used if all are free: otherwise they belong to another cluster, of which some machines may be down.
+/// Chooses an address for each server: its previous address, else a default port, else a random port. The default ports
+/// are used only if all of them are free. Otherwise they belong to another cluster, some of whose machines may be down.
 pub fn choose(
     nodes: u32,
     before: &BTreeMap<u32, String>,
@@ -53,8 +55,8 @@ pub fn choose(
     Ok(chosen)
 }
 
-/// Chooses the address of an observer: the one it had before, else a default port if the machines have theirs, else a
-/// random one.
+/// Chooses the address of an observer: its previous address, else a default port if the machines use the default ports,
+/// else a random port.
 pub fn for_observer(
     slot: u32,
     before: Option<String>,
@@ -63,13 +65,13 @@ pub fn for_observer(
     let has_defaults = machines.contains(&at(quorate_client::DEFAULT_PORT));
     let default = has_defaults.then(|| at(OBSERVER_PORT + u16::try_from(slot).unwrap_or(1) - 1));
     let others = std::iter::repeat_with(random).take(ATTEMPTS_MAX).map(at);
-    // A machine that is down will want its port back.
+    // Skip the ports of machines that are down, which need them again when they restart.
     let is_free = |at: &String| !machines.contains(at) && TcpListener::bind(at).is_ok();
     let found = before.into_iter().chain(default).chain(others).find(is_free);
     found.ok_or_else(|| Failure::unavailable("cannot find a free port on 127.0.0.1"))
 }
 
-/// Chooses one address for each of some machines: the ports from `first` on if all are free, else random ones.
+/// Chooses one address per machine: consecutive ports from `first` if all are free, otherwise random ports.
 pub fn one_each(first: u16, machines: u32) -> Result<Vec<String>, Failure> {
     let is_free = |at: &String| TcpListener::bind(at).is_ok();
     let defaults: Vec<_> = (first..).take(machines as usize).map(at).collect();
@@ -94,11 +96,11 @@ fn random() -> u16 {
     let mut bytes = [0; 2];
     getrandom::fill(&mut bytes).expect("the system gives out randomness");
     let span = PORTS.end - PORTS.start;
-    // Even, so that the pairs of ports of two machines never overlap.
+    // Use an even port, so that the port pairs of two machines never overlap.
     (PORTS.start + u16::from_le_bytes(bytes) % span) & !1
 }
 
-/// Whether the port of a server and the next one, of its node, are free.
+/// Returns whether a server's port and the following port, for its node, are both free.
 pub fn is_free(server: &str) -> bool {
     let is_free = |address: &str| TcpListener::bind(address).is_ok();
     is_free(server) && node_beside(server).is_some_and(|node| is_free(&node))

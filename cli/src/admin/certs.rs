@@ -58,7 +58,8 @@ pub(crate) fn renew(args: &Renew) -> Result<Code, Failure> {
     Ok(Code::Done)
 }
 
-/// The servers revoke the certificates of machines, of observers and of root. Those of other users are revoked in their records.
+/// Revokes a certificate. The servers store the revocations for machines, observers and root. Those for other users are
+/// stored in the user's record.
 pub(crate) async fn revoke(args: &Revoke) -> Result<Code, Failure> {
     let timeout = args.operator.timeout;
     let target = ClusterTarget::with_login(&args.operator.connect)?;
@@ -104,7 +105,8 @@ pub(crate) async fn revoke(args: &Revoke) -> Result<Code, Failure> {
     Ok(Code::Done)
 }
 
-/// A certificate may be revoked before its user is added. More often the name is misspelt.
+/// Warns if the user does not exist. A certificate can be revoked before its user is added, but a misspelled name is
+/// more likely.
 async fn warn_if_unknown(client: &Router, user: &Name, timeout: Duration) -> Result<(), Failure> {
     if Access::new(client).user(user, ReadOptions::default().timeout(timeout)).await?.is_none() {
         print_message(&format!("warning: user {user} does not exist; see `quorate user list`"));

@@ -21,16 +21,16 @@ use quorate_cli_common::connect::ClusterTarget;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{print_data, print_message};
 
-/// A larger clock difference makes logs hard to compare, and certificates expire early.
+/// The maximum acceptable clock difference. More makes logs hard to compare and certificates expire early.
 const CLOCK_MS_MAX: u64 = 1_000;
 
-/// How much of the disk should be free when the log has its maximum size.
+/// The minimum disk space that should remain free when the log reaches its maximum size.
 const DISK_FREE_MIN: u64 = 1 << 30;
 
 const MAKE_ROOM: &str = "delete keys that you no longer need, or raise state_bytes_max if every \
     machine has enough memory; see docs/runbooks/store-full.md";
 
-/// The result of one check. A problem has a remedy.
+/// The result of one check. `remedy` is set if the check found a problem.
 struct Finding {
     what: String,
     remedy: Option<String>,
@@ -53,7 +53,8 @@ pub(crate) async fn examine(
     {
         return Err(why.clone().into());
     }
-    // The status needs no login, but the measurements do: a wrong password would look like nodes that do not answer.
+    // Check the login first. The status needs no login but the metrics do, so a wrong password would look like
+    // unresponsive nodes.
     if target.credentials.login.is_some()
         && let Err(why @ Error::Refused(Refused::Denied(_))) = Access::new(&client)
             .check_login(ReadOptions::default().level(Level::Weak).timeout(timeout))
@@ -155,7 +156,7 @@ async fn check_machines(
     Ok(findings)
 }
 
-/// The findings for the other shards, and for what is between shards.
+/// Returns the findings for the other shards and for cross-shard operations.
 async fn check_shards(
     target: &ClusterTarget,
     client: &Router,
@@ -196,7 +197,7 @@ async fn check_shards(
         findings
             .push(good(format!("all shards are available ({} in total)", shards.iter().count())));
     }
-    // The checks of a shard's machines may have found the same.
+    // The checks of a shard's machines may already have reported the same problem.
     for Warning { what, remedy } in warnings {
         if findings.iter().all(|found| found.what != what) {
             findings.push(bad(what, &remedy));
@@ -210,7 +211,7 @@ fn name_shard(shard: ShardId, findings: Vec<Finding>) -> Vec<Finding> {
     findings.into_iter().map(named).collect()
 }
 
-/// Whether each observer follows the cluster, and will after an upgrade.
+/// Checks that each observer follows the cluster, and can still do so after an upgrade.
 fn observer_findings(health: &Health) -> Vec<Finding> {
     let each = health.observers.iter().map(|it| match it.trouble() {
         None => good(format!("the observer {} is following the cluster", it.name())),
@@ -223,7 +224,8 @@ fn observer_findings(health: &Health) -> Vec<Finding> {
     each.chain(outdated.map(|what| bad(what, observers::UPGRADE))).collect()
 }
 
-/// Whether the observers that we ask reach the coordinator. They may follow another node, and still not.
+/// Checks that the queried observers can reach the coordinator. An observer can follow another node without being able
+/// to reach the coordinator.
 async fn observer_routes(client: &Router, health: &Health, timeout: Duration) -> Vec<Finding> {
     let mut findings = vec![match &health.found.server {
         Err(NoServer::Unreachable(ConnectError::Unavailable { why })) => {
@@ -240,7 +242,7 @@ async fn observer_routes(client: &Router, health: &Health, timeout: Duration) ->
         findings.extend(
             match Access::new(&client).check_login(ReadOptions::default().timeout(timeout)).await {
                 Ok(()) => Some(good(format!("{id}: can reach the coordinator"))),
-                // That needs a login.
+                // This check requires a login.
                 Err(Error::Refused(_)) => None,
                 Err(why) => Some(bad(
                     format!("{id}: cannot forward writes or confirm reads: {why}"),
@@ -253,7 +255,7 @@ async fn observer_routes(client: &Router, health: &Health, timeout: Duration) ->
     findings
 }
 
-/// Whether others can listen in, or do what they should not.
+/// Checks that connections are encrypted and that access control is on.
 fn security(target: &ClusterTarget, health: &Health) -> Option<Finding> {
     if target.credentials.tls.is_none() {
         let remedy = "create certificates with `quorate certs`, and pass them with --tls; see \
@@ -271,10 +273,11 @@ fn security(target: &ClusterTarget, health: &Health) -> Option<Finding> {
     })
 }
 
-/// The finding for a node that does not answer. Only the cluster's own evidence justifies removing it.
+/// Returns the finding for an unresponsive node. Suggests removing the node only if the cluster itself considers it
+/// down.
 fn silence(health: &Health, report: &NodeReport, name: &str, why: &str) -> Finding {
     let what = format!("{name} does not answer: {why}");
-    // Only servers with a leader know all machines, and can change them.
+    // The servers know all machines, and can change the membership, only while they have a leader.
     let has_leader = health.server().is_some_and(|server| !server.is_leaderless());
     let Some(node) = report.node else {
         let is_foreign = has_leader && !health.may_lack_route();
@@ -324,13 +327,14 @@ async fn measure(
 ) -> Result<(Metrics, u64), Failure> {
     let before = now_ms();
     let metrics = Operator::new(client).metrics_of(address, timeout).await?;
-    // The node read its clock somewhere between: assume the middle.
+    // The node read its clock at some point during the RPC. Assume the midpoint.
     let between = before.midpoint(now_ms());
     let differs = metrics.now_ms.abs_diff(between);
     Ok((metrics, differs))
 }
 
-/// Whether these are measurements. A node sends empty ones until it has joined, and to users who may not see them.
+/// Returns whether `metrics` contains data. A node returns empty metrics until it has joined, and to users who lack
+/// permission.
 fn has_reported(metrics: &Metrics) -> bool {
     !metrics.version.is_empty()
 }
@@ -348,7 +352,8 @@ fn servers(health: &Health) -> Finding {
         Ok((_, server)) if server.is_leaderless() => {
             let waiting = server.waiting_for.as_deref().unwrap_or_default();
             let what = format!("the registry has no leader; the servers are waiting for {waiting}");
-            // Silence does not prove a loss: the others may be cut off, or have expired certificates.
+            // A missing response does not prove that a machine is lost. It may be unreachable or have an expired
+            // certificate.
             bad(
                 what,
                 &format!(
@@ -382,7 +387,7 @@ fn servers(health: &Health) -> Finding {
     }
 }
 
-/// What the cluster as a whole survives, and whether it takes writes.
+/// Checks the fault tolerance of the cluster as a whole, and whether it accepts writes.
 fn cluster_findings(health: &Health) -> Vec<Finding> {
     let mut findings = Vec::new();
     if health.outage().is_none() && health.server().is_some() {
@@ -407,7 +412,7 @@ fn cluster_findings(health: &Health) -> Vec<Finding> {
     findings
 }
 
-/// Whether the cluster survives the outage of a zone. Finds nothing unless a machine has `--zone`.
+/// Checks that the cluster tolerates the outage of a zone. Returns no findings unless a machine has `--zone`.
 async fn zone_findings(
     client: &Router,
     health: &Health,
@@ -416,7 +421,7 @@ async fn zone_findings(
     let Some(mut server) = health.server().filter(|it| !it.zones.is_empty()).cloned() else {
         return Ok(Vec::new());
     };
-    // Each server knows only its own zone, and --server may not name them all.
+    // Each server knows only its own zone, and --server may not list all servers.
     let unasked = Site { cluster: server.cluster, addresses: zones::unknown(&server) };
     if !unasked.addresses.is_empty()
         && let Ok((_, others)) =

@@ -1,7 +1,7 @@
 //! The table of `quorate status`: one line for each machine.
 //!
-//! The cluster knows servers and nodes. A machine is a server and the node on the next port, or just one of them. It
-//! is shown under the address of its server, which is the one in `--cluster`.
+//! The cluster tracks servers and nodes, not machines. A machine is a server together with the node on the next port,
+//! or only one of the two. The table shows a machine under its server's address, which is the one in `--cluster`.
 
 use quorate_admin::NodeReport;
 use quorate_admin::health::{Health, Reach};
@@ -30,7 +30,7 @@ pub(super) struct Row {
 }
 
 impl Row {
-    /// Whether it belongs to the cluster and is down.
+    /// Returns whether the machine belongs to the cluster and is down.
     pub(super) fn is_down(&self) -> bool {
         self.state == DOWN
     }
@@ -42,7 +42,8 @@ impl Row {
     }
 }
 
-/// All machines: those with a node, then those with only a seat, then the unknown addresses that we were given.
+/// Returns a row for each machine: first those with a node, then registry members without a node, then given addresses
+/// that the cluster does not know.
 pub(super) fn rows(health: &Health) -> Vec<Row> {
     let is_replaced = |node| health.server().is_some_and(|server| server.nodes.is_replaced(node));
     let current = health.found.nodes.iter().filter(|it| !it.node.is_some_and(is_replaced));
@@ -51,7 +52,7 @@ pub(super) fn rows(health: &Health) -> Vec<Row> {
     let mut rows: Vec<_> = known.into_iter().map(|report| node_row(health, report)).collect();
 
     let has_row = |rows: &[Row], address: &str| rows.iter().any(|row| row.address == address);
-    // If no seat has a node beside it, the servers run separately.
+    // If no registry member has a node on the next port, the servers run separately from the nodes.
     let is_combined = seats(health).iter().any(|seat| has_row(&rows, &seat.address));
     let role = if is_combined { "witness" } else { "server" };
     for seat in seats(health) {
@@ -117,7 +118,7 @@ fn node_row(health: &Health, report: &NodeReport) -> Row {
 
 /// The address of the server on this node's machine, or that of the node if it runs separately.
 fn address_of(health: &Health, report: &NodeReport) -> String {
-    // The report may have the address for clients, which no server is beside.
+    // Prefer the registered address. The report may have the client address, which has no server on the adjacent port.
     let registered = report.node.and_then(|node| health.server()?.nodes.get(&node));
     let own = registered.map_or(&report.address, |known| &known.address);
     let seated = seats(health).iter().map(|seat| &seat.address);
@@ -180,7 +181,7 @@ fn node_notes(health: &Health, status: &NodeStatus) -> Vec<String> {
     if status.needs_copy && status.node.is_some() {
         notes.push("receiving a snapshot".to_owned());
     }
-    // Only broken links: a machine that is down has its own line.
+    // Report only broken links here. A machine that is down has its own line.
     let running = health.found.nodes.iter().filter(|it| it.status.is_ok()).filter_map(|it| it.node);
     let silent = running.filter(|node| status.suspects.contains(node));
     let silent: Vec<_> = silent.map(|node| node.to_string()).collect();
@@ -198,7 +199,7 @@ mod tests {
 
     use super::*;
 
-    /// A node on host `host`; without a role, it does not answer.
+    /// Creates the report of a node on `host`. A node without a role is unresponsive.
     fn node(id: u32, host: &str, role: Option<Role>) -> NodeReport {
         let version = "1.2.3".to_owned();
         let status = role.map(|role| NodeStatus { role, version, ..NodeStatus::default() });
@@ -236,9 +237,9 @@ mod tests {
         let nodes = vec![
             node(1, "a", Some(Role::Coordinator)),
             node(2, "b", Some(Role::Member)),
-            // It has no seat, and its server's address was given.
+            // This node is not a registry member, and its server's address was given.
             node(3, "c", None),
-            // It came back with an empty disk.
+            // This machine restarted with an empty disk.
             node(4, "d", None),
             node(5, "d", Some(Role::Learner)),
         ];

@@ -1,4 +1,4 @@
-//! The commands that an operator types.
+//! The commands for administering a cluster.
 
 pub(crate) mod status;
 mod machine_table;

@@ -1,4 +1,4 @@
-//! What `quorate status`, `doctor` and `upgrade finish` say about observers.
+//! The observer output of `quorate status`, `doctor` and `upgrade finish`.
 
 use quorate_admin::health::{Health, Observer, ObserverState};
 use quorate_protocol::view::View;
@@ -6,7 +6,7 @@ use quorate_protocol::view::View;
 use quorate_cli_common::data::time::span;
 use quorate_cli_common::output::table;
 
-/// One line for each observer, after an empty line. Nothing if there are none.
+/// Formats one line for each observer, preceded by an empty line. Returns an empty string if there are no observers.
 pub(super) fn text(health: &Health) -> String {
     if health.observers.is_empty() {
         return String::new();
@@ -46,7 +46,7 @@ pub(super) fn summary(health: &Health) -> Vec<String> {
     vec![format!("status  {verdict}"), format!("cluster {view}")]
 }
 
-/// What to do about an observer that does not follow.
+/// Returns the remedy for an observer that is not following the cluster.
 pub(super) fn remedy(observer: &Observer) -> &'static str {
     match observer.state {
         ObserverState::Silent => {
@@ -63,7 +63,7 @@ pub(super) fn remedy(observer: &Observer) -> &'static str {
     }
 }
 
-/// A warning for each observer whose program lacks this version of the rules.
+/// Returns a warning for each observer whose release does not support the state machine version `rules`.
 pub(super) fn outdated(health: &Health, rules: u32) -> impl Iterator<Item = String> {
     let older = health.observers.iter().filter(move |it| it.report.rules_known < rules);
     older.map(move |it| {
@@ -75,5 +75,5 @@ pub(super) fn outdated(health: &Health, rules: u32) -> impl Iterator<Item = Stri
     })
 }
 
-/// What to do about an [`outdated`] observer.
+/// The remedy for an [`outdated`] observer.
 pub(super) const UPGRADE: &str = "install the new release on the observer; its data is kept";

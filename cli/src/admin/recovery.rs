@@ -1,4 +1,4 @@
-//! `rebuild` and `abandon-data`: the ways out of a disaster. They can lose data, so they ask for confirmation.
+//! `rebuild` and `abandon-data`: the disaster recovery commands. They can lose data, so they ask for confirmation.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -17,18 +17,19 @@ use quorate_cli_common::connect::{ClusterTarget, STATUS_TIMEOUT};
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{confirm, print_message};
 
-/// What to do if the disks of most machines are lost, and with them the registry.
+/// The recovery steps for when most machines have lost their disks, and with them the registry.
 const REBUILD_STEPS: &str = "rebuild the registry:\n  1. Stop all machines.\n  2. Empty the `server` \
     directory in each data directory.\n  3. Start all machines with the same --cluster list of one, \
     three or five existing machines. The list may include new, empty machines.\n  4. Run `quorate \
     rebuild` with that list in --server.\nSee docs/runbooks/registry-lost.md";
 
-/// A server without a registry cannot prove which cluster it belongs to, so no relay leads to it.
+/// The hint for a client without a direct route. Relaying does not work, because a server without a registry cannot
+/// prove which cluster it belongs to.
 const NEEDS_DIRECT_ROUTE: &str = "this client may see only part of the cluster, because it connects \
     through a tunnel or a load balancer; run this command on one of the machines, and list the \
     machines' own addresses in --server";
 
-/// What both commands destroy, even if no write is lost.
+/// The warning about the data that both commands destroy even if no write is lost.
 const HISTORY_IS_LOST: &str = "The history is also LOST: the old values that `undo` needs, and all \
     changes and events that a watch, a cursor, a sink or the MQTT broker has not read yet.";
 
@@ -71,7 +72,7 @@ pub(crate) async fn abandon_data(yes: bool, args: &OperatorArgs) -> Result<Code,
     Ok(Code::Done)
 }
 
-/// Makes a new registry from the nodes that are left.
+/// Creates a new registry from the surviving nodes.
 pub(crate) async fn rebuild(args: Rebuild) -> Result<Code, Failure> {
     let OperatorArgs { timeout, connect } = args.operator;
     let target = ClusterTarget::with_login(&connect)?;
@@ -79,7 +80,7 @@ pub(crate) async fn rebuild(args: Rebuild) -> Result<Code, Failure> {
     let servers = &target.addresses;
     let machines = if args.machines.is_empty() { servers } else { &args.machines };
     node_statuses(&target, machines, timeout).await?;
-    // Ask again: now that all have restarted, none of them coordinates, and their data no longer changes.
+    // Query the nodes again. Now that all have restarted, none is a coordinator, so their data no longer changes.
     let statuses = node_statuses(&target, machines, timeout).await?;
     let cluster = statuses.iter().find_map(|(_, status)| status.cluster);
     let cluster = cluster.ok_or_else(|| {
@@ -118,8 +119,8 @@ pub(crate) async fn rebuild(args: Rebuild) -> Result<Code, Failure> {
     );
     print_message(HISTORY_IS_LOST);
     confirm(args.yes, "Rebuild the registry?")?;
-    // The servers that know of a cluster come last. As soon as none does, a server next to a new, empty node creates an
-    // empty registry, unless it has the command by then.
+    // Send the command last to the servers that know of a cluster. Once no server knows of one, a server next to a new,
+    // empty node creates an empty registry, unless it has already received the command.
     let knows_cluster = |server: &&String| {
         let node = node_beside(server);
         let of_cluster = statuses.iter().filter(|(_, status)| status.cluster.is_some());
@@ -136,8 +137,8 @@ pub(crate) async fn rebuild(args: Rebuild) -> Result<Code, Failure> {
     Ok(Code::Done)
 }
 
-/// Refuses if a registry works, or if a server of the `--cluster` lists is not in `target`. Each of them needs the
-/// command: an empty server without it would create another, empty cluster.
+/// Fails if a registry is working, or if `target` lacks a server from the `--cluster` lists. Every server must receive
+/// the command, or an empty server would create a second, empty cluster.
 async fn check_servers(target: &ClusterTarget, timeout: Duration) -> Result<(), Failure> {
     for address in &target.addresses {
         let client = target.client_of(std::slice::from_ref(address))?;
@@ -174,7 +175,7 @@ async fn node_statuses(
     machines: &[String],
     timeout: Duration,
 ) -> Result<Vec<(String, NodeStatus)>, Failure> {
-    // No server knows the cluster's id now, so each node is asked as an address of its own.
+    // No server knows the cluster id now, so use a separate client for each node's address.
     let status_of = async |address: &String| {
         let client = target.client_of(std::slice::from_ref(address))?;
         Ok::<_, Failure>(Operator::new(&client).status_of(address, timeout).await)

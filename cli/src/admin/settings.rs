@@ -61,7 +61,8 @@ pub(crate) async fn perform(
     })
 }
 
-/// The gateways keep the prefix that they began with, so another one would only mislead.
+/// Refuses to change `mqtt_prefix` once devices have used it. The gateways keep the original prefix, so a new value
+/// would be misleading.
 async fn check_prefix(client: &Router, wanted: &str, timeout: Duration) -> Result<(), Failure> {
     match fixed_prefix(client, ReadOptions::default().timeout(timeout)).await? {
         Some(fixed) if fixed != wanted.trim() => Err(Failure::usage(format!(
@@ -72,7 +73,8 @@ async fn check_prefix(client: &Router, wanted: &str, timeout: Duration) -> Resul
     }
 }
 
-/// A new setting changes the format of the servers' files, so that release 1.0 can no longer start from them.
+/// Requires state machine version 2 for a setting added after 1.0. Such a setting changes the format of the servers'
+/// files, after which release 1.0 cannot start from them.
 async fn check_upgraded(client: &Router, name: &str, timeout: Duration) -> Result<(), Failure> {
     if Health::take(client, timeout).await.newest_state().is_some_and(|state| state.rules >= 2) {
         return Ok(());

@@ -1,10 +1,10 @@
-//! What `quorate status` says about shards.
+//! The shard section of `quorate status`.
 
 use quorate_admin::health::{ShardHealth, ShardsHealth};
 
 use quorate_cli_common::output::table;
 
-/// The lines of the summary. They say that the other lines are about one shard.
+/// Returns the summary lines about shards. They point out that the rest of the status describes only one shard.
 pub(super) fn summary(shards: &ShardsHealth) -> Vec<String> {
     let own = shards.own;
     let serving = shards.iter().filter(|it| it.state() == "serving").count();

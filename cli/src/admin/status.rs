@@ -1,7 +1,7 @@
 //! `quorate status`: the state of the cluster, as reported by all processes that answer.
 //!
-//! It prints a summary and one line for each machine; `-v` adds the protocol's details. The exit code says whether the
-//! cluster serves.
+//! The command prints a summary and one line for each machine, and `-v` adds protocol details. The exit code indicates
+//! whether the cluster is available.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use quorate_cli_common::connect::ClusterTarget;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{print_data, print_message, size, table};
 
-/// How often `status --watch` refreshes.
+/// The refresh interval of `status --watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The remedy for an outage while machines are down.
@@ -54,7 +54,7 @@ pub(crate) async fn status(args: Status) -> Result<Code, Failure> {
     }
 }
 
-/// Prints the status of a cluster. Returns an error unless all is well.
+/// Prints the status of a cluster. Returns an error unless the cluster is healthy.
 async fn show(client: &Router, target: &ClusterTarget, args: &Status) -> Result<(), Failure> {
     let format = args.output.format();
     let health = Health::diagnose(client, args.timeout).await;
@@ -81,7 +81,7 @@ pub(crate) fn print(
 ) -> Result<(), Failure> {
     print_data(match format {
         Format::Json => format!("{}\n", usage.status_json(health, shards)),
-        // The error says it all.
+        // The error message already explains this case.
         Format::Text if !health.reached() => String::new(),
         Format::Text if health.is_of_observers() => {
             observer_summary(health) + &observers::text(health)
@@ -101,8 +101,8 @@ pub(crate) fn print(
     })
 }
 
-/// Fails if the cluster does not serve or is degraded, so that the exit code is a health check. Trouble in another shard
-/// counts as degraded, and so does a cluster that serves but that this client cannot use or confirm to be whole.
+/// Fails if the cluster is unavailable or degraded, so that the exit code works as a health check. A problem in another
+/// shard counts as degraded. So does an available cluster that this client cannot use or cannot confirm to be complete.
 pub(crate) fn judge(health: &Health, shards: Option<&ShardsHealth>) -> Result<(), Failure> {
     check_serves(health)?;
     let of_shards = || Some(shards?.warnings().into_iter().next()?.what);
@@ -135,7 +135,7 @@ fn check_serves(health: &Health) -> Result<(), Failure> {
     Err(failure.hint("run `quorate doctor` for a diagnosis and suggested fixes"))
 }
 
-/// Whether the cluster serves, and what needs attention.
+/// Formats the summary: whether the cluster is available, and what needs attention.
 fn summary(health: &Health, machines: &[Row]) -> String {
     let down = machines.iter().filter(|machine| machine.is_down()).count();
     let verdict = match (health.outage(), down) {
@@ -169,7 +169,7 @@ fn summary(health: &Health, machines: &[Row]) -> String {
     lines.join("\n") + "\n"
 }
 
-/// The same if only observers answer.
+/// Formats the summary for the case that only observers respond.
 fn observer_summary(health: &Health) -> String {
     let mut lines = observers::summary(health);
     lines.extend(health.devices().map(|it| format!("devices {}", describe_devices(it))));
@@ -202,7 +202,7 @@ fn no_server(why: &NoServer) -> String {
     }
 }
 
-/// The servers and the view.
+/// Formats the details of the servers and the view.
 fn cluster_details(health: &Health) -> String {
     let mut lines = Vec::new();
     lines.extend(health.found.cluster.map(|cluster| format!("cluster {cluster}")));
@@ -240,7 +240,7 @@ fn cluster_details(health: &Health) -> String {
     lines.join("\n") + "\n"
 }
 
-/// What fills the state, and who may use it.
+/// Formats the memory usage of the state and the access control status.
 fn state_details(health: &Health, costliest: &[UserCost]) -> String {
     let Some(state) = health.newest_state() else { return String::new() };
     let parts = state.memory.parts().map(|(name, bytes)| format!("{name} {}", size(bytes)));
@@ -258,7 +258,7 @@ fn state_details(health: &Health, costliest: &[UserCost]) -> String {
     lines.join("\n") + "\n"
 }
 
-/// Each node with its own address, and its position in the log.
+/// Formats a table of the nodes, with each node's own address and log position.
 fn node_details(health: &Health) -> String {
     if health.found.nodes.is_empty() {
         return "no nodes are known\n".to_owned();

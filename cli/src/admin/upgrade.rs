@@ -1,4 +1,5 @@
-//! `quorate upgrade finish`: raises the version of the rules, after which no machine can go back to an older release.
+//! `quorate upgrade finish`: raises the state machine version. After that, no machine can be downgraded to an older
+//! release.
 
 use quorate_admin::health::Health;
 use quorate_client::router::ChangeOptions;
@@ -13,7 +14,7 @@ use quorate_cli_common::output::print_message;
 pub(crate) async fn finish(args: &OperatorArgs) -> Result<Code, Failure> {
     let client = ClusterTarget::with_login(&args.connect)?.connect(args.timeout).await?;
     let health = Health::take(&client, args.timeout).await;
-    // Only a server that leads knows all nodes.
+    // Only the registry leader knows all nodes.
     if health.found.server.clone()?.1.is_leaderless() {
         return Err(Failure::unavailable(
             "the registry has no leader; start a majority of the machines",
@@ -21,7 +22,8 @@ pub(crate) async fn finish(args: &OperatorArgs) -> Result<Code, Failure> {
     }
     let to = known_to_all(&health)?;
     let had = health.newest_state().map_or(0, |state| state.rules);
-    // Also if there seems to be nothing to raise: it changes nothing then, and the status may be stale.
+    // Send the command even if the version seems current. The status may be stale, and a redundant command changes
+    // nothing.
     client
         .command(Command::RaiseRules { to }, ChangeOptions::default().timeout(args.timeout))
         .await?;
@@ -32,14 +34,15 @@ pub(crate) async fn finish(args: &OperatorArgs) -> Result<Code, Failure> {
              version that its nodes support"
         ),
     });
-    // The cluster does not wait for observers: it does not even know all of them.
+    // The upgrade does not wait for observers, because the cluster does not know all of them.
     for what in observers::outdated(&health, to) {
         print_message(&format!("warning: {what}; {}", observers::UPGRADE));
     }
     Ok(Code::Done)
 }
 
-/// The version of the rules that all nodes know. A node that does not know it would stop when it is raised.
+/// Returns the newest state machine version, or fails unless every node supports it. A node without support would stop
+/// when the version is raised.
 fn known_to_all(health: &Health) -> Result<u32, Failure> {
     let newest = newest_known(health)
         .ok_or_else(|| Failure::unavailable("no node answers; see `quorate status`"))?;
@@ -66,7 +69,7 @@ pub(super) fn newest_known(health: &Health) -> Option<u32> {
     health.found.nodes.iter().flat_map(|node| &node.status).map(|status| status.rules_known).max()
 }
 
-/// Says so if a node knows newer rules than the cluster follows.
+/// Returns a message if a node supports a newer state machine version than the cluster uses.
 pub(crate) fn unfinished(health: &Health) -> Option<String> {
     let rules = health.newest_state()?.rules;
     let known = newest_known(health)?;
@@ -75,7 +78,7 @@ pub(crate) fn unfinished(health: &Health) -> Option<String> {
     })
 }
 
-/// What to do about an [`unfinished`] upgrade.
+/// The remedy for an [`unfinished`] upgrade.
 pub(crate) const FINISH: &str =
     "after every machine runs the new release, run `quorate upgrade finish`";
 
@@ -87,7 +90,8 @@ mod tests {
 
     use super::*;
 
-    /// Nodes that follow version 1, and know these. `None` does not answer.
+    /// Creates nodes that use state machine version 1 and support the versions in `known`. `None` is an unresponsive
+    /// node.
     fn health_of(known: [Option<u32>; 3]) -> Health {
         let report = |(id, known): (_, Option<u32>)| {
             let status = known.map(|rules_known| NodeStatus {

@@ -1,4 +1,4 @@
-//! `quorate user`, `role` and `auth`: who may read and write which keys.
+//! `quorate user`, `role` and `auth`: role-based access control.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -182,7 +182,8 @@ impl Users {
         Ok(())
     }
 
-    /// Only an administrator may read the switch. Others learn it from the status of the nodes, which may lag.
+    /// Returns whether access control is on. Only an administrator can read the switch, so other users get it from the
+    /// node status, which may be stale.
     async fn is_on(&self) -> Result<bool, Failure> {
         match Access::new(&self.client).is_on(self.read_options()).await {
             Err(refused @ Error::Refused(_)) => {
@@ -196,7 +197,7 @@ impl Users {
     /// Adds a user, or sets the password of an existing one.
     async fn add(&self, login: &UserLogin) -> Result<(), Failure> {
         let user = login.name.clone();
-        // These come first, so that nobody types a password only to be refused.
+        // Check these before prompting, so that nobody types a password only to be refused.
         let was_on = Access::new(&self.client).is_on(self.read_options()).await?;
         let exists = self.exists(&user).await?;
         if exists && is_at_terminal() {

@@ -1,11 +1,12 @@
-//! Whether a cluster survives the outage of a zone or of a provider, from `serve --zone`.
+//! Checks whether a cluster tolerates the outage of a zone or a provider, based on `serve --zone`.
 
 use std::collections::BTreeMap;
 
 use quorate_admin::health::Warning;
 use quorate_protocol::rpc::registry::ServerStatus;
 
-/// The zones and providers that the cluster cannot do without. A provider is the part of a zone before `/`.
+/// Returns a warning for each zone and provider whose outage would make the cluster unavailable. The provider is the
+/// part of a zone name before `/`.
 pub(super) fn warnings(server: &ServerStatus) -> Vec<Warning> {
     let mut held = BTreeMap::new();
     for zone in server.servers.iter().filter_map(|seat| zone_of(server, &seat.address)) {
@@ -15,7 +16,8 @@ pub(super) fn warnings(server: &ServerStatus) -> Vec<Warning> {
         }
     }
     let seats = server.servers.len();
-    // Half of the seats is too many as well: the rest is not a majority. Fewer than three cannot be spread.
+    // Exactly half of the registry members is also too many, because the other half is not a majority. Fewer than three
+    // members cannot be spread safely, so they get no warning.
     let needed = held.into_iter().filter(|(_, count)| seats >= 3 && count * 2 >= seats);
     let warning = |((kind, name), count)| Warning {
         what: format!(
@@ -30,7 +32,7 @@ pub(super) fn warnings(server: &ServerStatus) -> Vec<Warning> {
     needed.map(warning).collect()
 }
 
-/// The seats whose zone is unknown.
+/// Returns the registry members whose zone is unknown.
 pub(super) fn unknown(server: &ServerStatus) -> Vec<String> {
     let seats = server.servers.iter().map(|seat| &seat.address);
     seats.filter(|address| zone_of(server, address).is_none()).cloned().collect()
@@ -46,7 +48,7 @@ mod tests {
 
     use super::*;
 
-    /// What is warned of, with one seat for each zone. `-` is a seat without a zone.
+    /// Returns the warnings for a registry with one member per entry in `zones`. `-` is a member without a zone.
     fn warned(zones: &str) -> Vec<String> {
         let mut server = ServerStatus::default();
         for (at, zone) in zones.split(' ').enumerate() {

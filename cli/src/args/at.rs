@@ -7,21 +7,23 @@ use jiff::civil::{DateTime, Time};
 use jiff::{SignedDuration, Timestamp, Zoned};
 use quorate_protocol::units::{self, TIMES};
 
-/// How far the clock of the cluster may be ahead of ours, so that a time it has printed is not taken for the future.
+/// The maximum amount by which the cluster's clock may be ahead of ours. Within it, a time that the cluster printed is
+/// not rejected as being in the future.
 const CLOCKS_DIFFER: SignedDuration = SignedDuration::from_secs(60);
 
-/// Which state to read.
+/// The point in history to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum At {
     Revision(u64),
     Time(When),
 }
 
-/// A time as it was typed. What it means depends on when the command runs, which in a script is later.
+/// A time as the user typed it. It is resolved when the command runs, which in a script is later than when it is
+/// parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum When {
     Ago(Duration),
-    /// The last time that the local clock showed this.
+    /// The most recent occurrence of this local time of day.
     Clock(Time),
     Local(DateTime),
     Exact(Timestamp),
@@ -51,7 +53,7 @@ impl FromStr for At {
 }
 
 impl When {
-    /// In milliseconds since 1970; `None` if it is in the future, or before then.
+    /// Returns the time in milliseconds since 1970, or `None` if it is in the future or before 1970.
     pub(crate) fn ms(self, now: &Zoned) -> Option<u64> {
         let latest = now.checked_add(CLOCKS_DIFFER).ok()?;
         let local = |time: DateTime| Some(time.to_zoned(now.time_zone().clone()).ok()?.timestamp());
@@ -72,7 +74,7 @@ mod tests {
 
     use super::*;
 
-    /// What the text means at 15:00 on a clock that is two hours ahead of UTC.
+    /// Resolves `text` at 15:00 local time in the time zone UTC+2.
     fn meaning(text: &str) -> Option<String> {
         let now: Timestamp = "2030-01-31T13:00:00Z".parse().unwrap();
         let Ok(At::Time(when)) = text.parse() else { panic!("{text}") };

@@ -31,7 +31,7 @@ const UNGROUPED: &str = "Other commands";
 /// The long names of the options that most commands have.
 const SHARED: &str = "server tls user context trace trace-name timeout output json verbose holding";
 
-/// The command line, laid out for help. That takes time, so commands are parsed without it.
+/// Returns the clap command, laid out for help output. The layout is slow to build, so normal parsing does not use it.
 pub(super) fn command() -> Command {
     let command = Cli::command().mut_subcommands(with_shared_heading);
     let style = *command.get_styles().get_header();
@@ -45,7 +45,7 @@ pub(super) fn command() -> Command {
 
 /// Moves the shared options of a command and its subcommands under a heading of their own.
 pub(crate) fn with_shared_heading(command: Command) -> Command {
-    // These options are what `context` is about.
+    // For `context`, the shared options are the command's main options.
     if command.get_name() == "context" {
         return command;
     }
@@ -55,7 +55,8 @@ pub(crate) fn with_shared_heading(command: Command) -> Command {
     })
 }
 
-/// Each heading with its lines. clap cannot group commands, so it renders one aligned list, and we sort that.
+/// Returns each heading with its lines. clap cannot group commands, so we let it render one aligned list and then sort
+/// the lines into groups.
 fn groups(command: &Command) -> Vec<(&'static str, String)> {
     let list = command.clone().help_template("{subcommands}").render_help().to_string();
     let mut entries: Vec<(&str, String)> = Vec::new();

@@ -37,7 +37,8 @@ pub(crate) fn parse(words: &[OsString]) -> Result<(Command, Format), clap::Error
     Ok((cli.command, format_of(&matches)))
 }
 
-/// Whether `-h` or `-V` may be meant as a value. A script must not take the help for a successful write.
+/// Returns whether `-h` or `-V` might be intended as a value. A script must not mistake the help output for a
+/// successful write.
 fn may_be_value(words: &[OsString]) -> bool {
     let [_, command, arguments @ ..] = words else { return false };
     let has_key = arguments.iter().any(|word| !word.as_encoded_bytes().starts_with(b"-"));

@@ -14,7 +14,7 @@ use super::report::Measurements;
 use super::{GRACE, PREFIX};
 use crate::args::{Bench, Workload};
 
-/// How many requests are in flight while all keys are written.
+/// The number of concurrent requests during the initial write of all keys.
 const ALL_KEYS_IN_FLIGHT: usize = 256;
 
 /// Values are slices of one random text. This is the number of different offsets.
@@ -22,7 +22,8 @@ const OFFSETS: u32 = 4_096;
 
 const LETTERS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
-/// How late a timer of tokio may fire: it counts in milliseconds, and rounds the deadline up and the current time down.
+/// The maximum delay of a Tokio timer. Tokio counts in milliseconds, and rounds the deadline up and the current time
+/// down.
 const TIMER_DELAY_MAX: Duration = Duration::from_millis(2);
 
 /// A plan, with the clients and data to run it.
@@ -31,7 +32,7 @@ pub(crate) struct Load {
     pub(crate) plan: Bench,
     /// Random letters and digits, so that values do not compress well.
     text: Vec<u8>,
-    /// One for each connection.
+    /// One client for each connection.
     pub(crate) clients: Vec<Router>,
 }
 
@@ -112,9 +113,9 @@ impl Load {
 #[derive(Debug)]
 pub(crate) struct LoadRun {
     pub(crate) load: Arc<Load>,
-    /// When the warm-up began.
+    /// The start of the warm-up.
     first: Instant,
-    /// How many requests of an open loop the clients have started.
+    /// The number of open-loop requests that the clients have started.
     taken: AtomicU64,
     tally: Mutex<Measurements>,
 }
@@ -127,7 +128,7 @@ impl LoadRun {
         Arc::new(Self { load, first, taken: AtomicU64::new(0), tally })
     }
 
-    /// Starts all clients. Each ends with the run.
+    /// Starts all clients. They stop when the run ends.
     pub(crate) fn clients(self: &Arc<Self>) -> JoinSet<()> {
         (0..self.load.plan.clients).map(|number| Arc::clone(self).run_client(number)).collect()
     }
@@ -136,7 +137,8 @@ impl LoadRun {
         self.tally.lock().expect("no holder panics")
     }
 
-    /// Waits until the next request may start. Returns from when its latency counts, or `None` when the run is over.
+    /// Waits until the next request may start. Returns the instant from which its latency is measured, or `None` when
+    /// the run is over.
     ///
     /// In an open loop, request `n` is due `n / rate` seconds after the first, even if earlier ones are unanswered. If
     /// all clients are busy then, its latency counts from when it was due. So if the cluster stalls for a second, all
@@ -153,13 +155,13 @@ impl LoadRun {
             due < end && Instant::now() < end + GRACE
         };
         if continues() {
-            // Rather early than late, because a late start counts as latency.
+            // Wake up early rather than late, because a late start counts as latency.
             tokio::time::sleep_until((due - TIMER_DELAY_MAX).into()).await;
         }
         let measured_from = self.first + self.load.plan.warmup;
         continues().then(|| {
             let start = due.min(Instant::now());
-            // What is due in the measurement belongs to it, even if it starts a little early.
+            // A request that is due during the measurement is counted in it, even if it starts slightly early.
             if due < measured_from { start } else { start.max(measured_from) }
         })
     }
@@ -209,7 +211,7 @@ fn below(random: &mut SeededRng, end: u32) -> u32 {
     u32::try_from(random.below(u64::from(end))).expect("below a u32")
 }
 
-/// Chooses a key: all equally often, or key `n` about `1 / (n + 1)` times as often as the first.
+/// Chooses a key uniformly or, for the Zipf workload, chooses key `n` about `1 / (n + 1)` times as often as the first.
 fn choose_key(random: &mut SeededRng, workload: Workload, keys: u32) -> u32 {
     if workload != Workload::Zipf {
         return below(random, keys);
@@ -246,7 +248,7 @@ mod tests {
     async fn every_due_request_is_started_once_and_times_do_not_drift() {
         // A third of a millisecond is not a whole number of nanoseconds.
         let run = paced("3000", "100ms");
-        // After the end, all are overdue, and count from exactly when they were due.
+        // After the run ends, all requests are overdue, so each is measured from exactly its due time.
         std::thread::sleep(Duration::from_millis(100));
         let client = || async {
             let mut starts = Vec::new();
@@ -278,7 +280,7 @@ mod tests {
         let run = paced("100", "60ms");
         let after = |ms| run.first + Duration::from_millis(ms);
         assert_eq!(run.next_start().await, Some(run.first));
-        // It waits, and is at most a little early.
+        // The second request waits for its due time, and starts at most slightly early.
         let second = run.next_start().await.unwrap();
         assert!(after(8) <= second && second <= after(10), "{:?}", second - run.first);
         // A stall until after the end delays the other four.

@@ -2,10 +2,15 @@
 //!
 //! * `load`: sends the requests; `report`: counts them, and prints the results.
 //!
-//! A run has these steps: write one key, to check that the cluster accepts it; write all keys, if the workload reads;
-//! warm up; measure; wait for the requests in flight, whose latency counts too.
+//! A run has these steps:
 //!
-//! A report never has a mean without percentiles, or a throughput without errors.
+//! 1. Write one key, to check that the cluster accepts it.
+//! 2. Write all keys, if the workload reads.
+//! 3. Warm up.
+//! 4. Measure.
+//! 5. Wait for the requests in flight, whose latency also counts.
+//!
+//! A report always shows percentiles with a mean, and the error count with a throughput.
 
 mod load;
 mod report;
@@ -34,7 +39,7 @@ use report::Report;
 /// The prefix of all keys that a benchmark writes.
 const PREFIX: &str = "bench/";
 
-/// How long overdue requests may still be sent after the end, and how long to wait for answers after an interrupt.
+/// The grace period for sending overdue requests after the run ends, and for awaiting responses after an interrupt.
 const GRACE: Duration = Duration::from_secs(1);
 
 /// Runs a benchmark and prints its report.
@@ -68,7 +73,7 @@ pub(crate) async fn bench(plan: Bench) -> Result<Code, Failure> {
     Ok(report.code())
 }
 
-/// Checks what clap cannot: arguments that do not fit together.
+/// Checks for conflicting arguments that clap cannot detect.
 fn check(plan: &Bench) -> Result<(), Failure> {
     if plan.reads.is_some() && !matches!(plan.workload, Workload::Mixed | Workload::Zipf) {
         return Err(Failure::usage(
@@ -142,7 +147,7 @@ fn interrupted_early() -> Failure {
     Failure::unavailable("interrupted before anything was measured")
 }
 
-/// Runs all clients, and collects the results. The first interrupt ends the measurement, the second gives up the
+/// Runs all clients and collects the results. The first interrupt ends the measurement, and the second abandons the
 /// requests in flight.
 async fn measure(load: Arc<Load>, signals: &mut Signals) -> Result<Report, Failure> {
     progress("measuring");

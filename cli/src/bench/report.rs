@@ -1,4 +1,4 @@
-//! Counts requests, errors and latencies, and reports them for people and as JSON.
+//! Counts requests, errors and latencies, and reports them as text or JSON.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -26,10 +26,10 @@ const DIGITS: u8 = 3;
 /// The results of all reads, or of all writes.
 #[derive(Clone, Debug)]
 pub(crate) struct KindTally {
-    /// In nanoseconds, of successful requests.
+    /// The latencies of successful requests, in nanoseconds.
     pub(crate) latency: Histogram<u64>,
     pub(crate) failed: u64,
-    /// How many succeeded during the measurement.
+    /// The number of requests that succeeded during the measurement.
     pub(crate) answered_in_time: u64,
 }
 
@@ -43,7 +43,7 @@ pub(crate) struct Measurements {
     pub(crate) end: Instant,
     pub(crate) reads: KindTally,
     pub(crate) writes: KindTally,
-    /// How many requests are in flight.
+    /// The number of requests in flight.
     pub(crate) unanswered: u64,
     pub(crate) last_error: Option<String>,
 }
@@ -99,7 +99,7 @@ impl Measurements {
         self.reads.failed + self.writes.failed
     }
 
-    /// How many requests succeeded.
+    /// Returns the number of successful requests.
     pub(crate) fn answered(&self) -> u64 {
         self.reads.latency.len() + self.writes.latency.len()
     }
@@ -149,7 +149,7 @@ struct RequestsJson {
 }
 
 impl Report {
-    /// Unavailable if all requests failed.
+    /// Returns the exit code, which is `Unavailable` if all requests failed.
     pub(crate) fn code(&self) -> Code {
         let all_failed = self.tally.answered() == 0 && self.tally.failed() > 0;
         if all_failed { Code::Unavailable } else { Code::Done }
@@ -171,7 +171,7 @@ impl Report {
         (answered as f64 / self.tally.time().as_secs_f64()).round() as u64
     }
 
-    /// How many requests of an open loop were due but never sent, because all clients were busy.
+    /// Returns the number of open-loop requests that were due but never sent because all clients were busy.
     fn never_sent(&self) -> u64 {
         let Measurements { unanswered, .. } = self.tally;
         let due = f64::from(self.plan.rate.unwrap_or(0)) * self.tally.time().as_secs_f64();
@@ -295,7 +295,7 @@ struct LatencyJson {
     quantiles: BTreeMap<&'static str, f64>,
 }
 
-/// `None` if there are none.
+/// Returns the latency statistics in microseconds, or `None` if no request succeeded.
 fn latency_us(KindTally { latency, .. }: &KindTally) -> Option<LatencyJson> {
     let us = |ns| ns as f64 / 1_000.0;
     (!latency.is_empty()).then(|| LatencyJson {
@@ -312,7 +312,7 @@ mod tests {
     use super::*;
     use crate::args::{Cli, Command};
 
-    /// A second of requests of 1 to 100 ms, and one that failed.
+    /// Creates the report of a one-second run with latencies of 1 to 100 ms and one failed request.
     fn report(args: &[&str]) -> Report {
         let args = Cli::parse_from([&["quorate", "bench", "--duration", "1s"], args].concat());
         let Command::Bench(plan) = args.command else { panic!("a bench") };

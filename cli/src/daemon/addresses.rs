@@ -40,7 +40,7 @@ fn even_count_warning(machines: usize) -> Option<String> {
     ))
 }
 
-/// The address of this server for the others. It must be one of `seats`, unless that is empty.
+/// Returns the address that this server advertises. It must be in `seats`, unless that list is empty.
 pub(super) fn own_seat(
     args: &Server,
     listen: &str,

@@ -1,4 +1,4 @@
-//! The commands that a service manager types: `serve`, `server`, `node`, `observe` and `ready`.
+//! The commands that a service manager runs: `serve`, `server`, `node`, `observe` and `ready`.
 //!
 //! They only turn their arguments into a configuration for [`quorate_machine`].
 
@@ -25,10 +25,10 @@ use self::addresses::{own_seat, seats};
 use self::placement::{Placement, wait_for_placement};
 use crate::args;
 
-/// Longer than the checks of `/readyz` take together.
+/// The timeout of `quorate ready`. It exceeds the total time of the `/readyz` checks.
 const READY_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The layers of every machine and observer. This is the only place that plugs them in.
+/// Returns the layers that every machine and observer runs. This is the only place where layers are plugged in.
 fn layers(args: &args::NodeOptions) -> Vec<Box<dyn Layer>> {
     vec![Box::new(args.mqtt.clone()), Box::new(quorate_shards::Recovery)]
 }
@@ -81,7 +81,7 @@ pub(crate) fn node(args: args::Node) -> Result<Code, Failure> {
     let node = Node {
         listen: with_port(&args.listen, 0),
         address: args.process.advertise.clone(),
-        // `--data` is the directory of this node here, not that of a local `quorate up`.
+        // Here `--data` is this node's directory, not that of a local `quorate up`.
         servers: ClusterTarget::find(&args.cluster, &nearest_dir())?.addresses,
         data: args.data,
         relay: !args.relay.no_relay,
@@ -106,12 +106,12 @@ pub(crate) fn observe(args: args::Observe) -> Result<Code, Failure> {
     Ok(Code::Done)
 }
 
-/// Asks `/readyz`, for a container without `curl`.
+/// Queries `/readyz`. Intended for containers without `curl`.
 pub(crate) async fn ready(args: &args::Ready) -> Result<Code, Failure> {
     let address = with_port(&args.http, quorate_http::PORT);
     let tls = args.secure.tls.as_deref().filter(|_| !is_loopback(&address));
     let tls = tls.map(Tls::open).transpose().map_err(Failure::usage)?;
-    // Linux connects a wildcard address to this machine.
+    // On Linux, connecting to a wildcard address reaches the local machine.
     let asked = timeout(READY_TIMEOUT, quorate_http::ask_ready(&address, tls.as_deref())).await;
     match asked.unwrap_or_else(|late| Err(late.into())) {
         Ok(None) => print_data("ready\n").map(|()| Code::Done),
@@ -144,7 +144,7 @@ fn mode(args: &ProcessArgs) -> ProcessMode {
 
 /// Warns if `--alphanumeric` has no effect, because the cluster in `data` exists already with other patterns.
 pub(crate) fn warn_existing_cluster(data: &Path) {
-    // If it cannot be read, the start of the server reports the error.
+    // If the state file is unreadable, the server reports the error when it starts.
     let Ok(Some(record)) = quorate_server::shell::state_file::read(data) else { return };
     let Some(accepted) = record.accepted else { return };
     let wanted = Settings::alphanumeric();

@@ -1,7 +1,7 @@
-//! Finds the place of a machine in its cluster, and waits for the host names that this needs.
+//! Determines a machine's own address and its cluster list, waiting for host names to resolve if necessary.
 //!
-//! Containers often start before their names resolve. A machine must not guess meanwhile: its address is its identity in
-//! the registry.
+//! Containers often start before their names resolve. A machine must not guess its address in the meantime, because the
+//! address is its identity in the registry.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
@@ -33,7 +33,7 @@ pub(super) struct Placement {
 
 #[derive(Debug)]
 enum Unplaced {
-    /// It may be found later. The text says what is missing.
+    /// A later attempt may succeed. The text says what is missing.
     Waits(String),
     Failed(Failure),
 }
@@ -44,10 +44,10 @@ impl From<Failure> for Unplaced {
     }
 }
 
-/// Returns `None` if the process is told to stop while it waits.
+/// Waits until the placement is known. Returns `None` if the process is told to stop in the meantime.
 pub(super) fn wait_for_placement(args: &Serve) -> Result<Option<Placement>, Failure> {
     let listed = listed(args)?;
-    // Before looking for this machine in the list, so that a wrong list is reported as such.
+    // Validate the list before looking for this machine in it, so that an invalid list gets the right error.
     quorate_machine::check_ports(&listed)?;
     block_on(async {
         let mut signals = None;
@@ -80,7 +80,7 @@ fn listed(args: &Serve) -> Result<Vec<String>, Failure> {
         return seats(&args.cluster);
     }
     let own = server_address(args.listen.as_deref().unwrap_or("127.0.0.1"))?;
-    // These options suggest that the machine should join others, so it must not found a cluster.
+    // These options suggest that the machine should join others, so it must not bootstrap a new cluster.
     if !is_loopback(&own) || args.process.advertise.is_some() || args.witness {
         return Err(Failure::usage(
             "without --cluster, this process runs as a single machine on loopback; to make it \
@@ -93,7 +93,7 @@ fn listed(args: &Serve) -> Result<Vec<String>, Failure> {
 
 type Resolve<'a> = &'a dyn Fn(&str) -> Vec<SocketAddr>;
 
-/// The addresses of a name: those of IPv4 if it has any, because a machine with both kinds is still one machine.
+/// Resolves a name. Returns only the IPv4 addresses if there are any, so that a dual-stack machine is counted once.
 fn resolve(address: &str) -> Vec<SocketAddr> {
     let all: BTreeSet<_> = address.to_socket_addrs().into_iter().flatten().collect();
     let has_ipv4 = all.iter().any(SocketAddr::is_ipv4);
@@ -119,12 +119,14 @@ fn place(args: &Serve, listed: &[String], resolve: Resolve<'_>) -> Result<Placem
     if resolve(&listen).is_empty() {
         return Err(Unplaced::Waits(format!("this machine's address {listen} resolves")));
     }
-    // A cluster may have grown. Then the list only helps to find the others.
+    // The cluster may have grown past the maximum number of servers. The list then only serves to find the other
+    // machines.
     cluster.truncate(SERVERS_MAX);
     Ok(Placement { cluster, address })
 }
 
-/// The machines behind one name. New machines must agree on the list, so they wait until it is complete.
+/// Expands one DNS name to the machines behind it. New machines must agree on the list, so they wait until it is
+/// complete.
 fn expand(
     listed: &[String],
     size: usize,
@@ -149,14 +151,14 @@ fn expand(
     Ok(if is_new { seats(&found)? } else { found })
 }
 
-/// The local address in the list, or else the address that routes to the others.
+/// Returns the list entry that is a local address, or else the local address that routes to the other machines.
 fn find_own(cluster: &[String], is_new: bool, resolve: Resolve<'_>) -> Result<String, Unplaced> {
     let found: Vec<_> = cluster.iter().map(|name| (name, resolve(name))).collect();
     let own: Vec<_> =
         found.iter().filter(|(_, addresses)| addresses.iter().any(is_local)).collect();
     match own[..] {
         [] => {}
-        // Each of those machines would found a cluster of its own.
+        // If the name also resolves to other machines, each of them would bootstrap a separate cluster.
         [(name, addresses)] if is_new && !addresses.iter().all(is_local) => {
             return Err(Failure::usage(format!(
                 "{name} also resolves to addresses of other machines; if this name covers all \
@@ -227,7 +229,7 @@ mod tests {
     use super::*;
     use crate::args::{Cli, Command};
 
-    /// The name `all` has three addresses, and `db` is this machine. No machine has those in 198.51.100.0/24.
+    /// Resolves `all` to three addresses and `db` to this machine. No real machine has an address in 198.51.100.0/24.
     fn fake_resolve(address: &str) -> Vec<SocketAddr> {
         let found = match address {
             "all:4747" => vec!["127.0.0.1:4747", "198.51.100.1:4747", "198.51.100.2:4747"],

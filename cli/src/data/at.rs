@@ -1,4 +1,4 @@
-//! Which revision `--at` means.
+//! Resolves `--at` to a revision.
 
 use jiff::Zoned;
 use quorate_cli_common::data::time::local;

@@ -22,10 +22,10 @@ use super::keys::{fence, prefix_range, read_options};
 use super::origin::last_heard;
 use crate::args;
 
-/// A backup by weak reads gets a warning if it may be older.
+/// A backup that uses weak reads prints a warning if its data may be older than this.
 const WARN_AGE_MS: u64 = 5_000;
 
-/// `is_plain` is for `export`.
+/// Runs `backup`, or `export` if `is_plain` is set.
 pub(crate) async fn backup(
     client: &Router,
     args: args::Backup,
@@ -45,14 +45,14 @@ pub(crate) async fn backup(
     let time = jiff::Timestamp::now().strftime("%Y%m%dT%H%M%SZ");
     let file = directory.join(format!("quorate-{time}.jsonl"));
     let format = args.common.request.format();
-    // Two runs within a second get the same name.
+    // Force the write, because two runs within the same second get the same file name.
     write(client, args::Backup { file: file.clone(), force: true, ..args }, false).await?;
     // A damaged backup must never displace an older one.
     verify(&file, format).inspect_err(|_| drop(fs::remove_file(&file)))?;
     delete_older(&directory, &file, keep.into()).map_err(Failure::cannot("delete an old backup"))
 }
 
-/// Leaves `newest` and the backups just before it. Also deletes what killed runs have left.
+/// Deletes all but the latest `keep` backups, counting `newest`. Also deletes partial files left by killed runs.
 fn delete_older(directory: &Path, newest: &Path, keep: usize) -> io::Result<()> {
     let mut older = Vec::new();
     for entry in fs::read_dir(directory)? {

@@ -1,4 +1,4 @@
-//! `quorate backup --checkpoint`: a backup from an observer's files, for the day on which the cluster is gone.
+//! `quorate backup --checkpoint`: creates a backup from an observer's files, for use when the cluster is lost.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -18,7 +18,7 @@ use quorate_cli_common::data::time;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::print_message;
 
-/// How much is read from the state at once.
+/// The maximum number of bytes read from the state per page.
 const PAGE_BYTES: u32 = 1 << 20;
 
 /// Runs a `backup` or an `export` that has `--checkpoint`. `None` for all other commands, which need a cluster.

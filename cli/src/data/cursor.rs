@@ -33,15 +33,15 @@ struct Watcher<'a> {
     args: &'a args::Watch,
     name: &'a CursorName,
     signals: Signals,
-    /// How many more changes `--limit` allows.
+    /// The number of further changes that `--limit` allows.
     left: u64,
 }
 
-/// Why a watcher lets go of its cursor.
+/// The reason why a watcher releases its cursor.
 enum Stop {
-    /// At a signal, or at `--limit`.
+    /// A signal arrived, or `--limit` was reached.
     Finished,
-    /// Its lease may have ended, so it takes the cursor anew.
+    /// The watcher's lease may have expired, so it must acquire the cursor again.
     Ended,
     Failed(Failure),
 }
@@ -60,7 +60,8 @@ pub(crate) async fn watch(
     let range = watched_range(args);
     let signals = Signals::listen(&[Signal::TERM, Signal::INT])?;
     let mut watcher = Watcher { args, name, signals, left: args.limit.unwrap_or(u64::MAX) };
-    // Only the start fails in an outage. Taking a cursor has no timeout, so first wait for a coordinator, with ours.
+    // An outage causes a failure only at startup. Acquiring a cursor has no timeout, so first wait for a coordinator
+    // with the command's timeout.
     client.connection().committed(args.common.request.timeout).await?;
     loop {
         let mut reader = tokio::select! {
@@ -95,7 +96,7 @@ pub(crate) async fn watch(
     }
 }
 
-/// Takes the cursor, and says so if it has to wait.
+/// Acquires the cursor, and prints a message if that requires waiting.
 async fn take(
     client: &Router,
     name: &CursorName,
@@ -155,7 +156,7 @@ impl Watcher<'_> {
                 let run = self.prepare(command, (revision, index), changes)?;
                 is_interrupted = self.run_until_success(run, reader).await?.is_some();
             }
-            // The reader repeats a move that failed, and notices if its lease has ended.
+            // Ignore errors: the reader retries a failed cursor update, and detects if its lease has expired.
             let _ = reader.commit().await;
         } else {
             print(&changes, args.common.request)?;
@@ -178,13 +179,13 @@ impl Watcher<'_> {
         Ok(run)
     }
 
-    /// Returns the signal that came while the command ran, if it succeeded nevertheless.
+    /// Reruns the command until it succeeds. Returns the signal, if any, that arrived during the successful run.
     async fn run_until_success(
         &mut self,
         mut run: ExecRun<'_>,
         reader: &mut CursorReader,
     ) -> Result<Option<Signal>, Stop> {
-        // The command must have ended before the lease expires, when another reader gets the cursor.
+        // The command must exit before the lease expires, because another reader then gets the cursor.
         let margin = STOP_TIMEOUT.min(self.args.ttl / 3);
         let mut pause = PAUSE_MIN;
         loop {
@@ -259,7 +260,7 @@ pub(crate) async fn cursor(
     }
 }
 
-/// Removes the cursor of this name from every shard that has one. Returns where it was.
+/// Removes the named cursor from every shard that has it. Returns the cursor's last position.
 async fn remove(
     client: &Router,
     name: &CursorName,
@@ -284,7 +285,7 @@ async fn remove(
     }
 }
 
-/// If a shard is down, it prints the cursors of the others, and then fails.
+/// Prints all cursors. If a shard is down, prints the cursors of the other shards and then fails.
 async fn list(client: &Router, request: RequestArgs) -> Result<(), Failure> {
     let mut cursors = Vec::new();
     let mut outcome = Ok(());

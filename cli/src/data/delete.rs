@@ -18,10 +18,11 @@ use super::hints;
 use super::keys::{change, compare, prefix_range, reply_to, unfenced};
 use crate::args;
 
-/// How many keys one request of `--batches` deletes. That leaves room below the limit for keys that arrive meanwhile.
+/// The number of keys that one `--batches` request deletes. It is below the limit, to allow for keys that are added
+/// concurrently.
 const BATCH_KEYS: u32 = 5_000;
 
-/// How many keys the question shows.
+/// The maximum number of keys shown in the confirmation prompt.
 const SHOWN_MAX: u64 = 10;
 
 #[derive(Serialize)]
@@ -77,7 +78,7 @@ pub(super) async fn delete(
     Ok(Some(prefix_output(&committed, prefix, deleted(&committed))))
 }
 
-/// Goes through the range once, so it ends even while others keep writing.
+/// Deletes a range in batches. Makes a single pass, so it finishes even if other clients keep writing.
 async fn in_batches(
     client: &Router,
     args: &args::Delete,
@@ -169,8 +170,8 @@ async fn dry_run(client: &Router, prefix: &str, request: RequestArgs) -> Result<
     Ok(())
 }
 
-/// Shows the first keys and their number, and asks unless there are none. Returns the conditions that no key has been
-/// added since, unless there are too many keys to check.
+/// Shows the first keys and their total number, and asks for confirmation if there are any. Returns conditions that
+/// check that no key has been added since, unless there are too many keys to check.
 async fn ask_first(
     client: &Router,
     prefix: &str,
@@ -184,7 +185,7 @@ async fn ask_first(
         let items = match listing.next().await {
             Ok(Some(items)) => items,
             Ok(None) => break,
-            // A user may be allowed to delete keys, and not to list them.
+            // A user may have permission to delete keys but not to list them.
             Err(Error::Refused(_)) => {
                 confirm_at_terminal(&format!("Delete all keys that begin with '{prefix}'?"))?;
                 return Ok(Vec::new());

@@ -10,19 +10,20 @@ use quorate_cli_common::args::Format;
 use quorate_cli_common::exit::Code;
 use quorate_cli_common::output::{CommandOutput, print_message};
 
-/// A hint is not worth a longer wait.
+/// The timeout for the read behind a hint. A hint is not worth a longer wait.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A command on one key, which may have been meant for all keys below it.
 pub(crate) struct DirectoryHint {
     key: String,
     level: Level,
-    /// The command for a whole directory, without its last word.
+    /// The equivalent command for a whole directory, without its last argument.
     instead: &'static str,
 }
 
 impl DirectoryHint {
-    /// `None` for other commands, and for JSON: programs do not read hints.
+    /// Returns the hint for `command`. Returns `None` for other commands and for JSON output, because programs do not
+    /// read hints.
     pub(crate) fn of(command: &mut Data) -> Option<Self> {
         if command.common().request.format() == Format::Json {
             return None;
@@ -69,7 +70,7 @@ impl DirectoryHint {
     }
 }
 
-/// If `name` has a `*`, says how to do without. `command` takes a prefix as its next word.
+/// If `name` contains a `*`, prints a hint to use a prefix instead. `command` must take a prefix as its next argument.
 pub(super) fn print_wildcard(command: &str, name: &str) {
     if let Some((prefix, _)) = name.split_once('*') {
         print_message(&format!(
@@ -79,7 +80,7 @@ pub(super) fn print_wildcard(command: &str, name: &str) {
     }
 }
 
-/// As one word for a shell.
+/// Quotes `word` as a single shell argument.
 fn quoted(word: &str) -> String {
     let is_plain = |letter: char| letter.is_alphanumeric() || "/-_.:".contains(letter);
     match !word.is_empty() && word.chars().all(is_plain) {

@@ -48,7 +48,7 @@ pub(crate) fn prefix_range(prefix: &str) -> Range {
     Range::prefix(&prefix.into())
 }
 
-/// A key that does not exist. `()` is `null`.
+/// The JSON output for a key that does not exist. `()` serializes as `null`.
 #[derive(Serialize)]
 struct NoValueJson<'a> {
     key: &'a str,
@@ -142,7 +142,7 @@ struct UnmetJson<'a> {
     lock_lost: bool,
 }
 
-/// Applies an operation if the conditions hold. Otherwise the inner error says at which revision the key is.
+/// Applies an operation if the conditions hold. Otherwise, the inner error reports the key's current revision.
 pub(super) async fn change(
     client: &Router,
     request: RequestArgs,
@@ -164,7 +164,7 @@ pub(super) async fn change(
     let (found, is_lost) = match unfenced(&committed) {
         Some((true, _)) => return Ok(Ok(committed)),
         Some((false, [OperationResult::Get(got)])) => (got.items.first().cloned(), false),
-        // Across shards there is no else branch.
+        // A cross-shard transaction has no else branch, so read the key separately.
         Some((false, _)) => {
             (first(client, request, Range::Key(key.clone())).await?.result.item().cloned(), false)
         }
@@ -203,14 +203,14 @@ pub(crate) fn reply_to(
     CommandOutput::done(note, json).with_origin(format!("{by} answered: revision {revision}"))
 }
 
-/// A lease for a key that expires, in that key's shard. Nothing renews it after this command.
+/// Grants a lease for an expiring key, in that key's shard. Nothing renews the lease after this command exits.
 pub(crate) async fn lease_for(
     client: &Router,
     request: RequestArgs,
     key: &Key,
     ttl: Duration,
 ) -> Result<Lease, Failure> {
-    // `lease_for` takes no deadline. So first wait for a coordinator, at most until ours.
+    // `lease_for` has no timeout, so first wait for a coordinator with the command's timeout.
     client.connection().committed(request.timeout).await?;
     Ok(Client::from(client.clone()).lease_for(key.clone(), ttl).await?)
 }
@@ -244,7 +244,7 @@ pub(crate) async fn write(
         Ok(committed) => Ok(reply_to(&committed, "written", KeyJson { key: &name })),
         Err(unmet) => {
             if let Some(lease) = lease {
-                // The lease has no key. If this fails, it expires by itself.
+                // No key uses the lease. If revoking fails, the lease simply expires.
                 let _ = lease.revoke().await;
             }
             Ok(unmet)
@@ -345,7 +345,7 @@ pub(crate) async fn expire(client: &Router, args: args::Expire) -> Result<Comman
     let lease = lease_for(client, common.request, &key.as_str().into(), ttl).await?;
     let reply = set_lease(client, common.request, (&key, &holding), lease.id()).await?;
     if reply.code != Code::Done {
-        // The lease has no key. If this fails, it expires by itself.
+        // No key uses the lease. If revoking fails, the lease simply expires.
         let _ = lease.revoke().await;
     }
     Ok(reply)
@@ -355,7 +355,7 @@ pub(crate) async fn keep(client: &Router, args: args::Keep) -> Result<CommandOut
     set_lease(client, args.common.request, (&args.key, &args.holding), LeaseId::NONE).await
 }
 
-/// `()` is `null`.
+/// The JSON output for a missing key. `()` serializes as `null`.
 #[derive(Serialize)]
 struct NoKeyJson<'a> {
     key: &'a str,

@@ -29,11 +29,11 @@ use quorate_cli_common::signals::Signals;
 const LOCKS: &str = "locks/";
 const ELECTIONS: &str = "elections/";
 
-/// The longest pause between two checks whether the command has ended.
+/// The maximum interval between checks of whether the command has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// How long a command may take to stop after its lock is lost, before it is killed.
+/// The time that a command gets to stop after its lock is lost, before it is killed.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long `lock` and `elect` wait before they say so.
+/// The time after which `lock` and `elect` print that they are waiting.
 const SILENT_WAIT: Duration = Duration::from_millis(500);
 
 pub(crate) async fn lock(
@@ -72,7 +72,7 @@ pub(crate) async fn elect(
     hold(client, &key, &what, &value, lease, &command).await.map(|()| None)
 }
 
-/// `()` is `null`.
+/// The JSON output for a lock that nobody holds. `()` serializes as `null`.
 #[derive(Serialize)]
 struct NotHeldJson {
     by: (),
@@ -85,7 +85,7 @@ struct ReleasedJson {
     forced: bool,
 }
 
-/// `lock --break` and `elect --resign`.
+/// Takes a lock away from its holder, for `lock --break` and `elect --resign`.
 async fn take_away(
     client: &Router,
     key: &str,
@@ -122,8 +122,8 @@ fn process_name() -> String {
     format!("{} process {}", host.nodename().to_string_lossy(), std::process::id())
 }
 
-/// Runs a command while holding the lock. Its environment has the fencing token, so that `quorate` refuses its changes
-/// after the lock is lost.
+/// Runs a command while holding the lock. The command's environment contains the fencing token, so that `quorate`
+/// refuses the command's changes once the lock is lost.
 async fn hold(
     client: &Router,
     key: &str,
@@ -159,7 +159,7 @@ async fn hold(
             return Err(failure);
         }
     };
-    // The command must have ended before the lease expires, when another process gets the lock.
+    // The command must exit before the lease expires, because another process then gets the lock.
     let timeout = STOP_TIMEOUT.min(ttl / 3);
     let ended = loop {
         tokio::select! {
@@ -167,12 +167,12 @@ async fn hold(
             loss = lock.lost_within(timeout) => {
                 let lost = Failure::unavailable(format!("{what} was lost, so the command was stopped"));
                 match loss {
-                    // The next holder may run already.
+                    // The next holder may already be running.
                     Loss::Gone => running.kill(),
                     Loss::Asked | Loss::Expiring => running.stop(timeout).await,
                 }
                 if loss == Loss::Expiring {
-                    // The cluster does not answer, so an unlock would only wait.
+                    // The cluster is not responding, so unlocking would only block.
                     return Err(lost);
                 }
                 break Err(lost);
@@ -186,13 +186,13 @@ async fn hold(
     ended
 }
 
-/// Prints once whom this process waits for, if the wait is noticeable. `own` is its name in the queue.
+/// Prints the current holder once, if the wait is noticeable. `own` is this process's name in the queue.
 async fn report_wait(election: &Election, what: &str, own: &str) -> Infallible {
     tokio::time::sleep(SILENT_WAIT).await;
     if let Ok(Some(holder)) = election.leader().await
         && holder.value.as_bytes() != own.as_bytes()
     {
-        // The holders of etcd's clients have no name.
+        // A lock held by an etcd client has no holder name.
         let name = Some(escaped(holder.value.as_bytes())).filter(|name| !name.is_empty());
         let name = name.unwrap_or_else(|| "another client".to_owned());
         print_message(&format!("waiting for {what}, held by {name} with token {}", holder.token));
@@ -200,8 +200,8 @@ async fn report_wait(election: &Election, what: &str, own: &str) -> Infallible {
     std::future::pending().await
 }
 
-/// Becomes the command of `lock`, `elect` or `register`, which the kernel kills when its parent dies. Otherwise it
-/// would still run when another process gets the lock, or when its key has expired.
+/// Replaces this process with the command of `lock`, `elect` or `register`, and has the kernel kill it when its parent
+/// dies. Otherwise the command would keep running after another process gets the lock, or after its key expires.
 pub(crate) fn held_command(parent: u32, command: &[String]) -> Result<Code, Failure> {
     let (program, rest) = command.split_first().expect("clap requires one");
     set_parent_process_death_signal(Some(Signal::KILL))
@@ -217,10 +217,11 @@ pub(crate) fn held_command(parent: u32, command: &[String]) -> Result<Code, Fail
 
 pub(super) struct RunningCommand {
     child: Child,
-    /// Whether the command has its own process group, so that signals reach its children too. Not on a terminal, which
-    /// only the foreground group may read.
+    /// Whether the command has its own process group, so that signals also reach its children. False on a terminal,
+    /// because only the foreground group may read from it.
     has_group: bool,
-    /// It was sent a signal. From then on it has ended only when its whole group has.
+    /// Whether the command has been sent a signal. If so, it counts as finished only when its whole process group has
+    /// exited.
     is_signalled: bool,
 }
 
@@ -240,14 +241,14 @@ impl RunningCommand {
         })
     }
 
-    /// Starts it by way of [`held_command`]. This must be the main thread: the kernel kills the command when the thread
-    /// that started it ends.
+    /// Starts the command through [`held_command`]. Call this on the main thread, because the kernel kills the command
+    /// when the thread that started it exits.
     pub(super) fn start_with(
         command: &[String],
         configure: impl FnOnce(&mut Command) -> Result<(), Failure>,
     ) -> Result<Self, Failure> {
         let has_group = !std::io::stdin().is_terminal();
-        // This program, even if an upgrade has replaced its file.
+        // This path refers to the running program even if an upgrade has replaced its file.
         let mut starter = Command::new("/proc/self/exe");
         starter.args(["run-held", &std::process::id().to_string(), "--"]).args(command);
         configure(starter.envs(variable_for_child()))?;
@@ -255,15 +256,16 @@ impl RunningCommand {
             starter.process_group(0);
         }
         let child = starter.spawn().map_err(|error| {
-            // Without /proc, it is not the command that is missing.
+            // Mention /proc in the error: if it is not mounted, the missing file is not the user's command.
             Failure::cannot_run(&format!("{} through /proc/self/exe", command[0]), &error)
         })?;
         Ok(Self { child, has_group, is_signalled: false })
     }
 
-    /// Waits until the command has ended. If it fails, so does this process.
+    /// Waits until the command exits. If the command fails, this process fails too.
     pub(super) async fn wait(&mut self) -> Result<(), Failure> {
-        // Most commands of `watch --cursor` end at once, and the next one waits for them.
+        // Poll quickly at first: most `watch --cursor` commands exit immediately, and the next one has to wait for
+        // them.
         let mut pause = Duration::from_millis(1);
         loop {
             match self.child.try_wait().map_err(Failure::cannot("wait for the command"))? {
@@ -277,7 +279,8 @@ impl RunningCommand {
         }
     }
 
-    /// Collects the command's children that have ended after it. Returns whether others still run.
+    /// Reaps those of the command's children that outlived it and have now exited. Returns whether any are still
+    /// running.
     fn reap_group(&self) -> bool {
         loop {
             match waitpgid(Pid::from_child(&self.child), WaitOptions::NOHANG) {
@@ -296,10 +299,11 @@ impl RunningCommand {
     }
 
     fn send(&mut self, signal: Signal) {
-        // A shell ends at once. Its children then become ours, so that we can wait for them.
+        // A shell exits immediately. Become a subreaper, so that its children are reparented to us and we can wait for
+        // them.
         self.is_signalled = self.has_group && set_child_subreaper(Some(getpid())).is_ok();
         let id = Pid::from_child(&self.child);
-        // It fails if the command has ended.
+        // Sending fails if the command has already exited.
         let _ =
             if self.has_group { kill_process_group(id, signal) } else { kill_process(id, signal) };
     }
@@ -307,7 +311,7 @@ impl RunningCommand {
     pub(super) async fn stop(&mut self, timeout: Duration) {
         self.send(Signal::TERM);
         let _ = tokio::time::timeout(timeout * 2 / 3, self.wait()).await;
-        // Even if it has ended: its children may still run.
+        // Kill the command even if it has exited, because its children may still be running.
         self.kill();
     }
 
@@ -333,8 +337,8 @@ enum Queue<'a> {
     Election(&'a str),
 }
 
-/// Prints the holder of each lock, or the leader of each election, and the queue behind it. With
-/// `only`, just the one of this name.
+/// Prints the holder of each lock, or the leader of each election, followed by its queue. With `only`, prints just the
+/// lock or election of that name.
 async fn list(
     client: &Router,
     prefix: &str,

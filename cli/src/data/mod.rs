@@ -1,13 +1,12 @@
-//! The commands on keys, which applications and their developers type.
+//! The commands that read and write keys, for applications and their developers.
 //!
 //! * `keys`, `delete`, [`tree`], `txn`, `undo`, `watch`, `cursor`, `lock`, `register`, `backup`: the commands.
-//! * `checkpoint`: a backup from an observer's files.
-//! * `from_etcd`: the import of a running etcd.
-//! * [`hints`]: what to type instead, if a command finds nothing.
-//! * `origin`: which node answered a read, and which agreed.
-//! * `setup`: what a restore writes besides keys.
-//! * [`shards`]: what differs if the cluster has shards.
-//! * `at`: which revision `--at` means.
+//! * `checkpoint`: creates a backup from an observer's files.
+//! * `from_etcd`: imports from a running etcd.
+//! * [`hints`]: suggests another command if a command finds nothing.
+//! * `origin`: reports which node answered a read, and which nodes agreed.
+//! * [`shards`]: adapts the commands to a sharded cluster.
+//! * `at`: resolves `--at` to a revision.
 
 mod keys;
 mod delete;
@@ -45,19 +44,19 @@ use quorate_cli_common::output::{
 
 use quorate_cli_common::connect::STATUS_TIMEOUT;
 
-/// What a command reads from files and standard input, before it connects.
+/// The input that a command reads from files and standard input before it connects.
 #[derive(Default)]
 pub(crate) struct Input {
     value: Vec<u8>,
     if_value: Option<Vec<u8>>,
     txn: Statements,
     etcd: Option<from_etcd::EtcdOrigin>,
-    /// A person has typed the command at a terminal, and can answer a question.
+    /// Whether the command runs interactively, so that it may prompt the user.
     pub(crate) may_ask: bool,
 }
 
 impl Input {
-    /// `stdin_is_free`: see [`take_value`].
+    /// Reads the input of `command`. See [`take_value`] for `stdin_is_free`.
     pub(crate) fn take(command: &Data, stdin_is_free: bool) -> Result<Self, Failure> {
         let mut input = Self::default();
         match command {
@@ -144,7 +143,7 @@ fn via(client: &Router, command: &Data) -> Result<Router, Failure> {
     command.via().map_or_else(|| Ok(client.clone()), |at| client.via(at).map_err(Failure::usage))
 }
 
-/// If the cluster is unavailable, adds which machines it waits for.
+/// If the cluster is unavailable, adds the machines that it is waiting for to the error.
 async fn explain_outage(client: &Router, failure: Failure) -> Failure {
     if !failure.is(Code::Unavailable) && !failure.is(Code::Unknown) {
         return failure;

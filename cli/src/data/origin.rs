@@ -1,4 +1,4 @@
-//! What `--verbose` says about a read: which node answered, and which nodes agreed.
+//! The `--verbose` output of a read: which node answered, and which nodes agreed.
 
 use quorate_client::router::{AGE_UNKNOWN, QueryResult};
 use quorate_protocol::rpc::kv::Agreement;
@@ -12,7 +12,7 @@ pub(super) fn origin(found: &QueryResult, what: &str) -> String {
     let answered = format!("{by} answered: {what}");
     match heard_ms_ago {
         Some(ms) => format!("{answered}\nno other node was asked; {by} {}", last_heard(*ms)),
-        // An older node does not say.
+        // Nodes of older releases do not report who agreed.
         None if agreement.agreed.is_empty() => answered,
         None => format!("{answered}\n{}", describe(agreement)),
     }
@@ -41,7 +41,7 @@ fn describe(Agreement { agreed, outvoted, members }: &Agreement) -> String {
     }
 }
 
-/// `n1, n2 and n3`.
+/// Formats a list of nodes as `n1, n2 and n3`.
 fn names(nodes: &Members) -> String {
     let names: Vec<_> = nodes.iter().map(|node| node.to_string()).collect();
     match names.as_slice() {

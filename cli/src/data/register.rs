@@ -1,4 +1,4 @@
-//! `register`: keeps a key for as long as a command runs, and passes its health check.
+//! `register`: keeps a key in the store while a command runs and passes its health check.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -19,7 +19,7 @@ use super::lock::RunningCommand;
 use super::shards;
 use crate::args;
 
-/// The pause before the key is written once more.
+/// The delay before the key is written again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the command. An outage of the cluster does not stop it, and neither does a failing check.
@@ -63,12 +63,12 @@ struct Registration<'a> {
 }
 
 impl Registration<'_> {
-    /// Writes the key, unless it has to wait for a check.
+    /// Writes the key, unless a health check must pass first.
     async fn begin(&mut self) -> Result<(), Failure> {
-        // A grant takes no timeout. So first wait for a coordinator, with ours.
+        // Granting a lease has no timeout, so first wait for a coordinator with the command's timeout.
         self.client.connection().committed(self.args.common.request.timeout).await?;
         self.check_not_permanent().await?;
-        // With a check, this only shows that the user may have leases.
+        // With a health check, this grant only verifies that the user may create leases.
         let lease = self.grant().await?;
         if self.args.check.is_none() {
             self.write(lease.id()).await?;
@@ -81,7 +81,7 @@ impl Registration<'_> {
     async fn check_not_permanent(&self) -> Result<(), Failure> {
         let options = ReadOptions::default().timeout(self.args.common.request.timeout);
         let found = match self.client.query(Txn::get(self.key.clone()), options).await {
-            // A user who may only write the key cannot look.
+            // A user who has only write permission cannot check the key.
             Err(Error::Refused(Refused::Denied(_))) => return Ok(()),
             found => found?.result,
         };
@@ -107,7 +107,7 @@ impl Registration<'_> {
         unfenced(&committed).map(drop).ok_or_else(|| Failure::new(Code::Unmet, LOCK_LOST))
     }
 
-    /// Deletes the key by revoking its lease, so that a write that is still under way cannot bring it back.
+    /// Deletes the key by revoking its lease, so that a write still in flight cannot recreate it.
     async fn withdraw(&mut self) {
         let Some(lease) = self.lease.take() else { return };
         if let Err(error) = lease.revoke().await {
@@ -139,9 +139,10 @@ impl Registration<'_> {
         }
     }
 
-    /// Writes the key whenever it is missing or no longer expires, with a new lease if that was lost.
+    /// Rewrites the key whenever it is missing or has become permanent. Grants a new lease if the old one was lost.
     async fn keep(&mut self) -> Infallible {
-        // Another lease means another process that registers it, and the two must not take turns for ever.
+        // Leave a key that has a different lease alone. Another process registered it, and the two must not overwrite
+        // each other forever.
         let is_lost =
             |item: Option<&Item>| item.is_none_or(|it| it.lease == LeaseId::NONE).then_some(());
         let mut is_written = self.lease.is_some();
@@ -157,7 +158,7 @@ impl Registration<'_> {
             if self.needs_lease().await
                 && let Ok(new) = self.grant().await
             {
-                // Even if the command ends during the write, this one is revoked.
+                // Store the lease before writing, so that it is revoked even if the command exits during the write.
                 self.lease = Some(new);
                 is_written = false;
             }
@@ -173,7 +174,8 @@ impl Registration<'_> {
         }
     }
 
-    /// Asks the cluster, because a lease does not end while there is no coordinator.
+    /// Returns whether a new lease is needed. Asks the cluster, because leases do not expire while there is no
+    /// coordinator.
     async fn needs_lease(&self) -> bool {
         let Some(lease) = &self.lease else { return true };
         let leases = Leases::of_key(self.client, &self.key);
@@ -190,7 +192,7 @@ struct Check<'a> {
 }
 
 impl Check<'_> {
-    /// Runs the command when it is due. A run that takes longer than the interval has failed.
+    /// Runs the check when it is due. A run that takes longer than the interval counts as failed.
     async fn run(&mut self) -> Result<(), Failure> {
         sleep_until(self.next_at).await;
         self.next_at = Instant::now() + self.interval;

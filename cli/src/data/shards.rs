@@ -1,7 +1,8 @@
-//! What commands do differently if the cluster has shards.
+//! Adapts the commands to a sharded cluster.
 //!
-//! The commands nest their transactions: the locks of `--holding` outside, the user's conditions inside. So the answer says
-//! which condition failed. A transaction across shards cannot nest, so it is sent flat, and reads tell the rest.
+//! The commands nest their transactions, with the `--holding` locks outside and the user's conditions inside, so that
+//! the result shows which condition failed. A cross-shard transaction cannot be nested. It is sent flattened, and
+//! additional reads determine which condition failed.
 
 use std::time::Duration;
 
@@ -9,12 +10,12 @@ use quorate_client::Error;
 use quorate_client::router::command::{CommandError, Operation, OperationResult, ShardError, Txn};
 use quorate_client::router::{ChangeOptions, Committed, ReadOptions, Router};
 
-/// Whether the library has not sent a transaction, because it cannot span shards as it is.
+/// Returns whether the client library refused to send a transaction because its form is not allowed across shards.
 pub(super) fn spans_shards(error: &Error) -> bool {
     matches!(error, Error::Failed(CommandError::Shard(why)) if matches!(**why, ShardError::Invalid(_)))
 }
 
-/// Commits a transaction whose outer levels each have only conditions and the next level.
+/// Commits a nested transaction. Each outer level must contain only conditions and the next level.
 pub(super) async fn commit(
     client: &Router,
     txn: Txn,
@@ -27,7 +28,7 @@ pub(super) async fn commit(
     }
 }
 
-/// Sends all levels as one. The result looks as if they were nested.
+/// Commits all levels as one flat transaction, and returns a result shaped as if they were nested.
 pub(super) async fn commit_flat(
     client: &Router,
     txn: Txn,
@@ -41,7 +42,8 @@ pub(super) async fn commit_flat(
     }
     flat.compares.extend(outer.iter().flatten().cloned());
     let mut committed = client.txn_with(flat, ChangeOptions::default().timeout(timeout)).await?;
-    // An outer condition is on a revision, and those only rise. So if it holds now, it held at the commit.
+    // An outer condition compares a revision, and revisions only increase. If the condition holds now, it also held at
+    // the commit.
     let mut depth = 0;
     for compares in outer {
         if !committed.result.succeeded && !compares.is_empty() {

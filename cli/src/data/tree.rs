@@ -13,18 +13,20 @@ use quorate_cli_common::args::Format;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::{CommandOutput, escaped, json_line, print_data};
 
-/// How many keys one request reads. If they end inside a directory, the next request skips the rest of it.
+/// The maximum number of keys per request. If a page ends inside a directory, the next request skips the rest of that
+/// directory.
 const PAGE_KEYS_MAX: u32 = 256;
 
-/// Lists the keys with a prefix, each cut after the next `/`, without repeats. All pages are of one moment.
+/// Lists the keys with a prefix, each truncated after the next `/`, without duplicates. All pages come from the same
+/// snapshot.
 pub(crate) struct Children<'a> {
     client: &'a Router,
     prefix: Key,
     at: Option<Revision>,
-    /// The moment of the first page, if that came from shards. It replaces `at`.
+    /// The cross-shard snapshot of the first page, if that came from shards. Takes precedence over `at`.
     cut: Option<Cut>,
     options: ReadOptions,
-    /// Where the next page begins; `None` after the last one.
+    /// The first key of the next page, or `None` after the last page.
     from: Option<Key>,
     last: Option<Key>,
 }
@@ -40,7 +42,7 @@ impl<'a> Children<'a> {
         Self { client, prefix: prefix.into(), at, cut: None, options, from, last: None }
     }
 
-    /// The next page; `None` after the last one.
+    /// Returns the next page, or `None` after the last page.
     pub(crate) async fn next_page(&mut self) -> Result<Option<Vec<Key>>, Error> {
         let Some(from) = self.from.take() else { return Ok(None) };
         let range = Range::Span(from, end_of(&self.prefix));
@@ -81,7 +83,7 @@ impl<'a> Children<'a> {
         Ok(Some(children))
     }
 
-    /// Looks for a key at the moment of the first page. `None` if that says nothing about the key's shard.
+    /// Looks up a key in the snapshot of the first page. Returns `None` if that snapshot may not cover the key's shard.
     async fn beside(&self, key: Get) -> Result<Option<Vec<Item>>, Error> {
         let shard = match self.cut.as_ref().map(|cut| &cut.0[..]) {
             None => self.client.pinned(),
@@ -130,7 +132,7 @@ pub(crate) async fn ls(client: &Router, args: args::Ls) -> Result<Option<Command
     };
     let mut children = Children::of(client, &prefix, at, options);
     let first_page = children.next_page().await?.unwrap_or_default();
-    // As in Unix, `ls` of a plain key prints its name. Unlike there, it may be a directory too.
+    // As in Unix, `ls` of a plain key prints its name. Unlike in Unix, the same name can also be a directory.
     let mut own = Vec::new();
     if !is_prefix {
         let range = Range::Key(name.as_str().into());
@@ -140,7 +142,7 @@ pub(crate) async fn ls(client: &Router, args: args::Ls) -> Result<Option<Command
             found => found.map(Option::unwrap_or_default),
         };
         match found {
-            // The user may have the right to the directory alone.
+            // The user may have permission for the directory only.
             Err(Error::Refused(Refused::Denied(_))) if !first_page.is_empty() => {}
             found => own = found?,
         }

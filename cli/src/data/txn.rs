@@ -1,4 +1,4 @@
-//! `txn` and `add` at a cluster: with leases, locks and shards. [`Statements`] has the lines.
+//! Runs `txn` and `add` against a cluster, handling leases, locks and shards. [`Statements`] parses the input.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -77,14 +77,15 @@ async fn commit(
             if !settled.insert(lease.id()) {
                 continue;
             }
-            // The lease has no key. If this fails, it expires by itself.
+            // No key uses the lease. If revoking fails, the lease simply expires.
             let _ = lease.revoke().await;
         }
         return Ok((committed, numbers));
     }
 }
 
-/// Keys with the same time to live share a lease. With shards each has its own, which lives in its shard.
+/// Grants the leases that are still missing. Keys with the same TTL share a lease, except in a sharded cluster, where
+/// each key gets its own lease in its shard.
 async fn grant_missing(
     client: &Router,
     request: RequestArgs,
@@ -106,7 +107,7 @@ async fn grant_missing(
     Ok(())
 }
 
-/// Whether the conditions held, and the results; or why nothing was done.
+/// Returns whether the conditions held, with the results. The error explains why nothing was applied.
 fn result(committed: &Committed) -> Result<(bool, &[OperationResult]), &'static str> {
     match unfenced(committed) {
         Some((_, [OperationResult::Txn { succeeded, results }])) => Ok((*succeeded, results)),

@@ -25,10 +25,10 @@ use super::at;
 use super::keys::{LOCK_LOST, fence, prefix_range, reply_to};
 use crate::args;
 
-/// Changes of several keys that follow each other within this time may come from one command.
+/// Multi-key changes that follow each other within this time may come from the same command.
 const SERIES_GAP_MS: u64 = 2_000;
 
-/// A key as it was, and as it is. `None` means that it is missing.
+/// The old and the current state of a key. `None` means that the key does not exist.
 struct Difference {
     old: Option<Item>,
     now: Option<Item>,
@@ -124,7 +124,7 @@ struct LastChange {
     revision: Revision,
     time: Timestamp,
     keys: usize,
-    /// The first revision of the command that has probably made it. An import takes many.
+    /// The first revision of the command that probably made this change. An import spans many revisions.
     series_from: Revision,
 }
 
@@ -141,7 +141,7 @@ impl LastChange {
     }
 }
 
-/// The revision before the newest one that has something to undo.
+/// Returns the revision just before the latest change that can be undone.
 async fn before_last_change(part: &ShardListing, name: &str) -> Result<Revision, Failure> {
     let from = |after| Changes::new(&part.client, part.range.clone(), after).with_previous();
     // Revision 1 is the empty state, so there are no changes before it.
@@ -186,8 +186,8 @@ async fn differences_since(part: &ShardListing, to: Revision) -> Result<Differen
     Ok(differences)
 }
 
-/// Leaves out and names the keys that must stay as they are, and returns their number. An expired value cannot come back.
-/// And under a prefix, a new key with a lease may be the lock or the registration of a running program.
+/// Removes and reports the keys that must not be undone, and returns their number. A value whose lease has expired
+/// cannot be restored. Under a prefix, a new key with a lease may be the lock or the registration of a running program.
 async fn skip_temporary(
     client: &Router,
     differences: &mut Differences,
@@ -258,7 +258,7 @@ struct LineJson<'a> {
     value: Option<BytesField<'a>>,
 }
 
-/// As text, a line with `-` for each value that goes, and one with `+` for each that comes back.
+/// Formats the differences. In text format, a `-` line shows each removed value and a `+` line each restored value.
 fn lines(differences: &Differences, format: Format) -> String {
     let mut text = String::new();
     for (key, Difference { old, now }) in differences {

@@ -69,7 +69,7 @@ async fn range_history(
     }
 }
 
-/// The keys that a `watch` is for.
+/// Returns the range of keys to watch.
 pub(super) fn watched_range(args: &args::Watch) -> Range {
     let name = args.key.as_deref().or(args.prefix.as_deref()).unwrap_or_default();
     if name.split('/').any(|level| level == "#" || level == "+") {
@@ -98,7 +98,7 @@ pub(crate) async fn watch(client: &Router, args: args::Watch) -> Result<(), Fail
         Some(_) if listing.cut().is_some_and(|cut| cut.0.len() > 1) => {
             return Err(one_revision(&range).into());
         }
-        // The nodes would wait for this revision, and skip all changes before it.
+        // Reject a future revision. The nodes would wait for it and skip all changes before it.
         Some(after) if after > newest.0 => {
             let failure = Failure::from(Error::Failed(command::CommandError::Future { newest }));
             return Err(failure.hint("the revision in --after may come from a different cluster"));
@@ -117,7 +117,7 @@ pub(crate) async fn watch(client: &Router, args: args::Watch) -> Result<(), Fail
     }
     let mut left = limit.unwrap_or(u64::MAX);
     let mut last = Revision(0);
-    // The changes of the revision `last`, until we know that we have all of them: they may come in several answers.
+    // Collects the changes of revision `last` until we have all of them. They may arrive in several responses.
     let mut pending: Option<ExecRun<'_>> = None;
     let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
@@ -138,7 +138,7 @@ pub(crate) async fn watch(client: &Router, args: args::Watch) -> Result<(), Fail
             }
             continue;
         };
-        // The limit never divides a revision. Otherwise `--after` would skip the rest of it.
+        // The limit never splits a revision, or resuming with `--after` would skip the rest of that revision.
         happened.retain(|change| {
             let is_due = left > 0 || change.revision == last;
             if is_due {
@@ -169,7 +169,7 @@ pub(crate) async fn watch(client: &Router, args: args::Watch) -> Result<(), Fail
     }
 }
 
-/// Reports the keys of a list as writes at its revision, so that `--after` can continue from there.
+/// Reports the listed keys as writes at the listing's revision, so that `--after` can resume from there.
 async fn present_state(
     mut listing: Listing,
     first_page: Vec<Item>,
@@ -206,7 +206,7 @@ pub(super) fn print(changes: &[KeyChange], request: RequestArgs) -> Result<(), F
 pub(super) struct ExecRun<'a> {
     command: &'a str,
     revision: Revision,
-    /// How many runs of this revision come before it.
+    /// The number of earlier runs for the same revision.
     index: usize,
     /// The changes go to a file, because one revision can change more keys than fit into memory.
     changes: BufWriter<NamedTempFile>,
@@ -236,7 +236,7 @@ impl<'a> ExecRun<'a> {
         ["sh", "-c", self.command].map(str::to_owned)
     }
 
-    /// Gives a process the changes: in its environment, and on standard input.
+    /// Passes the changes to a process through its environment and standard input.
     pub(super) fn configure(&mut self, process: &mut Command) -> Result<(), Failure> {
         self.changes.flush().map_err(Failure::cannot(SPOOL))?;
         let last = self.last.as_ref();

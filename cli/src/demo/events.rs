@@ -1,4 +1,4 @@
-//! The events of the demo's trace, by the names that nodes have in the cluster.
+//! The events of the demo's trace, labeled with the names that the nodes have in the cluster.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use quorate_transport::trace_context;
 /// The kind of the event that [`mark`] records.
 const MARK: &str = "step";
 
-/// How far a step may look back before its mark, for the last heartbeat of a killed node.
+/// The time before its mark that a step may inspect, to find the last heartbeat of a killed node.
 const BEFORE_MARK_NS: i64 = 2_000_000_000;
 
 /// Records in the trace that a step begins.
@@ -27,10 +27,10 @@ pub(super) struct Events(pub(super) Vec<Event>);
 #[derive(Debug)]
 pub(super) struct Event {
     pub(super) at_ns: i64,
-    /// The node that it happened in, such as `n1`. Empty in other processes.
+    /// The node on which the event happened, such as `n1`. Empty for other processes.
     pub(super) node: String,
     pub(super) kind: String,
-    /// The node whose message it received.
+    /// The node that sent the message, if the event is the receipt of one.
     pub(super) sender: Option<String>,
     pub(super) fields: BTreeMap<String, String>,
 }
@@ -71,7 +71,7 @@ impl Event {
         self.fields.get(name).map_or("", String::as_str)
     }
 
-    /// Whether it sends or receives this half of a call: `request` or `reply`.
+    /// Returns whether the event sends or receives one direction of an RPC. `dir` is `request` or `reply`.
     pub(super) fn is_call(&self, rpc: &str, dir: &str) -> bool {
         self.field("rpc") == rpc && self.field("dir") == dir
     }

@@ -1,7 +1,8 @@
-//! Falsifies the data of a stopped node. No running process takes such a call.
+//! Falsifies the data of a stopped node. Running processes offer no RPC for this.
 //!
-//! A node notices a flipped bit by its checksums. So we replay its log with another value, and save the result as its
-//! checkpoint. All checksums are then valid, and only a comparison with other nodes can find the lie.
+//! A node's checksums would detect a flipped bit. We therefore replay its log with a different value and save the
+//! result as its checkpoint. All checksums are then valid, and only a comparison with other nodes can detect the false
+//! value.
 
 use std::error::Error;
 use std::path::Path;
@@ -14,7 +15,7 @@ use quorate_protocol::command::{Command, Txn};
 use quorate_protocol::entry::decode_frames;
 use quorate_protocol::record::Key;
 
-/// How much of the log is read, and of the state is written, at once.
+/// The chunk size for reading the log and writing the state.
 const PIECE_BYTES: usize = 1 << 20;
 
 /// Gives the node in `dir` a checkpoint in which every write of `key` has written `value`.

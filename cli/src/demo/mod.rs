@@ -1,7 +1,7 @@
-//! `quorate demo`: runs a traced cluster of four through writes, reads and failures, and tells what happened.
+//! `quorate demo`: takes a traced four-node cluster through writes, reads and failures, and explains what happened.
 //!
-//! This module acts, and prints each action after a `>`. Every other line of a step comes from the trace. If the trace
-//! does not show a step, the demo says what is missing, and fails.
+//! This module performs the actions and prints each one after a `>`. All other lines of a step come from the trace. If
+//! the trace does not show a step, the demo reports what is missing and fails.
 //!
 //! * `steps`: finds each step in the events, and puts it into words.
 //! * `events`: reads the events from the trace.
@@ -41,13 +41,13 @@ const KEY: &str = "colour";
 const VALUE: &str = "blue";
 const FALSE_VALUE: &str = "red";
 
-/// How long a request, a process or the trace may take. Generous, for busy machines.
+/// The timeout for a request, a process or the trace. It is generous, to allow for busy machines.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The pause before the trace is read again. Nodes flush their traces with each heartbeat.
 const POLL_INTERVAL: Duration = Duration::from_millis(150);
 
-/// How the tour ended, unless it failed.
+/// The outcome of a tour that did not fail.
 enum Outcome {
     Finished,
     Interrupted(Signal),
@@ -80,7 +80,7 @@ pub(crate) fn demo() -> Result<Code, Failure> {
     }
 }
 
-/// Runs the tour. However it ends, stops the machines and removes their data.
+/// Runs the tour, then stops the machines and removes their data, whatever the outcome.
 async fn run(dir: &Path, trace: &Path) -> Result<Outcome, Failure> {
     let mut signals = Signals::listen(&[Signal::TERM, Signal::INT, Signal::HUP])?;
     let data = tempfile::tempdir_in(dir).map_err(Failure::cannot("make a directory for data"))?;
@@ -146,7 +146,7 @@ async fn tour(cluster: &mut Cluster, trace: &Path) -> Result<(), Failure> {
     read(&client).await.map(drop)
 }
 
-/// `wanted`, or the node before it if `wanted` is the coordinator.
+/// Returns `wanted`, or the previous node if `wanted` is the coordinator.
 fn other_than(coordinator: NodeId, wanted: NodeId) -> NodeId {
     if wanted == coordinator { NodeId(wanted.0 - 1) } else { wanted }
 }

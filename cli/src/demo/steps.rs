@@ -1,10 +1,10 @@
-//! Finds each step of the demo in the events, and puts it into words. Every name and number is from an event.
+//! Finds each step of the demo in the trace events, and describes it. Every name and number comes from an event.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::events::{Event, Events};
 
-/// The lines that tell a step, or what the trace does not show yet.
+/// The lines that describe a step, or the name of what is still missing from the trace.
 pub(super) type Narration = Result<Vec<String>, &'static str>;
 
 /// Nodes register, and the registry appoints one of them.
@@ -87,7 +87,7 @@ pub(super) fn read(events: &Events) -> Narration {
     ])
 }
 
-/// The node `liar` has another fingerprint than the rest, and gets a copy of their state.
+/// The node `liar` has a different fingerprint from the other nodes, and receives a snapshot of their state.
 pub(super) fn repair(events: &Events, liar: &str) -> Narration {
     let all = events.current();
     let is_verdict =
@@ -181,7 +181,7 @@ pub(super) fn removal(events: &Events, killed: &str) -> Narration {
     ])
 }
 
-/// The first event that is `wanted`, with those before and after it.
+/// Splits `events` at the first `wanted` event, into the events before it, the event itself and the events after it.
 fn split<'a>(
     events: &'a [Event],
     what: &'static str,
@@ -202,7 +202,7 @@ fn appointment_of<'a>(before: &'a [Event], serving: &Event) -> Result<&'a Event,
     found.ok_or("an appointment by the registry")
 }
 
-/// What each node answered in one read round of a coordinator.
+/// Returns each node's fingerprint in one of a coordinator's read rounds.
 fn fingerprints<'a>(
     events: &'a [Event],
     coordinator: &str,
@@ -231,7 +231,7 @@ fn index(entry: &str) -> Option<u64> {
     entry.split_once('.')?.1.parse().ok()
 }
 
-/// `n1, n2 and n3`.
+/// Formats a list of nodes as `n1, n2 and n3`.
 fn list(nodes: impl IntoIterator<Item = impl AsRef<str>>) -> String {
     let mut names: Vec<_> = nodes.into_iter().map(|node| node.as_ref().to_owned()).collect();
     let last = names.pop().unwrap_or_default();

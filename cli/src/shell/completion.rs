@@ -1,4 +1,4 @@
-//! What the Tab key completes at the prompt: command names, and keys up to the next `/`.
+//! Tab completion at the prompt: command names, and keys up to the next `/`.
 
 use std::time::Duration;
 
@@ -15,10 +15,11 @@ use super::grammar::Grammar;
 use crate::data::tree::Children;
 use quorate_cli_common::data::words::{last_word, quote, split_words};
 
-/// The prompt is frozen meanwhile. After this time, nothing is offered.
+/// The timeout for looking up keys, during which the prompt is frozen. On timeout, no completions are offered.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// With more candidates, nothing is offered: a part of them might share a prefix that the others lack.
+/// The maximum number of candidates. Beyond it none are offered, because a subset might share a prefix that the others
+/// lack.
 const CANDIDATES_MAX: usize = 1_000;
 
 pub(crate) struct Completion {
@@ -79,7 +80,8 @@ impl Completer for Completion {
     }
 }
 
-/// A key as it is typed; `None` if it cannot be. No space follows a directory, so that the next Tab goes on.
+/// Formats a key as it must be typed, or returns `None` if it cannot be typed. A directory gets no trailing space, so
+/// that the next Tab continues inside it.
 fn candidate(key: &[u8]) -> Option<String> {
     let key = std::str::from_utf8(key).ok().filter(|key| !key.contains(char::is_control))?;
     let mut typed = quote(key);

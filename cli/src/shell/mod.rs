@@ -1,7 +1,8 @@
 //! `quorate shell` and `quorate run`: one command per line, one answer per line.
 //!
-//! On a terminal, lines can be edited (see `terminal`), and errors do not end the session. Any other input is a script:
-//! it continues after any error but wrong quotes, and exits with the code of the first one. A missing key is not an error.
+//! On a terminal, lines can be edited (see `terminal`), and errors do not end the session. Any other input is a script.
+//! A script continues after every error except a quoting error, and exits with the code of the first error. A missing
+//! key is not an error.
 
 pub(crate) mod session;
 mod grammar;
@@ -158,7 +159,7 @@ pub(crate) async fn run_lines(session: &ShellSession, mut lines: Lines, interact
         };
         let outcome = match parsed {
             Ok(ShellStep::Quit) => break,
-            // If Ctrl-C ended the step, the command might run on without its lock.
+            // Let the step handle Ctrl-C. Cancelling it could leave its command running without the lock.
             Ok(step) if interactive && runs_command(&step) => {
                 session.perform(step, InputSource::Prompt).await
             }
@@ -197,7 +198,7 @@ pub(crate) async fn run_lines(session: &ShellSession, mut lines: Lines, interact
     first_failure.unwrap_or(Code::Done)
 }
 
-/// Whether a step runs a command until that ends, and passes signals on to it.
+/// Returns whether a step runs a child command to completion and forwards signals to it.
 fn runs_command(step: &ShellStep) -> bool {
     let ShellStep::Data(data) = step else { return false };
     matches!(
@@ -211,8 +212,8 @@ fn runs_command(step: &ShellStep) -> bool {
 
 /// Runs a step of a script.
 ///
-/// `lock`, `elect`, `register` and `watch` catch signals, and tokio never removes its handlers. So from then on, a task
-/// in `ending` ends the process at a signal, as the system would.
+/// `lock`, `elect`, `register` and `watch` catch signals, and Tokio never removes signal handlers. After such a step, a
+/// task in `ending` therefore exits the process on a signal, as the default handler would.
 async fn perform_in_script(
     session: &ShellSession,
     step: ShellStep,
@@ -225,7 +226,7 @@ async fn perform_in_script(
             | Data::Elect(_)
             | Data::Register(_)
             | Data::Watch(args::Watch { cursor: Some(_), .. }) => {
-                // They pass signals on to their command, and the script ends after it.
+                // These steps forward signals to their command, and the script exits after the command does.
                 *ending = JoinSet::new();
                 Some(Signals::listen(&[Signal::TERM, Signal::INT])?)
             }
@@ -238,10 +239,10 @@ async fn perform_in_script(
     if let Some(mut signals) = signals {
         ending.spawn(async move {
             let signal = signals.next().await;
-            // The code that a shell reports for a process that a signal ended.
+            // Use the exit code that a shell reports for a process killed by a signal.
             std::process::exit(128 + signal.as_raw());
         });
-        // If a signal came during the step, the task ends the process before the next one.
+        // If a signal arrived during the step, let the task exit the process before the next step starts.
         tokio::task::yield_now().await;
     }
     outcome

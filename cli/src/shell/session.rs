@@ -18,7 +18,7 @@ use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{is_at_terminal, print_data, print_message};
 use quorate_local::control;
 
-/// Where a step comes from. A script is never asked a question.
+/// The origin of a step. Steps from a script never prompt the user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum InputSource {
     Prompt,
@@ -99,7 +99,8 @@ impl ShellSession {
         Ok(())
     }
 
-    /// The cluster whose processes this shell may kill. With `--server`, it may be connected to another one.
+    /// Returns the directory of the cluster whose processes this shell may kill. A shell started with `--server` may be
+    /// connected to a different cluster.
     fn own_cluster(&self) -> Result<&Path, Failure> {
         self.up.as_deref().ok_or_else(|| {
             Failure::usage(

@@ -1,7 +1,7 @@
-//! The further shards of `quorate up --shards`. Each is a cluster with a directory of its own.
+//! The additional shards of `quorate up --shards`. Each is a cluster with its own directory.
 //!
-//! They own nothing at first: we cannot guess the user's keys, and the etcd and MQTT ports of the first shard serve only
-//! what that owns.
+//! These shards own no keys at first. We cannot guess which keys the user has, and the first shard's etcd and MQTT
+//! ports serve only the keys that it owns.
 
 use std::time::Duration;
 
@@ -20,13 +20,13 @@ use quorate_local::cluster::{ASK_TIMEOUT, Cluster};
 use quorate_local::{control, ports};
 use quorate_shards::commands as shard;
 
-/// How long a shard may take to join.
+/// The maximum time for a shard to join.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct Shards {
-    /// The numbers of those that have data here.
+    /// The numbers of the shards that already have data here.
     existing: Vec<u32>,
-    /// How many to add.
+    /// The number of shards to add.
     new: u32,
     started: Vec<(Cluster, Router)>,
 }
@@ -46,7 +46,7 @@ impl Shards {
         Ok(Self { existing, new, started: Vec::new() })
     }
 
-    /// Starts them, and waits until they have joined. The first shard serves.
+    /// Starts the shards and waits until they have joined. The first shard must be available.
     pub(super) async fn start(
         &mut self,
         first: &Cluster,
@@ -123,7 +123,7 @@ impl Shards {
         Ok(())
     }
 
-    /// Prints their addresses, and how to give them keys.
+    /// Prints the shards' addresses, and how to assign keys to them.
     pub(super) async fn print(&self, first: &Cluster, client: &Router) {
         if self.started.is_empty() {
             return;
@@ -167,7 +167,8 @@ impl Shards {
     }
 }
 
-/// Changes the map if a shard could not get its ports again. With access control that needs a login, which we lack.
+/// Updates the shard map if a shard could not reuse its ports. With access control on, this requires a login, which we
+/// do not have.
 async fn update_addresses(first: &ClusterTarget, cluster: &Cluster) -> Result<(), Failure> {
     let saved = cluster.saved_addresses();
     let is_same = cluster.addresses().iter().all(|(slot, at)| saved.get(slot) == Some(at));

@@ -1,4 +1,5 @@
-//! Creates and opens backup files. A new file gets its name only when it is complete, so there is never half a backup.
+//! Creates and opens backup files. A new file gets its final name only when it is complete, so a partial backup never
+//! appears under that name.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -11,7 +12,7 @@ use quorate_protocol::units::counted;
 use crate::exit::Failure;
 use crate::output::{print_message, progress};
 
-/// Dropping it removes what is not complete.
+/// A backup file being written. Dropping it deletes the incomplete file.
 pub struct BackupFile<'a> {
     path: &'a Path,
     force: bool,
@@ -20,14 +21,14 @@ pub struct BackupFile<'a> {
 }
 
 impl<'a> BackupFile<'a> {
-    /// `-` is standard output.
+    /// Creates the file. The path `-` means standard output.
     pub fn create(path: &'a Path, force: bool) -> Result<Self, Failure> {
         let mut made = Self { path, force, partial: None };
         if path.as_os_str() != "-" {
             check_replaceable(path, force)?;
             let mut name = path.as_os_str().to_owned();
             name.push(format!(".{}.partial", std::process::id()));
-            // It has all values, so only its owner may read it.
+            // The file contains all values, so only its owner may read it.
             let opened =
                 File::options().create(true).truncate(true).write(true).mode(0o600).open(&name);
             made.partial = Some((name.into(), opened.map_err(|error| made.cannot(&error))?));
@@ -35,7 +36,7 @@ impl<'a> BackupFile<'a> {
         Ok(made)
     }
 
-    /// `keys` is how many it has with these lines.
+    /// Appends `lines`. `keys` is the total number of keys so far, including these lines.
     pub fn write(&mut self, lines: &[u8], keys: u64) -> Result<(), Failure> {
         let written = match &mut self.partial {
             Some((_, file)) => file.write_all(lines),
@@ -45,15 +46,15 @@ impl<'a> BackupFile<'a> {
         written.map_err(|error| self.cannot(&error))
     }
 
-    /// Makes it durable under its name, and says what it has.
+    /// Syncs the file, gives it its final name, and prints a summary.
     pub fn finish(self, keys: u64, as_of: &AsOf, expiring: u64) -> Result<(), Failure> {
         if let Some((name, file)) = &self.partial {
             file.sync_all().map_err(|error| self.cannot(&error))?;
             // The file may have appeared meanwhile.
             check_replaceable(self.path, self.force)?;
             std::fs::rename(name, self.path).map_err(|error| self.cannot(&error))?;
-            // Otherwise, a power loss could undo the rename. Ignore errors: we may not have the right to open the
-            // directory.
+            // Sync the directory, or a power loss could undo the rename. Ignore errors: we may lack permission to open
+            // it.
             let _ = quorate_disk::sync(quorate_disk::parent(self.path));
         }
         drop(self);
@@ -74,14 +75,14 @@ impl Drop for BackupFile<'_> {
     fn drop(&mut self) {
         progress("");
         if let Some((name, _)) = &self.partial {
-            // It is gone if it was renamed.
+            // The temporary file no longer exists if it was renamed.
             let _ = std::fs::remove_file(name);
         }
     }
 }
 
-/// Opens a file so that it can be read twice. A pipe is first copied to a temporary file without a name.
-/// Also returns what messages call it.
+/// Opens a file so that it can be read twice. A pipe is first copied to an anonymous temporary file. Also returns the
+/// name to use in messages.
 pub fn open(path: &Path) -> Result<(File, &Path), Failure> {
     let spool = |from: &mut dyn io::Read| {
         let copied = tempfile::tempfile().and_then(|mut to| io::copy(from, &mut to).map(|_| to));
@@ -103,7 +104,7 @@ pub fn open(path: &Path) -> Result<(File, &Path), Failure> {
     Ok((if is_pipe { spool(&mut file)? } else { file }, path))
 }
 
-/// Refuses to replace data without `--force`. An empty file, as from `mktemp`, has none.
+/// Refuses to overwrite a file without `--force`, unless the file is empty, like one from `mktemp`.
 fn check_replaceable(file: &Path, force: bool) -> Result<(), Failure> {
     let why = match file.metadata() {
         Ok(found) if !found.is_file() => {

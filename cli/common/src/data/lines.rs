@@ -1,4 +1,4 @@
-//! How keys and changes are printed: one line each, as text or as JSON.
+//! Formats keys and changes for output, one per line, as text or JSON.
 
 use quorate_admin::json::{BytesField, item_json};
 use quorate_client::device_time;
@@ -15,7 +15,7 @@ pub fn item_text(item: &Item) -> String {
     format!("{}\t{}", escaped(item.key.as_bytes()), escaped(item.value.as_bytes()))
 }
 
-/// The lines of `list`. `keys_only` leaves the values out.
+/// Formats the output of `list`. `keys_only` omits the values.
 pub fn item_lines(items: &[Item], keys_only: bool, format: Format) -> String {
     let line = |item: &Item| match format {
         Format::Json => format!("{}\n", item_json(item, (!keys_only).then_some(&item.value))),
@@ -25,7 +25,8 @@ pub fn item_lines(items: &[Item], keys_only: bool, format: Format) -> String {
     items.iter().map(line).collect()
 }
 
-/// The write that left a key as it is. It has no user, because a record does not say who wrote it.
+/// Returns the key's most recent write as a change. The change has no user, because a record does not store who wrote
+/// it.
 pub fn last_write(item: Item) -> KeyChange {
     KeyChange {
         revision: item.modified,
@@ -60,7 +61,7 @@ struct ChangeJson<'a> {
     value: Option<BytesField<'a>>,
 }
 
-/// The lines of `watch` and `history`.
+/// Formats the output of `watch` and `history`.
 pub fn change_lines(changes: &[KeyChange], format: Format) -> String {
     let mut text = String::new();
     for change in changes {

@@ -1,8 +1,8 @@
-//! The input and output of commands on keys, independent of the store that answers them.
+//! Input parsing and output formatting for commands on keys, independent of the store that executes them.
 //!
-//! * `value`, `words`, `time`: how values, lines and times are written.
-//! * `statements`: the lines of `txn`.
-//! * `lines`: how keys and changes are printed.
+//! * `value`, `words`, `time`: the syntax of values, command lines and times.
+//! * `statements`: the statements of `txn`.
+//! * `lines`: the output format of keys and changes.
 //! * `backup_file`: the file that a backup or an export is written to, or restored from.
 
 pub mod value;

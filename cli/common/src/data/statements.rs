@@ -1,7 +1,7 @@
-//! The lines of `txn` and `add`: atomic changes of several keys. `add` is a transaction of one line.
+//! Parses the statements of `txn` and `add`, which change keys atomically. `add` is a transaction with one statement.
 //!
-//! The store can compare values, but not do arithmetic. So keys with numbers are read first, and the transaction is
-//! retried if one of them has changed since.
+//! The store can compare values but cannot do arithmetic. The client therefore reads the numeric keys first, and
+//! retries the transaction if one of them has changed since.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,7 +22,7 @@ use crate::args;
 use crate::exit::Failure;
 use crate::output::CommandOutput;
 
-/// Why a transaction with numbers was given up at its deadline.
+/// The error message for a transaction on numbers that still conflicts at its deadline.
 pub const CONTENDED: &str =
     "not done: other clients kept changing these keys until the timeout; try again";
 
@@ -59,11 +59,11 @@ struct AddLine {
     more: i64,
     /// Applies only if the key is new.
     ttl: Option<Duration>,
-    /// How many of the other operations come before it.
+    /// The number of other operations that precede this line.
     after: usize,
 }
 
-/// The keys that should have numbers, as they were read; `None` if there is no such key.
+/// The keys that must hold numbers, as they were read. A missing key maps to `None`.
 pub type Numbers = BTreeMap<Key, Option<Item>>;
 
 /// The lease for each key that gets a time to live.
@@ -97,7 +97,7 @@ impl Statements {
         })
     }
 
-    /// The transaction of the command `add`.
+    /// Creates the transaction for the `add` command.
     pub fn add(key: Key, more: i64, ttl: Option<Duration>) -> Self {
         let mut then = Branch::default();
         then.add(key, more, ttl);
@@ -112,7 +112,7 @@ impl Statements {
         has_ttl(&self.then) || has_ttl(&self.otherwise)
     }
 
-    /// Reads the keys that should have numbers, with one call of `query` at most.
+    /// Reads the keys that must hold numbers, calling `query` at most once.
     pub async fn read_numbers<Answer: Future<Output = Result<TxnResult, Failure>>>(
         &self,
         query: impl FnOnce(Txn) -> Answer,
@@ -132,12 +132,13 @@ impl Statements {
         Ok(keys.into_iter().zip(items).collect())
     }
 
-    /// The keys that need a lease in the branch for which the conditions have `held` or not.
+    /// Returns the keys that need a lease: in the `then` branch if `held` is true, otherwise in the `else` branch.
     pub fn ttls(&self, held: bool, numbers: &Numbers) -> Vec<(Key, Duration)> {
         self.branch(held).ttls(numbers)
     }
 
-    /// Fails if the branch that the store took was impossible. It was sent without its operations, so nothing was done.
+    /// Fails if a sum in the branch that the store took could not be computed. That branch was sent without its
+    /// operations, so nothing was changed.
     pub fn check_taken(&self, held: bool, numbers: &Numbers) -> Result<(), Failure> {
         self.branch(held).sums(numbers).map(drop)
     }
@@ -146,10 +147,10 @@ impl Statements {
         if held { &self.then } else { &self.otherwise }
     }
 
-    /// The transaction for these numbers, inside one that requires that they are still the same.
+    /// Builds the transaction for these numbers, nested in an outer transaction that checks that they are unchanged.
     ///
-    /// Only the store knows which branch it takes. So a branch whose sums are impossible is not an error yet: it is sent
-    /// without operations.
+    /// Only the store knows which branch it will take. A branch whose sums cannot be computed is therefore not an error
+    /// yet, and is sent without operations.
     pub fn txn(&self, numbers: &Numbers, leases: &Leases) -> Result<Txn, Failure> {
         let operations = |branch: &Branch| branch.operations(numbers, leases).unwrap_or_default();
         let mut inner = Txn {
@@ -178,7 +179,7 @@ impl NumberCondition {
     }
 }
 
-/// A condition on this key that never holds: no revision is below zero.
+/// Returns a condition on this key that is always false, because no revision is below zero.
 fn never(key: &Key) -> Compare {
     Compare {
         range: Range::Key(key.clone()),
@@ -192,7 +193,7 @@ impl Branch {
         self.operations.is_empty() && self.adds.is_empty()
     }
 
-    /// The new numbers. Fails if a key has no number, or it would be too large.
+    /// Returns the new numbers. Fails if a key does not hold a number, or a sum overflows.
     fn sums(&self, numbers: &Numbers) -> Result<Vec<i64>, Failure> {
         self.adds.iter().map(|add| sum(numbers, &add.key, add.more)).collect()
     }
@@ -222,7 +223,7 @@ impl Branch {
         for (add, sum) in self.adds.iter().zip(self.sums(numbers)?).rev() {
             let put = Put::of(add.key.clone(), sum.to_string().into());
             let lease = match (&numbers[&add.key], add.ttl) {
-                // `None` keeps the lease of a key, which a new key does not have.
+                // `None` keeps the existing lease of a key. A new key has no lease to keep.
                 (Some(_), _) => None,
                 (None, Some(ttl)) => Some(leases[&(add.key.clone(), ttl)].id()),
                 (None, None) => put.lease,
@@ -323,7 +324,8 @@ pub fn not_added_output(key: &str, why: &str, lock_lost: bool) -> CommandOutput 
     CommandOutput::unmet(why.to_owned(), NotAddedJson { key, done: false, lock_lost })
 }
 
-/// Refuses an argument with a line break outside of quotes. It may come from a variable, and must not start a statement.
+/// Rejects an argument with an unquoted line break. The argument may come from a variable, and must not be able to
+/// inject a statement.
 fn check_line_breaks(line: &str, words: &[String]) -> Result<(), String> {
     let quoted: usize = words.iter().map(|word| word.matches('\n').count()).sum();
     if line.trim_ascii().matches('\n').count() > quoted {

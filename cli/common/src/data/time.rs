@@ -1,4 +1,4 @@
-//! How times and durations are printed.
+//! Formats times and durations.
 
 use std::fmt::Write as _;
 
@@ -6,7 +6,7 @@ use jiff::tz::TimeZone;
 use quorate_protocol::time::Timestamp;
 use quorate_protocol::units::TIMES;
 
-/// For people: in the local time zone, and in a form that `--at` takes.
+/// Formats a time for display in the local time zone, in a form that `--at` accepts.
 pub fn local(time: Timestamp) -> String {
     // The change has no time.
     if time == Timestamp(0) {
@@ -15,7 +15,7 @@ pub fn local(time: Timestamp) -> String {
     exact(time).to_zoned(TimeZone::system()).strftime("%Y-%m-%dT%H:%M:%S%.3f%:z").to_string()
 }
 
-/// A duration for people: `12.3s` below a minute, and whole seconds above, as in `1h29m58s`.
+/// Formats a duration for display: `12.3s` below a minute, and whole seconds above, as in `1h29m58s`.
 pub fn span(ms: u64) -> String {
     if ms < 60_000 {
         return format!("{}.{}s", ms / 1_000, ms % 1_000 / 100);
@@ -31,12 +31,12 @@ pub fn span(ms: u64) -> String {
     text
 }
 
-/// For JSON.
+/// Formats a time in UTC, for JSON output.
 pub fn utc(time: Timestamp) -> Option<String> {
     (time != Timestamp(0)).then(|| format!("{:.3}", exact(time)))
 }
 
-/// For JSON: a device's own time.
+/// Formats a device's own timestamp in UTC, for JSON output.
 pub fn utc_micros(micros: u64) -> String {
     let micros = i64::try_from(micros).unwrap_or(i64::MAX);
     format!("{:.6}", jiff::Timestamp::from_microsecond(micros).unwrap_or(jiff::Timestamp::MAX))

@@ -12,10 +12,11 @@ use std::io::{self, Read};
 
 use crate::exit::Failure;
 
-/// The most that is read from a file or standard input. The cluster has its own limit: the setting `value_bytes_max`.
+/// The maximum number of bytes read from a file or standard input. The cluster has its own limit, the setting
+/// `value_bytes_max`.
 pub const INPUT_BYTES_MAX: u64 = 16 << 20;
 
-/// Parses a value. `stdin_is_free` is false if standard input has the commands, or another value.
+/// Parses a value. `stdin_is_free` is false if standard input already supplies the commands or another value.
 pub fn take_value(args: &str, stdin_is_free: bool) -> Result<Vec<u8>, Failure> {
     if args == "-" {
         if !stdin_is_free {

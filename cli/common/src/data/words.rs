@@ -1,8 +1,8 @@
 //! Splits a line of `txn`, a script or the shell into words.
 //!
-//! Only a quote at the start of a word quotes. Elsewhere, quotes and backslashes are ordinary characters, so that JSON and
-//! Windows paths are stored as typed. '...' is literal, and "..." allows \" and \\. A # starts a comment at the start of a
-//! line, or as a word of its own.
+//! A quote character starts quoting only at the start of a word. Elsewhere, quotes and backslashes are ordinary
+//! characters, so that JSON and Windows paths are stored as typed. '...' is literal, and "..." allows \" and \\. A #
+//! starts a comment at the start of a line, or as a word of its own.
 
 const QUOTES: [char; 2] = ['\'', '"'];
 
@@ -24,7 +24,7 @@ pub fn split_words(line: &str) -> Result<Vec<String>, String> {
     Ok(words)
 }
 
-/// The offset of the word that an unfinished line ends with, and the text of that word so far.
+/// Returns the offset of the last word of an unfinished line, and the text of that word so far.
 pub fn last_word(line: &str) -> (usize, String) {
     let mut rest = line.trim_ascii_start();
     loop {

@@ -33,12 +33,12 @@ pub fn check_no_ledger(dir: &Path) -> Result<(), Failure> {
     )))
 }
 
-/// The highest number of a node directory.
+/// Returns the highest number among the node directories.
 pub fn existing_nodes(dir: &Path) -> u32 {
     highest_slot(dir, "node")
 }
 
-/// The highest number of an observer's directory.
+/// Returns the highest number among the observer directories.
 pub fn existing_observers(dir: &Path) -> u32 {
     highest_slot(dir, "observer")
 }
@@ -48,7 +48,7 @@ pub fn shard_dir(dir: &Path, shard: u32) -> PathBuf {
     if shard == 1 { dir.to_owned() } else { dir.join(format!("shard-{shard}")) }
 }
 
-/// The shards after the first that have a directory, in order.
+/// Returns the numbers of the shards other than the first that have a directory, in ascending order.
 pub fn further_shards(dir: &Path) -> Vec<u32> {
     let number = |entry: std::fs::DirEntry| -> Option<u32> {
         entry.file_name().to_str()?.strip_prefix("shard-")?.parse().ok()
@@ -64,7 +64,7 @@ fn highest_slot(dir: &Path, role: &str) -> u32 {
     existing.max().unwrap_or(0)
 }
 
-/// The flag that names this directory in a command; empty for the default.
+/// Returns the `--data` flag that selects this directory, or an empty string for the default directory.
 pub fn data_flag(dir: &Path) -> String {
     match dir == Path::new(DATA_DEFAULT) {
         true => String::new(),

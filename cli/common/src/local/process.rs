@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::exit::Failure;
 
-/// How often to poll processes, locks and files that we wait for.
+/// The interval for polling processes, locks and files while waiting for them.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How long to wait for another `up` or `down`. A restarted node replays its log first.
+/// The maximum time to wait for another `up` or `down`. It is long because a restarted node first replays its log.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A process id, protected against reuse.
@@ -28,7 +28,7 @@ pub struct Process {
 }
 
 impl Process {
-    /// The process that has this id now.
+    /// Returns the process that currently has this id.
     pub fn of(pid: u32) -> Self {
         Self { pid, began: running_since(pid) }
     }
@@ -37,7 +37,7 @@ impl Process {
         Self::of(std::process::id())
     }
 
-    /// Whether it runs. A zombie does not.
+    /// Returns whether the process is running. A zombie does not count as running.
     pub fn is_alive(&self) -> bool {
         self.began.is_some() && running_since(self.pid) == self.began
     }
@@ -64,8 +64,8 @@ pub async fn wait_gone(processes: &[Process], timeout: Duration) -> bool {
     true
 }
 
-/// Locks a file for as long as it is open. Waits until no other process has it locked. Child processes do not inherit
-/// the lock.
+/// Opens and locks a file, waiting until no other process holds the lock. The lock lasts while the file is open. Child
+/// processes do not inherit it.
 pub async fn lock_file(path: &Path) -> Result<File, Failure> {
     let cannot = |error: io::Error| Failure::cannot(format!("lock {}", path.display()))(error);
     let file = File::options().create(true).truncate(false).write(true).open(path);
@@ -108,9 +108,9 @@ pub fn processes_using(files: &[PathBuf]) -> Vec<Process> {
 
 /// The start time of a process; `None` if it has ended.
 ///
-/// Parses `/proc/PID/stat`: after the name in parentheses, the first field is the state, the eighteenth the number of
-/// threads, the twentieth the start time. The threads of a killed process end one by one, and it keeps its locks and
-/// ports until the last has.
+/// Parses `/proc/PID/stat`. After the name in parentheses, field 1 is the state, field 18 the number of threads, and
+/// field 20 the start time. The threads of a killed process exit one by one, and the process keeps its locks and ports
+/// until the last thread has exited.
 fn running_since(pid: u32) -> Option<u64> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let (_, fields) = text.rsplit_once(')')?;

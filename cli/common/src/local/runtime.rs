@@ -40,17 +40,17 @@ pub struct RuntimeFile {
     pub nodes: Vec<MachineEntry>,
     #[serde(default)]
     pub observers: Vec<ObserverEntry>,
-    /// The number of its directory, if it is a shard other than the first.
+    /// The number of the shard's directory, if this cluster is a shard other than the first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard: Option<u32>,
-    /// The lies of a ledger's machines, by slot.
+    /// The simulated Byzantine faults of a ledger's machines, by slot.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub lies: BTreeMap<u32, String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObserverEntry {
-    /// The number of its directory: observer-1, observer-2, ...
+    /// The number of the observer's directory: observer-1, observer-2, ...
     pub slot: u32,
     pub address: String,
     pub process: Process,
@@ -59,19 +59,19 @@ pub struct ObserverEntry {
 /// A machine: a server and a node in one process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineEntry {
-    /// The number of its directory: node-1, node-2, ...
+    /// The number of the machine's directory: node-1, node-2, ...
     pub slot: u32,
-    /// Its id in the cluster, once it has registered.
+    /// The node id, once the node has registered.
     pub id: Option<NodeId>,
-    /// The address of its node.
+    /// The address of the machine's node.
     pub address: String,
-    /// The address of its server.
+    /// The address of the machine's server.
     pub server: String,
     pub process: Process,
 }
 
 impl RuntimeFile {
-    /// That of a cluster that this process is about to start.
+    /// Creates the runtime data for a cluster that this process is about to start.
     pub fn new(log: &str, trace: Option<&Path>) -> Result<Self, Failure> {
         let trace = trace.map(std::path::absolute).transpose();
         Ok(Self {
@@ -133,11 +133,11 @@ impl RuntimeFile {
     /// The addresses of all servers, for clients to connect to.
     pub fn addresses(&self) -> Vec<String> {
         let nodes: Vec<_> = self.nodes.iter().map(|node| node.server.clone()).collect();
-        // Before the first machine has started, there are only the planned ones.
+        // Before the first machine has started, only the planned addresses are known.
         if nodes.is_empty() { self.servers.clone() } else { nodes }
     }
 
-    /// Whether any of its processes runs. The file of a killed cluster stays.
+    /// Returns whether any process of the cluster is running. A killed cluster leaves its runtime file behind.
     pub fn is_running(&self) -> bool {
         self.processes().chain(&self.supervisor).any(Process::is_alive)
     }
@@ -173,7 +173,8 @@ impl Lock {
         if runs { Err(in_use(dir)) } else { Ok(Self(inherited)) }
     }
 
-    /// From now on, child processes do not inherit the lock. Those of shell commands may outlive the cluster.
+    /// Stops later child processes from inheriting the lock. Processes that shell commands start may outlive the
+    /// cluster.
     pub fn close_on_exec(&self) {
         rustix::io::fcntl_setfd(&self.0, FdFlags::CLOEXEC).expect("the descriptor is open");
     }

@@ -1,10 +1,11 @@
 //! `quorate import --from-etcd`.
 //!
-//! It reads and checks all keys before it writes any. So a compaction, or a key that this cluster refuses, leaves the
-//! cluster as it was, and etcd needs to keep the revision only briefly.
+//! The import reads and validates all keys before it writes any. A compaction in etcd, or a key that this cluster
+//! refuses, therefore leaves the cluster unchanged, and etcd needs to retain the revision only briefly.
 //!
-//! A key keeps its lease: without it, a lock would be held for ever, and without the key, a leader would be forgotten.
-//! The lease gets the same id and its full time, as after a failover. So its owner can go on renewing it.
+//! Keys keep their leases. Dropping a lease would leave a lock held forever, and dropping the key would lose track of a
+//! leader. Each lease gets its original id and its full TTL, as after a failover, so its owner can continue to renew
+//! it.
 
 mod spool;
 
@@ -39,19 +40,19 @@ use quorate_cli_common::password::ask_password;
 
 const PASSWORD_VARIABLE: &str = "QUORATE_ETCD_PASSWORD";
 
-/// How many leases are looked up at once.
+/// The maximum number of concurrent lease lookups.
 const LEASE_CALLS_MAX: usize = 64;
 
-/// How many refused keys are named. The others are counted.
+/// The maximum number of refused keys that are listed. The others are only counted.
 const NAMED_MAX: usize = 100;
 
-/// How much of a refused key is shown.
+/// The maximum number of characters shown of a refused key.
 const KEY_CHARS_MAX: usize = 120;
 
 /// The etcd to copy.
 pub(crate) struct EtcdOrigin {
     endpoint: Endpoint,
-    /// A name and its password.
+    /// The user name and password for etcd.
     login: Option<(String, String)>,
 }
 
@@ -84,7 +85,7 @@ impl EtcdOrigin {
         Ok(Some(Self { endpoint, login: Some((user.clone(), password)) }))
     }
 
-    /// Says what went wrong with this etcd, and what to do.
+    /// Converts an etcd error to a failure with advice for the user.
     fn explain(&self, error: &SourceError) -> Failure {
         let why = format!("cannot read from etcd at {}: {error}", self.endpoint);
         let failure = match error {
@@ -110,23 +111,23 @@ impl EtcdOrigin {
     }
 }
 
-/// What was read from etcd.
+/// The data read from etcd.
 struct Snapshot {
     revision: Revision,
-    /// The keys to write, in the order of writing.
+    /// The keys to write, in write order.
     spool: Spool,
-    /// Their leases, with the time that each was granted for.
+    /// The leases of those keys, with the TTL that each was granted with.
     leases: BTreeMap<LeaseId, Duration>,
-    /// How many keys are left out because their lease ended after `revision`.
+    /// The number of keys omitted because their lease expired or was revoked after `revision`.
     expired: usize,
     refused: RefusedKeys,
 }
 
-/// The keys that this cluster does not take.
+/// The keys that this cluster refuses.
 #[derive(Default)]
 struct RefusedKeys {
     count: usize,
-    /// The first ones, with the reason.
+    /// The first refused keys, each with the reason.
     named: Vec<(Key, String)>,
 }
 
@@ -134,7 +135,7 @@ impl RefusedKeys {
     fn add(&mut self, key: &Key, why: String) {
         self.count += 1;
         if self.named.len() < NAMED_MAX {
-            // A copy, which does not keep its page in memory.
+            // Copy the key, so that it does not keep its whole page in memory.
             self.named.push((key.as_bytes().into(), why));
         }
     }
@@ -211,12 +212,13 @@ async fn read(
     let before = spool.keys.len();
     spool.keys.retain(|key| key.lease == LeaseId::NONE || leases.contains_key(&key.lease));
     let expired = before - spool.keys.len();
-    // A lease runs from its grant, so the shortest come last. `None`, for no lease, is first.
+    // A lease starts to run down when it is granted, so write the shortest leases last. Keys without a lease (`None`)
+    // come first.
     spool.keys.sort_by_key(|key| (leases.get(&key.lease).map(Reverse), key.lease));
     Ok(Snapshot { revision: pages.revision(), spool, leases, expired, refused })
 }
 
-/// Why this cluster would refuse a key.
+/// Checks that this cluster would accept a key and its value. The error gives the reason if not.
 fn check(SourceKey { key, value, .. }: &SourceKey, patterns: &Patterns) -> Result<(), String> {
     if key.is_system() {
         return Err(
@@ -227,7 +229,7 @@ fn check(SourceKey { key, value, .. }: &SourceKey, patterns: &Patterns) -> Resul
     patterns.check_value(value).map_err(|why| format!("the value is refused: {why}"))
 }
 
-/// The leases of these keys that have not ended.
+/// Returns the TTL of each lease of these keys that still exists.
 async fn read_leases(
     source: &EtcdSource,
     keys: &[Spooled],
@@ -274,7 +276,7 @@ async fn write(
     Ok(())
 }
 
-/// The first keys, as many as one transaction takes.
+/// Returns as many keys from the start of `keys` as fit in one transaction.
 fn first_batch(keys: &[Spooled]) -> &[Spooled] {
     let mut count = 0;
     let mut bytes = 0;

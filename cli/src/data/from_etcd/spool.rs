@@ -1,4 +1,4 @@
-//! Keeps the keys of an etcd between reading and writing, in a temporary file without a name.
+//! Buffers the keys read from etcd in an anonymous temporary file until they are written.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -11,13 +11,13 @@ use quorate_etcd::source::SourceKey;
 
 use quorate_cli_common::exit::Failure;
 
-/// Where a key is in the file. Its value follows it.
+/// The location of a key in the file. The value follows the key.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Spooled {
     pub(super) lease: LeaseId,
     offset: u64,
     key_bytes: u32,
-    /// Of the key and the value.
+    /// The combined size of the key and the value.
     pub(super) bytes: u32,
 }
 
