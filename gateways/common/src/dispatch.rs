@@ -1,4 +1,4 @@
-//! Polls the node, and puts each change into the mailboxes of those who watch its key.
+//! Polls the node, and puts each change into the mailboxes of the subscribers that watch its key.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
@@ -19,22 +19,24 @@ use tokio::time::sleep;
 
 use quorate_client::router::{POLL_TIMEOUT, Polled, Router, poll_reply};
 
-/// A mailbox with more than this overflows. A change counts its length once, and [`LETTER_BYTES`] for each watch.
+/// The maximum size of a mailbox; a larger one overflows. Each change counts its length once, plus [`LETTER_BYTES`] for
+/// each watch that receives it.
 pub(super) const MAILBOX_BYTES_MAX: usize = 8 << 20;
 const LETTER_BYTES: usize = 32;
 
-/// The pause after changes that nobody watches. So the feed of idle watches costs a busy node few calls.
+/// The pause after a poll that returned only unwatched changes. The pause keeps a feed with idle watches from making
+/// many calls to a busy node.
 const IDLE_PAUSE: Duration = Duration::from_millis(1);
 
-/// Names a watch among those of its subscriber.
+/// Identifies a watch within its subscriber.
 pub type WatchId = i64;
 
-/// A change, shared by all who watch it.
+/// A change, shared by all watches that receive it.
 #[derive(Debug)]
 pub struct FeedItem<Encoded> {
-    /// With the previous item.
+    /// The change, including the previous item.
     pub change: KeyChange,
-    /// For what a gateway makes of the change, so that it does that once.
+    /// A cache for the gateway's encoding of the change, so that the change is encoded only once.
     pub encoded: Encoded,
 }
 
@@ -43,7 +45,7 @@ impl<Encoded: Default> FeedItem<Encoded> {
         Arc::new(Self { change, encoded: Encoded::default() })
     }
 
-    /// About how much memory it keeps alive.
+    /// Returns the approximate number of bytes that this change keeps in memory.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let items = self.change.item.iter().chain(&self.change.previous);
@@ -51,59 +53,62 @@ impl<Encoded: Default> FeedItem<Encoded> {
     }
 }
 
-/// The changes of a gateway's node. Nothing arrives unless [`run`](Self::run) runs.
+/// The change feed of a gateway's node. Changes arrive only while [`run`](Self::run) is running.
 #[derive(Debug)]
 pub struct Feed<Encoded> {
     client: Router,
     state: Mutex<State<Encoded>>,
-    /// Notified when there is a first live watch.
+    /// Notified when the first watch becomes live.
     wanted: Notify,
 }
 
 #[derive(Debug)]
 pub(super) struct State<Encoded> {
-    /// The live watches have all their changes up to here in their mailboxes.
+    /// All changes up to this position have been put into the mailboxes of the live watches.
     pub(super) position: WatchPosition,
     /// No user or role has changed between this revision and `position`.
     pub(super) access_changed: Revision,
-    /// The last revision at which a range has come to this shard or left it, as far as the feed knows.
+    /// The last known revision at which a range moved to or from this shard.
     pub(super) tenures_seen: Revision,
     index: RangeIndex<(MailboxId, WatchId)>,
     mailboxes: HashMap<MailboxId, Mailbox<Encoded>>,
     next_mailbox: MailboxId,
-    /// Whom to wake when `position` moves: they have part of a revision, or wait for the feed to reach one.
+    /// The mailboxes to wake when `position` advances. They hold an incomplete revision, or wait for the feed to reach
+    /// a revision.
     waiting: Vec<MailboxId>,
 }
 
 pub(super) type MailboxId = u64;
 
-/// Changes, each with the watch that it is for.
+/// A list of changes, each with the watch that receives it.
 pub(super) type WatchChanges<Encoded> = Vec<(WatchId, Arc<FeedItem<Encoded>>)>;
 
-/// What one change counts in each budget. It is in memory once, however many subscribers of a user wait for it.
+/// The memory that one change reserves in each budget. A change is in memory only once, however many of a user's
+/// subscribers wait for it.
 type Shares = HashMap<*const Budget, Arc<Held>>;
 
 #[derive(Debug)]
 pub(super) struct Mailbox<Encoded> {
     /// The watches that are in the index.
     live: BTreeMap<WatchId, Range>,
-    /// In the order of the history.
+    /// The undelivered changes, in history order.
     letters: WatchChanges<Encoded>,
     bytes: usize,
-    /// That of its user.
+    /// The memory budget of the subscriber's user.
     budget: Arc<Budget>,
-    /// What the letters count there, and what their changes count.
+    /// The budget reserved for the entries of `letters`. `shares` holds the reservations for the changes themselves.
     held: Held,
     shares: Vec<Arc<Held>>,
-    /// It overflowed: its watches are no longer live, and lack the changes after this revision.
+    /// Set if the mailbox overflowed. Its watches are then no longer live, and are missing the changes after this
+    /// revision.
     pub(super) lost_after: Option<Revision>,
-    /// It is in [`State::waiting`].
+    /// Whether this mailbox is listed in [`State::waiting`].
     is_waiting: bool,
     wake: Arc<Notify>,
 }
 
 impl<Encoded: Default> Feed<Encoded> {
-    /// `client` is that of the gateway, with the rights of a machine.
+    /// Creates a feed. `client` is the gateway's own client, which has a machine's permissions.
     #[must_use]
     pub fn new(client: Router) -> Arc<Self> {
         Arc::new(Self { client, state: Mutex::new(State::new()), wanted: Notify::new() })
@@ -127,14 +132,14 @@ impl<Encoded: Default> Feed<Encoded> {
             };
             let polled = poll_reply(&self.client, watch, POLL_TIMEOUT).await;
             let woken = match (self.lock(), polled) {
-                // All watches had ended, and a new one began further on.
+                // All watches ended during the poll, and a new one started at a later position.
                 (state, _) if state.position != after => continue,
                 (mut state, Ok(WatchReply::Changes { changes, up_to, access_changed })) => {
                     state.dispatch(Polled { changes, up_to, access_changed })
                 }
                 (mut state, Ok(WatchReply::Compacted { oldest })) => state.skip_to(oldest),
                 (mut state, Ok(WatchReply::Tenures { tenures, .. })) => state.note_moves(&tenures),
-                // The node is starting, or copies a state.
+                // The node is starting, or is receiving a snapshot transfer.
                 (_, Ok(WatchReply::Refused(_)) | Err(_)) => 0,
             };
             if woken == 0 {
@@ -143,7 +148,7 @@ impl<Encoded: Default> Feed<Encoded> {
         }
     }
 
-    /// How many watches are live.
+    /// Returns the number of live watches.
     #[must_use]
     pub fn watches(&self) -> usize {
         self.lock().mailboxes.values().map(|mailbox| mailbox.live.len()).sum()
@@ -153,8 +158,8 @@ impl<Encoded: Default> Feed<Encoded> {
         self.state.lock()
     }
 
-    /// Makes a watch live that has all changes up to `after`, unless the feed is further. The node has the revision `now`.
-    /// The watch knows of all moves up to `tenures_seen`.
+    /// Makes a watch live, unless the feed is ahead of the watch. The watch has all changes up to `after`, and knows of
+    /// all range moves up to `tenures_seen`. `now` is the node's revision.
     pub(super) fn join(
         &self,
         (mailbox, watch): (MailboxId, WatchId),
@@ -164,7 +169,7 @@ impl<Encoded: Default> Feed<Encoded> {
     ) -> Result<(), Lags> {
         let mut state = self.lock();
         if state.index.is_empty() {
-            // Nobody needs what has happened meanwhile.
+            // There are no live watches, so the feed can skip the changes since its last poll.
             state.position = state.position.max(WatchPosition { revision: now, changes: 0 });
             self.wanted.notify_one();
         }
@@ -180,7 +185,7 @@ impl<Encoded: Default> Feed<Encoded> {
 }
 
 impl<Encoded: Default> Mailbox<Encoded> {
-    /// Counts one more letter. `None` if the mailbox or the budget is full.
+    /// Reserves memory for one more change in the mailbox. Returns `None` if the mailbox or the budget is full.
     fn make_room(&mut self, fed: &Arc<FeedItem<Encoded>>, shares: &mut Shares) -> Option<()> {
         let is_known = self.letters.last().is_some_and(|(_, last)| Arc::ptr_eq(last, fed));
         if !is_known {
@@ -197,7 +202,7 @@ impl<Encoded: Default> Mailbox<Encoded> {
     }
 }
 
-/// A watch cannot be live yet.
+/// The error for a watch that must catch up before it can become live.
 #[derive(Debug)]
 pub(super) struct Lags;
 
@@ -240,7 +245,8 @@ impl<Encoded: Default> State<Encoded> {
         self.mailboxes.get_mut(&id).expect("it is open as long as its subscriber lives")
     }
 
-    /// Takes a watch out of the index, and its changes out of the mailbox: another watch may get its id.
+    /// Removes a watch from the index. Also removes its changes from the mailbox, because another watch may reuse its
+    /// id.
     pub(super) fn leave(&mut self, id: MailboxId, watch: WatchId) {
         if let Some(range) = self.mailbox(id).live.remove(&watch) {
             self.index.remove(&range, (id, watch));
@@ -248,7 +254,7 @@ impl<Encoded: Default> State<Encoded> {
         }
     }
 
-    /// Takes the changes of complete revisions out of a mailbox. Also returns their parts of the budget.
+    /// Removes the changes of complete revisions from a mailbox, and returns them with their budget reservations.
     pub(super) fn collect(&mut self, id: MailboxId) -> (WatchChanges<Encoded>, Vec<Arc<Held>>) {
         let complete = self.position.revision;
         let mailbox = self.mailbox(id);
@@ -271,7 +277,7 @@ impl<Encoded: Default> State<Encoded> {
         }
     }
 
-    /// Returns how many subscribers it has woken.
+    /// Puts the polled changes into the mailboxes. Returns the number of subscribers woken.
     fn dispatch(&mut self, polled: Polled) -> usize {
         let mut found = Vec::new();
         let mut shares = Shares::new();
@@ -314,7 +320,8 @@ impl<Encoded: Default> State<Encoded> {
         }
     }
 
-    /// The watches of a mailbox are no longer live. They got their changes up to `reached`, if only into the mailbox.
+    /// Empties a mailbox and marks its watches as no longer live. Their changes up to `reached` had been delivered, or
+    /// at least put into the mailbox.
     fn overflow(&mut self, id: MailboxId, reached: Revision) {
         let mailbox = self.mailbox(id);
         let first = std::mem::take(&mut mailbox.letters).first().map(|(_, it)| it.change.revision);
@@ -329,7 +336,7 @@ impl<Encoded: Default> State<Encoded> {
         }
     }
 
-    /// The node no longer has the next changes. Each watch finds out for itself whether it needs them.
+    /// Skips changes that the node has compacted. Each watch then checks for itself whether it needed them.
     fn skip_to(&mut self, oldest: Revision) -> usize {
         for id in self.mailboxes.keys().copied().collect::<Vec<_>>() {
             self.overflow(id, self.position.revision);
@@ -338,7 +345,8 @@ impl<Encoded: Default> State<Encoded> {
         self.wake_waiting()
     }
 
-    /// Ranges have come to this shard or left it. The mailboxes that watch them find out what that means.
+    /// Handles ranges that moved to or from this shard. Overflows the mailboxes that watch those ranges, so that each
+    /// watch checks whether the move affects it.
     fn note_moves(&mut self, tenures: &[(Range, Tenure)]) -> usize {
         let seen = self.tenures_seen;
         let moved: Vec<_> = tenures.iter().filter(|(_, tenure)| tenure.changed > seen).collect();

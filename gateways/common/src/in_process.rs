@@ -13,10 +13,11 @@ use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
 use quorate_transport::own_node::OwnLink;
 use quorate_transport::{CallError, KnownCluster, OwnNode, trace_context};
 
-/// A router with the machine's permissions. `node` answers all its reads and watches, so it serves only that node's shard.
+/// Returns a router with the machine's permissions. `node` handles all of the router's reads and watches, so the router
+/// serves only that node's shard.
 ///
 /// # Errors
-/// When the address of a server is malformed.
+/// Fails if a server address is malformed.
 pub fn connect(
     servers: &[String],
     cluster: &KnownCluster,
@@ -50,7 +51,7 @@ impl connection::OwnNode for InProcess {
         self.link.node().revision()
     }
 
-    /// A trace has only the calls that pass a socket.
+    /// Disables in-process calls while tracing is on, because a trace records only calls that go through a socket.
     fn takes_calls(&self) -> bool {
         trace_context::recorder().is_none()
     }

@@ -1,22 +1,23 @@
-//! The parts that the gateways share: calls to their own node, logins, and the change feed.
+//! Code shared by the gateways: calls to the local node, logins, and the change feed.
 //!
-//! The feed makes one poll of its node for any number of watches.
+//! The feed serves any number of watches with a single poll of its node.
 //!
 //! ```text
 //!  node ──▶ feed ──▶ index ──▶ mailbox ──▶ subscriber ──▶ a client's connection
 //!    └──────────── the past, for one watch ──────┘
 //! ```
 //!
-//! A [`Subscriber`] has the watches of one consumer. A watch is *live* while it is in the feed's index: the feed then puts
-//! each change of its range into the subscriber's mailbox. All mailboxes share the change, and what a gateway has made of
-//! it. A watch that begins in the past *lags*: it reads the history itself, and is live once it has reached the feed. If
-//! a mailbox overflows, its watches lag again. So a slow consumer holds up nobody, and misses nothing that the history has.
+//! A [`Subscriber`] holds the watches of one consumer. A watch is *live* while it is in the feed's index: the feed then
+//! puts each change in the watch's range into the subscriber's mailbox. All mailboxes share one copy of the change and
+//! of its encoding. A watch that starts in the past *lags*: it reads the history itself, and becomes live once it has
+//! caught up with the feed. If a mailbox overflows, its watches lag again. A slow consumer therefore delays no other
+//! consumer, and misses no change that is still in the history.
 //!
-//! The feed reads with a machine's rights. Before a subscriber hands out a change that was made after a change of users or
-//! roles, it has the store check its watches again.
+//! The feed reads with a machine's permissions. When users or roles change, a subscriber has the store check the
+//! permissions of its watches again before it delivers any later change.
 //!
-//! A gateway serves one shard. When a range comes or leaves, the watches that touch it lag again. Their own polls tell
-//! them, and they end with `Compacted`.
+//! A gateway serves one shard. When a range moves to or from that shard, the watches that overlap the range lag again.
+//! They learn of the move from their own polls, and end with `Compacted`.
 //!
 //! * `in_process`: the connection to the node of the same process.
 //! * `logins`: passwords, tokens and permissions.

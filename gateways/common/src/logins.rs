@@ -1,4 +1,4 @@
-//! Logs the clients of a gateway in, and checks their permissions.
+//! Authenticates the clients of a gateway, and checks their permissions.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -15,13 +15,13 @@ use quorate_transport::audit;
 use quorate_transport::password::{self, PasswordKey, WRONG_PASSWORD_DELAY};
 use quorate_transport::stub::within;
 
-/// How long a token is valid. After that etcd's clients log in again by themselves.
+/// The lifetime of a token. When a token expires, etcd clients log in again automatically.
 const TOKEN_LASTS_MS: u64 = 24 * 3_600 * 1_000;
 
-/// The longest token has a name, two numbers of 20 digits, three dots, and 64 bytes in base 64.
+/// The maximum length of a token: a name, two 20-digit numbers, three dots, and 64 bytes in Base64.
 pub const TOKEN_BYTES_MAX: usize = NAME_BYTES_MAX + 2 * 20 + 3 + 86;
 
-/// A gateway's questions about its users. The router must be a machine's.
+/// The authentication and permission checks of a gateway. The router must have a machine's permissions.
 #[derive(Clone, Copy, Debug)]
 pub struct Logins<'a>(&'a Router);
 
@@ -31,20 +31,20 @@ impl<'a> Logins<'a> {
         Self(router)
     }
 
-    /// Fails unless the store takes this client for an administrator.
+    /// Fails unless the store accepts this client as an administrator.
     pub async fn check_administrator(self, options: ReadOptions) -> Result<(), Error> {
-        // It may read what an administrator may, so the store would say yes.
+        // An observer can read everything that an administrator can, so it would pass the store's check below.
         if self.0.acts_for() == Some(Principal::Observer) {
             let denial = Denial::Observer { what: "do what only root may".to_owned() };
-            // No node sees this request, so none logs it.
+            // No node sees this request, so the gateway must log the refusal.
             audit::refusal(&Principal::Observer, format_args!("denied: {}", denial.brief()));
             return Err(Error::Refused(denial.into()));
         }
         Access::new(self.0).is_on(options).await.map(drop)
     }
 
-    /// Checks a password that came from an address. Returns whom it logs in, with the user's record and
-    /// the password's key.
+    /// Verifies a password sent from the address `from`. On success, returns the principal, the user's record and the
+    /// password's key.
     pub async fn log_in(
         self,
         (name, password): (&str, &str),
@@ -71,7 +71,8 @@ impl<'a> Logins<'a> {
         Ok(None)
     }
 
-    /// Returns a token for a password, and when it expires. Every machine can check it, and a new password ends it.
+    /// Exchanges a password for a token, and returns the token with its expiry time. Every machine can verify the
+    /// token. Changing the password invalidates it.
     pub async fn issue_token(
         self,
         login @ (name, _): (&str, &str),
@@ -86,7 +87,7 @@ impl<'a> Logins<'a> {
         Ok(Some((format!("{claim}.{}", BASE64.encode(key.sign(&claim))), until_ms)))
     }
 
-    /// The user of a token and when it expires, if it is valid.
+    /// Returns the token's user and expiry time, or `None` if the token is not valid.
     pub async fn user_of_token(
         self,
         token: &str,
@@ -102,16 +103,16 @@ impl<'a> Logins<'a> {
         Ok(is_valid.then(|| (Principal::user(name, Proof::Password(set_at)), until_ms)))
     }
 
-    /// The permissions of some users, by the state of the gateway's node.
+    /// Returns the permissions of the given users, according to the state of the gateway's node.
     pub async fn rights(self, of: Vec<Principal>, timeout: Duration) -> Result<RightsReply, Error> {
         let node = self.0.calls(Level::Weak);
         node.rights(within(timeout), Principals(of)).await?.map_err(Error::Refused)
     }
 }
 
-/// `NAME.SET_AT.UNTIL_MS.SIGNATURE`
+/// A parsed token of the form `NAME.SET_AT.UNTIL_MS.SIGNATURE`.
 struct Token<'a> {
-    /// All but the last part.
+    /// The signed part of the token: everything before the last dot.
     claim: &'a str,
     name: Name,
     /// The revision at which the password was set.

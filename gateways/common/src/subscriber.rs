@@ -1,4 +1,4 @@
-//! The watches of one consumer, and how far each has come.
+//! The watches of one consumer, and the progress of each watch.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -18,22 +18,23 @@ use super::dispatch::{Feed, FeedItem, Lags, MAILBOX_BYTES_MAX, MailboxId, WatchC
 use quorate_client::Error;
 use quorate_client::router::{ReadOptions, Router, poll_reply};
 
-/// How long one call to the node may take. Then the consumer gets a turn, and the call is made again.
+/// The timeout of one call to the node. After a timeout, control returns to the consumer, and the call is retried
+/// later.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// About how many bytes of ranges are checked in one read.
+/// The approximate maximum size of the ranges whose permissions are checked in one read.
 const CHECKED_BYTES_MAX: usize = 1 << 20;
 
-/// What a subscriber hands out.
+/// An item that a subscriber delivers to its consumer.
 #[derive(Debug)]
 pub enum Delivery<Encoded> {
-    /// The next changes of a watch: whole revisions, in order, and at least one.
+    /// The next changes of a watch: one or more complete revisions, in order.
     Changes(WatchId, Vec<Arc<FeedItem<Encoded>>>),
-    /// The watch has ended. With `Compacted`, a watch can begin with the changes of `oldest`.
+    /// The watch has ended. If the error is `Compacted`, a new watch can start at revision `oldest`.
     Ended(WatchId, Error),
 }
 
-/// The watches of one consumer, with the rights of its client. Dropping it ends them.
+/// The watches of one consumer, which run with the permissions of its client. Dropping the subscriber cancels them.
 #[derive(Debug)]
 pub struct Subscriber<Encoded: Default> {
     feed: Arc<Feed<Encoded>>,
@@ -42,28 +43,29 @@ pub struct Subscriber<Encoded: Default> {
     client: Router,
     budget: Arc<Budget>,
     watches: BTreeMap<WatchId, Watched>,
-    /// The watches that are not live. They take turns.
+    /// The watches that are not live. They take turns reading the history.
     lagging: VecDeque<WatchId>,
-    /// The first of them has read part of a revision.
+    /// The incomplete revision that the first lagging watch has read, if any.
     partial: Option<Partial<Encoded>>,
-    /// The watches that begin after a revision that the node had not reached.
+    /// The watches that start after a revision that the node had not yet reached.
     ahead: BTreeSet<(Revision, WatchId)>,
-    /// The changes that were handed out last. They count until the consumer is ready for more.
+    /// The budget reservations for the last delivered changes. They are held until the consumer is ready for more.
     handed_out: Vec<Arc<Held>>,
-    /// The live watches were handed all their changes up to here.
+    /// All changes up to this revision have been delivered to the live watches.
     fed_through: Revision,
-    /// No change after this revision was handed out, and no later revision was named.
+    /// The newest revision delivered to the consumer, either in a change or as a progress report.
     newest: Revision,
-    /// The rights of all watches were checked in a state at least this new.
+    /// The permissions of all watches were last checked at this revision or a later one.
     checked_at: Revision,
 }
 
 #[derive(Debug)]
 struct Watched {
     range: Range,
-    /// It needs no change up to here. A live watch is also at `fed_through`.
+    /// The watch needs only changes after this revision. A live watch has also received all changes up to
+    /// `fed_through`.
     after: Revision,
-    /// No part of its range has left this shard up to here.
+    /// Up to this revision, no part of the watched range has left this shard.
     tenures_seen: Revision,
     is_live: bool,
 }
@@ -76,7 +78,7 @@ struct Partial<Encoded> {
 }
 
 impl<Encoded: Default> Subscriber<Encoded> {
-    /// Changes that it has not handed out count towards `budget`.
+    /// Creates a subscriber. Undelivered changes count against `budget`.
     #[must_use]
     pub fn new(feed: Arc<Feed<Encoded>>, client: Router, budget: Arc<Budget>) -> Self {
         let wake = Arc::new(Notify::new());
@@ -98,14 +100,15 @@ impl<Encoded: Default> Subscriber<Encoded> {
         }
     }
 
-    /// Adds a watch that begins with the changes of the revision `start`. Without one, it begins after the state that
-    /// a read with these options shows. Returns the revision of that state.
+    /// Adds a watch that starts with the changes of revision `start`. If `start` is `None`, the watch starts after the
+    /// state that a read with `options` sees. Returns the revision of that state.
     ///
     /// # Errors
-    /// `Refused` without the right to read the range, and `Compacted` if `start` is before the oldest revision.
+    /// Fails with `Refused` if the client has no permission to read the range, and with `Compacted` if `start` is
+    /// before the oldest revision.
     ///
     /// # Panics
-    /// If there is a watch with this id.
+    /// Panics if a watch with this id already exists.
     pub async fn add(
         &mut self,
         id: WatchId,
@@ -132,7 +135,7 @@ impl<Encoded: Default> Subscriber<Encoded> {
         if after > now {
             self.ahead.insert((after, id));
         }
-        // Each shard has such a key for itself, so no move concerns it.
+        // Each shard has its own copy of such a key, so range moves do not affect the watch.
         let tenures_seen = if is_in_no_map(&range) { Revision(u64::MAX) } else { after.min(now) };
         self.watches.insert(id, Watched { range, after, tenures_seen, is_live: false });
         if self.join(id, now).is_err() {
@@ -141,7 +144,7 @@ impl<Encoded: Default> Subscriber<Encoded> {
         Ok(now)
     }
 
-    /// Ends a watch. Nothing more is handed out for it.
+    /// Cancels a watch. No more changes are delivered for it.
     pub fn remove(&mut self, id: WatchId) {
         let Some(watched) = self.watches.remove(&id) else { return };
         self.ahead.remove(&(watched.after, id));
@@ -149,7 +152,7 @@ impl<Encoded: Default> Subscriber<Encoded> {
             return self.feed.lock().leave(self.mailbox, id);
         }
         if self.lagging.front() == Some(&id) {
-            // A compaction ends all lagging watches in this place, so it must not search.
+            // A compaction ends all lagging watches through this branch, so the branch must not search the queue.
             self.partial = None;
             self.lagging.pop_front();
         } else {
@@ -165,7 +168,7 @@ impl<Encoded: Default> Subscriber<Encoded> {
         }
     }
 
-    /// The next changes, if there are any. Not cancel safe.
+    /// Returns the next changes, if any. Not cancel safe.
     pub async fn take(&mut self) -> Vec<Delivery<Encoded>> {
         let mut deliveries = Vec::new();
         let (letters, through, lost_after) = loop {
@@ -202,14 +205,15 @@ impl<Encoded: Default> Subscriber<Encoded> {
         deliveries
     }
 
-    /// A revision up to which all watches were handed all their changes, and none beyond it. `None` if there is no such
-    /// revision from `at_least` on yet: then [`ready`](Self::ready) ends when there may be one.
+    /// Returns a revision such that every watch has received all of its changes up to that revision, and none after it.
+    /// Returns `None` if no such revision at or after `at_least` exists yet; [`ready`](Self::ready) then completes when
+    /// one may exist.
     pub fn progress(&mut self, at_least: Revision) -> Option<Revision> {
         if self.watches.is_empty() {
             self.newest = self.newest.max(at_least);
             return Some(self.newest);
         }
-        // A watch that begins later would be told that it is before its own start.
+        // A watch that starts in the future must not be given a progress revision before its own start.
         let last_start = self.ahead.last().map(|(after, _)| *after).unwrap_or_default();
         let needed = at_least.max(self.newest).max(last_start);
         if self.lagging.is_empty() && self.fed_through >= needed {
@@ -224,14 +228,14 @@ impl<Encoded: Default> Subscriber<Encoded> {
         None
     }
 
-    /// The same for one watch, as of the last [`take`](Self::take).
+    /// Like `progress`, but for one watch, and as of the last [`take`](Self::take).
     #[must_use]
     pub fn progress_of(&self, id: WatchId) -> Option<Revision> {
         let watched = self.watches.get(&id)?;
         (watched.is_live && watched.after <= self.fed_through).then_some(self.fed_through)
     }
 
-    /// Makes a watch live, unless the feed is further. The node has the revision `now`.
+    /// Makes a watch live, unless the feed is ahead of the watch. `now` is the node's revision.
     fn join(&mut self, id: WatchId, now: Revision) -> Result<(), Lags> {
         let watched = self.watches.get_mut(&id).expect("only a watch that exists joins");
         self.feed.join(
@@ -250,7 +254,7 @@ impl<Encoded: Default> Subscriber<Encoded> {
         mut letters: WatchChanges<Encoded>,
         deliveries: &mut Vec<Delivery<Encoded>>,
     ) {
-        // Stable, so the changes of a watch keep their order.
+        // The sort is stable, so the changes of each watch keep their order.
         letters.sort_by_key(|(id, _)| *id);
         let mut letters = letters.into_iter().peekable();
         while let Some(&(id, _)) = letters.peek() {
@@ -266,7 +270,7 @@ impl<Encoded: Default> Subscriber<Encoded> {
 
     /// Reads one page of the history for the first lagging watch.
     async fn catch_up(&mut self, id: WatchId) -> Option<Delivery<Encoded>> {
-        // It may have missed nothing, and then the node would let it wait for the next revision.
+        // Try to join the feed first. If the watch has missed nothing, a poll would block until the next revision.
         if self.partial.is_none() && self.join(id, self.fed_through).is_ok() {
             self.lagging.pop_front();
             return None;
@@ -289,13 +293,14 @@ impl<Encoded: Default> Subscriber<Encoded> {
             Ok(WatchReply::Refused(why)) => return Some(self.end(id, Error::Refused(why))),
             Err(Error::Unavailable { .. }) => return None,
             Ok(WatchReply::Compacted { oldest }) => {
-                // The changes of `oldest` itself may be what it needs.
+                // The watch may have needed the changes of `oldest` itself.
                 let oldest = oldest.max(after.next().next());
                 return Some(self.end(id, Error::Compacted { oldest }));
             }
             Err(error) => return Some(self.end(id, error)),
         };
-        // Its part of the budget stays taken until the end, so that it counts against itself.
+        // Keep the old reservation until the function returns, so that the incomplete revision counts against the
+        // budget while it grows.
         let mut before = self.partial.take();
         let mut all = before.as_mut().map(|it| std::mem::take(&mut it.changes)).unwrap_or_default();
         all.extend(changes.into_iter().map(FeedItem::new));
@@ -317,14 +322,14 @@ impl<Encoded: Default> Subscriber<Encoded> {
                 self.lagging.push_back(id);
             }
         } else {
-            // The values belong to the history.
+            // The values belong to the history, so they are not counted here.
             let Some(_held) = self.budget.try_hold(rest.len() * size_of::<FeedItem<Encoded>>())
             else {
                 return Some(self.end(id, Error::Refused(Refused::Busy)));
             };
             self.partial = Some(Partial { position: up_to, changes: rest, _held });
         }
-        // One huge revision must leave room for the responses that are made of it.
+        // Cap the reservation, so that one huge revision leaves enough budget for the responses built from it.
         let bytes: usize = changes.iter().map(|fed| fed.bytes()).sum();
         self.handed_out.push(Arc::new(self.budget.hold(bytes.min(MAILBOX_BYTES_MAX))));
         (!changes.is_empty()).then_some(Delivery::Changes(id, changes))
@@ -346,7 +351,7 @@ impl<Encoded: Default> Subscriber<Encoded> {
         Some(self.end(id, Error::Compacted { oldest: changed.max(start) }))
     }
 
-    /// Ends the watches that the client may no longer read.
+    /// Ends the watches whose ranges the client is no longer permitted to read.
     async fn check_permissions(&mut self, ended: &mut Vec<Delivery<Encoded>>) -> Result<(), Error> {
         let access_changed = self.feed.lock().access_changed;
         let options = ReadOptions::default().level(Level::Weak).at_least(access_changed);
@@ -356,7 +361,7 @@ impl<Encoded: Default> Subscriber<Encoded> {
         let mut groups: Vec<_> = ids.chunks(count).collect();
         while let Some(group) = groups.pop() {
             let looks = group.iter().map(|id| look_at(self.watches[id].range.clone()));
-            // Rights are checked for both branches, and this one does not run.
+            // The store checks permissions for both branches, but never executes `otherwise` here.
             let txn = Txn { otherwise: looks.map(Operation::Get).collect(), ..Txn::default() };
             match (self.client.query(txn, options.timeout(CALL_TIMEOUT)).await, group) {
                 (Ok(_), _) => {}
@@ -381,7 +386,7 @@ impl<Encoded: Default> Drop for Subscriber<Encoded> {
     }
 }
 
-/// Needs the right to read a range, and returns nothing of it.
+/// Returns a read that requires permission for `range` but returns no items.
 fn look_at(range: Range) -> Get {
     Get { limit: Some(0), ..Get::of(range) }
 }

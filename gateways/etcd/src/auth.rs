@@ -1,8 +1,8 @@
-//! Finds out who calls, before anything of the request is read.
+//! Authenticates the caller before any of the request body is read.
 //!
-//! A caller authenticates with the certificate of its connection, or with a token that it got for a password. The store
-//! is asked whether it lets the caller in, and its answer is remembered for a second, or until it refuses a request. That
-//! only decides whether a body is read: the store checks each request again.
+//! A caller authenticates with the certificate of its connection, or with a token that it obtained with a password. The
+//! gateway asks the store whether it accepts the caller, and caches the result for one second, or until the store
+//! refuses a request. The cached result only decides whether the body is read: the store checks each request again.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -22,20 +22,21 @@ use crate::caller::Caller;
 use crate::status::Status;
 use crate::{TIMEOUT, errors};
 
-/// How many callers are remembered. With one more, all are forgotten.
+/// The maximum number of cached callers. When the cache is full, it is cleared.
 const KNOWN_MAX: usize = 1 << 14;
 
 /// The owner of the connection's certificate, and the token of the request.
 pub(crate) type Credentials = (Principal, Option<String>);
 
-/// After this time the store is asked again about a caller, before the body of a call is read.
+/// The lifetime of a cached check. After this time, the gateway checks the caller with the store again before it reads
+/// a request body.
 const CHECK_LASTS_MS: u64 = 1_000;
 
-/// A caller that the store has let in.
+/// A caller that the store has accepted.
 #[derive(Clone, Debug)]
 struct Admitted {
     caller: Arc<Caller>,
-    /// When its token expires.
+    /// The expiry time of the caller's token.
     until_ms: u64,
     checked_ms: u64,
 }
@@ -44,7 +45,7 @@ type AdmittedLogins = HashMap<Credentials, Admitted>;
 
 #[derive(Debug)]
 pub(crate) struct Auth {
-    /// The gateway itself, with the rights of a machine. For logins, and for what needs none.
+    /// The gateway itself, with a machine's permissions. Used for logins, and for methods that need no login.
     pub(crate) gateway: Arc<Caller>,
     known: Mutex<AdmittedLogins>,
 }
@@ -54,7 +55,7 @@ impl Auth {
         Self { gateway, known: Mutex::default() }
     }
 
-    /// Returns a token for a password. Every machine can check it, and a new password ends it.
+    /// Exchanges a password for a token. Every machine can verify the token. Changing the password invalidates it.
     pub(crate) async fn log_in(
         &self,
         name: &str,
@@ -70,7 +71,8 @@ impl Auth {
         Ok(found.map_err(errors::of)?.ok_or_else(errors::bad_password)?.0)
     }
 
-    /// Without a majority, a login is still good for serializable reads.
+    /// Returns the read options for a login. Logins work without a majority, so that serializable reads remain
+    /// possible.
     fn login_options(&self) -> ReadOptions {
         options().level(if self.gateway.machine.has_leader() {
             Level::Majority
@@ -83,7 +85,7 @@ impl Auth {
         Access::new(&self.gateway.client).is_on(options()).await.map_err(errors::of)
     }
 
-    /// The caller, if the store has let it in before.
+    /// Returns the cached caller, if the store has accepted these credentials before.
     pub(crate) async fn known(&self, credentials: &Credentials) -> Option<Arc<Caller>> {
         let Admitted { caller, until_ms, checked_ms } = self.lock().get(credentials).cloned()?;
         if now_ms().abs_diff(checked_ms) > CHECK_LASTS_MS {
@@ -91,7 +93,7 @@ impl Auth {
             let checked =
                 Box::pin(Access::new(&caller.client).check_login(options().level(Level::Weak)))
                     .await;
-            // If no node answers, the call itself says so.
+            // If no node responds, continue: the call itself will report that error.
             if matches!(checked, Err(Error::Refused(Refused::Denied(_)))) {
                 self.lock().remove(credentials);
                 return None;
@@ -101,7 +103,7 @@ impl Auth {
         (now_ms() < until_ms).then_some(caller)
     }
 
-    /// Asks the store whether it lets a caller in.
+    /// Asks the store whether it accepts a caller, and caches the caller if so.
     pub(crate) async fn admit(&self, credentials: &Credentials) -> Result<Arc<Caller>, Status> {
         let (peer, token) = credentials;
         let (who, until_ms) = match token {
@@ -117,7 +119,7 @@ impl Auth {
             },
         };
         let caller = Caller::new(who, &self.gateway.client, self.gateway.machine.clone());
-        // Weak, so that it works without a majority.
+        // Use a weak read, so that the check works without a majority.
         Access::new(&caller.client)
             .check_login(options().level(Level::Weak))
             .await
@@ -133,14 +135,14 @@ impl Auth {
         Ok(caller)
     }
 
-    /// Forgets a caller if a call failed because of its login.
+    /// Removes a caller from the cache if a call failed with an authentication error.
     pub(crate) fn note_failure(&self, credentials: &Credentials, status: &Status) {
         if [errors::bad_token(), errors::no_user()].iter().any(|it| it.message == status.message) {
             self.lock().remove(credentials);
         }
     }
 
-    /// The user of a token and when it expires, if it is valid.
+    /// Returns the token's user and expiry time, or `None` if the token is not valid.
     async fn user_of(&self, token: &str) -> Result<Option<(Principal, u64)>, Status> {
         let logins = Logins::new(&self.gateway.client);
         logins.user_of_token(token, self.login_options()).await.map_err(errors::of)

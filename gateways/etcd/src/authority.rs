@@ -1,10 +1,10 @@
-//! Replaces the `:authority` of requests in HTTP/2, before hyper sees it.
+//! Replaces the `:authority` header of HTTP/2 requests before hyper sees it.
 //!
-//! Old clients in Go send one that is not a host name, such as `#initially=[http://10.0.0.1:2379]`, and hyper would reset
-//! their streams. Nothing here needs it, so each becomes `x`.
+//! Old Go clients send an authority that is not a host name, such as `#initially=[http://10.0.0.1:2379]`, and hyper
+//! would reset their streams. The gateway does not use the authority, so this filter replaces each one with `x`.
 //!
-//! Both ends keep a table of recent headers (HPACK). Our entry is never longer than the client's, so our table has
-//! everything that the client's has, at the same positions.
+//! Both ends keep a table of recent headers (HPACK). The replaced entry is never longer than the client's entry, so our
+//! table contains everything that the client's table does, at the same positions.
 
 use std::io;
 use std::ops::Range;
@@ -14,15 +14,15 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// How a connection in HTTP/2 begins.
+/// The HTTP/2 connection preface.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 const FRAME_HEAD_BYTES: usize = 9;
 
-/// The longest frame that hyper takes.
+/// The maximum frame size that hyper accepts.
 const FRAME_BYTES_MAX: usize = 16 << 10;
 
-/// The type of a frame with headers, and the flags that put something before them.
+/// The type of a HEADERS frame, and the flags that insert fields before the header block.
 const HEADERS: u8 = 1;
 const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
@@ -41,11 +41,11 @@ pub(crate) struct WithoutAuthority<S> {
 
 #[derive(Default)]
 struct Filter {
-    /// Not looked at yet: less than a frame, between two reads.
+    /// Input that has not been processed yet. Between two reads, this is less than one frame.
     input: BytesMut,
     output: BytesMut,
     has_begun: bool,
-    /// So many bytes pass as they are. All of them, unless this is HTTP/2.
+    /// The number of bytes to pass through unchanged. If the connection is not HTTP/2, all bytes pass through.
     passing: usize,
 }
 
@@ -96,7 +96,7 @@ impl Filter {
     }
 }
 
-/// Where a frame of headers spells out an authority that is not empty.
+/// Returns the position of a non-empty literal `:authority` value in a HEADERS frame.
 fn find_authority(frame: &[u8]) -> Option<Range<usize>> {
     let flags = frame[4];
     let mut rest = &frame[FRAME_HEAD_BYTES..];
@@ -106,7 +106,7 @@ fn find_authority(frame: &[u8]) -> Option<Range<usize>> {
     rest.split_off(..if flags & PRIORITY == 0 { 0 } else { 5 })?;
     loop {
         let name = match rest.first()? {
-            // A header from the table, or a new size of the table.
+            // An indexed header, or a table size update.
             first @ (0x80.. | 0x20..0x40) => {
                 take_number(&mut rest, if *first >= 0x80 { 7 } else { 5 })?;
                 continue;
@@ -125,7 +125,7 @@ fn find_authority(frame: &[u8]) -> Option<Range<usize>> {
     }
 }
 
-/// An integer of HPACK that begins in the last `bits` of a byte.
+/// Reads an HPACK integer that starts in the low `bits` bits of a byte.
 fn take_number(rest: &mut &[u8], bits: u32) -> Option<usize> {
     let most = (1 << bits) - 1;
     let mut number = usize::from(*rest.split_off_first()?) & most;

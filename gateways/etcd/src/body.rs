@@ -1,4 +1,4 @@
-//! The body of a request: its messages, and the memory that they take while they arrive.
+//! Reads the messages in a request body, and accounts for their memory while they arrive.
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use http_body_util::BodyExt as _;
@@ -11,7 +11,7 @@ use crate::frame::PREFIX_BYTES;
 use crate::status::{Code, Status, bad_request};
 use crate::{errors, gateway};
 
-/// What a call counts for its user, besides its messages.
+/// The fixed number of bytes that each call counts against its user's budget, in addition to its messages.
 pub(crate) const CALL_BYTES: usize = 8 << 10;
 
 /// Reads the messages in the body of a request.
@@ -19,10 +19,10 @@ pub(crate) struct Frames {
     body: Incoming,
     /// Set if the body is JSON that was not read yet.
     json: Option<MethodDescriptor>,
-    /// What has arrived of the next messages.
+    /// The bytes of the next messages that have arrived so far.
     bytes: BytesMut,
     message_bytes_max: usize,
-    /// The call's part of its user's budget.
+    /// The call's reservation in its user's budget.
     held: Option<Held>,
 }
 
@@ -36,7 +36,7 @@ impl Frames {
         Self { body, json, bytes: BytesMut::new(), message_bytes_max, held }
     }
 
-    /// The next message; `None` at the end.
+    /// Returns the next message, or `None` at the end of the body.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         if self.json.is_some() {
             while self.read().await? {
@@ -67,7 +67,7 @@ impl Frames {
                 }
             }
             if !self.read().await? {
-                // Otherwise a request that was cut off would run as an empty one.
+                // Without this check, a truncated request would run as an empty request.
                 return if self.bytes.is_empty() {
                     Ok(None)
                 } else {
@@ -77,7 +77,7 @@ impl Frames {
         }
     }
 
-    /// Reads more of the body. `false` at its end.
+    /// Reads more of the body. Returns `false` at the end of the body.
     async fn read(&mut self) -> Result<bool, Status> {
         let Some(frame) = self.body.frame().await else { return Ok(false) };
         let frame = frame.map_err(|why| Status::new(Code::Unknown, why.to_string()))?;
@@ -93,13 +93,13 @@ impl Frames {
         Ok(true)
     }
 
-    /// Counts so many bytes for the user.
+    /// Grows the call's reservation in the user's budget to cover `bytes` bytes of messages.
     pub(crate) fn hold(&mut self, bytes: usize) -> Result<(), Status> {
         let fits = self.held.as_mut().is_none_or(|held| held.grow_to(CALL_BYTES + bytes));
         if fits { Ok(()) } else { Err(errors::too_many_requests()) }
     }
 
-    /// Drops the rest of the body.
+    /// Drops the unread part of the body, and returns the budget reservation.
     pub(crate) fn into_held(self) -> Option<Held> {
         self.held
     }

@@ -1,4 +1,4 @@
-//! Somebody whom the store has let in, and on whose behalf the methods call it.
+//! An authenticated caller, on whose behalf the etcd methods call the store.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -18,41 +18,42 @@ use tokio::time::timeout;
 use crate::status::Status;
 use crate::{convert, errors, pb};
 
-/// How long a stream that requires a leader goes on without one. Its client would have to list all keys again.
+/// The time that a stream that requires a leader may continue without one. Closing the stream would force its client to
+/// list all keys again.
 const NO_LEADER_GRACE: Duration = Duration::from_secs(2);
 
-/// How much the calls of one user may hold here: requests that are being read, and responses that the client has not
-/// read. Beyond that, calls fail.
+/// The maximum memory that one user's calls may hold on this machine, for requests being read and responses that the
+/// client has not read yet. Calls that exceed the limit fail.
 const USER_BYTES_MAX: usize = 64 << 20;
 
-/// What the methods know of this machine.
+/// The state of this machine that the etcd methods share.
 #[derive(Debug)]
 pub(crate) struct Machine {
     pub(crate) cluster: KnownCluster,
     pub(crate) node: OwnNode,
     pub(crate) feed: Arc<Feed<EncodedEvent>>,
-    /// The ports of this API on the other machines, as they last said.
+    /// The etcd API ports that the other machines last reported.
     pub(crate) ports: Mutex<BTreeMap<NodeId, u16>>,
     /// The port of this API.
     pub(crate) port: u16,
     pub(crate) has_tls: bool,
     /// One permit for each long list that is being sorted.
     pub(crate) long_lists: Semaphore,
-    /// A user has only one of them, until it is sent.
+    /// Limits each user to one long list at a time. The permit is held until the list has been sent.
     pub(crate) long_list_of: PerKey<Option<Name>, Semaphore>,
     pub(crate) budgets: PerKey<Option<Name>, Budget>,
 }
 
-/// A change as a field of a watch's response: without the previous value, and with it.
+/// A change encoded as a field of a watch response, once without and once with the previous value.
 pub(crate) type EncodedEvent = [OnceLock<Vec<u8>>; 2];
 
 impl Machine {
-    /// Whether this machine has a leader, in etcd's words.
+    /// Returns whether this machine has a leader, in etcd's sense of the word.
     pub(crate) fn has_leader(&self) -> bool {
         self.node.with_standing(|it| it.is_current)
     }
 
-    /// Ends when this machine has had no leader for [`NO_LEADER_GRACE`].
+    /// Completes when this machine has had no leader for [`NO_LEADER_GRACE`].
     pub(crate) async fn leader_lost(&self) {
         let mut standing = self.node.standing();
         loop {
@@ -64,8 +65,8 @@ impl Machine {
         }
     }
 
-    /// Fails unless the node's state has been complete since its start. That of a checkpoint may be older than what this
-    /// machine has shown before. Waits for it at most this long.
+    /// Waits up to `wait` for the node to have caught up once since it started, and fails otherwise. Until then, the
+    /// node's state comes from a checkpoint, and may be older than what this machine has already returned to clients.
     pub(crate) async fn check_caught_up(&self, wait: Duration) -> Result<(), Status> {
         if self.node.with_standing(|it| it.has_caught_up) {
             return Ok(());
@@ -79,14 +80,15 @@ impl Machine {
 #[derive(Debug)]
 pub(crate) struct Caller {
     pub(crate) who: Principal,
-    /// It has the rights of `who`, which the store checks at each request. Nothing here decides a right.
+    /// A client with the permissions of `who`. The store checks them on each request; the gateway makes no permission
+    /// decisions.
     pub(crate) client: Router,
     pub(crate) budget: Arc<Budget>,
     pub(crate) machine: Arc<Machine>,
 }
 
 impl Caller {
-    /// `client` is that of the machine.
+    /// Creates a caller for `who`. `client` is the machine's own client.
     pub(crate) fn new(who: Principal, client: &Router, machine: Arc<Machine>) -> Arc<Self> {
         let budget = match who.is_limited() {
             true => machine.budgets.get(who.account(), || Budget::new(USER_BYTES_MAX)),
@@ -95,12 +97,12 @@ impl Caller {
         Arc::new(Self { client: client.on_behalf_of(who.clone()), who, budget, machine })
     }
 
-    /// The cluster id, cut to the 64 bits of etcd.
+    /// Returns the cluster id, truncated to etcd's 64 bits.
     pub(crate) fn cluster_id(&self) -> u64 {
         self.machine.cluster.id().0 as u64
     }
 
-    /// The header of a response that shows this revision. The epoch is etcd's term.
+    /// Returns a response header for `revision`. The epoch is reported as etcd's term.
     pub(crate) fn header(&self, revision: Revision) -> pb::ResponseHeader {
         let (node, epoch) = self
             .machine
@@ -114,7 +116,7 @@ impl Caller {
         }
     }
 
-    /// The header of a response that shows no keys.
+    /// Returns the header for a response that contains no keys.
     pub(crate) fn plain_header(&self) -> Option<pb::ResponseHeader> {
         Some(self.header(self.client.connection().known_revision()))
     }

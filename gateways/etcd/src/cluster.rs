@@ -1,4 +1,4 @@
-//! Members and maintenance.
+//! etcd's cluster membership and maintenance methods.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -25,7 +25,7 @@ use crate::status::{Code, Status};
 use crate::streams::{Replies, Requests};
 use crate::{TIMEOUT, VERSION, errors, pb};
 
-/// How long a list of the members waits for a silent one.
+/// The time that a member listing waits for an unresponsive member.
 const SURVEY_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The length of a snapshot without its checksum is a multiple of this.
@@ -47,8 +47,8 @@ impl Caller {
         Ok(hash)
     }
 
-    /// Asks the other nodes for their ports of this API; the last answer of a silent one stays. Returns the registry's
-    /// status, if its leader answers.
+    /// Asks the other nodes for their etcd API ports. A node that does not respond keeps its last known port. Returns
+    /// the registry's status if the registry leader responds.
     async fn survey(&self) -> Option<ServerStatus> {
         let ClusterStatus { server, nodes, .. } =
             Operator::new(&self.client).status(SURVEY_TIMEOUT).await;
@@ -58,7 +58,7 @@ impl Caller {
         server.ok().map(|(_, server)| server).filter(|server| server.leads)
     }
 
-    /// Learns the ports whenever the cluster changes, so that they are known without a majority.
+    /// Refreshes the ports whenever the cluster changes, so that they are still known if the majority is lost.
     pub(crate) async fn follow_ports(&self) -> Infallible {
         let mut standing = self.machine.node.standing();
         loop {
@@ -68,8 +68,8 @@ impl Caller {
         }
     }
 
-    /// The members in the registry. Without that, those that the node of this machine knows, which may be a few seconds
-    /// out of date.
+    /// Returns the members according to the registry. If the registry is unavailable, returns the members known to the
+    /// local node, which may be a few seconds out of date.
     async fn members(&self) -> Vec<pb::Member> {
         let registry = if self.machine.has_leader() { self.survey().await } else { None };
         let (view, nodes) = match registry {
@@ -80,7 +80,7 @@ impl Caller {
         let scheme = if self.machine.has_tls { "https" } else { "http" };
         let members = nodes.iter().filter(|(_, known)| !known.removed).map(|(node, known)| {
             let host = known.for_clients().rsplit_once(':').map_or("", |(host, _)| host);
-            // If it has never answered, assume the port of this machine.
+            // If the node has never responded, assume that it uses the same port as this machine.
             let port = ports.get(node).unwrap_or(&self.machine.port);
             pb::Member {
                 id: u64::from(node.0),
@@ -93,7 +93,7 @@ impl Caller {
         members.collect()
     }
 
-    /// The status of the node of this machine.
+    /// Returns the status of the local node.
     pub(crate) async fn own_status(&self) -> Result<NodeStatus, Status> {
         let status =
             Operator::new(&self.client).status_of(self.machine.node.address(), TIMEOUT / 5).await;
@@ -112,7 +112,7 @@ pub(crate) async fn list(
     Ok(pb::MemberListResponse { header: caller.plain_header(), members: caller.members().await })
 }
 
-/// Hands the coordinator's role to a member. Any machine may be asked.
+/// Transfers the coordinator role to a member. Any machine accepts this request.
 pub(crate) async fn move_leader(
     caller: Arc<Caller>,
     request: pb::MoveLeaderRequest,
@@ -154,7 +154,7 @@ pub(crate) async fn remove(
     let deadline = Instant::now() + TIMEOUT;
     loop {
         match Operator::new(&caller.client).admin(command.clone(), TIMEOUT).await {
-            // A leader of the registry that is to be removed steps down first.
+            // If the machine to remove leads the registry, it steps down first, so retry.
             Err(OperatorError::Unavailable { .. } | OperatorError::Unknown { .. })
                 if Instant::now() < deadline =>
             {
@@ -163,7 +163,7 @@ pub(crate) async fn remove(
             removed => break removed.map_err(errors::of_admin)?,
         }
     }
-    // The registry only knows that a machine asked.
+    // The registry sees only that a machine made the request, so log the user here.
     tracing::info!(target: AUDIT, who = %caller.who, what = format!("remove {node}"), "changed");
     let header = caller.plain_header();
     let members = caller.members().await;
@@ -191,12 +191,13 @@ pub(crate) async fn promote(
     Err(not_needed("not supported: a learner is promoted automatically when it has caught up"))
 }
 
-/// The error of a method that a cluster of Quorate does not need.
+/// Returns the error for an etcd method that a Quorate cluster does not need.
 fn not_needed(what: &str) -> Status {
     Status::new(Code::Unimplemented, format!("{what}; see Quorate's docs/guides/machines.md"))
 }
 
-/// The only alarm is that of a full store. It ends by itself once there is room again.
+/// Handles alarm requests. The only alarm reports a full store, and it clears automatically when space is available
+/// again.
 pub(crate) async fn alarm(
     caller: Arc<Caller>,
     request: pb::AlarmRequest,
@@ -214,11 +215,11 @@ pub(crate) async fn alarm(
     Ok(pb::AlarmResponse { header, alarms: is_full.then_some(alarm).into_iter().collect() })
 }
 
-/// How long `Status` waits for a node that has just started.
+/// The time that `Status` waits for a node that has just started.
 const START_WAIT: Duration = Duration::from_secs(2);
 
-/// Like `quorate status`, it needs neither a login nor a majority. But a node that has restarted does not know its revision
-/// until it has caught up, and must not report an older one than before.
+/// Handles `Status`, which, like `quorate status`, needs neither a login nor a majority. A restarted node must catch up
+/// first: until then it does not know its revision, and it must not report an older one than before.
 pub(crate) async fn status(
     auth: Arc<Auth>,
     _: IpAddr,
@@ -233,7 +234,7 @@ pub(crate) async fn status(
         view.is_none().then(|| errors::no_majority().message),
         node.is_full().then(|| format!("memberID:{} alarm:NOSPACE ", header.member_id)),
     ];
-    // An observer is the only member that its clients know.
+    // An observer reports itself as the leader, because it is the only member that its clients know.
     let observer = node.node.filter(|it| it.is_observer());
     Ok(pb::StatusResponse {
         header: Some(header),
@@ -283,7 +284,7 @@ pub(crate) async fn hash_kv(
     })
 }
 
-/// A backup for `quorate restore`, in the format that `etcdctl snapshot save` expects.
+/// Streams a backup for `quorate restore`, in the format that `etcdctl snapshot save` expects.
 pub(crate) async fn snapshot(
     caller: Arc<Caller>,
     _: Requests<pb::SnapshotRequest>,
@@ -291,7 +292,7 @@ pub(crate) async fn snapshot(
 ) -> Result<(), Status> {
     caller.check_administrator().await?;
     let header = caller.plain_header();
-    // The size is not known in advance, so this only says whether something remains.
+    // The size is not known in advance, so `remaining_bytes` only indicates whether more data follows.
     let part = |blob: Vec<u8>, is_last: bool| pb::SnapshotResponse {
         header,
         blob,
@@ -308,7 +309,7 @@ pub(crate) async fn snapshot(
         bytes += lines.len();
         replies.send(&part(lines, false)).await?;
     }
-    // Empty lines fill the last page. The checksum follows.
+    // Pad the last page with empty lines, then append the checksum.
     let mut end = vec![b'\n'; PAGE_BYTES - bytes % PAGE_BYTES];
     digest.update(&end);
     end.extend(digest.finish().as_ref());

@@ -1,4 +1,4 @@
-//! From etcd's messages to the store's commands, and back.
+//! Converts between etcd's messages and the store's commands.
 
 use std::cmp::Ordering;
 
@@ -14,10 +14,10 @@ use crate::pb::range_request::{SortOrder, SortTarget};
 use crate::pb::{self, compare, request_op, response_op};
 use crate::status::Status;
 
-/// The range end that means: up to the last key.
+/// The range end that means "up to the last key".
 const TO_THE_END: &[u8] = &[0];
 
-/// etcd's numbers are signed. No number here comes near the limit.
+/// Converts to etcd's signed integers. Real values never come near the limit.
 pub(crate) fn signed(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
@@ -26,7 +26,7 @@ pub(crate) fn unsigned(number: i64) -> u64 {
     u64::try_from(number).unwrap_or(0)
 }
 
-/// Lease ids keep their bits.
+/// Converts an etcd lease id, preserving its bits.
 pub(crate) fn lease(id: i64) -> LeaseId {
     LeaseId(id.cast_unsigned())
 }
@@ -36,7 +36,7 @@ pub(crate) fn lease_number(lease: LeaseId) -> i64 {
     lease.0.cast_signed()
 }
 
-/// The range of a key and etcd's range end.
+/// Converts a key and an etcd range end into a range.
 pub(crate) fn range(key: &[u8], end: &[u8]) -> Result<Range, Status> {
     match end {
         _ if key.is_empty() => Err(errors::empty_key()),
@@ -46,7 +46,7 @@ pub(crate) fn range(key: &[u8], end: &[u8]) -> Result<Range, Status> {
     }
 }
 
-/// Whether the result must be sorted or filtered here. Then the store cannot apply the limit.
+/// Returns whether the gateway must sort or filter the result. In that case the store cannot apply the limit.
 pub(crate) fn needs_postprocessing(request: &pb::RangeRequest) -> bool {
     let filters = [
         request.min_mod_revision,
@@ -67,7 +67,7 @@ pub(crate) fn get(request: &pb::RangeRequest) -> Result<Get, Status> {
         limit,
         reverse: request.sort_order() == SortOrder::Descend && is_final,
         keys_only: request.keys_only && !by_value,
-        // Without a limit, the answer has all keys.
+        // Without a limit, the result contains all keys, so the store need not count them.
         count: limit.is_some(),
         ..Get::of(range(&request.key, &request.range_end)?)
     })
@@ -83,7 +83,7 @@ pub(crate) fn passes(request: &pb::RangeRequest, item: &Item) -> bool {
         && within(item.created, request.min_create_revision, request.max_create_revision)
 }
 
-/// Sorts and filters what was read for a request, applies its limit, and fills in the count.
+/// Sorts and filters the items read for a request, applies the request's limit, and fills in the count.
 pub(crate) fn arrange(request: &pb::RangeRequest, got: &mut GetResult) {
     let GetResult { items, more, count, .. } = got;
     count.get_or_insert(items.len() as u64);
@@ -121,7 +121,7 @@ pub(crate) fn got(request: &pb::RangeRequest, mut got: GetResult) -> pb::RangeRe
     pb::RangeResponse { more: got.more, count, ..page(got.items) }
 }
 
-/// A response that has nothing but these keys.
+/// Returns a range response that contains only these keys.
 pub(crate) fn page(items: Vec<Item>) -> pb::RangeResponse {
     pb::RangeResponse { kvs: items.into_iter().map(key_value).collect(), ..Default::default() }
 }
@@ -237,7 +237,7 @@ pub(crate) fn result(
                 let prev_kv = previous.map(|item| key_value(*item));
                 response_op::Response::ResponsePut(pb::PutResponse { header, prev_kv })
             }
-            // Unreachable: each result is of the kind of its operation.
+            // Unreachable: each result has the same kind as its operation.
             _ => {
                 return pb::ResponseOp { response: None };
             }

@@ -1,4 +1,4 @@
-//! Counts the calls of gRPC, under the names that etcd's alerts and dashboards use.
+//! Counts gRPC calls, under the metric names that etcd's alerts and dashboards use.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_metrics::{Buckets, Scrape};
 use quorate_transport::sync::Mutex;
 
-/// The upper ends of the buckets, in seconds.
+/// The upper bounds of the histogram buckets, in seconds.
 const BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
 /// The names of gRPC's status codes.
@@ -30,14 +30,14 @@ const CODES: [&str; 17] = [
     "Unauthenticated",
 ];
 
-/// By the path of the method. A stream counts when it is opened or refused.
+/// Call counts by method path. A stream is counted when it is opened or refused.
 #[derive(Debug, Default)]
 pub(crate) struct Counts(Mutex<BTreeMap<&'static str, OfMethod>>);
 
 #[derive(Debug, Default)]
 struct OfMethod {
     by_code: [u64; CODES.len()],
-    /// The last one is for slower calls.
+    /// The latency histogram. The last element counts calls that are slower than every bucket.
     by_time: [u64; BUCKETS.len() + 1],
     time: Duration,
 }

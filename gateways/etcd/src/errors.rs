@@ -1,4 +1,4 @@
-//! The errors of etcd. Its clients compare codes and texts.
+//! etcd's errors. etcd clients match on both the codes and the texts.
 
 use quorate_admin::OperatorError;
 use quorate_client::Error;
@@ -60,7 +60,7 @@ errors! {
     timed_out: Unavailable, "etcdserver: request timed out";
 }
 
-/// The error of etcd for an error of the client library.
+/// Converts an error of the client library into an etcd error.
 pub(crate) fn of(error: Error) -> Status {
     match error {
         Error::Failed(failure) => of_failure(&failure),
@@ -76,7 +76,7 @@ pub(crate) fn of(error: Error) -> Status {
     }
 }
 
-/// The error of etcd for a failed operator's call.
+/// Converts the error of an operator call into an etcd error.
 pub(crate) fn of_admin(error: OperatorError) -> Status {
     match error {
         OperatorError::Refused(why) => Status::new(Code::FailedPrecondition, why),

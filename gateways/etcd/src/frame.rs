@@ -1,4 +1,4 @@
-//! gRPC's frame around a message.
+//! gRPC message framing.
 
 use bytes::{Bytes, BytesMut};
 use futures::stream::BoxStream;
@@ -6,16 +6,16 @@ use prost::Message;
 
 use crate::status::Status;
 
-/// Before each message: whether it is compressed, and its length.
+/// The length of the prefix before each message, which holds a compression flag and the message length.
 pub(crate) const PREFIX_BYTES: usize = 5;
 
-/// The longest message that gRPC's libraries take.
+/// The maximum message size that gRPC libraries accept.
 pub(crate) const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
 
 /// A response, with its prefix.
 pub(crate) enum Framed {
     Whole(Bytes),
-    /// A message of so many bytes. Each piece is made when the client has room for it.
+    /// A message of `bytes` bytes, sent in pieces. Each piece is produced when the client is ready to receive it.
     Pieces {
         bytes: usize,
         pieces: BoxStream<'static, Result<Bytes, Status>>,
@@ -42,7 +42,7 @@ pub(crate) fn frame(message: &impl Message) -> Bytes {
     bytes.freeze()
 }
 
-/// Splits whole frames that were joined.
+/// Splits a concatenation of complete frames.
 pub(crate) fn split(mut frames: Bytes) -> impl Iterator<Item = Bytes> {
     std::iter::from_fn(move || {
         let [_, length @ ..] = *frames.first_chunk::<PREFIX_BYTES>()?;

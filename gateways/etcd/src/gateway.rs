@@ -1,5 +1,5 @@
-//! JSON instead of protobuf, for clients without gRPC, in the format of etcd's own gateway: 64-bit numbers are strings,
-//! bytes are base64, and each response of a stream is a line with a `result`.
+//! The JSON gateway, for clients without gRPC. The format matches etcd's own gateway: 64-bit numbers are strings, bytes
+//! are Base64, and each response of a stream is one line with a `result` field.
 
 use std::sync::LazyLock;
 
@@ -16,13 +16,13 @@ use crate::status::{Code, Status, bad_request};
 
 pub(crate) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
-/// The types of all messages.
+/// The protobuf descriptors of all messages.
 static MESSAGES: LazyLock<DescriptorPool> = LazyLock::new(|| {
     let files = &include_bytes!("../generated/messages.bin")[..];
     DescriptorPool::decode(files).expect("a test checks that they are current")
 });
 
-/// The descriptor of the method with this path in gRPC.
+/// Returns the descriptor of the method with this gRPC path.
 pub(crate) fn method(path: &str) -> MethodDescriptor {
     let (service, method) = path[1..].split_once('/').expect("a service and a method");
     let service = MESSAGES.get_service_by_name(service).expect("it is in the files");
@@ -31,7 +31,8 @@ pub(crate) fn method(path: &str) -> MethodDescriptor {
 
 /// Converts any number of requests from JSON to gRPC frames.
 pub(crate) fn decode(method: &MethodDescriptor, bytes: &[u8]) -> Result<BytesMut, Status> {
-    // Each object becomes a message of hundreds of bytes. An operation has up to three, and base64 has no braces.
+    // Limit the number of JSON objects, because each one decodes into hundreds of bytes. An operation has up to three
+    // objects, and Base64 contains no braces.
     if bytes.iter().filter(|byte| **byte == b'{').count() > 3 * OPERATIONS_MAX {
         return Err(errors::too_many_operations());
     }

@@ -1,4 +1,4 @@
-//! The paths that probes and load balancers ask: `/health`, `/readyz` and `/livez`.
+//! The endpoints for probes and load balancers: `/health`, `/readyz` and `/livez`.
 
 use std::time::Duration;
 
@@ -9,10 +9,11 @@ use serde_json::json;
 use crate::caller::Caller;
 use crate::response::{HttpResponse, json_response, text_response};
 
-/// The timeout of the read that shows health.
+/// The timeout of the read that a health check performs.
 const READ_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Whether a path is one of these. etcd has a path below the last two for each of its checks.
+/// Returns whether `path` is a health endpoint. etcd also has a subpath of `/readyz` and `/livez` for each individual
+/// check.
 pub(crate) fn is_probe(path: &str) -> bool {
     path == "/health" || matches!(path.split('/').nth(1), Some("livez" | "readyz"))
 }
@@ -22,7 +23,7 @@ pub(crate) async fn probe(gateway: &Caller, uri: &Uri) -> HttpResponse {
         |parameter| uri.query().is_some_and(|query| query.split('&').any(|it| it == parameter));
     let checked = match uri.path() {
         "/health" => health(gateway, has("serializable=true"), has("exclude=NOSPACE")).await,
-        // A restart would not help a machine that waits for a majority.
+        // Liveness does not require a majority, because a restart would not help a machine that is waiting for one.
         path if path.starts_with("/livez") => {
             gateway.own_status().await.map(drop).map_err(|status| status.message)
         }
@@ -50,7 +51,7 @@ async fn health(gateway: &Caller, serializable: bool, may_be_full: bool) -> Resu
     if status.is_full() && !may_be_full { Err("ALARM NOSPACE".to_owned()) } else { Ok(()) }
 }
 
-/// Reads as a client's call would.
+/// Performs a read in the same way as a client's call.
 async fn read(gateway: &Caller, serializable: bool) -> Result<(), String> {
     if !serializable && !gateway.machine.has_leader() {
         return Err("RAFT NO LEADER".to_owned());

@@ -1,4 +1,4 @@
-//! Changes of keys, and transactions.
+//! Writes and transactions.
 
 use std::sync::Arc;
 
@@ -26,18 +26,20 @@ impl Caller {
         if !txn.is_read() {
             return self.change(Command::Txn(txn)).await;
         }
-        // In a box, so that the future of a change has no room for it.
+        // Box the future of the read, so that it does not enlarge the future of a write.
         let found = Box::pin(self.client.query(txn, self.key_options(serializable, None)));
         let found = found.await.map_err(errors::of)?;
         let header = self.header(found.result.revision);
         Ok((found.result, header))
     }
 
-    /// The options for a read of keys, now or `at` a revision. It shows whatever this machine has shown or acknowledged.
+    /// Returns the options for reading keys, either now or `at` a revision. The read sees everything that this machine
+    /// has already returned or acknowledged.
     pub(crate) fn key_options(&self, serializable: bool, at: Option<Revision>) -> ReadOptions {
         let known = self.client.connection().known_revision();
         let options = read_options(serializable).at_least(at.map_or(known, |at| at.min(known)));
-        // A node without a leader is unlikely to get what it lacks, and the client should try another one.
+        // Time out early: a node without a leader is unlikely to receive the missing revisions, so the client should
+        // try another node.
         if serializable && !self.machine.has_leader() {
             options.timeout(TIMEOUT / 10)
         } else {
@@ -45,7 +47,7 @@ impl Caller {
         }
     }
 
-    /// Runs a command whose answer is that of a transaction.
+    /// Runs a command that returns a transaction result.
     pub(crate) async fn change(
         &self,
         command: Command,
@@ -63,7 +65,7 @@ impl Caller {
         Ok(answer)
     }
 
-    /// The newest revision, confirmed by a majority.
+    /// Returns the newest revision, confirmed by a majority.
     pub(crate) async fn newest(&self) -> Result<(Revision, pb::ResponseHeader), Status> {
         let (result, header) = self.run(Txn::default(), false).await?;
         Ok((result.revision, header))
@@ -80,7 +82,7 @@ pub(crate) fn read_options(serializable: bool) -> ReadOptions {
     ReadOptions::default().level(level).timeout(TIMEOUT)
 }
 
-/// Reads no key: it only matters whether `at` can be read.
+/// Returns a transaction that reads no keys, and only tests whether revision `at` is readable.
 fn revision_only(at: Revision) -> Txn {
     Txn::of([Operation::Get(Get {
         at: Some(at),
@@ -128,7 +130,7 @@ pub(crate) async fn txn(
     Ok(convert::result(&request, result.succeeded, result.results, &header))
 }
 
-/// Whether it has operations, and all of them are serializable ranges.
+/// Returns whether the transaction consists of one or more serializable range reads and nothing else.
 fn is_serializable(txn: &pb::TxnRequest) -> bool {
     let mut operations = txn.success.iter().chain(&txn.failure).peekable();
     operations.peek().is_some()
@@ -136,11 +138,11 @@ fn is_serializable(txn: &pb::TxnRequest) -> bool {
             .all(|it| matches!(&it.request, Some(Request::RequestRange(it)) if it.serializable))
 }
 
-/// Fails if a branch may put a key that another of its operations puts or deletes. As in etcd, it does not matter whether
-/// that branch would run, or whether the key exists.
+/// Fails if one operation of a branch may put a key that another operation of that branch puts or deletes. As in etcd,
+/// the check applies even if the branch would not run or the key does not exist.
 fn check_changes_once(txn: &Txn) -> Result<(), Status> {
     for branch in [&txn.then, &txn.otherwise] {
-        // Each change, with the operation of this branch that it belongs to.
+        // Each write, with the index of its operation in this branch.
         let mut changes = Vec::new();
         for (at, operation) in branch.iter().enumerate() {
             match operation.describe() {
@@ -178,7 +180,7 @@ pub(crate) async fn compact(
     if revision > newest {
         return Err(errors::future());
     }
-    // If the revision before it cannot be read, this one was compacted already.
+    // If the previous revision is unreadable, the history is already compacted up to the requested revision.
     let before = Revision(revision.0.saturating_sub(1));
     match caller.client.query(revision_only(before), ReadOptions::default()).await {
         Ok(_) => {}

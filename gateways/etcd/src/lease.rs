@@ -16,14 +16,14 @@ use crate::status::{Code, Status};
 use crate::streams::{Replies, Requests};
 use crate::{TIMEOUT, errors, pb};
 
-/// The shortest and the longest time that etcd gives a lease, in seconds.
+/// The minimum and maximum TTL that etcd grants to a lease, in seconds.
 const TTL_MIN: i64 = 2;
 const TTL_MAX: i64 = 9_000_000_000;
 
-/// The remaining time of a lease that has ended.
+/// The TTL reported for a lease that has expired or was revoked.
 const GONE: i64 = -1;
 
-/// Rounds up, because zero seconds mean that a lease has ended.
+/// Returns the seconds until `end`, rounded up, because zero means that a lease has expired.
 fn seconds_until(end: Instant) -> i64 {
     let left = end.saturating_duration_since(Instant::now());
     signed(left.as_millis().div_ceil(1_000).try_into().unwrap_or(u64::MAX))
@@ -62,7 +62,7 @@ pub(crate) async fn revoke(
     Ok(pb::LeaseRevokeResponse { header: Some(header) })
 }
 
-/// Renews leases for their full time. The response for one that has ended is zero seconds.
+/// Renews leases for their full TTL. For an expired or revoked lease, the response has a TTL of zero.
 pub(crate) async fn keep_alive(
     caller: Arc<Caller>,
     mut requests: Requests<pb::LeaseKeepAliveRequest>,

@@ -1,18 +1,23 @@
-//! The API of etcd, version 3: its clients run on Quorate with no change but the address.
+//! The etcd v3 API. etcd clients work with Quorate after only a change of address.
 //!
-//! A thin translation on top of the client library. The node of this process answers reads and feeds the watches. Changes
-//! go to the coordinator, and are retried under their tokens. So any machine answers, and a failover only delays a change.
+//! This crate is a thin translation layer on top of the client library. The node in this process serves reads and feeds
+//! the watches. Writes go to the coordinator, and are retried with the same request token. Any machine can therefore
+//! handle any request, and a failover only delays a write.
 //!
-//! * `convert`: from etcd's messages to the store's commands, and back.
-//! * `errors`: the codes and texts that etcd's clients match.
-//! * `auth`, `caller`: who calls. The store decides the rights.
-//! * `kv`, `range`, `watch`, `lease`, `lock`, `cluster`, `users`: the methods. `docs/reference/etcd-api.md` has the intended
-//!   differences from etcd.
-//! * `health`, `counts`: what probes and Prometheus ask.
+//! The modules are:
+//! * `convert`: converts between etcd's messages and the store's commands.
+//! * `errors`: the error codes and texts that etcd clients match on.
+//! * `auth`, `caller`: authentication. The store checks permissions.
+//! * `kv`, `range`, `watch`, `lease`, `lock`, `cluster`, `users`: the methods. `docs/reference/etcd-api.md` lists the
+//!   intended differences from etcd.
+//! * `health`, `counts`: health checks and Prometheus metrics.
 //! * `methods`: the table of all methods.
-//! * `rpc`, `streams`, `response`: gRPC over HTTP; `body`, `operations`: what a request may take; `gateway`: the same
-//!   calls in JSON; `frame`, `status`: gRPC's envelopes; `authority`: a header that old clients get wrong.
-//! * [`source`]: the other direction: reads the keys of a running etcd, for `quorate import`.
+//! * `rpc`, `streams`, `response`: gRPC over HTTP.
+//! * `body`, `operations`: the resource limits of a request.
+//! * `gateway`: the same calls in JSON.
+//! * `frame`, `status`: gRPC's message framing and status codes.
+//! * `authority`: a workaround for an invalid header that old clients send.
+//! * [`source`]: an etcd client that reads the keys of a running etcd, for `quorate import`.
 
 mod convert;
 mod errors;
@@ -90,42 +95,44 @@ use self::rpc::Connection;
 /// The version of etcd that clients see. Kubernetes disables features for older ones.
 pub const VERSION: &str = "3.5.21";
 
-/// The timeout of a request. Longer than a failover takes.
+/// The timeout of a request. The timeout is long enough to outlast a failover.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The most connections. That leaves file descriptors for the node of this process.
+/// The maximum number of connections. The limit leaves file descriptors for the node in this process.
 const CONNECTIONS_MAX: usize = 2_048;
 
-/// How many calls without a known caller each connection may have, and how many more all of them together.
+/// The number of unauthenticated calls that each connection may always have, and the number of further ones that all
+/// connections share.
 const UNAUTHENTICATED_CALLS_OWN: usize = 2;
 const UNAUTHENTICATED_CALLS_MAX: usize = 2_048;
 
-/// The longest head of a request in HTTP/1, and the most that is read of its body at once.
+/// The maximum size of an HTTP/1 request head, and of a single read from the body.
 const HTTP1_BUFFER_BYTES: usize = 32 << 10;
 
-/// The most requests and watches of one connection. Some clients have a stream for each watch.
+/// The maximum number of requests and watches on one connection. Some clients open a stream for each watch.
 const STREAMS_MAX: u32 = 10_000;
 
-/// How many calls a client may have cancelled before they are read. With more, its connection ends. After a pause of this
-/// process, all that have timed out arrive at once.
+/// The maximum number of calls that a client may cancel before the gateway reads them. Exceeding it closes the
+/// connection. After this process was paused, all calls that timed out in the meantime arrive at once.
 const CANCELLED_MAX: usize = 1_024;
 
-/// How often HTTP/2 connections are pinged.
+/// The interval between pings on HTTP/2 connections.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
-/// How many long lists are sorted, or turned into JSON, at once. Further ones wait, because each takes much memory.
+/// The maximum number of long lists that are sorted or converted to JSON at once. Further lists wait, because each one
+/// uses a lot of memory.
 const LONG_LISTS_MAX: usize = 2;
 
 /// Returns the metrics of this machine, for Prometheus.
 pub type Metrics = Box<dyn Fn() -> Pin<Box<dyn Future<Output = Scrape> + Send>> + Send + Sync>;
 
-/// Serves etcd's clients until the process ends.
+/// Serves etcd clients until the process exits.
 ///
-/// `client` is the machine's, and calls on behalf of each caller. `node` is this machine's
-/// node, and `cluster` what that node knows of its cluster.
+/// `client` is the machine's own client, which makes calls on behalf of each caller. `node` is this machine's node, and
+/// `cluster` is that node's knowledge of its cluster.
 ///
 /// # Errors
-/// When the port cannot be used.
+/// Fails if the port cannot be used.
 #[boxed(?Send)]
 pub async fn serve(
     listener: TcpListener,
@@ -155,9 +162,10 @@ pub async fn serve(
     let counts = Arc::new(Counts::default());
     let gateway = auth.gateway.clone();
     let mut server = auto::Builder::new(TokioExecutor::new());
-    // That timeout would also close the idle connections that clients keep. A full port closes those anyway.
+    // The header timeout would also close the idle connections that clients keep open. Idle connections are closed
+    // anyway when the port reaches its connection limit.
     server.http1().header_read_timeout(None);
-    // Without `writev`, hyper would copy each response into a buffer that counts for nobody.
+    // Without `writev`, hyper would copy each response into a buffer that counts against no user's budget.
     server.http1().max_buf_size(HTTP1_BUFFER_BYTES).writev(true);
     server
         .http2()

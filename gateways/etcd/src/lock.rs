@@ -1,5 +1,5 @@
-//! Locks and elections: calls that return once the caller holds the lock. They use the queues of the client library,
-//! so `quorate lock`, `etcdctl lock` and these calls exclude each other if they use the same name.
+//! Locks and elections. A call returns once the caller holds the lock. The calls use the lock queues of the client
+//! library, so they are mutually exclusive with `quorate lock` and `etcdctl lock` on the same name.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +15,11 @@ use crate::status::{Code, Status};
 use crate::streams::{Replies, Requests};
 use crate::{errors, pb};
 
-/// The time to live of a lock whose caller names no lease.
+/// The time to live of a lock whose caller specifies no lease.
 const TTL: Duration = Duration::from_secs(60);
 
-/// A key in the queue of a lock. If the caller hangs up before it has the lock, dropping this deletes the key.
+/// A caller's key in the queue of a lock. If the caller disconnects before it acquires the lock, dropping the `Waiter`
+/// deletes the key.
 struct Waiter {
     caller: Arc<Caller>,
     key: Key,
@@ -31,7 +32,7 @@ impl Drop for Waiter {
         if !self.acquired {
             let left = if_held(self.key.clone(), self.created, delete(self.key.clone()));
             let caller = self.caller.clone();
-            // If that fails, the key is deleted with its lease.
+            // If the delete fails, the key is deleted when its lease expires.
             tokio::spawn(async move { caller.run(left, false).await });
         }
     }
@@ -60,7 +61,7 @@ async fn acquire(
     caller
         .run(Txn::of([Operation::Get(Get { limit: Some(0), ..Get::of(queue(name)) })]), false)
         .await?;
-    // Kept alive while the caller waits.
+    // If the caller specified no lease, create one, and keep it alive while the caller waits.
     let own = match id {
         0 => Some(Client::from(caller.client.clone()).lease(TTL).await.map_err(errors::of)?),
         _ => None,
@@ -69,7 +70,7 @@ async fn acquire(
     let key = Key::from([name, format!("/{:x}", lease.0).as_bytes()].concat());
     let put = Put { lease: Some(lease), ..Put::of(key.clone(), value.into()) };
     let txn = Txn {
-        // There is no such key yet.
+        // The condition holds if the key does not exist yet.
         compares: vec![held_condition(key.clone(), Revision(0))],
         then: vec![Operation::Put(put.clone())],
         // The caller is in the queue already, and keeps its place.
@@ -89,7 +90,7 @@ async fn acquire(
         .wait_for_turn(&key, created, None)
         .await
         .map_err(errors::of)?;
-    // The wait also ends if the key is gone.
+    // The wait also ends if the caller's own key was deleted, so check that the key still exists.
     let still = Txn { compares: vec![held_condition(key.clone(), created)], ..Txn::default() };
     let (result, header) = caller.run(still, false).await?;
     if !result.succeeded {
@@ -110,7 +111,7 @@ fn queue(name: &[u8]) -> Range {
     Range::prefix(&[name, b"/"].concat().into())
 }
 
-/// Runs an operation only if the caller still is the leader. Returns whether it is.
+/// Runs an operation only if the caller is still the leader. Returns whether the caller is the leader.
 async fn as_leader(
     caller: &Caller,
     leader: Option<election::LeaderKey>,
@@ -169,7 +170,7 @@ pub(crate) async fn resign(
     caller: Arc<Caller>,
     request: election::ResignRequest,
 ) -> Result<election::ResignResponse, Status> {
-    // It is no error if the caller is no longer the leader.
+    // Resigning succeeds even if the caller is no longer the leader.
     let (_, header) = as_leader(&caller, request.leader, delete).await?;
     Ok(election::ResignResponse { header: Some(header) })
 }
@@ -182,7 +183,7 @@ pub(crate) async fn leader(
     leader.ok_or_else(errors::no_leader)
 }
 
-/// The key of the leader, if there is one, and the revision at which it was read.
+/// Returns the leader's key, if there is a leader, and the revision of the read.
 async fn leader_of(
     caller: &Caller,
     name: &[u8],

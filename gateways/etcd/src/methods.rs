@@ -1,4 +1,4 @@
-//! The methods, by their names in gRPC and in the JSON gateway.
+//! Routes requests to methods, by their gRPC or JSON gateway paths.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -17,10 +17,10 @@ use crate::rpc::{Call, Connection, ResponseFuture};
 use crate::status::{Code, Status};
 use crate::{VERSION, cluster, gateway, health, kv, lease, lock, range, users, watch};
 
-/// What the paths of the JSON gateway may begin with. Older releases of etcd had only the later ones.
+/// The accepted path prefixes of the JSON gateway. Older etcd releases had only `/v3beta/` and `/v3alpha/`.
 const GATEWAY_PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
 
-/// The path in gRPC, the paths in the gateway below `/v3/`, and the handler.
+/// A method's gRPC path, its JSON gateway paths below `/v3/`, and its handler.
 type Method = (&'static str, &'static [&'static str], fn(Call) -> ResponseFuture);
 
 const METHODS: &[Method] = &[
@@ -100,7 +100,7 @@ const METHODS: &[Method] = &[
     }),
 ];
 
-/// Answers a request, of gRPC or of the gateway.
+/// Handles a gRPC or JSON gateway request.
 pub(crate) async fn answer(
     connection: Arc<Connection>,
     request: Request<Incoming>,
@@ -108,7 +108,7 @@ pub(crate) async fn answer(
     let path = request.uri().path();
     let is_public = matches!(path, "/version" | "/metrics") || health::is_probe(path);
     let response = route(connection.clone(), request).await;
-    // What a method returns with success is counted already.
+    // A method's successful response has already been counted against a budget.
     if is_public || !response.status().is_success() {
         connection.for_unauthenticated(response)
     } else {
@@ -119,7 +119,7 @@ pub(crate) async fn answer(
 async fn route(connection: Arc<Connection>, request: Request<Incoming>) -> HttpResponse {
     let kind = request.headers().get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
     let path = request.uri().path();
-    // Browsers send this type only to their own origin, and never speak HTTP/2 without TLS.
+    // Browsers send this content type only to a page's own origin, and never use HTTP/2 without TLS.
     let is_grpc = kind.starts_with(b"application/grpc");
     if !(is_grpc && request.version() == Version::HTTP_2)
         && let Err(why) = check_browser(&request, connection.is_loopback)
@@ -160,7 +160,8 @@ async fn route(connection: Arc<Connection>, request: Request<Incoming>) -> HttpR
                     format!("{path} was not found"),
                 ));
             };
-            // Pages can send these without asking first. `curl -d` sends the type of a form, so that one has to pass.
+            // Web pages can send these requests without a CORS preflight, so reject them. The form content type must be
+            // accepted, because `curl -d` sends it.
             let kind = kind.to_ascii_lowercase();
             if request.method() != hyper::Method::POST
                 || kind.starts_with(b"text/")
@@ -176,7 +177,8 @@ async fn route(connection: Arc<Connection>, request: Request<Incoming>) -> HttpR
 
 fn check_browser(request: &Request<Incoming>, is_loopback: bool) -> Result<(), &'static str> {
     let header = |name| request.headers().get(name).map(|it| it.to_str().unwrap_or_default());
-    // HTTP/2 has no authority here. Browsers speak it only with TLS, and this port has no pages that could be their origin.
+    // The authority of HTTP/2 requests has been replaced, so ignore it. That is safe: browsers use HTTP/2 only with
+    // TLS, and this port serves no pages that could be their origin.
     let authority = request.uri().authority().filter(|_| request.version() != Version::HTTP_2);
     let host = header(HOST).or(authority.map(Authority::as_str));
     browser::check(host, header(ORIGIN), is_loopback)

@@ -1,13 +1,15 @@
-//! Counts the operations of a transaction before it is decoded: two bytes of a request can become hundreds in memory.
+//! Counts the operations of a transaction before decoding it, because two bytes of a request can expand to hundreds of
+//! bytes in memory.
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use quorate_client::router::command::TXN_DEPTH_MAX;
 
-/// The fields of a `TxnRequest` with its operations, and the one of a `RequestOp` with a nested transaction.
+/// The field numbers of the operation lists in a `TxnRequest`, and of the nested transaction in a `RequestOp`.
 const BRANCHES: [u32; 2] = [2, 3];
 const NESTED: u32 = 4;
 
-/// How many conditions and operations an encoded `TxnRequest` has. If it is malformed, decoding it will say so.
+/// Returns the number of conditions and operations in an encoded `TxnRequest`. A malformed request is reported later,
+/// when it is decoded.
 pub(crate) fn count(txn: &[u8]) -> usize {
     count_within(txn, TXN_DEPTH_MAX)
 }
@@ -16,7 +18,8 @@ fn count_within(txn: &[u8], depth_left: u32) -> usize {
     let nested = |(tag, operation): (u32, &[u8])| {
         let fields =
             messages(operation).filter(|(inner, _)| BRANCHES.contains(&tag) && *inner == NESTED);
-        // One that nests too deep is refused anyway. Until then it counts as the most that it could have.
+        // A transaction that is nested too deeply is refused later. Here it counts as the most operations that its
+        // length allows.
         fields
             .map(|(_, txn)| {
                 depth_left.checked_sub(1).map_or(txn.len(), |left| count_within(txn, left))
@@ -26,7 +29,7 @@ fn count_within(txn: &[u8], depth_left: u32) -> usize {
     messages(txn).map(|field| 1 + nested(field)).sum()
 }
 
-/// The fields of a message that may be messages themselves, each with its tag.
+/// Returns the fields of a message that may themselves be messages, each with its tag.
 fn messages(mut rest: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     std::iter::from_fn(move || {
         loop {

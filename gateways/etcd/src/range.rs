@@ -1,8 +1,9 @@
-//! Ranges, of any length.
+//! Range reads of any size.
 //!
-//! A short range is read, and sent as one piece. A long one is read in pages at one revision, and each page is sent before
-//! the next is read. gRPC wants the length of a message first, so `Range` reads a long range twice; `RangeStream` has a
-//! message for each page. Only a range that must be sorted is kept whole, without copies of its values.
+//! A short range is read and sent in one piece. A long range is read in pages at a single revision, and each page is
+//! sent before the next one is read. gRPC needs the length of a message in advance, so `Range` reads a long range
+//! twice; `RangeStream` sends one message per page. Only a range that must be sorted is held in memory in full, and its
+//! values are not copied.
 
 use std::sync::Arc;
 use std::vec;
@@ -23,22 +24,22 @@ use crate::status::Status;
 use crate::streams::{Replies, Requests};
 use crate::{errors, pb};
 
-/// A range of up to this length is sent as one piece.
+/// The maximum size of a range that is sent in one piece.
 const SHORT_BYTES_MAX: usize = 4 << 20;
 
-/// About how long a page of a sorted range is.
+/// The approximate size of one page of a sorted range.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// The most keys of a range that is sorted or filtered, without those that the filter drops.
+/// The maximum number of keys in a sorted or filtered range, not counting the keys that the filter drops.
 const SORTED_KEYS_MAX: usize = 1 << 20;
 
 /// The keys of a range, in the order of the response.
 struct Pages {
     caller: Arc<Caller>,
     source: RangeSource,
-    /// The revision in the header.
+    /// The revision for the response header.
     revision: Revision,
-    /// How many keys were read from the store.
+    /// The number of keys read from the store so far.
     read: u64,
 }
 
@@ -62,7 +63,7 @@ impl Pages {
         Ok(pages)
     }
 
-    /// Reads everything, and arranges it.
+    /// Reads all pages, then filters and sorts the keys.
     async fn sort(&mut self, request: &pb::RangeRequest) -> Result<(), Status> {
         let caller = self.caller.clone();
         let machine = &caller.machine;
@@ -92,7 +93,7 @@ impl Pages {
         Ok(())
     }
 
-    /// The next page, which may be empty; `None` after the last one.
+    /// Returns the next page, which may be empty, or `None` after the last page.
     async fn next(&mut self) -> Result<Option<Vec<Item>>, Status> {
         match &mut self.source {
             RangeSource::Store(listing) => {
@@ -115,7 +116,7 @@ impl Pages {
         }
     }
 
-    /// What a response has besides its keys, once all pages are read.
+    /// Returns the fields of the response other than its keys. Call this after all pages have been read.
     fn end(&self, request: &pb::RangeRequest) -> pb::RangeResponse {
         let (count, more) = match &self.source {
             RangeSource::Store(listing) => (listing.count(), listing.more() && !request.count_only),
@@ -135,7 +136,7 @@ fn length(page: &[Item]) -> usize {
     page.iter().map(Item::bytes).sum()
 }
 
-/// The length of these keys in a response.
+/// Returns the encoded size of these items in a response.
 fn encoded_length<'a>(items: impl IntoIterator<Item = &'a Item>) -> usize {
     let field = |item: &Item| convert::page(vec![item.clone()]).encoded_len();
     items.into_iter().map(field).sum()
@@ -150,7 +151,7 @@ pub(crate) async fn range(
     let mut bytes = 0;
     let mut held = caller.budget.hold(0);
     while let Some(page) = pages.next().await? {
-        // The first page is let through, as any short response is.
+        // The first page is always allowed, like any short response.
         if !held.grow_to(bytes) {
             return Err(errors::too_many_requests());
         }
@@ -165,7 +166,8 @@ pub(crate) async fn range(
     Ok(Framed::Whole(frame(&pb::RangeResponse { kvs, ..pages.end(&request) })))
 }
 
-/// One message in pieces. Encoded messages can be joined: the lists in them add up. `first` is what was read already.
+/// Builds one response message in pieces. This works because concatenating encoded protobuf messages concatenates their
+/// repeated fields. `first` holds the items that were already read.
 async fn long_range(
     mut pages: Pages,
     first: Vec<Item>,
@@ -188,7 +190,7 @@ async fn long_range(
         end = pages.end(&request);
         let get = convert::get(&request)?;
         let again = Get { at: get.at.or(Some(pages.revision)), count: false, ..get };
-        // The node has that revision, so there is nothing to confirm.
+        // The node already has that revision, so a serializable read is enough.
         pages = Pages::new(pages.caller, again, true);
     }
     bytes += end.encoded_len();
@@ -203,7 +205,7 @@ async fn long_range(
     Ok(Framed::Pieces { bytes, pieces: Box::pin(stream::iter([Ok(head)]).chain(rest)) })
 }
 
-/// A message for each page. Only the last one has the header and the count.
+/// Sends one message per page. Only the last message contains the header and the count.
 pub(crate) async fn range_stream(
     caller: Arc<Caller>,
     mut requests: Requests<pb::RangeRequest>,

@@ -1,5 +1,5 @@
-//! Responses over HTTP. In gRPC each message is preceded by its length, and the trailers have a status. In JSON the status
-//! is that of HTTP.
+//! HTTP responses. In gRPC, each message is prefixed with its length, and the trailers carry the status. In JSON, the
+//! HTTP status code carries the status.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -27,15 +27,15 @@ const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
 pub(crate) type HttpResponse = Response<ResponseBody>;
 
-/// How messages are encoded.
+/// The wire encoding of messages.
 #[derive(Clone, Debug)]
 pub(crate) enum Encoding {
     Protobuf,
-    /// The descriptor has the types of the messages.
+    /// JSON, with the descriptor that defines the method's message types.
     Json(MethodDescriptor),
 }
 
-/// A response that holds a part of a budget.
+/// A response that holds a budget reservation.
 struct BudgetedResponse {
     response: Bytes,
     _held: Held,
@@ -47,12 +47,12 @@ impl AsRef<[u8]> for BudgetedResponse {
     }
 }
 
-/// Makes a response hold a part of a budget until it has left this process.
+/// Attaches a budget reservation to a response until the response has been sent.
 pub(crate) fn holding(response: Bytes, held: Held) -> Bytes {
     Bytes::from_owner(BudgetedResponse { response, _held: held })
 }
 
-/// Makes a response count for its user until it has left this process. A short one is never refused.
+/// Counts a response against its user's budget until it has been sent. A short response is never refused.
 pub(crate) fn counted(response: Bytes, budget: &Arc<Budget>) -> Result<Bytes, Status> {
     let held = match response.len() {
         bytes if bytes <= CALL_BYTES => budget.hold(bytes + CALL_BYTES / 4),
@@ -95,12 +95,12 @@ impl Encoding {
         frame::split(frames).flat_map(line).collect()
     }
 
-    /// A response of one message.
+    /// Returns a response that consists of one message.
     pub(crate) fn one(&self, message: Bytes) -> HttpResponse {
         self.response(ResponseBody::One(Some(message), self.trailers()))
     }
 
-    /// A response that is sent while it is made. An error ends it.
+    /// Returns a streaming response, whose pieces are sent as they are produced. An error ends the stream.
     pub(crate) fn many(&self, pieces: BoxStream<'static, Result<Bytes, Status>>) -> HttpResponse {
         self.response(ResponseBody::Many(Some(pieces), self.clone()))
     }
@@ -175,9 +175,9 @@ fn add_status(status: &Status, headers: &mut HeaderMap) {
 
 /// The body of a response.
 pub(crate) enum ResponseBody {
-    /// A message and its trailers, until they are sent.
+    /// A single message and its trailers. Each becomes `None` once it is sent.
     One(Option<Bytes>, Option<HeaderMap>),
-    /// What is still to come; `None` after the end.
+    /// The remaining pieces of a stream, or `None` after its end.
     Many(Option<BoxStream<'static, Result<Bytes, Status>>>, Encoding),
 }
 

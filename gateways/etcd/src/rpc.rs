@@ -1,4 +1,4 @@
-//! Calls over HTTP: gRPC, and the JSON gateway. Both carry the same messages to the same methods.
+//! Handles gRPC and JSON gateway calls over HTTP. Both carry the same messages to the same methods.
 
 use std::future::ready;
 use std::net::IpAddr;
@@ -28,19 +28,19 @@ use crate::status::Status;
 use crate::streams::{PIECES_QUEUED_MAX, Replies, Requests};
 use crate::{Metrics, TIMEOUT, errors, operations};
 
-/// The longest response in JSON. It is built in memory, several times over.
+/// The maximum size of a JSON response. Building one takes several times its size in memory.
 const JSON_BYTES_MAX: usize = 128 << 20;
 
-/// The longest request. etcd takes less by default.
+/// The maximum size of a request. etcd's default limit is lower.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
 
-/// How long the body of a single request may take to arrive.
+/// The timeout for receiving the body of a unary request.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The longest request that needs no login.
+/// The maximum size of a request that needs no login.
 const PUBLIC_BYTES_MAX: usize = 4 << 10;
 
-/// About how much memory a decoded operation takes, in all its copies.
+/// The approximate memory used by one decoded operation, including all copies.
 const OPERATION_BYTES: usize = 1 << 10;
 
 pub(crate) type ResponseFuture = Pin<Box<dyn Future<Output = HttpResponse> + Send>>;
@@ -48,19 +48,20 @@ pub(crate) type ResponseFuture = Pin<Box<dyn Future<Output = HttpResponse> + Sen
 /// Turns an encoded request into a length-prefixed response.
 type Handled = Pin<Box<dyn Future<Output = Result<Framed, Status>> + Send>>;
 
-/// A client's connection, and what all of them share.
+/// A client's connection, and the state that all connections share.
 pub(crate) struct Connection {
     pub(crate) auth: Arc<Auth>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) counts: Arc<Counts>,
     pub(crate) is_loopback: bool,
     pub(crate) visitor: Arc<Visitor>,
-    /// For calls whose caller is not known: the few that this connection may always have, and those that all share.
+    /// The budgets for unauthenticated calls: a small one reserved for this connection, and one that all connections
+    /// share.
     pub(crate) unauthenticated_calls: [Arc<Budget>; 2],
 }
 
 impl Connection {
-    /// Counts a call for as long as its caller is not known.
+    /// Reserves a slot for a call whose caller is not yet authenticated.
     pub(crate) fn unauthenticated_call(&self) -> Result<Held, Status> {
         self.unauthenticated_calls
             .iter()
@@ -68,8 +69,8 @@ impl Connection {
             .ok_or_else(errors::too_many_requests)
     }
 
-    /// Counts a response that no user pays for as such a call, until it has left this process. If there are too many,
-    /// the response is a refusal without a body.
+    /// Counts a response that belongs to no user's budget as an unauthenticated call, until the response has been sent.
+    /// If there are too many such calls, returns a refusal without a body instead.
     pub(crate) fn for_unauthenticated(&self, mut response: HttpResponse) -> HttpResponse {
         let ResponseBody::One(Some(body), _) = response.body_mut() else { return response };
         match self.unauthenticated_call() {
@@ -86,15 +87,16 @@ impl Connection {
     }
 }
 
-/// A call that has arrived. Nothing of its body was read.
+/// An incoming call whose body has not been read yet.
 pub(crate) struct Call {
     connection: Arc<Connection>,
     credentials: Credentials,
     body: Incoming,
     encoding: Encoding,
-    /// The client would rather go to another machine than wait at one without a leader.
+    /// Whether the client prefers an error, so that it can try another machine, to waiting on a machine without a
+    /// leader.
     requires_leader: bool,
-    /// How many operations a request has.
+    /// Counts the operations in an encoded request.
     operations: fn(&[u8]) -> usize,
 }
 
@@ -116,12 +118,12 @@ impl Call {
         Self { connection, credentials, body, encoding, requires_leader, operations: |_| 0 }
     }
 
-    /// The request is a transaction.
+    /// Marks the request as a transaction, so that its operations are counted.
     pub(crate) fn counting_operations(self) -> Self {
         Self { operations: operations::count, ..self }
     }
 
-    /// Finds out who calls, and only then gives out the body.
+    /// Authenticates the caller, and only then returns a reader for the body.
     async fn admit(self) -> Result<(Arc<Caller>, Frames), Status> {
         let Connection { auth, visitor, .. } = &*self.connection;
         let machine = &auth.gateway.machine;
@@ -144,7 +146,7 @@ impl Call {
         Ok((caller, Frames::new(self.body, self.encoding.json(), REQUEST_BYTES_MAX, Some(held))))
     }
 
-    /// One request, one response.
+    /// Handles a call with one request and one response.
     pub(crate) fn unary<Req, Resp, F>(
         self,
         method: impl FnOnce(Arc<Caller>, Req) -> F + Send + 'static,
@@ -157,7 +159,7 @@ impl Call {
         self.respond(Box::new(|caller, request| handle(request, |request| method(caller, request))))
     }
 
-    /// Not generic, so that it is compiled only once.
+    /// Runs a unary handler. This function is not generic, so that it is compiled only once.
     fn respond(
         self,
         handler: Box<dyn FnOnce(Arc<Caller>, Bytes) -> Handled + Send>,
@@ -181,7 +183,7 @@ impl Call {
                 let response = tokio::select! {
                     biased;
                     response = handler(caller.clone(), request) => response?,
-                    // Not "no leader": a change may have been made.
+                    // Report a timeout rather than "no leader", because a write may have been applied.
                     () = async { Box::pin(caller.machine.leader_lost()).await }, if requires_leader => {
                         return Err(errors::timed_out());
                     }
@@ -221,7 +223,8 @@ impl Call {
                 let mut frames = Frames::new(body, encoding.json(), PUBLIC_BYTES_MAX, None);
                 let request =
                     timeout(TIMEOUT, frames.next()).await.map_err(|_| errors::timed_out())?;
-                // A copy, and no more of the body: the call may wait for long, and must not keep a large buffer.
+                // Copy the request and drop the body, because the call may wait for a long time and must not keep a
+                // large buffer alive.
                 let request = Bytes::copy_from_slice(&request?.unwrap_or_default());
                 drop(frames);
                 let auth = connection.auth.clone();
@@ -241,7 +244,8 @@ impl Call {
         })
     }
 
-    /// Any number of requests and responses. The method is cancelled when the client disconnects.
+    /// Handles a streaming call, with any number of requests and responses. The method is cancelled when the client
+    /// disconnects.
     pub(crate) fn stream<Req, Resp, F>(
         self,
         method: impl FnOnce(Arc<Caller>, Requests<Req>, Replies<Resp>) -> F + Send + 'static,
@@ -298,14 +302,14 @@ fn handle<Req: Message + Default, Resp: Into<Framed> + 'static, F>(
 where
     F: Future<Output = Result<Resp, Status>> + Send + 'static,
 {
-    // Not an async block: that would have room for the method's future twice.
+    // Avoid an async block here, which would reserve space for the method's future twice.
     match decode(request).map(method) {
         Err(status) => Box::pin(ready(Err(status))),
         Ok(response) => Box::pin(response.map_ok(Into::into)),
     }
 }
 
-/// Joins the pieces of a response. That takes much memory, so only a few do it at once.
+/// Joins the pieces of a response. Joining uses a lot of memory, so only a few calls may do it at once.
 async fn whole(response: Framed, caller: &Caller) -> Result<Bytes, Status> {
     let (bytes, mut pieces) = match response {
         Framed::Whole(message) => return Ok(message),

@@ -1,6 +1,6 @@
-//! gRPC's status: why a call failed.
+//! gRPC status codes and error messages.
 
-/// The codes of gRPC that are used here.
+/// The gRPC status codes that this gateway uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Code {
     Unknown = 2,
@@ -16,10 +16,11 @@ pub(crate) enum Code {
     Unauthenticated = 16,
 }
 
-/// Longer messages are cut. They may quote the request, and count for no user.
+/// The maximum length of an error message. Longer messages are truncated, because they may quote the request and count
+/// against no user's budget.
 const MESSAGE_CHARS_MAX: usize = 500;
 
-/// Why a call failed.
+/// The gRPC status of a failed call.
 #[derive(Clone, Debug)]
 pub(crate) struct Status {
     pub(crate) code: Code,

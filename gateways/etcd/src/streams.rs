@@ -1,4 +1,4 @@
-//! Calls with any number of requests and responses.
+//! Streaming calls, which have any number of requests and responses.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use crate::frame::{MESSAGE_BYTES_MAX, frame};
 use crate::response::{Encoding, counted};
 use crate::status::{Code, Status};
 
-/// The most queued pieces of a stream. Then the method waits for the client.
+/// The maximum number of queued pieces per stream. When the queue is full, the method waits for the client.
 pub(crate) const PIECES_QUEUED_MAX: usize = 2;
 
-/// The longest response of a stream in JSON. It is built in memory, several times over.
+/// The maximum size of one JSON response in a stream. Building one takes several times its size in memory.
 const JSON_BYTES_MAX: usize = 32 << 20;
 
 /// The requests of a stream.
@@ -30,13 +30,13 @@ impl<Req: Message + Default> Requests<Req> {
         Self { frames, of: PhantomData }
     }
 
-    /// The next request; `None` at the end. Cancel safe.
+    /// Returns the next request, or `None` at the end of the stream. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<Req>, Status> {
         self.frames.next().await?.map(decode).transpose()
     }
 }
 
-/// Sends the responses of a stream. After an error, the method must end.
+/// Sends the responses of a stream. After a send fails, the method must return.
 pub(crate) struct Replies<Resp> {
     sender: mpsc::Sender<Result<Bytes, Status>>,
     encoding: Encoding,
@@ -58,12 +58,12 @@ impl<Resp: Message> Replies<Resp> {
         self.send_frames(frame(response)).await
     }
 
-    /// Whether [`send_frames`](Self::send_frames) takes a part of a frame. JSON needs whole ones.
+    /// Returns whether [`send_frames`](Self::send_frames) accepts partial frames. JSON needs complete frames.
     pub(crate) fn takes_parts(&self) -> bool {
         matches!(self.encoding, Encoding::Protobuf)
     }
 
-    /// The longest response.
+    /// Returns the maximum size of a response.
     pub(crate) fn message_bytes_max(&self) -> usize {
         if self.takes_parts() { MESSAGE_BYTES_MAX } else { JSON_BYTES_MAX }
     }

@@ -1,4 +1,4 @@
-//! Login, and the management of users and roles. They are the same as those of `quorate user` and `quorate role`.
+//! Login, and the management of users and roles. `quorate user` and `quorate role` manage the same users and roles.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ impl Caller {
     }
 
     async fn new_password(&self, user: &Name, password: &str) -> Result<Password, Status> {
-        // Before the work.
+        // Check permissions before the expensive key derivation.
         self.check_administrator().await?;
         if password.is_empty() {
             return Err(errors::empty_password());
@@ -42,8 +42,8 @@ fn name(text: &str) -> Result<Name, Status> {
     text.parse().map_err(|why: String| Status::new(Code::InvalidArgument, why))
 }
 
-/// The keys of a permission. In etcd a range over all keys begins with `\0`, here with the empty key. The inverse of
-/// [`permission`].
+/// Converts the key range of an etcd permission; the inverse of [`permission`]. A range over all keys starts at `\0` in
+/// etcd, and at the empty key in Quorate.
 fn keys(key: &[u8], end: &[u8]) -> Result<Range, Status> {
     Ok(match convert::range(key, end)? {
         Range::Span(from, to) if from.as_bytes() == b"\0" => Range::Span(Vec::new().into(), to),

@@ -1,8 +1,8 @@
-//! Watches, many on one stream.
+//! Watch streams, each of which carries many watches.
 //!
-//! One task serves a stream: it takes what the [feed](quorate_client::feed) has for its watches, and sends that before it
-//! takes more. So everything is sent in the order in which it was decided. A progress notice follows all events up to its
-//! revision, and precedes all later ones.
+//! One task serves each stream. The task takes the pending changes for its watches from the
+//! [feed](quorate_client::feed), and sends them before it takes more, so responses are sent in the order in which they
+//! were produced. A progress notification follows all events up to its revision, and precedes all later events.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -30,25 +30,26 @@ use crate::status::Status;
 use crate::streams::{Replies, Requests};
 use crate::{errors, pb};
 
-/// What a watch counts for its user: this, and its range.
+/// The number of bytes that each watch counts against its user's budget, in addition to the size of its range.
 const WATCH_BYTES: usize = 1 << 10;
 
-/// The interval of progress notices for an idle watch, if the client asks for them.
+/// The interval between progress notifications for an idle watch, if the client requests them.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a new watch waits for a majority to confirm the present revision. Then it begins at that of this machine.
+/// The time that a new watch waits for a majority to confirm the current revision. After that, the watch starts at this
+/// machine's revision.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A longer response is split: between two revisions, or anywhere if the client accepts fragments.
+/// The size above which a response is split: between two revisions, or anywhere if the client accepts fragments.
 const RESPONSE_BYTES: usize = 1 << 20;
 
-/// The most bytes of changes whose encoding is kept for other watches.
+/// The maximum size of a batch of changes whose encoding is cached for other watches.
 const SHARED_BYTES_MAX: usize = 8 << 20;
 
-/// Short responses are joined up to this length, so that the connection handles them at once.
+/// Short responses are concatenated up to this size, so that the connection handles them in one step.
 const PIECE_BYTES: usize = 32 << 10;
 
-/// The id that means all watches of a stream, or none.
+/// The watch id that refers to all watches of a stream, or to no watch.
 const ALL: WatchId = -1;
 
 pub(crate) async fn watch(
@@ -65,7 +66,7 @@ pub(crate) async fn watch(
         tokio::select! {
             () = stream.subscriber.ready() => stream.deliver().await?,
             request = requests.next(), if has_requests => match request? {
-                // In a box: every idle stream would have room for this future.
+                // Box this future, or every idle stream would reserve memory for it.
                 Some(request) => Box::pin(stream.handle(request)).await?,
                 None => has_requests = false,
             },
@@ -76,32 +77,32 @@ pub(crate) async fn watch(
     }
 }
 
-/// The watches of one stream. Dropping it ends them.
+/// The watches of one stream. Dropping the stream cancels them.
 struct WatchStream {
     caller: Arc<Caller>,
     replies: Replies<pb::WatchResponse>,
     subscriber: Subscriber<EncodedEvent>,
     open: BTreeMap<WatchId, Watch>,
     next_id: WatchId,
-    /// Some watch has asked for progress notices.
+    /// Whether any watch has requested progress notifications.
     wants_progress: bool,
-    /// How many requests for progress have no answer yet, and the revision of this machine when the last one came.
+    /// The number of unanswered progress requests, and this machine's revision when the last one arrived.
     progress_asked: (u64, Revision),
     /// Responses that are not queued yet.
     output: BytesMut,
 }
 
-/// What a client wants of one watch.
+/// The client's options for one watch.
 struct Watch {
     no_puts: bool,
     no_deletes: bool,
     wants_previous: bool,
-    /// The watch began at the compacted revision. etcd has no previous values for that one.
+    /// Set if the watch started exactly at the compacted revision. etcd has no previous values for that revision.
     compacted_start: Option<Revision>,
     wants_progress: bool,
     /// Whether the client accepts a revision in several responses.
     accepts_fragments: bool,
-    /// It has had no event since the last tick.
+    /// Whether the watch has had no event since the last progress tick.
     is_idle: bool,
     _held: Held,
 }
@@ -172,7 +173,7 @@ impl WatchStream {
             Err(compacted @ Error::Compacted { .. }) => {
                 (self.caller.client.connection().known_revision(), Some(compacted))
             }
-            // Another shard has the keys, for example. The other watches of the stream go on.
+            // For example, another shard owns the keys. The other watches of the stream continue.
             Err(refusal @ (Error::Refused(_) | Error::Failed(_))) => {
                 return Err(refused(&errors::of(refusal).message));
             }
@@ -198,7 +199,7 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Whether the state before a revision is compacted.
+    /// Returns whether the revision before `revision` has been compacted.
     async fn is_oldest(&self, range: &Range, revision: Revision) -> bool {
         let at = Some(Revision(revision.0 - 1)).filter(|at| at.0 > 0);
         let get = Get { at, keys_only: true, ..Get::of(Range::Key(range.first().clone())) };
@@ -209,8 +210,8 @@ impl WatchStream {
         )
     }
 
-    /// A watch from now on must not show a change that another machine has acknowledged already. So it needs the
-    /// confirmed revision, if there is a majority to confirm it.
+    /// Adds a watch to the subscriber. A watch without a start revision must not report a change that another machine
+    /// has already acknowledged, so it starts at a majority-confirmed revision if a majority is available.
     async fn subscribe(
         &mut self,
         id: WatchId,
@@ -241,7 +242,7 @@ impl WatchStream {
         self.next_id
     }
 
-    /// Sends what the feed has.
+    /// Sends the pending changes from the feed.
     async fn deliver(&mut self) -> Result<(), Status> {
         let deliveries = self.subscriber.take().await;
         let header = self.caller.header(Revision(0));
@@ -270,7 +271,8 @@ impl WatchStream {
         };
         let wanted: Vec<_> = changes.iter().filter(is_wanted).collect();
         watch.is_idle &= wanted.is_empty();
-        // Only the history has so much at once. It is for this watch alone, and each event is encoded when it is sent.
+        // Only a read of the history returns a batch above the limit. Such a batch is for this watch alone, so each
+        // event is encoded when it is sent instead of being cached.
         let is_shared = wanted.iter().map(|fed| fed.bytes()).sum::<usize>() <= SHARED_BYTES_MAX;
         let has_previous =
             |fed: &FeedItem<_>| wants_previous && compacted_start != Some(fed.change.revision);
@@ -325,14 +327,14 @@ impl WatchStream {
         self.open.remove(&id);
         let mut last = self.response(id, self.caller.client.connection().known_revision());
         match why {
-            // As in etcd, that is all the reason.
+            // As in etcd, the compacted revision is the only reason given.
             Error::Compacted { oldest } => last.compact_revision = signed(oldest.0),
             error => last.cancel_reason = errors::of(error).message,
         }
         self.put(&pb::WatchResponse { canceled: true, ..last });
     }
 
-    /// Answers the requests for progress, once all watches have come that far.
+    /// Responds to the pending progress requests once all watches have reached the requested revision.
     async fn answer_progress(&mut self) -> Result<(), Status> {
         let (count, at_least) = self.progress_asked;
         if count > 0
@@ -347,7 +349,7 @@ impl WatchStream {
         Ok(())
     }
 
-    /// Tells the idle watches how far they are, if they want to know.
+    /// Sends progress notifications to the idle watches that requested them.
     async fn notify_idle(&mut self) -> Result<(), Status> {
         self.deliver().await?;
         let mut idle = Vec::new();
@@ -373,7 +375,7 @@ impl WatchStream {
         self.begin(response, 0);
     }
 
-    /// Adds a response to the output. So many bytes of events must follow.
+    /// Adds a response to the output. The caller must then append `event_bytes` bytes of events.
     fn begin(&mut self, response: &pb::WatchResponse, event_bytes: usize) {
         let length = response.encoded_len() + event_bytes;
         let prefix = prefix(length);
@@ -390,15 +392,15 @@ impl WatchStream {
     }
 }
 
-/// Why there is no new watch.
+/// The reason why a watch was not created.
 enum NotCreated {
-    /// The client gets this reason, and the stream goes on.
+    /// The client receives this reason, and the stream continues.
     Refused(String),
     /// The stream ends, and the client may try another machine.
     Failed(Status),
 }
 
-/// A change as a field of a response. If it `is_shared`, it is encoded once for all watches.
+/// Encodes a change as a field of a response. If `is_shared` is set, the encoding is cached for all watches.
 fn encoded(fed: &FeedItem<EncodedEvent>, with_previous: bool, is_shared: bool) -> Cow<'_, [u8]> {
     let encode = || {
         let events = vec![event(&fed.change, with_previous)];

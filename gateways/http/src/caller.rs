@@ -1,4 +1,4 @@
-//! Finds out who calls, before the body of a request is read, and keeps each user within its limits.
+//! Authenticates the caller before the request body is read, and enforces the per-user limits.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -30,30 +30,34 @@ use crate::CLUSTER_TIMEOUT;
 use crate::gateway::Gateway;
 use crate::problem::{Code, Problem};
 
-/// How much the requests of one user may hold here: their bodies, and responses that the client has not read.
+/// The maximum memory that one user's requests may hold on this machine, for request bodies and for responses that the
+/// client has not read yet.
 const USER_BYTES_MAX: usize = 64 << 20;
 
-/// What each request or stream counts besides those. So a user has at most 512, on half of the connections.
+/// The minimum number of bytes that each request or stream counts against that limit. A user can therefore have at most
+/// 512, which occupy at most half of the connections.
 const REQUEST_BYTES: usize = 128 << 10;
 
-/// How many requests of one user run at once; others wait. This bounds the responses that are not counted yet.
+/// The maximum number of one user's requests that run at once. Further requests wait. This bounds the memory of
+/// responses that have not been counted yet.
 const USER_TURNS_MAX: usize = 16;
 
-/// JSON for more data than this is made on another thread: see [`Caller::convert`].
+/// The maximum size of data that is converted to JSON inline. Larger data is converted on another thread: see
+/// [`Caller::convert`].
 const INLINE_BYTES_MAX: usize = 4 << 10;
 
 /// A client's connection.
 pub(crate) struct Connection {
     pub(crate) visitor: Arc<Visitor>,
-    /// The `Authorization` header that was last checked here, and its login. Each connection checks it once: if all
-    /// shared the result, anybody could try passwords against it without the work.
+    /// The last `Authorization` header verified on this connection, and the resulting login. The cache is per
+    /// connection: with a shared cache, anybody could guess passwords without paying for the key derivation.
     login: tokio::sync::Mutex<Option<(HeaderValue, Login)>>,
 }
 
 #[derive(Clone)]
 pub(crate) struct Login {
     pub(crate) who: Principal,
-    /// When its token expires.
+    /// The expiry time of the login's token.
     until_ms: u64,
 }
 
@@ -66,7 +70,8 @@ impl Connection {
         request.extensions.get::<Arc<Self>>().expect("each request names its connection").clone()
     }
 
-    /// The login of a request, if the store lets it in. Without a header, that is the owner of the certificate.
+    /// Authenticates a request, and checks that the store accepts the caller. Without an `Authorization` header, the
+    /// caller is the owner of the connection's certificate.
     pub(crate) async fn log_in(
         &self,
         gateway: &Gateway,
@@ -135,8 +140,8 @@ fn credentials<'a>(header: &'a HeaderValue, scheme: &str) -> Option<&'a str> {
     given.eq_ignore_ascii_case(scheme).then_some(credentials.trim())
 }
 
-/// Reads linearizably, so that a new password works at once. During an outage it reads weakly, so that the status and
-/// weak reads still work. The store refuses an old password all the same.
+/// Runs `read` linearizably, so that a new password works immediately. During an outage, falls back to a weak read, so
+/// that the status and weak reads still work. The store refuses an old password in either case.
 pub(crate) async fn despite_outage<T, Read: Future<Output = Result<T, Error>>>(
     read: impl Fn(ReadOptions) -> Read,
 ) -> Result<T, Error> {
@@ -149,7 +154,8 @@ pub(crate) async fn despite_outage<T, Read: Future<Output = Result<T, Error>>>(
     }
 }
 
-/// Fails if the store denies this client everything. If no node can tell, it passes: the store checks each request again.
+/// Fails if the store denies this client all access. Succeeds if no node can answer, because the store checks each
+/// request again.
 async fn check_admitted(gateway: &Gateway, who: &Principal) -> Result<(), Error> {
     let client = gateway.client.on_behalf_of(who.clone());
     let check = |options| Access::new(&client).check_login(options);
@@ -160,17 +166,17 @@ async fn check_admitted(gateway: &Gateway, who: &Principal) -> Result<(), Error>
     };
     let mut checked =
         check(ReadOptions::default().timeout(CLUSTER_TIMEOUT).level(Level::Weak)).await;
-    // That node may not know a new user yet.
+    // The node that answered the weak read may not know a new user yet.
     if is_denied(&checked) && who.name().is_some() {
         checked = despite_outage(check).await;
     }
     if is_denied(&checked) { checked } else { Ok(()) }
 }
 
-/// The sender of a request that [`admit`] has let in.
+/// The sender of a request that [`admit`] has accepted.
 #[derive(Clone)]
 pub(crate) struct Caller {
-    /// Has the permissions of the caller.
+    /// A client with the caller's permissions.
     pub(crate) client: Router,
     pub(crate) gateway: Arc<Gateway>,
     login: Login,
@@ -179,7 +185,7 @@ pub(crate) struct Caller {
     turn: Arc<Mutex<Option<OwnedSemaphorePermit>>>,
 }
 
-/// The middleware of all paths that need a login.
+/// The middleware for all paths that need a login.
 pub(crate) async fn admit(
     State(gateway): State<Arc<Gateway>>,
     request: Request,
@@ -187,7 +193,7 @@ pub(crate) async fn admit(
 ) -> Result<Response, Problem> {
     let (mut head, body) = request.into_parts();
     let login = Connection::of(&head).log_in(&gateway, &head).await?;
-    // The other ports of such a cluster take no write without a certificate or a login.
+    // The other ports of a cluster with TLS also refuse writes without a certificate or a login.
     if gateway.has_tls() && login.who == Principal::Unknown && !head.method.is_safe() {
         let why =
             "this cluster uses TLS, so changes require a login; enable access control, and log in";
@@ -196,7 +202,7 @@ pub(crate) async fn admit(
     let caller = Caller::new(gateway, login).await?;
     head.extensions.insert(caller.clone());
     let (head, mut body) = next.run(Request::from_parts(head, body)).await.into_parts();
-    // A stream counts its own parts.
+    // A streaming response counts its parts against the budget itself.
     if body.size_hint().exact().is_some() {
         let bytes = axum::body::to_bytes(body, usize::MAX).await.expect("it is in memory");
         body = Body::from(caller.counted(bytes));
@@ -221,7 +227,7 @@ impl Caller {
         if is_limited {
             let turns = gateway.turns.get(who.account(), || Semaphore::new(USER_TURNS_MAX));
             turn = turns.acquire_owned().await.ok();
-            // The requests before this one have made their responses meanwhile.
+            // Check the budget again, because earlier requests produced their responses while this one waited.
             if budget.held() > USER_BYTES_MAX {
                 return Err(over_budget());
             }
@@ -232,13 +238,13 @@ impl Caller {
         Ok(Self { client, gateway, login, budget, held, turn })
     }
 
-    /// Counts the part of the request's body that has arrived.
+    /// Counts the received part of the request body against the user's budget.
     pub(crate) fn hold_body(&self, bytes: usize) -> Result<(), Problem> {
         self.held.lock().grow_to(REQUEST_BYTES.max(bytes)).then_some(()).ok_or_else(over_budget)
     }
 
-    /// Waits until no other request of a limited user runs that can return megabytes. Such a request cannot be refused
-    /// after it has run, because it may have changed keys.
+    /// Waits until no other large request of this user is running, if the user is subject to limits. A large request is
+    /// one that can return megabytes. It cannot be refused after it has run, because it may have changed keys.
     pub(crate) async fn begin_large_request(
         &self,
     ) -> Result<Option<OwnedSemaphorePermit>, Problem> {
@@ -251,8 +257,8 @@ impl Caller {
         self.check_budget().map(|()| permit)
     }
 
-    /// Converts about so many bytes from or to JSON. All requests share one thread, so large conversions run on others,
-    /// where users take turns.
+    /// Runs `work`, which converts about `bytes` bytes to or from JSON. All requests share one thread, so large
+    /// conversions run on other threads, where users take turns.
     pub(crate) async fn convert<T: Send + 'static>(
         &self,
         bytes: usize,
@@ -262,7 +268,7 @@ impl Caller {
         run_in_turn(turn, work).await
     }
 
-    /// The same for the response to a read. That is refused while the user leaves too much unread.
+    /// Like `convert`, but for the response to a read. Fails while the user has too many unread responses.
     pub(crate) async fn convert_read<T: Send + 'static>(
         &self,
         bytes: usize,
@@ -276,7 +282,8 @@ impl Caller {
         Ok(run_in_turn(turn, work).await)
     }
 
-    /// `None` if the work is too small to wait for. Each user has only one place in the queue for the threads.
+    /// Waits for a turn on the conversion threads, or returns `None` if the work is small enough to run inline. Each
+    /// user has only one place in the queue for those threads.
     async fn turn_to_convert(&self, bytes: usize) -> Option<[OwnedSemaphorePermit; 2]> {
         if bytes <= INLINE_BYTES_MAX {
             return None;
@@ -287,7 +294,7 @@ impl Caller {
         Some([own, self.gateway.conversions.clone().acquire_owned().await.ok()?])
     }
 
-    /// Fails if the user leaves too much unread.
+    /// Fails if the user's unread responses exceed its budget.
     fn check_budget(&self) -> Result<(), Problem> {
         let is_over = self.login.who.is_limited() && self.budget.held() > USER_BYTES_MAX;
         if is_over { Err(over_budget()) } else { Ok(()) }
@@ -298,13 +305,14 @@ impl Caller {
         Bytes::from_owner(BudgetedBytes { _held: self.budget.hold(bytes.len()), bytes })
     }
 
-    /// Lets the user's other requests run while this one waits. Returns the router to wait with.
+    /// Lets the user's other requests run while this one waits. Returns the router to use for the long poll.
     pub(crate) fn begin_waiting(&self) -> Router {
         self.turn.lock().take();
         self.gateway.waiter.on_behalf_of(self.login.who.clone())
     }
 
-    /// The time until the caller's token expires. The store notices every other end of a login.
+    /// Returns the time until the caller's token expires. The store detects all other ways in which a login becomes
+    /// invalid.
     pub(crate) fn login_time_left(&self) -> Duration {
         Duration::from_millis(self.login.until_ms.saturating_sub(now_ms()))
     }
@@ -323,7 +331,7 @@ async fn run_in_turn<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> T {
     let Some(turn) = turn else { return work() };
-    // The thread has the turn, so that a client cannot get another by hanging up.
+    // The thread owns the permits, so that a client cannot get another turn by disconnecting.
     let running = tokio::task::spawn_blocking(move || (work(), turn));
     running.await.expect("converting does not panic").0
 }

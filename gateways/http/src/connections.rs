@@ -1,4 +1,4 @@
-//! Accepts connections of HTTP/1 and HTTP/2, and closes those that have no request under way for too long.
+//! Accepts HTTP/1 and HTTP/2 connections, and closes those that stay idle for too long.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -21,22 +21,23 @@ use tower_service::Service as _;
 
 use crate::caller::Connection;
 
-/// Beyond this, the user with the most connections loses one.
+/// The maximum number of connections. Beyond it, the gateway closes a connection of the user with the most connections.
 const CONNECTIONS_MAX: usize = 1_024;
 
-/// The longest head of a request, and the most that is buffered of bodies that nobody reads yet.
+/// The maximum size of a request head, and of the buffered body data that no handler is reading yet.
 const HEAD_BYTES_MAX: u32 = 64 << 10;
 
-/// How many requests one connection may have in flight.
+/// The maximum number of requests in flight on one connection.
 const STREAMS_MAX: u32 = 32;
 
 /// A new connection must send a request within this time.
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Longer than common clients and proxies keep an idle connection, so that they do not send a write into a closing one.
+/// The timeout for idle connections. It exceeds the idle timeouts of common clients and proxies, so that they do not
+/// send a write on a connection that is closing.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long a closing connection may finish a request that has just arrived.
+/// The time that a closing connection has to finish a request that has just arrived.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) async fn serve(
@@ -64,7 +65,7 @@ async fn serve_one(socket: Socket, visitor: Arc<Visitor>, routes: axum::Router) 
             responding.await.map(|response| response.map(|body| body.map_err(count)))
         }
     });
-    // TLS offers both versions of HTTP, and most clients then choose the second.
+    // TLS offers both HTTP versions, and most clients then choose HTTP/2.
     let mut server = auto::Builder::new(TokioExecutor::new());
     server.http1().max_buf_size(HEAD_BYTES_MAX as usize);
     server
@@ -89,7 +90,7 @@ async fn until_idle(mut in_flight: watch::Receiver<usize>) {
     }
 }
 
-/// Counts a request until it is dropped.
+/// A guard that counts a request as in flight until the guard is dropped.
 struct InFlight(watch::Sender<usize>);
 
 impl InFlight {

@@ -1,10 +1,11 @@
-//! The private paths of the dashboard, below `/api/`. They only read, with the permissions of the page's user, and may
-//! change with any release. For keys the page uses the API.
+//! The dashboard's private endpoints below `/api/`. They are read-only, run with the permissions of the dashboard's
+//! user, and may change in any release. For keys, the dashboard uses the public API.
 //!
-//! * `leases`: leases, and the locks and elections that rest on them.
+//! The modules are:
+//! * `leases`: leases, and the locks and elections built on them.
 //! * `admin`: users, roles and settings.
 //! * `cursors`: the positions of readers.
-//! * `events`, `charts`: what this machine records, also while no page is open.
+//! * `events`, `charts`: the history that this machine records, even while no dashboard is open.
 
 mod leases;
 mod admin;
@@ -35,13 +36,13 @@ use crate::caller::Caller;
 use crate::problem::{Code, Problem};
 use crate::{CLUSTER_TIMEOUT, metrics};
 
-/// How long all calls for one request may take together.
+/// The total timeout for all calls made for one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often the cluster is polled for events, and for a point of the charts. Each poll wakes every machine.
+/// The interval at which the cluster is polled for events and chart points. Each poll wakes every machine.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The recent past of the cluster.
+/// Records the cluster's recent events and metrics.
 #[derive(Default)]
 pub(crate) struct Recorder {
     events: Mutex<Events>,
@@ -77,12 +78,12 @@ pub(crate) async fn cluster(
         shards.put(&mut all);
     }
     all["events"] = recorder.events.lock().json();
-    // The charts are made of metrics, which not every user may see.
+    // The charts are built from metrics, which not every user may see.
     all["points"] = to_json((!sample.is_empty()).then(|| recorder.charts.lock().json()));
     respond(&all)
 }
 
-/// The data of any other section, which may be that of a layer.
+/// Returns the data for any section other than the cluster overview, including the sections that layers add.
 pub(crate) async fn section(caller: Caller, uri: Uri) -> Result<impl IntoResponse, Problem> {
     let _turn = caller.gateway.surveys.acquire().await;
     let late = |_| Problem::new(Code::Unavailable, "the cluster took too long");
@@ -116,12 +117,12 @@ fn options() -> ReadOptions {
     ReadOptions::default().timeout(CLUSTER_TIMEOUT)
 }
 
-/// The metrics of all nodes that answer, as far as this client may see them.
+/// Collects the metrics of all responding nodes, to the extent that this client may see them.
 async fn sample(client: &Router, health: &Health) -> Sample {
     let mut sample = Sample::new();
     for node in health.found.nodes.iter().filter(|node| node.status.is_ok()) {
         let found = Operator::new(client).metrics_of(&node.address, CLUSTER_TIMEOUT).await.ok();
-        // All but administrators get empty ones.
+        // Users other than administrators receive empty metrics.
         if let Some(metrics) = found.filter(|metrics| *metrics != Metrics::default()) {
             sample.insert(node.address.clone(), metrics);
         }

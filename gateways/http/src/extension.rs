@@ -1,4 +1,4 @@
-//! How a layer adds its metrics and its section of the dashboard.
+//! The interface through which a layer adds its metrics and its dashboard section.
 
 use std::pin::Pin;
 
@@ -7,18 +7,18 @@ use quorate_client::router::Router;
 use quorate_metrics::Scrape;
 use serde_json::Value as Json;
 
-/// The answer to a request of the dashboard.
+/// The response to a dashboard request.
 pub type ApiResponse<'a> = Pin<Box<dyn Future<Output = Result<Json, Error>> + Send + 'a>>;
 
 /// The part of a layer that the HTTP gateway serves.
 pub trait Extension: Send + Sync {
-    /// Adds the layer's metrics. It must not block.
+    /// Adds the layer's metrics. Must not block.
     fn render_metrics(&self, scrape: &mut Scrape);
 
     fn section(&self) -> Section;
 
-    /// Answers a request below `/api/` that changes nothing. `client` has the permissions of the page's user. Returns
-    /// `None` if the path is not one of this layer.
+    /// Handles a read-only request below `/api/`. `client` has the permissions of the dashboard's user. Returns `None`
+    /// if the path does not belong to this layer.
     fn read<'a>(
         &self,
         client: &'a Router,
@@ -32,8 +32,8 @@ pub trait Extension: Send + Sync {
 pub struct Section {
     /// The script is served as `/sections/NAME.js`.
     pub name: &'static str,
-    /// A JavaScript module. `page/main.js` says what it must export.
+    /// A JavaScript module. `page/main.js` documents the required exports.
     pub script: &'static str,
-    /// CSS, which is appended to that of the page.
+    /// CSS that is appended to the dashboard's style sheet.
     pub style: &'static str,
 }

@@ -14,27 +14,28 @@ use tokio::sync::Semaphore;
 
 use crate::extension::Extension;
 
-/// How many requests for the metrics or for the status run at once. Each asks all machines.
+/// The maximum number of concurrent metrics requests, and of concurrent status requests. Each request queries all
+/// machines.
 const SURVEYS_MAX: usize = 4;
 
-/// How many threads convert large bodies from and to JSON.
+/// The number of threads that convert large bodies to and from JSON.
 const CONVERSIONS_MAX: usize = 2;
 
-/// How many requests without a login are checked at once.
+/// The maximum number of unauthenticated requests that are checked at once.
 const ANONYMOUS_CHECKS_MAX: usize = 256;
 
-/// The machine that this port belongs to.
+/// The configuration of the HTTP gateway on one machine.
 pub struct Config {
     /// The servers of the cluster.
     pub servers: Vec<String>,
     /// The address of this machine's node.
     pub node: String,
-    /// What that node knows of its cluster.
+    /// The node's knowledge of its cluster.
     pub cluster: KnownCluster,
     /// The metrics and the sections that layers add.
     pub extensions: Vec<Arc<dyn Extension>>,
     pub progress: ThreadProgress,
-    /// The web pages that may call the API, as [`parse_origin`](crate::parse_origin) returns them.
+    /// The web origins that may call the API, as returned by [`parse_origin`](crate::parse_origin).
     pub origins: Vec<String>,
     /// The host names of this port, as [`parse_host`](crate::parse_host) returns them.
     pub hosts: Vec<String>,
@@ -42,12 +43,13 @@ pub struct Config {
 
 pub(crate) struct Gateway {
     pub(crate) config: Config,
-    /// Has the permissions of this machine.
+    /// A client with this machine's permissions.
     pub(crate) client: Router,
-    /// The same, for watches and locks. Their long polls would use up the calls in flight of `client`.
+    /// A second client with this machine's permissions, for watches and locks. Their long polls would exhaust the
+    /// in-flight call limit of `client`.
     pub(crate) waiter: Router,
     pub(crate) is_loopback: bool,
-    /// How many responses of the API had each status.
+    /// The number of API responses, by HTTP status.
     pub(crate) responses: Mutex<BTreeMap<u16, u64>>,
     pub(crate) scrapes: Semaphore,
     pub(crate) surveys: Semaphore,
@@ -65,12 +67,12 @@ impl Gateway {
         in_process: &Router,
         is_loopback: bool,
     ) -> Result<Self, ConnectError> {
-        // The node can say which cluster this is even while the servers are down.
+        // Include the node, which can identify the cluster even while the servers are down.
         let servers = config.servers.iter().filter(|server| **server != config.node);
         let credentials = config.cluster.credentials().clone();
         Ok(Self {
             client: Router::open(servers.chain([&config.node]), credentials)?,
-            // Not pinned, so that it reaches all shards.
+            // This router is not pinned to one shard, so that it reaches all shards.
             waiter: Router::new(in_process.connection().clone()),
             config,
             is_loopback,
@@ -86,7 +88,7 @@ impl Gateway {
         })
     }
 
-    /// Whether the cluster uses TLS. On loopback, this port does not.
+    /// Returns whether the cluster uses TLS. Even then, this port does not use TLS on a loopback address.
     pub(crate) fn has_tls(&self) -> bool {
         self.config.cluster.credentials().tls.is_some()
     }

@@ -1,4 +1,4 @@
-//! Keeps other web pages out, unless the operator has allowed them: see [`browser`].
+//! Rejects cross-origin requests from web pages, unless the operator has allowed their origin. See [`browser`].
 
 use std::sync::Arc;
 
@@ -17,13 +17,14 @@ use quorate_transport::browser;
 use crate::gateway::Gateway;
 use crate::problem::{Code, Problem};
 
-/// Anybody who may write chooses the values. A browser must never run one as a page of this origin.
+/// The content security policy for stored data. Any writer controls the values, so a browser must never run a value as
+/// a page of this origin.
 const DATA_POLICY: &str = "sandbox; default-src 'none'; frame-ancestors 'none'";
 
 /// Parses a value of `--http-origin`, and returns it as browsers send it.
 ///
 /// # Errors
-/// If it is not a scheme and a host, with perhaps a port.
+/// Fails unless the text is a scheme and a host, with an optional port.
 pub fn parse_origin(text: &str) -> Result<String, &'static str> {
     let origin = text.trim().trim_end_matches('/').to_ascii_lowercase();
     let (default_port, host) = match origin.split_once("://") {
@@ -40,7 +41,7 @@ pub fn parse_origin(text: &str) -> Result<String, &'static str> {
 /// Parses a value of `--http-host`, and returns the host name without its port.
 ///
 /// # Errors
-/// If it is not a host name.
+/// Fails if the text is not a host name.
 pub fn parse_host(text: &str) -> Result<String, &'static str> {
     let authority = text.trim().parse::<Authority>().ok().filter(|_| !text.contains(['*', '@']));
     let authority =
@@ -48,7 +49,7 @@ pub fn parse_host(text: &str) -> Result<String, &'static str> {
     Ok(authority.host().to_ascii_lowercase())
 }
 
-/// The middleware of all requests.
+/// The middleware that checks the host and origin of every request.
 pub(crate) async fn check(
     State(gateway): State<Arc<Gateway>>,
     request: Request,
@@ -70,7 +71,8 @@ pub(crate) async fn check(
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     if let Some(origin) = allowed {
-        // Without `Access-Control-Allow-Credentials`: the page must bring its own login, not that of the dashboard.
+        // Omit `Access-Control-Allow-Credentials`, so that the page must supply its own login and cannot reuse the
+        // dashboard's.
         headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
         headers
             .insert(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("ETag, Retry-After"));
@@ -88,7 +90,7 @@ fn check_page(gateway: &Gateway, request: &Request, is_allowed: bool) -> Result<
                 .to_owned(),
         );
     }
-    // Without TLS, nothing else stops a page that points its own host name at this machine.
+    // Without TLS, only this check stops DNS rebinding, where a page points its own host name at this machine.
     let is_plaintext_write = !gateway.has_tls() && !request.method().is_safe();
     let is_exposed = gateway.is_loopback || is_plaintext_write;
     let name = host.and_then(|host| parse_host(host).ok());

@@ -1,4 +1,4 @@
-//! `/healthz` and `/readyz`, and a client for the second.
+//! The `/healthz` and `/readyz` endpoints, and a client for `/readyz`.
 
 use std::io;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use crate::CLUSTER_TIMEOUT;
 use crate::gateway::Gateway;
 
-/// The most that is read of the response to a health check.
+/// The maximum number of bytes read from a health check response.
 const RESPONSE_BYTES_MAX: u64 = 16 << 10;
 
 pub(crate) async fn healthz(State(gateway): State<Arc<Gateway>>) -> (StatusCode, String) {
@@ -33,7 +33,7 @@ fn verdict(checked: Result<(), String>) -> (StatusCode, String) {
     }
 }
 
-/// The status of this machine's node, or why it does not answer.
+/// Returns the status of this machine's node, or the reason why the node does not respond.
 async fn own_status(gateway: &Gateway) -> Result<NodeStatus, String> {
     Operator::new(&gateway.client)
         .status_of(&gateway.config.node, CLUSTER_TIMEOUT)
@@ -41,7 +41,7 @@ async fn own_status(gateway: &Gateway) -> Result<NodeStatus, String> {
         .map_err(|why| why.to_string())
 }
 
-/// Checks that this machine's node is a member that serves, or an observer that does, and that no thread hangs.
+/// Checks that this machine's node is a member or an observer that accepts requests, and that no thread is hung.
 async fn check_ready(gateway: &Gateway) -> Result<(), String> {
     gateway.config.progress.check()?;
     let status = own_status(gateway).await?;
@@ -56,17 +56,17 @@ async fn check_ready(gateway: &Gateway) -> Result<(), String> {
     if !matches!(role, Role::Coordinator | Role::Member | Role::Observer) {
         return Err(format!("the node is not a member of the cluster yet: {role:?}"));
     }
-    // A node that is cut off keeps its role.
+    // The role alone is not enough, because a partitioned node keeps its role.
     let serving =
         Operator::new(&gateway.client).check_serving(&gateway.config.node, CLUSTER_TIMEOUT).await;
     let who = if role == Role::Observer { "observer" } else { "node" };
     serving.map_err(|why| format!("the {who} is unavailable: {why}"))
 }
 
-/// Asks `/readyz` at an address. Returns the reason if that machine is not ready.
+/// Requests `/readyz` at an address. Returns the reason if that machine is not ready.
 ///
 /// # Errors
-/// If there is no response.
+/// Fails if there is no response.
 pub async fn ask_ready(address: &str, tls: Option<&Tls>) -> io::Result<Option<String>> {
     let stream = TcpStream::connect(address).await?;
     let mut socket = match tls {

@@ -1,16 +1,21 @@
 //! `quorate serve --http`: the HTTP API, health checks, metrics for Prometheus, and the dashboard.
 //!
-//! The gateway has its own thread and queries the cluster as any client does, so it hardly loads the node. With access
-//! control, everything but health checks and metrics needs a login, and has the permissions of that user. The store
-//! checks those; nothing here decides a permission.
+//! The gateway runs on its own thread and queries the cluster like any other client, so it puts little load on the
+//! node. With access control on, every request except health checks and metrics needs a login, and runs with that
+//! user's permissions. The store checks the permissions; the gateway makes no permission decisions.
 //!
-//! * `connections`: accepts connections, and closes idle ones; `routes`: all paths of the port.
-//! * `guard`: keeps other web pages out; `caller`: logins, and the limits of each user.
-//! * `v1`: the API; `input`: its parameters and bodies; `problem`: its errors.
-//! * `health`, `metrics`: what load balancers and Prometheus ask for.
-//! * `page`: the files of the dashboard; `dashboard`: the data that the API does not have.
-//! * `extension`: how a layer adds metrics and a section. This crate knows no particular layer.
-//! * `gateway`: the state that all of these share.
+//! The modules are:
+//! * `connections`: accepts connections, and closes idle ones.
+//! * `routes`: all paths that the port serves.
+//! * `guard`: rejects requests from other web origins.
+//! * `caller`: logins, and the per-user limits.
+//! * `v1`: the API, with its parameters and bodies in `input`, and its errors in `problem`.
+//! * `health`, `metrics`: the endpoints for load balancers and Prometheus.
+//! * `page`: the dashboard's files.
+//! * `dashboard`: the dashboard's data that the API does not provide.
+//! * `extension`: the interface through which a layer adds metrics and a dashboard section. This crate depends on no
+//!   particular layer.
+//! * `gateway`: the state that all requests share.
 //! * `plain`: metrics and health checks for a process without a dashboard.
 
 mod connections;
@@ -48,14 +53,14 @@ pub use self::plain::{Gauges, serve_gauges};
 /// The default port.
 pub const PORT: u16 = 4_780;
 
-/// How long the cluster may take to answer a health check or the dashboard.
+/// The timeout for cluster calls made by health checks and the dashboard.
 pub const CLUSTER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Serves requests about this machine and its cluster until the process ends. `in_process` reaches this machine's node
-/// without a socket.
+/// Serves HTTP requests for this machine and its cluster until the process exits. `in_process` reaches this machine's
+/// node without a socket.
 ///
 /// # Errors
-/// If the address of a server is malformed.
+/// Fails if a server address is malformed.
 #[boxed(?Send)]
 pub async fn serve(
     listener: TcpListener,

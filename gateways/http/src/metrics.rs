@@ -1,9 +1,10 @@
-//! The metrics of one machine, for Prometheus. No label has a key.
+//! The Prometheus metrics of one machine. No label contains a key.
 //!
-//! * `process`: what every program reports about its process.
-//! * `cursors`, `shard`: only where those are used.
-//! * `observers`: how far each one is.
-//! * `etcd`: some of the same figures under etcd's names.
+//! The modules are:
+//! * `process`: the standard process metrics.
+//! * `cursors`, `shard`: metrics that exist only if cursors or shards are in use.
+//! * `observers`: the progress of each observer.
+//! * `etcd`: some of the same metrics under etcd's names.
 
 mod cursors;
 mod etcd;
@@ -36,7 +37,7 @@ use crate::caller::Connection;
 use crate::extension::Extension;
 use crate::gateway::Gateway;
 
-/// `/metrics`. It needs no login, but shows more to an administrator.
+/// Serves `/metrics`, which needs no login but shows more to an administrator.
 pub(crate) async fn serve(
     State(gateway): State<Arc<Gateway>>,
     request: Parts,
@@ -55,7 +56,7 @@ async fn is_administrator(gateway: &Gateway, request: &Parts) -> bool {
     let connection = Connection::of(request);
     let is_anonymous =
         matches!(connection.visitor.principal, Principal::Unknown | Principal::Stranger);
-    // Asking for an anonymous scraper would count as a denied request.
+    // Skip the check for an anonymous scraper, because the check would be counted as a denied request.
     if is_anonymous && !request.headers.contains_key(AUTHORIZATION) {
         return false;
     }
@@ -65,8 +66,8 @@ async fn is_administrator(gateway: &Gateway, request: &Parts) -> bool {
     Logins::new(&client).check_administrator(options).await.is_ok()
 }
 
-/// The metrics of this machine, for Prometheus. For the etcd port, give the version of etcd that it
-/// reports: then some figures are there under etcd's names too.
+/// Collects this machine's Prometheus metrics. For the etcd port, pass the etcd version that the port reports; some
+/// metrics are then also exported under etcd's names.
 #[boxed]
 pub async fn scrape(
     client: &Router,
@@ -248,7 +249,7 @@ fn render_node(
     }
 }
 
-/// What fills the state, and which users cost most.
+/// Adds metrics for the memory used by each part of the state, and for the most expensive users.
 fn render_costs(scrape: &mut Scrape, node: Option<&NodeStatus>, metrics: &Metrics) {
     let parts = node.into_iter().flat_map(|node| node.memory.parts());
     scrape.gauges(
@@ -269,7 +270,8 @@ fn render_costs(scrape: &mut Scrape, node: Option<&NodeStatus>, metrics: &Metric
     );
 }
 
-/// A prefix is a part of keys, so only administrators see it. The alert needs none.
+/// Adds the quota metrics. A prefix reveals part of a key, so only administrators see the per-prefix series. The alert
+/// does not need them.
 fn render_quotas(scrape: &mut Scrape, quotas: &[QuotaUsage], shows_prefixes: bool) {
     let percents = quotas.iter().filter_map(|it| (it.bytes * 100).checked_div(it.bytes_max));
     let percent = percents.max().unwrap_or(0);
@@ -303,7 +305,7 @@ struct MetricsJson<'a, Slow> {
     version: &'a str,
 }
 
-/// What the dashboard shows of one node.
+/// Returns the metrics that the dashboard shows for one node.
 pub(super) fn as_json(metrics: &Metrics) -> Json {
     to_json(MetricsJson {
         ends_us: &BUCKETS_US,

@@ -1,7 +1,8 @@
 //! The files of the dashboard. They are served as they are written: there is no build step.
 //!
-//! To add a section, write a module in `page/sections/`, and list it here and in `page/main.js`. That file says what a
-//! section must export. Its data comes from the API or from [`crate::dashboard`]. A layer adds its section through an [`Extension`] instead.
+//! To add a section, write a module in `page/sections/`, and list it here and in `page/main.js`, which documents the
+//! required exports. A section gets its data from the API or from [`crate::dashboard`]. A layer adds its section
+//! through an [`Extension`] instead.
 
 use std::sync::Arc;
 

@@ -13,22 +13,22 @@ use quorate_metrics::Scrape;
 use quorate_transport::wrong_port::HelloGuard;
 use tokio::net::TcpListener;
 
-/// A further connection takes the place of an old one.
+/// The maximum number of connections. Beyond it, a new connection replaces an old one.
 const CONNECTIONS_MAX: usize = 32;
 
-/// A connection serves one request, within this time.
+/// The time limit for a connection, which serves a single request.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
-/// What a process says of itself. It has counts only, and no key or value.
+/// The metrics and readiness that a process reports. They contain only counts, never keys or values.
 #[derive(Debug)]
 pub struct Gauges {
-    /// The start of all names.
+    /// The prefix of all metric names.
     pub prefix: &'static str,
-    /// The name, help and value of each. Those of counters end with `_total`.
+    /// The name, help text and value of each metric. Counter names end with `_total`.
     pub values: Vec<(&'static str, &'static str, u64)>,
-    /// Why it is not ready, if it is not.
+    /// The reason why the process is not ready, or `None` if it is ready.
     pub waits: Option<&'static str>,
 }
 

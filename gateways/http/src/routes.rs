@@ -1,4 +1,4 @@
-//! All paths of the port.
+//! The routes of the HTTP port.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::gateway::Gateway;
 use crate::problem::{Code, Problem};
 use crate::{caller, dashboard, guard, health, metrics, page, v1};
 
-/// The page loads nothing from elsewhere, runs no inline script, and cannot be framed.
+/// The dashboard's content security policy: no external resources, no inline scripts, and no framing.
 const PAGE_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
     connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 

@@ -1,4 +1,4 @@
-//! The address of an etcd, and the certificates for it.
+//! The address of the source etcd, and the certificates for connecting to it.
 
 use std::fmt;
 use std::path::Path;
@@ -11,31 +11,32 @@ use tokio_rustls::rustls::pki_types::pem::{self, PemObject as _};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
-/// The port of etcd's clients.
+/// etcd's default client port.
 const PORT_DEFAULT: u16 = 2_379;
 
-/// The files for https, in PEM.
+/// The PEM files for HTTPS.
 #[derive(Clone, Copy, Debug)]
 pub struct Certificates<'a> {
-    /// Signs the certificate of the server.
+    /// The certificate authority that signed the server's certificate.
     pub authority: &'a Path,
-    /// Our certificate and its key, if the server wants one.
+    /// The client certificate and its key, if the server requires one.
     pub client: Option<(&'a Path, &'a Path)>,
 }
 
-/// Where an etcd is. It is displayed as its URL.
+/// The address of an etcd server, displayed as a URL.
 pub struct Endpoint {
-    /// An IPv6 address is in brackets.
+    /// The host name or IP address. An IPv6 address is enclosed in brackets.
     host: String,
     port: u16,
     pub(super) tls: Option<TlsConnector>,
 }
 
 impl Endpoint {
-    /// Without a scheme, `url` is https if there are certificates.
+    /// Parses `url`. A URL without a scheme uses HTTPS if `certificates` are given.
     ///
     /// # Errors
-    /// What is wrong with the URL or a file, and how to fix it. It never quotes the URL, which may have a password.
+    /// Fails if the URL or a file is invalid, with a message that says how to fix it. The message never quotes the URL,
+    /// which may contain a password.
     pub fn new(url: &str, certificates: Option<Certificates<'_>>) -> Result<Self, String> {
         if url.contains('@') {
             return Err("the URL must not contain a user or a password; use --etcd-user".to_owned());
@@ -111,7 +112,8 @@ fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String
     all.map_err(|error| unreadable(file, "certificate", &error))
 }
 
-/// The errors of the parser may quote the file, which may be a key.
+/// Describes an unreadable PEM file. The parser's own error is omitted, because it may quote the file, which may
+/// contain a private key.
 fn unreadable(file: &Path, what: &str, error: &pem::Error) -> String {
     match error {
         pem::Error::Io(why) => format!("cannot read {}: {why}", file.display()),

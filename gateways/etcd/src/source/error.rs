@@ -1,23 +1,23 @@
-//! Why an etcd cannot be read.
+//! Errors from reading the source etcd.
 
 use quorate_client::Revision;
 
-/// Why an etcd cannot be read. The texts follow "cannot read the etcd at URL: ".
+/// An error from reading the source etcd. The messages are printed after "cannot read the etcd at URL: ".
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
-    /// There is no connection, or it is silent.
+    /// The connection could not be established, or the server did not respond in time.
     #[error("{0}")]
     Unreachable(String),
-    /// One side does not accept the other's certificate, or the server has no TLS.
+    /// One side rejected the other's certificate, or the server does not use TLS.
     #[error("TLS failed: {0}")]
     Tls(String),
-    /// Something answers, but not in gRPC, or it ends the connection.
+    /// The server responded with something other than gRPC, or closed the connection.
     #[error("the endpoint does not respond like etcd: {0}")]
     NotEtcd(String),
-    /// It answers that it cannot serve now.
+    /// The server reported that it is currently unavailable.
     #[error("{0}")]
     Unavailable(String),
-    /// It answers with any other error.
+    /// The server returned any other error.
     #[error("{0}")]
     Refused(String),
     #[error("a value is too large to be read")]
@@ -27,14 +27,15 @@ pub enum SourceError {
 }
 
 impl SourceError {
-    /// Whether etcd wants another user, or any.
+    /// Returns whether etcd requires a login, or a login as a different user.
     #[must_use]
     pub fn is_about_login(&self) -> bool {
         let texts = ["user name is empty", "permission denied", "authentication failed"];
         texts.iter().any(|text| self.says(text))
     }
 
-    /// Only the text tells etcd's errors apart: many have the same code.
+    /// Returns whether etcd's error message contains `text`. Many etcd errors share a code, so only the text
+    /// distinguishes them.
     pub(super) fn says(&self, text: &str) -> bool {
         matches!(self, Self::Refused(message) if message.contains(text))
     }

@@ -1,4 +1,4 @@
-//! A client of gRPC, for unary calls on one connection.
+//! A gRPC client for unary calls on a single connection.
 
 use std::error::Error;
 use std::time::Duration;
@@ -17,19 +17,19 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use super::endpoint::Endpoint;
 use super::error::SourceError;
 
-/// Before each message: whether it is compressed, and its length.
+/// The length of the prefix before each message, which holds a compression flag and the message length.
 const PREFIX_BYTES: usize = 5;
 
-/// A longer response is abandoned.
+/// The maximum size of a response. A larger response is abandoned.
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
-/// Longer texts of errors are cut.
+/// The maximum length of an error message. Longer messages are truncated.
 const MESSAGE_CHARS_MAX: usize = 500;
 
 pub(super) struct Channel {
     sender: SendRequest<Full<Bytes>>,
     url: String,
-    /// How long the server may be silent.
+    /// The maximum time to wait for data from the server.
     timeout: Duration,
 }
 
@@ -71,7 +71,7 @@ impl Channel {
         if head.status != StatusCode::OK {
             return Err(SourceError::NotEtcd(format!("HTTP status {}", head.status)));
         }
-        // An error without a message has its status in the head.
+        // An error response without a body carries its status in the headers instead of the trailers.
         let mut trailers = head.headers;
         let mut bytes = BytesMut::new();
         while let Some(frame) = within(self.timeout, body.frame()).await? {
@@ -99,7 +99,7 @@ async fn handshake(
 ) -> Result<SendRequest<Full<Bytes>>, SourceError> {
     let opened = Builder::new(TokioExecutor::new()).handshake(TokioIo::new(socket)).await;
     let (sender, connection) = opened.map_err(|why| not_etcd(&why))?;
-    // It ends when the sender is dropped. Its errors reach the calls.
+    // The connection task ends when the sender is dropped. Its errors are reported through the calls.
     tokio::spawn(connection);
     Ok(sender)
 }
@@ -131,7 +131,7 @@ async fn within<T>(timeout: Duration, work: impl Future<Output = T>) -> Result<T
     tokio::time::timeout(timeout, work).await.map_err(late)
 }
 
-/// Keeps the innermost cause: the outer errors of hyper say little.
+/// Converts an error, keeping only the innermost cause, because hyper's outer errors are uninformative.
 fn not_etcd(error: &(dyn Error + 'static)) -> SourceError {
     let causes = std::iter::successors(Some(error), |error| (*error).source());
     SourceError::NotEtcd(causes.last().unwrap_or(error).to_string())

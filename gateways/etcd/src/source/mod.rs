@@ -1,8 +1,9 @@
-//! Reads a running etcd, for `quorate import --from-etcd`. Here we are the client.
+//! An etcd client that reads the keys of a running etcd, for `quorate import --from-etcd`.
 //!
-//! * `endpoint`: where that etcd is, and the certificates for it.
-//! * `grpc`: one connection, and calls on it.
-//! * `error`: why reading fails.
+//! The modules are:
+//! * `endpoint`: the address of the source etcd, and the certificates for it.
+//! * `grpc`: one connection, and the calls on it.
+//! * `error`: the error type.
 
 mod error;
 mod endpoint;
@@ -21,21 +22,23 @@ pub use self::error::SourceError;
 use self::grpc::Channel;
 use crate::pb;
 
-/// The size that pages aim at. etcd can only limit the number of keys, so we guess that from the page before.
+/// The target size of a page. etcd can limit only the number of keys, so that number is estimated from the previous
+/// page.
 const PAGE_BYTES: usize = 8 << 20;
 
-/// The keys of the first page. Even the largest values that etcd takes by default fit.
+/// The number of keys in the first page. That many keys fit even if each value has etcd's default maximum size.
 const PAGE_KEYS_FIRST: usize = 16;
 
-/// A page has at most a hundredth of all keys, within these bounds. Short pages spare etcd's memory if large values
-/// follow small ones. But it counts all remaining keys for each page, so there must not be too many.
+/// The bounds on the page limit, which is otherwise a hundredth of all keys. Short pages protect etcd's memory when
+/// large values follow small ones. But etcd counts all remaining keys for each page, so there must not be too many
+/// pages.
 const PAGE_KEYS_MAX: (usize, usize) = (500, 10_000);
 const PAGES_WANTED: usize = 100;
 
-/// How much shorter the next attempt is, if a page was too large.
+/// The factor by which the page limit shrinks after a page was too large.
 const PAGE_SHRINKS_BY: usize = 8;
 
-/// A key of etcd.
+/// A key read from etcd, with its value and lease.
 #[derive(Debug)]
 pub struct SourceKey {
     pub key: Key,
@@ -47,13 +50,12 @@ pub struct SourceKey {
 pub struct EtcdSource {
     channel: Channel,
     login: Option<pb::AuthenticateRequest>,
-    /// Of the last login, or empty.
+    /// The token from the last login, or an empty string.
     token: Mutex<String>,
 }
 
 impl EtcdSource {
-    /// Connects, and logs in with a name and a password if there are any. Nothing waits longer than `timeout` for etcd
-    /// to go on.
+    /// Connects, and logs in if a name and password are given. `timeout` limits each wait for etcd.
     #[boxed]
     pub async fn connect(
         endpoint: &Endpoint,
@@ -70,7 +72,7 @@ impl EtcdSource {
     /// Lists the keys with a prefix, all as of the revision of the first page.
     #[must_use]
     pub fn list(&self, prefix: &Key) -> Pages<'_> {
-        // For etcd, a zero byte is both the first key and the end of all keys.
+        // In etcd, a single zero byte means both the first key and the end of the key space.
         let edge = || Key::from(&[0][..]);
         let Range::Span(from, end) = Range::prefix(prefix) else {
             unreachable!("a prefix is a span")
@@ -85,7 +87,7 @@ impl EtcdSource {
         }
     }
 
-    /// The time that a lease was granted for. `None` if it has ended.
+    /// Returns the TTL that a lease was granted with, or `None` if it has expired or was revoked.
     #[boxed]
     pub async fn lease_ttl(&self, lease: LeaseId) -> Result<Option<Duration>, SourceError> {
         let request = pb::LeaseTimeToLiveRequest { id: lease.0.cast_signed(), keys: false };
@@ -100,7 +102,7 @@ impl EtcdSource {
         let answer = self.channel.call("/etcdserverpb.Auth/Authenticate", "", login).await;
         let token = match answer {
             Ok(pb::AuthenticateResponse { token, .. }) => token,
-            // As etcdctl does.
+            // Continue without a token, as etcdctl does.
             Err(error) if error.says("authentication is not enabled") => String::new(),
             Err(error) => return Err(error),
         };
@@ -108,7 +110,7 @@ impl EtcdSource {
         Ok(())
     }
 
-    /// Logs in again if the token has expired.
+    /// Calls a method, and logs in again if the token has expired.
     async fn call<Response: Message + Default>(
         &self,
         method: &str,
@@ -128,18 +130,18 @@ impl EtcdSource {
 /// The keys of a range, page by page.
 pub struct Pages<'a> {
     source: &'a EtcdSource,
-    /// Where the next page begins; `None` after the last.
+    /// The first key of the next page, or `None` after the last page.
     from: Option<Key>,
     end: Key,
-    /// How many keys to ask for next.
+    /// The number of keys to request for the next page.
     limit: usize,
-    /// Zero before the first page. To etcd, that means the newest.
+    /// The revision to read at. Before the first page it is zero, which etcd interprets as the newest revision.
     revision: i64,
     count: usize,
 }
 
 impl Pages<'_> {
-    /// The next keys, in order; `None` at the end.
+    /// Returns the next keys in order, or `None` at the end.
     #[boxed]
     pub async fn next(&mut self) -> Result<Option<Vec<SourceKey>>, SourceError> {
         let Some(from) = self.from.clone() else { return Ok(None) };
@@ -177,13 +179,13 @@ impl Pages<'_> {
         Ok(Some(keys))
     }
 
-    /// The revision of all pages. It is known after the first.
+    /// Returns the revision at which all pages are read. Valid after the first page.
     #[must_use]
     pub fn revision(&self) -> Revision {
         Revision(u64::try_from(self.revision).unwrap_or(0))
     }
 
-    /// How many keys all pages have. It is known after the first.
+    /// Returns the total number of keys. Valid after the first page.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.count as u64
@@ -201,12 +203,13 @@ impl Pages<'_> {
     }
 }
 
-/// A key as a field of a message.
+/// Converts a key into a protobuf field.
 fn field<T: From<Vec<u8>>>(key: &Key) -> T {
     key.as_bytes().to_vec().into()
 }
 
-/// How many keys to ask for after a page of this many `keys` and `bytes`, of `count` keys in all.
+/// Returns the number of keys to request next, given the `keys` and `bytes` of the previous page and the total `count`
+/// of keys.
 fn next_limit(keys: usize, bytes: usize, count: usize) -> usize {
     let fitting = PAGE_BYTES * keys / bytes.max(1);
     let most = (count / PAGES_WANTED).clamp(PAGE_KEYS_MAX.0, PAGE_KEYS_MAX.1);

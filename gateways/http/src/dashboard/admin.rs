@@ -1,4 +1,4 @@
-//! Users, roles and settings. The page only shows them.
+//! Users, roles and settings, which the dashboard shows read-only.
 
 use quorate_admin::json::to_json;
 use quorate_admin::quotas::{self, Quota};

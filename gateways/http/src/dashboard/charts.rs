@@ -1,4 +1,5 @@
-//! Rates and latencies of the last minutes, so that the charts are full when the page opens.
+//! Records the rates and latencies of the last few minutes, so that the charts already have data when the dashboard
+//! opens.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -31,7 +32,7 @@ struct Point {
 }
 
 impl Charts {
-    /// Adds a point for the time since the last sample. Each node counts what it answered itself.
+    /// Adds a point for the time since the last sample. Each node counts only the requests that it answered itself.
     pub(super) fn add(&mut self, at_ms: u64, sample: Sample, serves: bool) {
         if let Some((before_ms, before)) = &self.last {
             let mut reads = Histogram::default();
@@ -61,13 +62,13 @@ impl Charts {
         self.last = Some((at_ms, sample));
     }
 
-    /// Oldest first.
+    /// Returns the points as JSON, oldest first.
     pub(super) fn json(&self) -> Json {
         to_json(&self.points)
     }
 }
 
-/// The counters of a restarted node have shrunk: they add nothing.
+/// Adds the increase from `before` to `now` to `sum`. Counters that decreased because the node restarted add nothing.
 fn add_growth(sum: &mut Histogram, before: &Histogram, now: &Histogram) {
     for (at, count) in sum.counts.iter_mut().enumerate() {
         *count += now.counts[at].saturating_sub(before.counts[at]);

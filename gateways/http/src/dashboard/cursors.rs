@@ -1,4 +1,4 @@
-//! Cursors, and how much history they hold back.
+//! Cursors, and the amount of history that they keep from being compacted.
 
 use std::cmp::Reverse;
 
@@ -11,7 +11,7 @@ use serde_json::Value as Json;
 use super::admin::describe;
 use crate::CLUSTER_TIMEOUT;
 
-/// How many cursors are shown: those that are furthest behind.
+/// The maximum number of cursors shown. The dashboard shows those that are furthest behind.
 const CURSORS_MAX: usize = 100;
 
 #[derive(Serialize)]

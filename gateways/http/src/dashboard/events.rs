@@ -1,5 +1,5 @@
-//! "What happened": outages, nodes that fell silent, and changes of coordinator and members. They are found by polling,
-//! so a short outage may be missing.
+//! The dashboard's event log: outages, unresponsive nodes, and changes of the coordinator and members. Events are
+//! detected by polling, so a short outage may be missed.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,7 +17,7 @@ const EVENTS_MAX: usize = 100;
 pub(super) struct Events {
     view: Option<View>,
     service: Service,
-    /// An observer cannot tell an outage from being cut off.
+    /// Whether the events are seen from an observer, which cannot distinguish an outage from being partitioned.
     is_of_observer: bool,
     /// Whether each node answered at the last poll.
     answers: BTreeMap<NodeId, bool>,
@@ -26,7 +26,7 @@ pub(super) struct Events {
 
 #[derive(Clone, Copy, Default)]
 enum Service {
-    /// We have not seen the cluster serve yet. Its start is not an outage.
+    /// The cluster has not been seen available yet. Startup does not count as an outage.
     #[default]
     Starting,
     Serving,
@@ -38,7 +38,7 @@ enum Service {
 #[derive(Serialize)]
 struct Event {
     at_ms: u64,
-    /// The page's name for its colour: `good`, `info`, `warn` or `bad`.
+    /// The event's colour in the dashboard: `good`, `info`, `warn` or `bad`.
     tone: &'static str,
     what: String,
 }
@@ -85,7 +85,7 @@ impl Events {
 
     fn observe_view(&mut self, view: Option<View>) {
         let Some(new) = view else { return };
-        // If only nodes that lag answer, they report an older view.
+        // Ignore an older view, which is reported when only lagging nodes respond.
         let age = |view: &View| (view.incarnation, view.epoch);
         if self.view.as_ref().is_some_and(|known| age(known) > age(&new)) {
             return;
@@ -116,7 +116,7 @@ impl Events {
         self.entries.push_front(Event { at_ms: now_ms(), tone, what });
     }
 
-    /// Newest first.
+    /// Returns the events as JSON, newest first.
     pub(super) fn json(&self) -> Json {
         to_json(&self.entries)
     }

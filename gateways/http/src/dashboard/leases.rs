@@ -1,4 +1,4 @@
-//! Leases, and the locks and elections that rest on them.
+//! Leases, and the locks and elections built on them.
 
 use std::collections::BTreeSet;
 
@@ -10,13 +10,13 @@ use serde_json::Value as Json;
 
 use crate::CLUSTER_TIMEOUT;
 
-/// How many leases are shown. Each takes a call.
+/// The maximum number of leases shown. Each lease costs one call.
 const LEASES_MAX: usize = 100;
 
-/// How many keys of a lease are shown.
+/// The maximum number of keys shown per lease.
 const SHOWN_MAX: usize = 10;
 
-/// Longer values are cut.
+/// The maximum length of a displayed value. Longer values are truncated.
 const VALUE_CHARS_MAX: usize = 200;
 
 #[derive(Serialize)]
@@ -42,13 +42,14 @@ struct LeasesJson {
     locks: Vec<LockJson>,
 }
 
-/// The first leases of this user, and the queues in which they have a key. Locks and elections look the same.
+/// Returns the user's first leases, and the lock queues in which those leases have a key. Locks and elections are
+/// indistinguishable here.
 pub(super) async fn all(client: &Router) -> Result<Json, Error> {
     let all = Leases::new(client).list(None, CLUSTER_TIMEOUT).await?;
     let mut leases = Vec::new();
     let mut names = BTreeSet::new();
     for listed in all.iter().take(LEASES_MAX) {
-        // It may have ended meanwhile.
+        // The lease may have expired or been revoked since it was listed.
         let Some(it) = Leases::new(client).list(Some(listed.lease), CLUSTER_TIMEOUT).await?.pop()
         else {
             continue;
@@ -65,7 +66,7 @@ pub(super) async fn all(client: &Router) -> Result<Json, Error> {
     let mut locks = Vec::new();
     for name in names.into_iter().take(LEASES_MAX) {
         let queue = match LockQueue::new(client, name.as_bytes()).read().await {
-            // The user may read its own key, but not the others.
+            // The user may read its own key, but not the other keys in the queue.
             Err(Error::Refused(_)) => continue,
             found => found?.0,
         };

@@ -1,4 +1,4 @@
-//! How much history the cursors hold back. A cluster without cursors has none of these metrics.
+//! Metrics for the history that cursors keep from being compacted. A cluster without cursors has none of these metrics.
 
 use std::cmp::Reverse;
 
@@ -6,7 +6,7 @@ use quorate_metrics::Scrape;
 use quorate_protocol::command::CursorInfo;
 use quorate_protocol::rpc::kv::NodeStatus;
 
-/// Only so many cursors have series of their own: those that are furthest behind.
+/// The maximum number of cursors with their own series. The cursors that are furthest behind are chosen.
 const NAMED_MAX: usize = 32;
 
 pub(crate) fn render(scrape: &mut Scrape, node: &NodeStatus, mut cursors: Vec<CursorInfo>) {

@@ -1,4 +1,5 @@
-//! Metrics under etcd's names, so that its standard alerts keep working. A figure without an equivalent is left out.
+//! Metrics under etcd's names, so that the standard etcd alerts keep working. etcd metrics without a Quorate equivalent
+//! are omitted.
 
 use quorate_metrics::Scrape;
 use quorate_protocol::metrics::Metrics;
@@ -6,7 +7,7 @@ use quorate_protocol::rpc::kv::{NodeStatus, Role};
 
 use super::render_histogram;
 
-/// `version` is the one that the etcd port reports.
+/// Adds the metrics with etcd's names. `version` is the version that the etcd port reports.
 pub(crate) fn render(
     scrape: &mut Scrape,
     version: &str,
@@ -19,7 +20,7 @@ pub(crate) fn render(
         help,
         [(vec![("server_version", version.to_owned())], 1_u64)],
     );
-    // Also if the node does not answer: the alert for this needs a zero.
+    // Report this metric even if the node does not respond, because its alert needs a zero.
     let has_leader = u64::from(node.is_some_and(has_leader));
     let help = "Whether this node is in contact with an active coordinator.";
     scrape.gauge("etcd_server_has_leader", help, has_leader);
@@ -54,8 +55,8 @@ fn render_status(scrape: &mut Scrape, node: &NodeStatus) {
         "Index of the last entry that this node has applied.",
         node.applied.index.0,
     );
-    // The alerts compare this size with the quota, so it is what counts against the limit. With the history, which
-    // fills free room and gives it back, they would fire on a healthy cluster.
+    // The alerts compare this size with the quota, so report only the bytes that count against the limit. The history
+    // grows into free space and shrinks on demand; including it would trigger the alerts on a healthy cluster.
     gauge(
         "etcd_mvcc_db_total_size_in_bytes",
         "Memory used by keys and leases. Excludes the history, which is dropped when space is \

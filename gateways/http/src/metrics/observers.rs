@@ -1,9 +1,10 @@
-//! How far the observers are. A machine reports all that it knows of, and an observer itself.
+//! Metrics for the progress of observers. A machine reports all observers that it knows, and an observer reports
+//! itself.
 
 use quorate_admin::health::{Observer, ObserverState};
 use quorate_metrics::Scrape;
 
-/// Only so many observers have series of their own: first those that do not follow.
+/// The maximum number of observers with their own series. Observers that are not following their source come first.
 const NAMED_MAX: usize = 64;
 
 pub(super) fn render(scrape: &mut Scrape, all: &[Observer]) {

@@ -1,4 +1,5 @@
-//! The `process_*` metrics, as the client libraries of Prometheus report them. They are missing without `/proc`.
+//! The `process_*` metrics, as the Prometheus client libraries report them. They are omitted on systems without
+//! `/proc`.
 
 use std::fs;
 
@@ -43,7 +44,8 @@ pub(super) fn render(scrape: &mut Scrape) {
     }
 }
 
-/// The second field is the name of the program, which may contain spaces and parentheses.
+/// Returns a numeric field of `/proc/self/stat`. The second field is the program name, which may contain spaces and
+/// parentheses.
 fn stat_field(stat: &str, field: usize) -> Option<f64> {
     let (_, from_third) = stat.rsplit_once(')')?;
     from_third.split_whitespace().nth(field - 3)?.parse().ok()

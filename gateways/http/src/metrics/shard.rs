@@ -1,4 +1,4 @@
-//! This machine's shard. A cluster that is not sharded has none of these metrics.
+//! Metrics for this machine's shard. A cluster that is not sharded has none of these metrics.
 
 use quorate_metrics::Scrape;
 use quorate_protocol::rpc::shard_recovery::ShardStatus;

@@ -1,12 +1,14 @@
-//! The API below `/v1`: see `docs/reference/http-api.md`. Its routes and its OpenAPI document are made from the same declarations, so
-//! the comments on handlers and on their types are the reference for its users.
+//! The API below `/v1`; see `docs/reference/http-api.md`. The routes and the OpenAPI document are generated from the
+//! same declarations, so the doc comments on the handlers and their types are the user-facing reference.
 //!
-//! * `keys`: one key; `list`: a page of keys; `history`: the past of a key.
-//! * `watch`: changes as server-sent events; `position`: event ids and continuations.
+//! The modules are:
+//! * `keys`, `list`, `history`: one key, a page of keys, and the history of a key.
+//! * `watch`: changes as server-sent events.
+//! * `position`: event ids and continuation tokens.
 //! * `txn`, `leases`, `locks`: transactions, leases and locks.
-//! * `cluster`: the status, and tokens.
-//! * `json`: the JSON that several of these share; `parameters`: the same for parameters.
-//! * `openapi`: the parts of the document that belong to no handler.
+//! * `cluster`: the cluster status, and login tokens.
+//! * `json`, `parameters`: the JSON types and the parameters that several handlers share.
+//! * `openapi`: the parts of the OpenAPI document that belong to no handler.
 
 mod keys;
 mod list;

@@ -26,7 +26,7 @@ pub(super) fn head() -> utoipa::openapi::OpenApi {
     Head::openapi()
 }
 
-/// Adds the logins and the errors that all operations share.
+/// Adds the security schemes and the error responses that all operations share.
 pub(super) fn finish(document: &utoipa::openapi::OpenApi) -> String {
     let mut document = to_json(document);
     document["components"]["securitySchemes"] = json!({

@@ -1,7 +1,8 @@
-//! Event ids and continuations: a place in the history of a range, which every machine of every shard can continue from.
+//! Event ids and continuation tokens. Both encode a position in the history of a range, from which any machine of any
+//! shard can resume.
 //!
-//! Each shard has revisions of its own, so a position has one for each part of its range. One revision can change many
-//! keys, so a position also counts the changes that were sent of an unfinished revision.
+//! Each shard has its own revisions, so a position holds one revision for each part of its range. One revision can
+//! change many keys, so a position also counts the changes already sent from an unfinished revision.
 
 use std::collections::BTreeSet;
 
@@ -17,21 +18,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::problem::{Code, Problem};
 
-/// The most unfinished revisions of a position. There is about one for each shard.
+/// The maximum number of unfinished revisions in a position. There is about one for each shard.
 const UNFINISHED_MAX: usize = 2 * SHARDS_MAX;
 
 /// The history that a position belongs to.
 #[derive(Clone, Debug)]
 pub(super) struct Scope {
-    /// With shards, the first one.
+    /// The cluster id. With shards, this is the id of the first shard.
     cluster: ClusterId,
     pub(super) range: Range,
-    /// Published events count as changes.
+    /// Whether published events count as changes.
     has_events: bool,
 }
 
 impl Scope {
-    /// Also lets the router find out whether there are shards. `own` is the cluster of this machine.
+    /// Creates a scope. As a side effect, the router learns whether the cluster is sharded. `own` is this machine's
+    /// cluster.
     pub(super) async fn new(
         client: &Router,
         own: ClusterId,
@@ -47,7 +49,8 @@ impl Scope {
         (self.cluster.0 as u64).to_le_bytes()
     }
 
-    /// The counts of unfinished revisions depend on whether events are included.
+    /// Returns a checksum that ties `body` to this scope. `has_events` is included only if there are unfinished
+    /// revisions, because only their counts depend on it.
     fn checksum(&self, body: &Body) -> [u8; 4] {
         let has_events = self.has_events && !body.unfinished.is_empty();
         let bytes =
@@ -59,7 +62,7 @@ impl Scope {
 #[derive(Clone, Debug)]
 pub(super) struct StreamPosition {
     scope: Scope,
-    /// Covers the range. All changes up to here were sent.
+    /// A cut that covers the whole range. All changes up to the cut have been sent.
     cut: Cut,
     unfinished: Vec<Unfinished>,
     /// In a continuation, the first key of the next page.
@@ -73,7 +76,8 @@ struct Unfinished {
     range: Option<Range>,
     revision: Revision,
     sent: u64,
-    /// How many of its changes this stream has met. A resumed stream meets the sent ones again.
+    /// The number of this revision's changes that the current stream has seen. A resumed stream sees the already sent
+    /// changes again.
     #[serde(skip)]
     met: u64,
 }
@@ -87,14 +91,15 @@ struct Encoded {
 
 #[derive(Serialize, Deserialize)]
 struct Body {
-    /// Each part ends where the next begins. The first begins with the range, and has an empty key here.
+    /// The parts of the range. Each part ends where the next one starts. The first part starts at the start of the
+    /// range, and is stored with an empty key.
     parts: Vec<(Key, ShardId, Revision)>,
     unfinished: Vec<Unfinished>,
     next_key: Option<Key>,
 }
 
 impl StreamPosition {
-    /// `cut` is `None` if the cluster is not sharded.
+    /// Creates a position. `cut` is `None` if the cluster is not sharded.
     pub(super) fn new(scope: Scope, cut: Option<&Cut>, revision: Revision) -> Self {
         let whole = || Cut(vec![(scope.range.clone(), ShardId::FIRST, revision)]);
         let cut = cut.cloned().unwrap_or_else(whole);
@@ -105,7 +110,7 @@ impl StreamPosition {
         &self.cut
     }
 
-    /// About its size in memory. Each event has an id of at most that size.
+    /// Returns the approximate size of the position in memory. No event id is larger than that.
     pub(super) fn size(&self) -> usize {
         let parts = self.cut.0.iter().map(|(range, ..)| size_of::<Range>() + range.bytes());
         let unfinished = self
@@ -136,7 +141,7 @@ impl StreamPosition {
         Ok(if self.scope.has_events { changes.with_events() } else { changes })
     }
 
-    /// Moves behind a change. Returns it, unless it was sent before.
+    /// Advances the position past a change. Returns the change, unless it has already been sent.
     pub(super) fn take<'a>(&mut self, change: &'a KeyChange) -> Option<&'a KeyChange> {
         let KeyChange { key, revision, .. } = change;
         let is_whole = self.cut.0.len() == 1;
@@ -158,7 +163,7 @@ impl StreamPosition {
         is_new.then_some(change)
     }
 
-    /// Takes the cut of the watch, after all changes of a poll were taken.
+    /// Advances to the watch's cut. Call this after all changes of a poll have been taken.
     pub(super) fn advance(&mut self, cut: Cut) {
         self.cut = cut;
         self.drop_finished();
@@ -187,7 +192,7 @@ impl StreamPosition {
             checksum: self.scope.checksum(&body),
             body,
         };
-        // The letter tells it from a revision, and leaves room for another format.
+        // The leading letter distinguishes a position from a revision number, and allows for other formats later.
         format!("p{}", BASE64.encode(postcard::to_stdvec(&encoded).expect("it is plain data")))
     }
 
@@ -216,7 +221,7 @@ impl StreamPosition {
     }
 }
 
-/// `None` unless the parts divide the range.
+/// Builds the cut for `parts`. Returns `None` unless the parts partition the range.
 fn cut_of(range: &Range, parts: &[(Key, ShardId, Revision)]) -> Option<Cut> {
     let starts = || parts.iter().skip(1).map(|(start, ..)| start.clone());
     let bounds = [range.first().clone()].into_iter().chain(starts());
