@@ -1,7 +1,7 @@
-//! Bytes to packets, and back.
+//! Decodes and encodes MQTT packets.
 //!
-//! The library does the work. This module finds where a packet ends, so that the shell can bound it before it is read,
-//! and translates version 3 to version 5 and back.
+//! A library does the parsing. This module finds where a packet ends, so that the shell can limit the packet's size
+//! before reading it, and translates between MQTT 3 and MQTT 5.
 
 mod quirks;
 
@@ -19,16 +19,17 @@ pub const NEVER: u32 = u32::MAX;
 /// The first byte of a CONNECT.
 pub(crate) const CONNECT: u8 = 0x10;
 
-/// A payload of this size is not copied for each subscriber.
+/// The minimum size of a payload that is shared between subscribers instead of being copied.
 const SHARED_BYTES_MIN: usize = 4 << 10;
 
-/// The longest packet that has no payload of a message. Decoding one takes up to twenty times its size.
+/// The maximum size of a packet that carries no message payload. Decoding such a packet takes up to twenty times its
+/// size in memory.
 const LIST_BYTES_MAX: usize = 128 << 10;
 
-/// The length of the packet with which `bytes` begin; `None` if they are too few to tell.
+/// Returns the length of the packet at the start of `bytes`, or `None` if more bytes are needed to determine it.
 ///
 /// # Errors
-/// If the length is malformed or greater than `bytes_max`.
+/// Fails if the length is malformed or greater than `bytes_max`.
 pub fn packet_length(
     bytes: &[u8],
     bytes_max: usize,
@@ -45,7 +46,7 @@ pub fn packet_length(
     Ok(Some(length))
 }
 
-/// The length and the value of the integer with which `bytes` begin.
+/// Returns the length and the value of the variable byte integer at the start of `bytes`.
 fn variable_integer(bytes: &[u8]) -> Result<Option<(usize, usize)>, DisconnectReasonCode> {
     let mut value = 0;
     for (at, byte) in bytes.iter().take(4).enumerate() {
@@ -65,10 +66,10 @@ pub enum Version {
     V5,
 }
 
-/// Why the first packet of a connection is refused.
+/// The reason why the first packet of a connection is refused.
 #[derive(Debug)]
 pub enum BadConnect {
-    /// It gets no answer.
+    /// The packet is malformed, and gets no response.
     Malformed,
     Refused(Codec, ConnectAckReason),
 }
@@ -77,7 +78,7 @@ pub enum BadConnect {
 #[derive(Debug)]
 pub enum Codec {
     V3(v3::Codec),
-    /// It remembers whether the device wants reason strings.
+    /// The MQTT 5 codec, which remembers whether the device wants reason strings.
     V5(v5::Codec),
 }
 
@@ -90,10 +91,10 @@ impl Codec {
         }
     }
 
-    /// Decodes the first packet of a connection, which says the version.
+    /// Decodes the first packet of a connection, which determines the protocol version.
     ///
     /// # Errors
-    /// If it is not a CONNECT that can be accepted.
+    /// Fails unless the packet is an acceptable CONNECT.
     pub fn connect(packet: &[u8]) -> Result<(Self, v5::Connect), BadConnect> {
         let mut codec = match VersionCodec.decode(&mut packet.into()) {
             Ok(Some(ProtocolVersion::MQTT3)) => Self::new(Version::V3),
@@ -125,10 +126,10 @@ impl Codec {
         }
     }
 
-    /// Decodes one whole packet from a device. The result keeps only its own bytes alive.
+    /// Decodes one complete packet from a device. The result keeps only the packet's own bytes in memory.
     ///
     /// # Errors
-    /// If it is malformed. Then the codec must not decode again.
+    /// Fails if the packet is malformed. The codec must not be used for decoding after that.
     pub fn decode(&mut self, packet: &[u8]) -> Result<Packet, DisconnectReasonCode> {
         if self.version() == Version::V5
             && property_bytes(packet).is_some_and(|it| it > LIST_BYTES_MAX)
@@ -139,7 +140,7 @@ impl Codec {
     }
 
     fn decode_or_explain(&mut self, packet: &[u8]) -> Result<Packet, DecodeError> {
-        // With room for what the library reserves after a packet.
+        // Include the space that the library reserves after a packet.
         let mut bytes = BytesMut::with_capacity(packet.len() + 5);
         bytes.extend_from_slice(packet);
         quirks::correct(&mut bytes, self.version())?;
@@ -150,7 +151,8 @@ impl Codec {
         .ok_or(DecodeError::MalformedPacket)
     }
 
-    /// Appends a packet to a device. A long payload is returned instead, and must be written next.
+    /// Encodes a packet for a device, and appends it to `out`. A large payload is returned instead of being copied, and
+    /// must be written next.
     #[must_use]
     pub fn encode(&mut self, mut packet: Packet, out: &mut BytesMut) -> Option<Bytes> {
         let payload = match &mut packet {
@@ -186,7 +188,7 @@ impl Codec {
     }
 }
 
-/// How long the properties of a PUBLISH of version 5 are.
+/// Returns the size of the properties of an MQTT 5 PUBLISH.
 fn property_bytes(packet: &[u8]) -> Option<usize> {
     let first = packet.first().filter(|first| **first >> 4 == 3)?;
     let (header, _) = variable_integer(&packet[1..]).ok()??;
@@ -196,7 +198,7 @@ fn property_bytes(packet: &[u8]) -> Option<usize> {
     Some(variable_integer(properties).ok()??.1)
 }
 
-/// How long a PUBLISH of version 5 will be, once it has its id.
+/// Returns the encoded size of an MQTT 5 PUBLISH, including its future packet id.
 pub(crate) fn publish_bytes(publish: &Publish) -> usize {
     let packet_id = (publish.qos != QoS::AtMostOnce).then_some(std::num::NonZeroU16::MIN);
     let packet = Packet::Publish(Box::new(Publish { packet_id, ..publish.clone() }));
@@ -205,7 +207,7 @@ pub(crate) fn publish_bytes(publish: &Publish) -> usize {
     head.len() + payload.map_or(0, |payload| payload.len())
 }
 
-/// `None` for a packet that only a broker sends.
+/// Converts an MQTT 3 packet to MQTT 5. Returns `None` for a packet that only a broker may send.
 fn from_v3(packet: v3::Packet) -> Option<Packet> {
     let ack = |packet_id| v5::PublishAck { packet_id, ..Default::default() };
     let ack2 = |packet_id| v5::PublishAck2 { packet_id, ..Default::default() };
@@ -274,7 +276,7 @@ fn connect_from_v3(connect: v3::Connect) -> v5::Connect {
     }
 }
 
-/// `None` for a packet that version 3 lacks.
+/// Converts an MQTT 5 packet to MQTT 3. Returns `None` for a packet that MQTT 3 does not have.
 fn to_v3(packet: Packet) -> Option<v3::Packet> {
     Some(match packet {
         Packet::ConnectAck(ack) => {

@@ -1,4 +1,4 @@
-//! The sessions of the broker, for operators. They are read from the store, so no gateway has to run.
+//! The broker's sessions, as shown to operators. They are read from the store, so no gateway has to be running.
 
 use std::net::SocketAddr;
 
@@ -20,12 +20,12 @@ use crate::core::{Mirror, MqttSession};
 /// All sessions and the message log, at one revision.
 #[derive(Clone, Debug, Default)]
 pub struct Devices {
-    /// In the order of user and client id.
+    /// The sessions, sorted by user and client id.
     pub sessions: Vec<Device>,
     /// `None` until the first device has connected.
     pub head: Option<Head>,
     pub log_messages: usize,
-    /// As they count for the setting `mqtt_log_bytes`.
+    /// The size of the logged messages, as counted against the setting `mqtt_log_bytes`.
     pub log_bytes: usize,
 }
 
@@ -33,36 +33,40 @@ pub struct Devices {
 #[derive(Clone, Debug)]
 pub struct Device {
     pub id: SessionId,
-    /// `None` if it is offline.
+    /// `None` if the device is offline.
     pub connection: Option<Connection>,
-    /// When it connected, or when it went offline. `None` until the router has noted the end of its connection.
+    /// The time at which the device connected or went offline. `None` until the router has recorded the end of the
+    /// connection.
     pub since: Option<Timestamp>,
-    /// How long it lasts without a connection; [`NEVER`] for ever.
+    /// The time for which the session is kept without a connection, or [`NEVER`] if it never expires.
     pub expiry_s: u32,
-    /// `None` if it is online, or never expires.
+    /// `None` if the device is online, or if the session never expires.
     pub expires_at: Option<Timestamp>,
-    /// Each filter with its QoS. Empty if the session ends with its connection: only its gateway knows them then.
+    /// Each filter with its QoS. Empty if the session ends with its connection, because only its gateway knows the
+    /// filters in that case.
     pub subscriptions: Vec<(String, u8)>,
-    /// The messages that it has not acknowledged, as far as its gateway has stored that.
+    /// The number of messages that the device has not acknowledged, according to its stored progress.
     pub waiting_messages: usize,
-    /// The size of their payloads.
+    /// The total payload size of the unacknowledged messages.
     pub waiting_bytes: usize,
-    /// The log was cut beyond its position, or has a gap there. The log does not say for whom those messages were.
+    /// Whether messages after the session's position were cut from the log, or fell into a gap. The log does not record
+    /// which sessions those messages were for.
     pub may_have_lost: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Connection {
-    /// The machine of its gateway.
+    /// The machine that runs the device's gateway.
     pub node: NodeId,
-    /// Where it connects from.
+    /// The device's address.
     pub address: SocketAddr,
 }
 
-/// What comes before a topic in its key, once the first device has connected. Until then, the setting `mqtt_prefix` says it.
+/// Returns the key prefix for topics, which is fixed when the first device connects. Until then, the setting
+/// `mqtt_prefix` applies.
 ///
 /// # Errors
-/// Those of a read. Only an administrator may.
+/// Fails if the read fails. Only an administrator may read the prefix.
 pub async fn fixed_prefix(client: &Router, options: ReadOptions) -> Result<Option<String>, Error> {
     let found =
         Listing::new(client, Get::system(Range::Key(records::prefix_key())), options).all().await?;
@@ -70,10 +74,10 @@ pub async fn fixed_prefix(client: &Router, options: ReadOptions) -> Result<Optio
 }
 
 impl Devices {
-    /// Reads all keys of the broker, also the message log. Only an administrator may.
+    /// Reads all keys of the broker, including the message log. Only an administrator may do this.
     ///
     /// # Errors
-    /// Those of a read.
+    /// Fails if the read fails.
     pub async fn read(client: &Router, options: ReadOptions) -> Result<Self, Error> {
         let items = Listing::new(client, Get::system(records::all_keys()), options).all().await?;
         // Prefix and revision only matter to a mirror that follows a feed.
@@ -103,7 +107,7 @@ impl Devices {
 }
 
 impl Device {
-    /// Stands for a user that has no session: it has never connected, or its sessions have ended.
+    /// Returns a placeholder for a user that has no session, because it has never connected or its sessions have ended.
     #[must_use]
     pub fn without_session(user: &Name) -> Self {
         Self {
@@ -119,7 +123,7 @@ impl Device {
         }
     }
 
-    /// `None` if it stands for a user without a session.
+    /// Returns the client id, or `None` for the placeholder of a user without a session.
     #[must_use]
     pub fn client_id(&self) -> Option<&str> {
         Some(self.id.client_id()).filter(|id| !id.is_empty())
@@ -153,7 +157,7 @@ impl Device {
         }
     }
 
-    /// Times are milliseconds since 1970. `expiry_s` is null if it never expires.
+    /// Returns the session as JSON. Times are milliseconds since 1970. `expiry_s` is null if the session never expires.
     #[must_use]
     pub fn json(&self) -> Json {
         let subscriptions =

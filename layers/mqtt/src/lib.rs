@@ -1,6 +1,6 @@
-//! An MQTT broker (3.1.1 and 5) that keeps nothing that matters. Messages and sessions are in the store, so all gateways
-//! together are one broker, and a device may come back at any of them. `docs/guides/mqtt.md` is for users, and
-//! `docs/internals/protocol.md` has the rules.
+//! An MQTT broker (3.1.1 and 5) whose gateways keep no durable state. Messages and sessions are in the store, so all
+//! gateways together form one broker, and a device may reconnect to any of them. `docs/guides/mqtt.md` is the user
+//! guide, and `docs/internals/mqtt-protocol.md` specifies the protocol.
 //!
 //! ```text
 //!  device ──▶ connection ──▶ transaction ──▶ store ──▶ feed ──▶ mirror ──▶ connection ──▶ device
@@ -8,13 +8,13 @@
 //!                                              └──── router ◀─────┘
 //! ```
 //!
-//! * [`core`]: all decisions. Pure, like the cores of node and server.
-//! * [`codec`]: bytes to packets, and back. The core only sees packets of version 5.
+//! * [`core`]: all of the logic. Like the cores of the node and the server, it does no I/O.
+//! * [`codec`]: decodes and encodes packets. The core sees only MQTT 5 packets.
 //! * [`devices`]: the sessions, as operators see them.
 //! * `shell`: sockets, logins, the lease, and calls to the store.
-//! * `layer`: plugs the broker into a machine, with its metrics, its section of the dashboard and `quorate device`.
+//! * `layer`: plugs the broker into a machine, with its metrics, its dashboard section and `quorate device`.
 //!
-//! What is deliberately absent: shared subscriptions, enhanced authentication, and bridges.
+//! Shared subscriptions, enhanced authentication and bridges are deliberately not supported.
 
 pub mod core;
 pub mod codec;
@@ -29,6 +29,6 @@ pub use layer::{DeviceCommand, Mqtt, NewDevice, device};
 #[cfg(feature = "layer")]
 pub use shell::{Listener, Monitor, serve};
 
-/// The usual port, and the usual one with TLS.
+/// The standard MQTT ports, without and with TLS.
 pub const PORT: u16 = 1883;
 pub const TLS_PORT: u16 = 8883;

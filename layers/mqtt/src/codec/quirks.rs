@@ -1,4 +1,4 @@
-//! Where the library reads a packet differently from the standard, this corrects the packet first.
+//! Corrects packets before decoding, in the cases where the library deviates from the MQTT standard.
 
 use rmqtt_codec::error::DecodeError;
 
@@ -11,15 +11,15 @@ const CLEAN_START: u8 = 0x02;
 const WILL: u8 = 0x04;
 const WILL_OPTIONS: u8 = 0x38;
 
-/// In a CONNECT of version 5, the flags come after the protocol's name and level.
+/// The offset of the flags in an MQTT 5 CONNECT. They follow the protocol name and level.
 const FLAGS_AT: usize = 7;
 
 const MESSAGE_EXPIRY: u8 = 0x02;
 
-/// Takes one whole packet. One that is cut short is left to the library.
+/// Corrects one complete packet in place. A truncated packet is left for the library to reject.
 ///
 /// # Errors
-/// If it is malformed in a way that the library overlooks.
+/// Fails if the packet is malformed in a way that the library does not detect.
 pub(super) fn correct(packet: &mut [u8], version: Version) -> Result<(), DecodeError> {
     let Some((&mut first, rest)) = packet.split_first_mut() else { return Ok(()) };
     let Ok(Some((header, _))) = variable_integer(rest) else { return Ok(()) };
@@ -42,7 +42,7 @@ pub(super) fn correct(packet: &mut [u8], version: Version) -> Result<(), DecodeE
     if is_malformed { Err(DecodeError::MalformedPacket) } else { Ok(()) }
 }
 
-/// Whether a SUBSCRIBE of version 3 asks for more than a QoS.
+/// Returns whether an MQTT 3 SUBSCRIBE sets option bits other than the QoS.
 fn has_reserved_bits(body: &[u8]) -> bool {
     let mut at = 2;
     while let Some(end) = after_string(body, at) {
@@ -54,7 +54,8 @@ fn has_reserved_bits(body: &[u8]) -> bool {
     false
 }
 
-/// Version 5 allows an empty client id without Clean Start. The id that we assign has no session, so the flag is moot.
+/// Sets Clean Start if the client id is empty, a combination that MQTT 5 allows without the flag. The id that the
+/// broker assigns has no session, so the flag makes no difference.
 fn correct_connect(body: &mut [u8]) -> Option<()> {
     let properties_at = FLAGS_AT + 3;
     let (header, length) = variable_integer(body.get(properties_at..)?).ok()??;
@@ -69,7 +70,7 @@ fn correct_connect(body: &mut [u8]) -> Option<()> {
     Some(())
 }
 
-/// The library has no room for a message expiry of zero, so that becomes one second. The properties begin at `at`.
+/// Changes a message expiry of zero, which the library cannot represent, to one second. The properties start at `at`.
 fn correct_expiry(body: &mut [u8], mut at: usize) -> Option<()> {
     let (header, length) = variable_integer(body.get(at..)?).ok()??;
     at += header;
@@ -95,7 +96,7 @@ fn correct_expiry(body: &mut [u8], mut at: usize) -> Option<()> {
     }
 }
 
-/// Where the string ends that begins at `at`. That may be beyond the bytes.
+/// Returns the end offset of the string that starts at `at`. The offset may be beyond the end of `bytes`.
 fn after_string(bytes: &[u8], at: usize) -> Option<usize> {
     let length = u16::from_be_bytes(*bytes.get(at..)?.first_chunk()?);
     Some(at + 2 + usize::from(length))

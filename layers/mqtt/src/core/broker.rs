@@ -1,4 +1,4 @@
-//! One gateway: its connections, its mirror, and its part as a router.
+//! One gateway: its connections, its mirror, and its role as the router.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,26 +21,26 @@ use super::records::{self, SessionId, SessionPart};
 use super::router::Router;
 use super::shared::Shared;
 
-/// The most memory for messages that wait for slow devices, outside the log. Beyond it, the devices with most waiting
-/// lose their messages of QoS 0, or else their connection, until half of it is free.
+/// The maximum memory for messages queued for slow devices, excluding the message log. Beyond it, the devices with the
+/// longest queues lose their QoS 0 messages, or otherwise their connection, until half of this memory is free.
 const QUEUED_BYTES_MAX: usize = 64 << 20;
 
-/// A device with less than this waiting is not slow.
+/// A device with fewer queued bytes than this does not count as slow.
 const SLOW_BYTES_MIN: usize = 32 << 10;
 
-/// The shortest time between two searches for slow devices.
+/// The minimum interval between two searches for slow devices.
 const SHED_INTERVAL: Millis = Millis(20);
 
-/// A gateway, for as long as its lease and its feed last.
+/// The state of a gateway for the lifetime of one lease and one feed.
 #[derive(Debug)]
 pub struct Broker {
     shared: Shared,
     router: Router,
     connections: BTreeMap<ConnectionId, Entry>,
-    /// The connection of each session here, and the one that waits to replace it.
+    /// For each session on this gateway, its current connection and the connection that waits to replace it.
     owners: BTreeMap<SessionId, SessionOwner>,
     timers: BTreeSet<(Moment, ConnectionId)>,
-    /// The connections that may have something to do in this step.
+    /// The connections that may have work to do in this step.
     woken: BTreeSet<ConnectionId>,
     is_fetching_permissions: bool,
     shed_at: Moment,
@@ -49,7 +49,7 @@ pub struct Broker {
 #[derive(Debug)]
 struct Entry {
     connection: Box<Connection>,
-    /// Its place in `timers`. That may be too early.
+    /// The time under which the connection is listed in `timers`. It may be earlier than necessary.
     timer: Option<Moment>,
 }
 
@@ -60,7 +60,8 @@ struct SessionOwner {
 }
 
 impl Broker {
-    /// The feed must go on from the revision of `mirror`. `counts` are those of the broker before.
+    /// Creates a broker. The feed must continue from the revision of `mirror`. `counts` are carried over from the
+    /// previous broker.
     #[must_use]
     pub fn new(
         node: NodeId,
@@ -96,7 +97,7 @@ impl Broker {
         }
     }
 
-    /// Takes an input. Nothing follows from it before the next [`advance`](Self::advance), so packets that arrive together
+    /// Accepts an input. It has no effect until the next [`advance`](Self::advance), so packets that arrive together
     /// share a transaction.
     pub fn take(&mut self, clock: Clock, input: Input) {
         self.shared.clock = clock;
@@ -113,7 +114,7 @@ impl Broker {
         }
     }
 
-    /// Does all that the inputs and the time call for.
+    /// Processes the accepted inputs and the expired timers, and returns the effects.
     pub fn advance(&mut self, clock: Clock) -> Vec<Effect> {
         self.shared.clock = clock;
         while let Some(&(at, id)) = self.timers.first()
@@ -133,15 +134,15 @@ impl Broker {
         std::mem::take(&mut self.shared.effects)
     }
 
-    /// When to call [`advance`](Self::advance) even without an input.
+    /// Returns the time at which to call [`advance`](Self::advance) if no input arrives first.
     #[must_use]
     pub fn next_timer(&self) -> Option<Moment> {
         let of_connections = self.timers.first().map(|(at, _)| *at);
         of_connections.into_iter().chain(self.router.next_timer(&self.shared)).min()
     }
 
-    /// The bytes of a connection's packets that wait for the store. `None` if it takes no packet before
-    /// [`Effect::Resume`].
+    /// Returns the size of a connection's packets that wait for the store, or `None` if the connection accepts no
+    /// packets until [`Effect::Resume`].
     #[must_use]
     pub fn backlog(&self, id: ConnectionId) -> Option<usize> {
         self.connections.get(&id)?.connection.backlog()
@@ -182,7 +183,7 @@ impl Broker {
         }
     }
 
-    /// Lets a connection take something, if it still exists, and wakes it.
+    /// Calls `take` on a connection and wakes the connection, if it still exists.
     fn with(&mut self, id: ConnectionId, take: impl FnOnce(&mut Connection, &mut Shared)) {
         if let Some(entry) = self.connections.get_mut(&id) {
             take(&mut entry.connection, &mut self.shared);
@@ -190,7 +191,8 @@ impl Broker {
         }
     }
 
-    /// An earlier connection of the session at this gateway ends first. So its last packets and its progress count.
+    /// Adds a new connection. An earlier connection of the same session on this gateway is closed first, so that its
+    /// last packets and its progress are stored.
     fn connected(&mut self, id: ConnectionId, hello: Hello) {
         let connection = match Connection::new(id, hello, &self.shared) {
             Ok(connection) => Box::new(connection),
@@ -255,7 +257,8 @@ impl Broker {
         self.woken.extend(std::mem::take(&mut self.shared.awaiting_feed));
     }
 
-    /// A CONNECT whose outcome was unknown may be applied after all. Then the session looks online, and is not.
+    /// Deletes this gateway's online record for a session that has no connection. Such a record appears when a CONNECT
+    /// with an unknown outcome is applied later.
     fn remove_orphan(&mut self, session: &SessionId) {
         let Some(online) = self.shared.mirror.session(session).and_then(|it| it.online.as_ref())
         else {
@@ -354,7 +357,7 @@ impl Broker {
         }
     }
 
-    /// Frees memory, at the cost of the devices for which most waits.
+    /// Frees memory by dropping messages or connections of the devices with the longest queues.
     fn shed(&mut self) {
         self.shed_at = self.shared.clock.now + SHED_INTERVAL;
         let sizes = self
@@ -364,7 +367,7 @@ impl Broker {
         let mut slow: Vec<_> =
             sizes.filter(|(Reverse(bytes), _)| *bytes >= SLOW_BYTES_MIN).collect();
         slow.sort_unstable();
-        // The shell frees what it has yet to write only after this step.
+        // The shell frees its unwritten bytes only after this step, so count them separately.
         let mut being_freed = 0;
         for (_, id) in slow {
             if self.shared.mirror.queued_bytes().saturating_sub(being_freed) <= QUEUED_BYTES_MAX / 2

@@ -1,4 +1,4 @@
-//! What a gateway counts, for its metrics.
+//! The counters and gauges of a gateway, for its metrics.
 
 /// Totals since the process began.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -18,22 +18,22 @@ pub struct Counts {
     dropped: [u64; Dropped::ALL.len()],
 }
 
-/// Why a message was dropped.
+/// The reason why a message was dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dropped {
-    /// Its publisher lacks the right.
+    /// The publisher lacks permission.
     Denied,
-    /// The store does not allow its key, its value or the size of its properties.
+    /// The store does not allow the message's key, its value or the size of its properties.
     Invalid,
     /// The store is full.
     Full,
-    /// Its publisher's connection ended before it was acknowledged.
+    /// The publisher's connection ended before the message was acknowledged.
     Unacknowledged,
-    /// It expired before it could be sent.
+    /// The message expired before it could be sent.
     Expired,
-    /// It is longer than its subscriber allows.
+    /// The message is larger than the subscriber's maximum packet size.
     TooLarge,
-    /// Its subscriber is too slow, and gets it straight from the feed.
+    /// The subscriber is too slow, and receives the message directly from the feed rather than through the log.
     Slow,
 }
 
@@ -64,7 +64,7 @@ impl Dropped {
 }
 
 impl Counts {
-    /// How many messages were dropped for this reason.
+    /// Returns the number of messages dropped for this reason.
     #[must_use]
     pub fn dropped(&self, why: Dropped) -> u64 {
         self.dropped[why as usize]
@@ -75,12 +75,12 @@ impl Counts {
     }
 }
 
-/// The state of a gateway that runs.
+/// The current state of a running gateway.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Gauges {
-    /// Its own connections.
+    /// The number of connections to this gateway.
     pub connections: usize,
-    /// The memory of the messages that wait for them, outside the log.
+    /// The memory used by messages queued for those connections, excluding the message log.
     pub queued_bytes: usize,
     pub is_router: bool,
     /// The sessions of all gateways, online or not.

@@ -1,7 +1,7 @@
-//! Finds the filters that match a topic: among those of all subscribers, or of one session.
+//! Finds the filters that match a topic, either among all subscribers or within one session.
 //!
-//! The filters are in one sorted map, and a search walks it like a tree of their levels. So a filter takes memory for its
-//! bytes only, however many levels it has.
+//! The filters are stored in one sorted map, which a search walks like a tree of topic levels. A filter therefore uses
+//! memory only for its bytes, however many levels it has.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::topic;
 
-/// So few filters are compared one by one.
+/// The maximum number of filters that are compared one by one instead of searched.
 const SCANNED_MAX: usize = 8;
 
 /// Filters, each with the ids of its subscribers.
@@ -35,7 +35,7 @@ impl<Id: Ord> FilterIndex<Id> {
         }
     }
 
-    /// The subscribers with a filter that matches, each once.
+    /// Returns the subscribers that have a matching filter, without duplicates.
     pub(crate) fn find(&self, topic: &str) -> Vec<&Id> {
         let sets = matching(&self.0, topic);
         let mut ids: Vec<_> = sets.iter().copied().flatten().collect();
@@ -58,7 +58,8 @@ pub(crate) fn matching<'a, T>(filters: &'a BTreeMap<Arc<str>, T>, topic: &str) -
     found
 }
 
-/// Looks at the filters that begin with `path`, which is empty or ends in a slash. `rest` is what it leaves of the topic.
+/// Searches the filters that start with `path`, which is empty or ends in a slash. `rest` is the part of the topic that
+/// `path` has not matched yet.
 fn walk<'a, T>(
     filters: &'a BTreeMap<Arc<str>, T>,
     path: &mut String,

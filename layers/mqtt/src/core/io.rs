@@ -1,4 +1,4 @@
-//! What goes into a broker, and what comes out.
+//! The inputs and outputs of a broker.
 
 use core::net::SocketAddr;
 
@@ -12,26 +12,27 @@ use rmqtt_codec::v5::{Connect, DisconnectReasonCode, Packet};
 use super::records::SessionId;
 pub use crate::codec::Version;
 
-/// The longest packet from a device: the default of `value_bytes_max`. A longer one ends its connection.
+/// The maximum size of a packet from a device, equal to the default of `value_bytes_max`. A larger packet closes the
+/// connection.
 pub const PACKET_BYTES_MAX: usize = 3 << 19;
 
 /// The time of a step.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Clock {
-    /// For timeouts.
+    /// Monotonic time, for timeouts.
     pub now: Moment,
-    /// The time of day, for what is measured from the time of an entry.
+    /// Wall-clock time, for durations that are measured from the timestamp of an entry.
     pub time: Timestamp,
 }
 
-/// The bounds of the message log. Beyond either, its oldest messages are lost.
+/// The limits of the message log. When either is exceeded, the oldest messages are dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogLimits {
     pub bytes_max: u64,
     pub keep: Millis,
 }
 
-/// Numbers the connections of a process. No number is used twice.
+/// Identifies a connection within a process. Ids are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId(pub u64);
 
@@ -48,15 +49,17 @@ pub struct Hello {
 pub enum Input {
     /// A new connection.
     Connected(ConnectionId, Box<Hello>),
-    /// Its next packet. The shell should read only while [`Broker::backlog`](super::Broker::backlog) allows it.
+    /// The connection's next packet. The shell should read only while [`Broker::backlog`](super::Broker::backlog)
+    /// allows it.
     Packet(ConnectionId, Packet),
-    /// All that was sent to it is written.
+    /// All output for the connection has been written.
     Drained(ConnectionId),
-    /// No further packet will come. With a reason, the shell ends it and wants the device to be told.
+    /// No further packets will arrive. If a reason is given, the shell is closing the connection, and the device should
+    /// be told that reason.
     Closed(ConnectionId, Option<DisconnectReasonCode>),
     /// The next changes of the feed: see [`WatchReply`](quorate_protocol::rpc::kv::WatchReply).
     Changes { changes: Vec<KeyChange>, through: Revision, access_changed: Revision },
-    /// The outcome of a call. The shell delays a failure that may pass, so the broker can call again at once.
+    /// The outcome of a call. The shell delays the report of a transient failure, so the broker can retry immediately.
     Reply(Caller, Result<Reply, Failure>),
     /// The settings have changed.
     Limits(LogLimits),
@@ -65,13 +68,13 @@ pub enum Input {
 #[derive(Debug)]
 pub enum Effect {
     Send(ConnectionId, Packet),
-    /// Write what was sent, and close the connection.
+    /// Write the pending output, and close the connection.
     Close(ConnectionId),
-    /// Close it at once, and free what was sent.
+    /// Close the connection immediately, and discard its pending output.
     Abort(ConnectionId),
-    /// Its backlog has shrunk.
+    /// The connection's backlog has shrunk, so the shell may read from it again.
     Resume(ConnectionId),
-    /// Call the store, and come back with [`Input::Reply`].
+    /// Call the store, and deliver the result as [`Input::Reply`].
     Call(Call),
 }
 
@@ -81,18 +84,18 @@ pub struct Call {
     pub request: Request,
 }
 
-/// Who waits for a reply.
+/// The part of the broker that waits for a reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Caller {
-    /// The one transaction of a connection.
+    /// A connection, for its single transaction in flight.
     Connection(ConnectionId),
     /// A connection that reads retained messages.
     Retained(ConnectionId),
-    /// The broker, for the rights of these connections.
+    /// The broker, which fetches the permissions of these connections.
     Rights(Vec<ConnectionId>),
-    /// The broker, which removes the record of a connection that it has given up.
+    /// The broker, which removes the record of a connection that it has abandoned.
     Orphan(SessionId),
-    /// The router's one transaction for the log.
+    /// The router, for its single log transaction in flight.
     Router,
     /// The router's transaction for a session whose record has this revision.
     Offline { session: SessionId, revision: Revision, has_will: bool },
@@ -102,11 +105,11 @@ pub enum Caller {
 pub enum Request {
     /// A [`Command::Layer`](quorate_protocol::command::Command::Layer) on behalf of `who`.
     Change { who: Principal, txn: Txn, needs_room: bool },
-    /// A linearizable read of nothing, for its revision. The reply is [`Reply::Done`].
+    /// An empty linearizable read, which returns the current revision. The reply is [`Reply::Done`].
     Revision,
     /// A page of keys, from the node that feeds the mirror.
     Read(Get),
-    /// What these users may do, from the same node.
+    /// The permissions of these users, from the node that feeds the mirror.
     Rights(Vec<Principal>),
 }
 
@@ -121,19 +124,19 @@ pub enum Reply {
     Rights(RightsReply),
 }
 
-/// Why a call failed. Except for `Unknown`, nothing has changed.
+/// The reason why a call failed. Except with `Unknown`, nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// The store no longer lets the user in.
+    /// The store no longer accepts the user's login.
     LoginEnded,
-    /// The user lacks the right to a key.
+    /// The user lacks permission for a key.
     Denied,
     /// A key or a value is not allowed.
     Invalid(String),
     Full,
-    /// The revision to read at is gone.
+    /// The revision to read at has been compacted.
     Compacted,
     Unavailable,
-    /// It may have been applied, or may still be.
+    /// The transaction may have been applied, or may be applied later.
     Unknown,
 }

@@ -11,10 +11,10 @@ use super::message::Message;
 use super::subscriptions::Subscriptions;
 use super::topic;
 
-/// How many messages are looked at one by one in a search. Beyond that, the index by topic is faster.
+/// The maximum number of messages that a search scans one by one. Beyond that, the topic index is faster.
 const SCANNED_MAX: usize = 256;
 
-/// Messages by number. `by_topic` has the same numbers, and no empty set.
+/// The logged messages, by number. `by_topic` contains the same numbers, and no empty sets.
 #[derive(Debug, Default)]
 pub(crate) struct Log {
     messages: BTreeMap<u64, Arc<Message>>,
@@ -70,7 +70,7 @@ impl Log {
         later.map(|(number, message)| (*number, message))
     }
 
-    /// The next message after a number that may be for a session. None before it is.
+    /// Returns the next message after `after` that may be for a session. No message in between is for that session.
     pub(crate) fn next_for(
         &self,
         subscriptions: &Subscriptions,
@@ -89,7 +89,7 @@ impl Log {
         topics.filter_map(|numbers| numbers.range(from..).next()).min().copied()
     }
 
-    /// The numbers of each topic that a filter matches.
+    /// Returns the message numbers of each topic that `filter` matches.
     fn matching<'a>(&'a self, filter: &'a str) -> impl Iterator<Item = &'a BTreeSet<u64>> {
         let stem = topic::stem(filter);
         let end =

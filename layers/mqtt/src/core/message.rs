@@ -1,4 +1,4 @@
-//! Messages: how one is written to the store, and what a gateway reads back.
+//! Messages, as they are written to the store and read back by a gateway.
 
 use std::sync::Arc;
 
@@ -15,17 +15,18 @@ use serde::{Deserialize, Serialize};
 
 use super::topic;
 
-/// The first byte of our headers. Other programs may write headers of their own.
+/// The first byte of the broker's headers. Other programs may write their own headers.
 const HEADERS_TAG: u8 = b'M';
 
-/// About how much memory a message takes besides its topic, payload and properties. In the log, that includes its record.
+/// The approximate memory used by a message, excluding its topic, payload and properties. For a logged message, this
+/// includes its record.
 const MESSAGE_BYTES: usize = 400;
 
-/// The place of a message in the one order of all.
+/// The position of a message in the total order of all messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Place {
     pub revision: Revision,
-    /// Counts the changes of topics within the revision.
+    /// The index of this change among the topic changes in the revision.
     pub index: u64,
 }
 
@@ -47,19 +48,20 @@ impl Place {
     }
 }
 
-/// All that a message has besides topic and payload. The store keeps it in headers.
+/// The metadata of a message: everything except its topic and payload. The store keeps it in headers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Meta {
     pub qos: QoS,
     pub retain: bool,
     /// A hash of the session that published it, for No Local.
     pub publisher: u64,
-    /// When a retained message with an expiry was published. The time of its record changes in a restore.
+    /// The publication time of a retained message with an expiry. The record's own timestamp cannot be used, because a
+    /// restore changes it.
     pub retained_at: Option<Timestamp>,
     pub properties: Properties,
 }
 
-/// The properties of version 5 that subscribers get.
+/// The MQTT 5 properties that are forwarded to subscribers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Properties {
     pub expiry_s: Option<u32>,
@@ -71,14 +73,14 @@ pub struct Properties {
 }
 
 impl Properties {
-    /// Whether every subscriber can take them.
+    /// Returns whether the properties are valid for every subscriber.
     #[must_use]
     pub fn are_valid(&self) -> bool {
         self.texts().all(|text| topic::is_text(text))
             && self.response_topic.as_deref().is_none_or(topic::is_name)
     }
 
-    /// About how much memory they take.
+    /// Returns the approximate memory used by the properties.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let texts = self.texts().map(|text| size_of::<ByteString>() + text.len());
@@ -92,7 +94,7 @@ impl Properties {
 }
 
 impl Meta {
-    /// That of a change which did not come through MQTT.
+    /// Returns the metadata for a change that was not made through MQTT.
     #[must_use]
     pub fn plain(retain: bool) -> Self {
         Self {
@@ -104,7 +106,7 @@ impl Meta {
         }
     }
 
-    /// `None` if the headers are not ours.
+    /// Decodes the metadata. Returns `None` if the broker did not write these headers.
     #[must_use]
     pub fn decode(headers: &Headers) -> Option<Self> {
         let meta: Self = exact::decode(headers.as_bytes().strip_prefix(&[HEADERS_TAG])?)?;
@@ -119,7 +121,7 @@ impl Meta {
     }
 }
 
-/// What a device publishes, now or as its will.
+/// A message that a device publishes, either directly or as its will.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content {
     pub topic: ByteString,
@@ -128,7 +130,7 @@ pub struct Content {
 }
 
 impl Content {
-    /// Adds the operations that publish it.
+    /// Appends the operations that publish this message.
     pub fn publish(&self, prefix: &str, now: Timestamp, operations: &mut Vec<Operation>) {
         let key = topic::key(prefix, &self.topic);
         let headers = match self.meta.retain && self.meta.properties.expiry_s.is_some() {
@@ -139,7 +141,8 @@ impl Content {
         if !self.meta.retain {
             operations.push(Operation::Publish(Publish { key, value, headers }));
         } else if self.payload.is_empty() {
-            // Subscribers get it even if there was nothing to delete. The event comes first: see `Mirror::message_of`.
+            // Subscribers get the empty message even if there was nothing to delete. The event must come first: see
+            // `Mirror::message_of`.
             operations.push(Operation::Publish(Publish { key: key.clone(), value, headers }));
             operations.push(Operation::Delete(Delete::of(Range::Key(key))));
         } else {
@@ -147,25 +150,25 @@ impl Content {
         }
     }
 
-    /// About how much memory it takes in a gateway.
+    /// Returns the approximate memory that the message uses in a gateway.
     #[must_use]
     pub fn bytes(&self) -> usize {
         MESSAGE_BYTES + self.topic.len() + self.payload.len() + self.meta.properties.bytes()
     }
 }
 
-/// A message that is committed. All who wait for it share it.
+/// A committed message, shared by all of its recipients.
 #[derive(Debug)]
 pub struct Message {
     pub place: Place,
-    /// When it was published, by the clock of the coordinator.
+    /// The publication time, by the coordinator's clock.
     pub time: Timestamp,
     pub content: Content,
     _held: Held,
 }
 
 impl Message {
-    /// It counts in `budget` for as long as it lives.
+    /// Creates a message that counts against `budget` until it is dropped.
     pub(crate) fn new(
         place: Place,
         time: Timestamp,
@@ -176,14 +179,15 @@ impl Message {
         Arc::new(Self { place, time, content, _held })
     }
 
-    /// For how many more seconds it is valid; `None` for ever.
+    /// Returns the number of seconds until the message expires, or `None` if it never expires.
     pub(crate) fn seconds_left(&self, now: Timestamp) -> Option<u32> {
         let published_at = self.content.meta.retained_at.map_or(self.time, |at| at.min(self.time));
         let age_s = u32::try_from(now.since(published_at).0 / 1_000).unwrap_or(u32::MAX);
         Some(self.content.meta.properties.expiry_s?.saturating_sub(age_s))
     }
 
-    /// The payload. It keeps the message alive, and so counts until it is written.
+    /// Returns the payload. The payload keeps the message alive, so the message counts against its budget until the
+    /// payload has been written.
     pub(crate) fn shared_payload(self: &Arc<Self>) -> Bytes {
         struct PayloadOwner(Arc<Message>);
         impl AsRef<[u8]> for PayloadOwner {

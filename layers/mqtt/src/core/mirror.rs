@@ -1,7 +1,8 @@
 //! A gateway's copy of all sessions and of the message log, kept current by the feed.
 //!
-//! It is loaded at one revision. The feed then begins where the router is, which is earlier: until it has caught up, only
-//! its messages count.
+//! The mirror is loaded at one revision. The feed then starts at the router's position, which is earlier. Until the
+//! feed has caught up with the loaded revision, the mirror takes only messages from it, and ignores changes to the
+//! broker's records.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -25,10 +26,10 @@ use super::records::{
 use super::subscriptions::{Subscription, Subscriptions};
 use super::topic;
 
-/// While more than this waits for the router, gateways take no publishes.
+/// The maximum size of the messages that wait for the router. Beyond it, gateways accept no publishes.
 const UNROUTED_BYTES_MAX: usize = 8 << 20;
 
-/// A record, with what the store knows about it.
+/// A record, with its metadata from the store.
 #[derive(Clone, Debug)]
 pub struct Stored<T> {
     pub record: T,
@@ -41,14 +42,14 @@ pub struct Stored<T> {
 #[derive(Debug, Default)]
 pub struct MqttSession {
     pub online: Option<Stored<Online>>,
-    /// Its `end` is never [`End::Now`].
+    /// The session record. Its `end` is never [`End::Now`].
     pub stored: Option<Stored<SessionRecord>>,
     pub progress: Option<Progress>,
     pub subscriptions: Subscriptions,
 }
 
 impl MqttSession {
-    /// It is done with the log up to this number.
+    /// Returns the log number up to which the session has finished all messages.
     #[must_use]
     pub fn position(&self) -> u64 {
         self.progress.as_ref().map_or(0, |progress| progress.position)
@@ -60,7 +61,7 @@ impl MqttSession {
     }
 }
 
-/// What a change has meant.
+/// The effect that a change had on the mirror.
 #[derive(Debug)]
 pub(crate) enum Update {
     Message(Arc<Message>),
@@ -78,16 +79,16 @@ pub(crate) enum Update {
 #[derive(Debug)]
 pub struct Mirror {
     prefix: String,
-    /// The first router has chosen another prefix since the mirror was loaded.
+    /// Whether the first router stored a different prefix after the mirror was loaded.
     is_outdated: bool,
     loaded_at: Revision,
-    /// It has seen all changes up to here.
+    /// The mirror has seen all changes up to this revision.
     revision: Revision,
     /// The feed began after this revision.
     began_after: Revision,
     /// The place of the last change of a topic.
     place: Place,
-    /// The keys with an empty event in that revision.
+    /// The keys that had an empty event in the revision of `place`.
     emptied: BTreeSet<Key>,
     sessions: BTreeMap<SessionId, MqttSession>,
     subscribers: FilterIndex<SessionId>,
@@ -95,18 +96,19 @@ pub struct Mirror {
     head: Option<Stored<Head>>,
     /// The lease of the router.
     router: Option<LeaseId>,
-    /// The messages that belong in the log, after the place that the head names.
+    /// The messages that belong in the log, and come after the head's `routed` position.
     unrouted: VecDeque<Arc<Message>>,
     unrouted_bytes: usize,
-    /// The last message from before `loaded_at` that had no recipient. It may have had one at its own time.
+    /// The last message from before `loaded_at` that had no recipient. It may have had a recipient when it was
+    /// published.
     passed_over: Place,
-    /// All messages of the log and the feed count here, for as long as anybody has them.
+    /// All messages from the log and the feed count against this budget for as long as they are referenced.
     memory: Arc<Budget>,
 }
 
 impl Mirror {
-    /// `items` are [all keys of the broker](records::all_keys), read at `revision`. `prefix` is that of the topics' keys,
-    /// unless the first router has stored one.
+    /// Creates a mirror. `items` are [all keys of the broker](records::all_keys), read at `revision`. `prefix` is the
+    /// key prefix for topics, unless the first router has stored one.
     #[must_use]
     pub fn load(prefix: String, items: &[Item], revision: Revision) -> Self {
         let prefix_key = records::prefix_key();
@@ -138,8 +140,8 @@ impl Mirror {
         mirror
     }
 
-    /// The history before `oldest` is gone. Returns whether the feed can go on from there: it can if the mirror was loaded
-    /// later. Then only messages are lost, and the router notes that.
+    /// Skips the compacted history before `oldest`. Returns whether the feed can continue from there, which is the case
+    /// if the mirror was loaded at or after `oldest`. Only messages are then lost, and the router records that loss.
     #[must_use]
     pub fn skip_to(&mut self, oldest: Revision) -> bool {
         if oldest <= self.revision || oldest > self.loaded_at {
@@ -150,7 +152,7 @@ impl Mirror {
         true
     }
 
-    /// It has seen all changes up to this revision. The feed goes on from here.
+    /// Returns the revision up to which the mirror has seen all changes. The feed continues from there.
     #[must_use]
     pub fn revision(&self) -> Revision {
         self.revision
@@ -161,7 +163,7 @@ impl Mirror {
         &self.prefix
     }
 
-    /// `None` until there has been a router.
+    /// Returns the head of the log, or `None` if there has never been a router.
     #[must_use]
     pub fn head(&self) -> Option<&Head> {
         self.head.as_ref().map(|head| &head.record)
@@ -176,7 +178,7 @@ impl Mirror {
         self.sessions.get(id)
     }
 
-    /// The messages in the log that a session has not acknowledged, as far as it has stored that.
+    /// Returns the logged messages that a session has not acknowledged, according to its stored progress.
     pub fn waiting_for<'a>(
         &'a self,
         id: &SessionId,
@@ -196,7 +198,7 @@ impl Mirror {
         })
     }
 
-    /// How many messages the log has, and how many bytes they count.
+    /// Returns the number of messages in the log, and their accounted size.
     #[must_use]
     pub fn log_size(&self) -> (usize, usize) {
         (self.log.len(), self.log.bytes())
@@ -207,18 +209,19 @@ impl Mirror {
         self.revision >= self.loaded_at && !self.is_outdated
     }
 
-    /// Whether it follows the wrong keys, and must be loaded again.
+    /// Returns whether the mirror follows the wrong key prefix, and must be reloaded.
     #[must_use]
     pub fn is_outdated(&self) -> bool {
         self.is_outdated
     }
 
-    /// Whether the router has messages left that this mirror has never seen.
+    /// Returns whether there may be unrouted messages that this mirror has never seen.
     pub(crate) fn has_gap(&self) -> bool {
         self.head().is_some_and(|head| head.routed.complete() < self.began_after)
     }
 
-    /// Whether a session may have lost a message in that gap. None has if all subscribed later.
+    /// Returns whether a session may have lost a message in the gap. No session has if all subscriptions started after
+    /// the gap.
     pub(crate) fn has_loss(&self) -> bool {
         let is_hit = |it: &Subscription| it.qos != QoS::AtMostOnce && it.since() < self.began_after;
         let mut all = self.sessions.values().flat_map(|session| session.subscriptions.iter());
@@ -240,7 +243,8 @@ impl Mirror {
         &self.unrouted
     }
 
-    /// Whether other gateways may wait for a message that is not in `unrouted` here.
+    /// Returns whether other gateways may be waiting for the router to log a message that is not in this mirror's
+    /// `unrouted`.
     pub(crate) fn may_have_passed_over(&self) -> bool {
         self.head().is_some_and(|head| self.passed_over > head.routed)
     }
@@ -249,7 +253,7 @@ impl Mirror {
         self.unrouted_bytes > UNROUTED_BYTES_MAX
     }
 
-    /// Whether the log has all its messages up to a revision.
+    /// Returns whether all messages up to `revision` that belong in the log have been logged.
     pub(crate) fn is_routed_through(&self, revision: Revision) -> bool {
         self.revision >= revision
             && self.unrouted.front().is_none_or(|it| it.place.revision > revision)
@@ -259,12 +263,12 @@ impl Mirror {
         &self.memory
     }
 
-    /// About how much memory only connections keep alive.
+    /// Returns the approximate memory used by messages that only connections still reference.
     pub(crate) fn queued_bytes(&self) -> usize {
         self.memory.held().saturating_sub(self.log.bytes() + self.unrouted_bytes)
     }
 
-    /// The stored sessions that get a message through the log. One may come several times.
+    /// Returns the stored sessions that receive a message through the log. A session may appear more than once.
     pub(crate) fn recipients<'a>(
         &'a self,
         message: &'a Message,
@@ -277,12 +281,12 @@ impl Mirror {
         subscribed.filter(|(id, session)| session.subscriptions.need_logged(message, id.hash()))
     }
 
-    /// The feed has delivered all changes up to this revision.
+    /// Records that the feed has delivered all changes up to this revision.
     pub(crate) fn reach(&mut self, revision: Revision) {
         self.revision = self.revision.max(revision);
     }
 
-    /// Takes the next change of the feed.
+    /// Applies the next change from the feed.
     pub(crate) fn apply(&mut self, change: KeyChange) -> Option<Update> {
         if change.key.is_layer() {
             let is_new = change.revision > self.loaded_at;
@@ -300,8 +304,8 @@ impl Mirror {
         Some(Update::Message(message))
     }
 
-    /// The message that a change of a topic's key stands for. A delete is an empty message, unless an event of the same
-    /// revision has been that already.
+    /// Converts a change of a topic's key into a message. A delete becomes an empty message, unless an empty event for
+    /// that key came earlier in the same revision.
     fn message_of(&mut self, change: KeyChange) -> Option<Arc<Message>> {
         let KeyChange { revision, time, key, item, is_event, .. } = change;
         if revision > self.place.revision {
@@ -324,7 +328,7 @@ impl Mirror {
         Some(Message::new(self.place, time, content, &self.memory))
     }
 
-    /// A record that cannot be decoded counts as missing.
+    /// Updates the mirror for one of the broker's keys. A record that cannot be decoded is treated as missing.
     fn set(&mut self, key: &Key, item: Option<&Item>) -> Option<Update> {
         match ParsedKey::of(key)? {
             ParsedKey::Head => self.set_head(item.and_then(stored)),

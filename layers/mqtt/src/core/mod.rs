@@ -1,36 +1,41 @@
-//! The decisions of a gateway. A [`Broker`] takes the time and inputs, and returns effects.
+//! The logic of an MQTT gateway, without I/O. A [`Broker`] takes the time and inputs, and returns effects.
 //!
 //! # Messages
 //!
-//! A topic is a key with a prefix. A retained message is a put, and any other one is an event. A publish is acknowledged
-//! once its transaction is committed. Every gateway follows all changes with one feed, so all see one order.
+//! A topic maps to a key under a prefix. A retained message is a put, and any other message is an event. A publish is
+//! acknowledged once its transaction is committed. Every gateway follows all changes with one feed, so all gateways see
+//! the same order.
 //!
 //! # Sessions
 //!
-//! Each connection has a record, attached to the lease of its gateway. The revision of that record is the connection's
-//! *generation*, and all it writes has the condition that this is unchanged. So a device that has gone to another gateway
-//! cannot be harmed by the old one.
+//! Each connection has a record in the store, attached to the lease of its gateway. The revision of that record is the
+//! connection's *generation*, and all of the connection's writes are conditional on the generation being unchanged.
+//! Once a device has moved to another gateway, the old gateway therefore cannot affect its session.
 //!
-//! A *stored* session outlives its connection. It is its subscriptions and a position in the message log. Other sessions
-//! are served straight from the feed, and so is QoS 0.
+//! A *stored* session outlives its connection, and consists of its subscriptions and a position in the message log.
+//! Other sessions, and all QoS 0 messages, are served directly from the feed.
 //!
 //! # The mirror and the router
 //!
-//! Every gateway has a [`Mirror`] of all sessions and of the message log. It also queues the messages that belong in the
-//! log and are not there yet. One gateway is the *router*: it writes those to the log, deletes what nobody needs,
-//! publishes wills, and removes expired sessions. It decides from the mirror alone, so any gateway can take over at once.
+//! Every gateway has a [`Mirror`] of all sessions and of the message log. The mirror also queues the messages that
+//! belong in the log but are not yet in it. One gateway is the *router*: it writes those messages to the log, deletes
+//! the messages that no session needs, publishes wills, and removes expired sessions. The router decides from the
+//! mirror alone, so any gateway can take over immediately.
 //!
-//! A broker lasts for one lease and one feed without gaps. Then the shell closes all connections, and makes a new one.
+//! A broker lasts as long as its lease is alive and its feed has no gaps. After that, the shell closes all connections
+//! and creates a new broker.
 //!
 //! # Modules
 //!
-//! * [`topic`], `filter_index`, `subscriptions`: which message is for whom.
-//! * [`message`], [`records`]: what is in the store.
-//! * `log`, `mirror`: the copy of it.
-//! * `io`, `counts`, `shared`: inputs and effects; what is counted; what connections and router work with.
+//! * [`topic`], `filter_index`, `subscriptions`: match messages to subscribers.
+//! * [`message`], [`records`]: the data in the store.
+//! * `log`, `mirror`: the gateway's copy of that data.
+//! * `io`: inputs and effects.
+//! * `counts`: metrics.
+//! * `shared`: the state that the connections and the router share.
 //! * `connection`: one device.
-//! * `sweeper`, `router`: the work of the router.
-//! * `broker`: puts them together.
+//! * `sweeper`, `router`: the router's work.
+//! * `broker`: combines all of the above.
 
 pub mod topic;
 mod filter_index;

@@ -1,4 +1,4 @@
-//! The broker's keys in the store, and what they hold. All are keys of a layer.
+//! The broker's keys in the store, and the records that they hold. All of them are layer keys.
 //!
 //! ```text
 //! mqtt/head                          Head
@@ -31,7 +31,7 @@ pub use crate::codec::NEVER;
 
 const FOLDER: &[u8] = b"mqtt/";
 
-/// Names a session: the user and the client id. So no user can take over another's session.
+/// Identifies a session by user and client id, so that no user can take over another user's session.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SessionId(Arc<str>);
 
@@ -42,7 +42,7 @@ impl SessionId {
         Self(format!("{}\0{client_id}", user.map_or("", Name::as_str)).into())
     }
 
-    /// `None` for a client without a user.
+    /// Returns the user, or `None` for a client without one.
     #[must_use]
     pub fn user(&self) -> Option<&str> {
         self.0.split('\0').next().filter(|user| !user.is_empty())
@@ -53,7 +53,7 @@ impl SessionId {
         self.0.split_once('\0').map_or("", |(_, client_id)| client_id)
     }
 
-    /// Stands for it in the messages that it publishes.
+    /// Returns the hash that identifies this session in the messages that it publishes.
     pub(crate) fn hash(&self) -> u64 {
         xxh3_64(self.0.as_bytes())
     }
@@ -68,7 +68,7 @@ impl SessionId {
         }
     }
 
-    /// The keys of this part and all later ones.
+    /// Returns the range of this session's keys from `part` onwards.
     #[must_use]
     pub fn keys_from(&self, part: &SessionPart<'_>) -> Range {
         Range::Span(self.key(part), Some(self.key_with(b"e", "")))
@@ -85,7 +85,7 @@ impl fmt::Debug for SessionId {
     }
 }
 
-/// The keys of a session, in their order.
+/// The keys of a session, in key order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SessionPart<'a> {
     Online,
@@ -94,7 +94,7 @@ pub enum SessionPart<'a> {
     Subscription(&'a str),
 }
 
-/// What one of our keys stands for.
+/// The meaning of one of the broker's keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ParsedKey<'a> {
     Head,
@@ -105,7 +105,7 @@ pub enum ParsedKey<'a> {
 }
 
 impl<'a> ParsedKey<'a> {
-    /// `None` if the key is not ours.
+    /// Parses a key. Returns `None` if the key does not belong to the broker.
     #[must_use]
     pub fn of(key: &'a Key) -> Option<Self> {
         let path = key.as_bytes().strip_prefix(Key::LAYER_PREFIX)?.strip_prefix(FOLDER)?;
@@ -163,7 +163,7 @@ pub(crate) fn router_key() -> Key {
     key(&[b"router"])
 }
 
-/// An observer writes it for its first device, so that the gateways of the machines start.
+/// Returns the key that an observer writes for its first device, so that the gateways on the machines start.
 #[cfg(feature = "layer")]
 pub(crate) fn wanted_key() -> Key {
     key(&[b"wanted"])
@@ -201,42 +201,46 @@ pub fn unchanged(key: Key, revision: Revision) -> Compare {
 pub struct Head {
     /// The number of the newest message that was ever in the log.
     pub last: u64,
-    /// The router is done with the messages up to here.
+    /// The router has processed all messages up to this position.
     pub routed: Place,
-    /// The newest message that was deleted for the log's size or age while a session needed it. A gap takes a number too.
+    /// The newest message that was deleted because of the log's size or age limit while a session still needed it. A
+    /// gap also takes a number.
     pub cut_through: u64,
-    /// How many messages that has happened to.
+    /// The number of messages that were deleted while a session still needed them.
     pub cut: u64,
-    /// How often the history was compacted before a router had read it, while a session had a subscription.
+    /// The number of times that the history was compacted before a router had read it, while a session had a
+    /// subscription.
     pub gaps: u64,
 }
 
-/// A connection. The revision of this record is its generation.
+/// The record of an open connection. The revision of this record is the connection's generation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Online {
-    /// The machine of its gateway.
+    /// The machine that runs the connection's gateway.
     pub node: NodeId,
-    /// Its number at that gateway.
+    /// The connection's id on that gateway.
     pub connection: u64,
-    /// Where the device connects from.
+    /// The device's address.
     pub address: SocketAddr,
 }
 
-/// What outlives a connection. A session that has neither an expiry nor a will has no such record.
+/// The part of a session that outlives a connection. A session that has neither an expiry nor a will has no such
+/// record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionRecord {
-    /// How long the session lasts without a connection.
+    /// The time for which the session is kept without a connection.
     pub expiry_s: u32,
     pub will: Option<Box<Will>>,
     pub end: End,
 }
 
-/// When the last connection of a session ended.
+/// The time at which a session's last connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum End {
-    /// It is open, or nobody has noted its end yet.
+    /// The connection is open, or its end has not been recorded yet.
     NotYet,
-    /// At the time of this record. The writer does not know that time: it is the coordinator's.
+    /// The connection ended at this record's timestamp. The writer does not know that timestamp, because the
+    /// coordinator assigns it.
     Now,
     At(Timestamp),
 }
@@ -245,25 +249,26 @@ pub enum End {
 pub struct Will {
     pub content: Content,
     pub delay_s: u32,
-    /// It is published with this user's rights.
+    /// The user with whose permissions the will is published.
     pub who: Principal,
 }
 
 impl SessionRecord {
-    /// When the session expires if it has no connection; `None` if it does not, or its end is not noted.
+    /// Returns the time at which the session expires without a connection, or `None` if it never expires or the end of
+    /// its connection has not been recorded.
     #[must_use]
     pub fn expires_at(&self) -> Option<Timestamp> {
         self.after_end(self.expiry_s).filter(|_| self.expiry_s != NEVER)
     }
 
-    /// When its will is due: after the delay, or when the session ends.
+    /// Returns the time at which the will is due: after its delay or when the session expires, whichever comes first.
     pub(crate) fn will_at(&self) -> Option<Timestamp> {
         self.after_end(self.will.as_ref()?.delay_s.min(self.expiry_s))
     }
 
     fn after_end(&self, seconds: u32) -> Option<Timestamp> {
         match self.end {
-            // What has no delay is due whatever the clocks say.
+            // A delay of zero is always due, regardless of the clocks.
             _ if seconds == 0 => Some(Timestamp(0)),
             End::At(ended) => Some(Timestamp(ended.0.saturating_add(u64::from(seconds) * 1_000))),
             End::NotYet | End::Now => None,
@@ -271,16 +276,16 @@ impl SessionRecord {
     }
 }
 
-/// How far a stored session has come.
+/// The delivery progress of a stored session.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
-    /// It is done with the log up to this number.
+    /// The session has finished all logged messages up to this number.
     pub position: u64,
-    /// It has the retained messages of the subscriptions that were made up to this revision.
+    /// The session has received the retained messages for all subscriptions made up to this revision.
     pub retained_through: Revision,
-    /// The messages of QoS 2 to the device that the position does not cover. Each is here before it is sent.
+    /// The outbound QoS 2 messages that `position` does not cover. Each is recorded here before it is sent.
     pub sent: Vec<Sent>,
-    /// The ids of the messages of QoS 2 from the device that are published and not released.
+    /// The ids of the inbound QoS 2 messages that have been published but not yet released.
     pub received: Vec<NonZeroU16>,
 }
 
@@ -288,13 +293,14 @@ pub struct Progress {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sent {
     pub id: NonZeroU16,
-    /// Its number in the log; `None` for a retained message.
+    /// The message's number in the log, or `None` for a retained message.
     pub number: Option<u64>,
     /// The device has answered with PUBREC, so the message must never be sent again.
     pub is_received: bool,
 }
 
-/// The value of a message in the log. The payload comes last, so that a mirror can share it with its node.
+/// Encodes a message as a value in the log. The payload comes last, so that a mirror can share the payload's memory
+/// with its node.
 pub(crate) fn encode_logged(message: &Message) -> Value {
     let Content { topic, payload, meta } = &message.content;
     let bytes = Vec::with_capacity(topic.len() + payload.len() + 48);

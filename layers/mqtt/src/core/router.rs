@@ -1,7 +1,7 @@
-//! The router: the work that one gateway does for all.
+//! The router, which does the work that one gateway performs on behalf of all gateways.
 //!
-//! Each of its transactions has the condition that the record it goes by is unchanged. So nothing happens twice, even
-//! with two routers or an unknown outcome. The election only saves work.
+//! Each of the router's transactions is conditional on the record that it is based on being unchanged. Nothing
+//! therefore happens twice, even with two routers or after an unknown outcome. The election only avoids duplicate work.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,38 +18,38 @@ use super::records::{self, End, Head, SessionId, SessionPart, SessionRecord};
 use super::shared::Shared;
 use super::sweeper::{self, Sweeper};
 
-/// Keeps the history for the next router while no gateway runs.
+/// The cursor that preserves the history for the next router while no gateway runs.
 const CURSOR: &str = "quorate.mqtt";
 
-/// The most messages that one transaction writes to the log, and about how many bytes.
+/// The maximum number of messages that one transaction writes to the log, and their approximate maximum size.
 const ROUTED_MAX: usize = 2_048;
 const ROUTED_BYTES_MAX: usize = 4 << 20;
 
-/// The most messages that one transaction deletes, and in how many ranges.
+/// The maximum number of messages, and of ranges, that one transaction deletes.
 const DELETED_MAX: usize = 8_192;
 const RANGES_MAX: usize = 1_024;
 
 const SWEEP_INTERVAL: Millis = Millis(250);
 
-/// Without messages, the cursor moves after this time, if it is so many revisions behind. Moving takes a revision, so
-/// without a minimum an idle cluster would never rest.
+/// Pairs of a delay and a lag. Without messages, the cursor advances after the delay if it is at least that many
+/// revisions behind. Advancing creates a revision, so without a minimum lag an idle cluster would write forever.
 const IDLE_MOVES: [(Millis, u64); 2] = [(Millis(10_000), 100), (Millis(1_000), 10_000)];
 
-/// The cursor moves after this time, however little it is behind, if other gateways may be waiting for that.
+/// The delay after which the cursor advances regardless of its lag, if other gateways may be waiting for it.
 const PASS_OVER_AFTER: Millis = Millis(250);
 
-/// The most transactions for wills and expired sessions under way.
+/// The maximum number of transactions in flight for wills and expired sessions.
 const OFFLINE_CALLS_MAX: usize = 128;
 
-/// The pause before such a transaction is tried again.
+/// The pause before a transaction for a will or an expired session is retried.
 const RETRY: Millis = Millis(1_000);
 
 #[derive(Debug)]
 pub(crate) struct Router {
     pub(crate) limits: LogLimits,
-    /// Its transaction for the log is under way.
+    /// Whether a log transaction is in flight.
     is_calling: bool,
-    /// The mirror must show this revision before the next one.
+    /// The revision that the mirror must reach before the next log transaction.
     awaited: Revision,
     called_at: Moment,
     offline_calls: usize,
@@ -57,12 +57,12 @@ pub(crate) struct Router {
     elected: Option<ElectedState>,
 }
 
-/// What only the elected router has.
+/// The state that only the elected router has.
 #[derive(Debug, Default)]
 struct ElectedState {
     sweeper: Sweeper,
     sweep_at: Moment,
-    /// When to look at each offline session; `by_time` has the same.
+    /// The time at which each offline session next needs attention. `by_time` holds the same entries, ordered by time.
     due: BTreeMap<SessionId, Timestamp>,
     by_time: BTreeSet<(Timestamp, SessionId)>,
 }
@@ -78,7 +78,7 @@ impl Router {
         self.elected.is_some()
     }
 
-    /// The mirror has changed.
+    /// Handles an update of the mirror.
     pub(crate) fn note(&mut self, update: &Update, mirror: &Mirror) {
         let Some(elected) = &mut self.elected else { return };
         match update {
@@ -89,7 +89,7 @@ impl Router {
         }
     }
 
-    /// Does what is due.
+    /// Performs the work that is due.
     pub(crate) fn advance(&mut self, shared: &mut Shared) {
         let mirror = &shared.mirror;
         if !mirror.has_caught_up() {
@@ -105,7 +105,7 @@ impl Router {
         }
         if self.may_call(mirror) {
             let txn = match mirror.router() {
-                // It could not publish everybody's will.
+                // An observer never becomes the router, because it could not publish every user's will.
                 None if shared.node.is_observer() => None,
                 None => Some(campaign(shared)),
                 Some(_) => self.route(shared),
@@ -127,7 +127,7 @@ impl Router {
         !self.is_calling && mirror.revision() >= self.awaited
     }
 
-    /// When it has work again, unless an input comes first.
+    /// Returns the time at which the router next has work, unless an input arrives first.
     pub(crate) fn next_timer(&self, shared: &Shared) -> Option<Moment> {
         let elected = self.elected.as_ref()?;
         let mirror = &shared.mirror;
@@ -161,7 +161,8 @@ impl Router {
         pauses.map(|(pause, _)| self.called_at + *pause).min()
     }
 
-    /// When the oldest message of the log must go. It gets a little longer, so that many go together.
+    /// Returns the time at which the oldest logged message must be deleted. The time includes some slack, so that many
+    /// messages are deleted together.
     fn too_old_at(&self, mirror: &Mirror) -> Option<Timestamp> {
         let (_, oldest) = mirror.log.after(0).next()?;
         let keep = self.limits.keep.0;
@@ -188,7 +189,7 @@ impl Router {
         let garbage = elected.sweeper.garbage(mirror, DELETED_MAX);
         let left = mirror.log.bytes() - delete_garbage(mirror, &garbage, &mut operations);
         if left > bytes_max || is_too_old {
-            // Somewhat more than needed, so that cuts are rare.
+            // Delete somewhat more than necessary, so that cuts are rare.
             let surplus = if left > bytes_max { left - bytes_max / 16 * 15 } else { 0 };
             let before = Timestamp(clock.time.0.saturating_sub(self.limits.keep.0));
             let through = cut(mirror, surplus, before, &mut head);
@@ -207,7 +208,8 @@ impl Router {
         Some(with_head(shared, &head, operations))
     }
 
-    /// Publishes the will of an offline session, removes it if it has expired, or notes when it went offline.
+    /// Publishes the will of an offline session, removes the session if it has expired, or records when it went
+    /// offline.
     fn settle(&mut self, id: SessionId, shared: &mut Shared, with_will: WithWill) {
         let offline = shared.mirror.session(&id).filter(|session| session.online.is_none());
         let Some(stored) = offline.and_then(|session| session.stored.as_ref()) else { return };
@@ -236,7 +238,8 @@ impl Router {
         );
     }
 
-    /// The outcome of [`settle`](Self::settle). After a success, the mirror brings the session up again.
+    /// Handles the outcome of [`settle`](Self::settle). After a success, the resulting mirror update schedules the
+    /// session again.
     pub(crate) fn settled(
         &mut self,
         (id, revision, has_will): (SessionId, Revision, bool),
@@ -274,7 +277,7 @@ impl Router {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WithWill {
     IfDue,
-    /// The store has refused it.
+    /// Skip the will, because the store has refused it.
     Never,
 }
 
@@ -296,7 +299,7 @@ impl ElectedState {
     }
 }
 
-/// When the router has something to do for a session.
+/// Returns the time at which the router next has work for a session.
 fn due_at(mirror: &Mirror, id: &SessionId) -> Option<Timestamp> {
     let session = mirror.session(id).filter(|session| session.online.is_none())?;
     let record = &session.stored.as_ref()?.record;
@@ -306,7 +309,7 @@ fn due_at(mirror: &Mirror, id: &SessionId) -> Option<Timestamp> {
     record.will_at().or(record.expires_at())
 }
 
-/// Makes this gateway the router, unless another is faster.
+/// Returns the transaction that makes this gateway the router, unless another gateway commits first.
 fn campaign(shared: &Shared) -> Txn {
     let mirror = &shared.mirror;
     let first = Head {
@@ -317,7 +320,8 @@ fn campaign(shared: &Shared) -> Txn {
     let elect = records::put_leased(records::router_key(), &(), shared.lease);
     let mut operations = vec![elect];
     if mirror.head().is_none() {
-        // For good: with another one, the messages that wait in the history would never be found.
+        // The prefix is stored permanently: with a different prefix, the messages that wait in the history would never
+        // be found.
         operations.push(records::put(records::prefix_key(), &mirror.prefix()));
     }
     let mut txn = with_head(shared, mirror.head().unwrap_or(&first), operations);
@@ -325,7 +329,8 @@ fn campaign(shared: &Shared) -> Txn {
     txn
 }
 
-/// Completes a transaction: it replaces the head that the mirror has, and moves the cursor along.
+/// Completes a transaction by adding operations that replace the head and advance the cursor. The transaction is
+/// conditional on the head still matching the mirror.
 fn with_head(shared: &Shared, head: &Head, mut operations: Vec<Operation>) -> Txn {
     operations.push(records::put(records::head_key(), head));
     operations.push(Operation::SetCursor(Box::new(SetCursor {
@@ -345,7 +350,7 @@ fn append(mirror: &Mirror, head: &mut Head, operations: &mut Vec<Operation>) {
     let mut bytes = 0;
     for (count, message) in mirror.unrouted().iter().enumerate() {
         bytes += message.content.bytes();
-        // The longest value fills most of a command, so it goes alone.
+        // The largest possible value fills most of a command, so it gets its own transaction.
         let is_too_large = count > 0 && bytes > ROUTED_BYTES_MAX;
         if count >= ROUTED_MAX || is_too_large {
             return;
@@ -360,7 +365,7 @@ fn append(mirror: &Mirror, head: &mut Head, operations: &mut Vec<Operation>) {
     head.routed = head.routed.max(Place::end_of(mirror.revision()));
 }
 
-/// Deletes these messages, or the first of them. Returns how many bytes that frees.
+/// Deletes the messages in `garbage`, or as many as fit into one transaction. Returns the number of bytes freed.
 fn delete_garbage(mirror: &Mirror, garbage: &[u64], operations: &mut Vec<Operation>) -> usize {
     let are_neighbours =
         |a: &u64, b: &u64| mirror.log.after(*a).next().is_some_and(|(next, _)| next == *b);
@@ -373,8 +378,8 @@ fn delete_garbage(mirror: &Mirror, garbage: &[u64], operations: &mut Vec<Operati
     bytes
 }
 
-/// Chooses the oldest messages, until they free `surplus` bytes and none is from `before` or earlier. Notes the loss in
-/// the head, and returns the last number.
+/// Selects the oldest messages for deletion, until they free `surplus` bytes and no remaining message is from `before`
+/// or earlier. Records the loss in the head, and returns the number of the last selected message.
 fn cut(mirror: &Mirror, mut surplus: usize, before: Timestamp, head: &mut Head) -> u64 {
     let mut through = 0;
     for (number, message) in mirror.log.after(0).take(DELETED_MAX) {

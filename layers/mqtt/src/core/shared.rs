@@ -1,4 +1,4 @@
-//! What the connections and the router of a broker work with.
+//! The state that a broker's connections and its router share.
 
 use std::collections::BTreeSet;
 
@@ -21,15 +21,15 @@ pub(crate) struct Shared {
     pub(crate) mirror: Mirror,
     /// No user or role has changed between this revision and that of the mirror.
     pub(crate) access_changed: Revision,
-    /// The filters of this gateway's connections, and those of a SUBSCRIBE under way.
+    /// The filters of this gateway's connections, including those of SUBSCRIBEs in flight.
     pub(crate) subscribers: FilterIndex<ConnectionId>,
-    /// The connections that wait for the mirror to move.
+    /// The connections that wait for the mirror to advance.
     pub(crate) awaiting_feed: BTreeSet<ConnectionId>,
-    /// The connections whose rights must be fetched.
+    /// The connections whose permissions must be fetched.
     pub(crate) awaiting_permissions: BTreeSet<ConnectionId>,
-    /// How many pages of retained messages are being read.
+    /// The number of pages of retained messages being read.
     pub(crate) reads: usize,
-    /// What the subscriptions of each user take at this gateway, and the retained messages that wait for them.
+    /// The per-user memory budgets on this gateway, for subscriptions and for pending retained messages.
     pub(crate) subscription_budgets: PerKey<Option<Name>, Budget>,
     pub(crate) retained_budgets: PerKey<Option<Name>, Budget>,
     pub(crate) counts: Counts,
@@ -41,7 +41,7 @@ impl Shared {
         self.effects.push(Effect::Call(Call { caller, request }));
     }
 
-    /// Sends a transaction with the rights of the gateway itself. A full store takes it.
+    /// Sends a transaction with the gateway's own permissions. Even a full store accepts it.
     pub(crate) fn change(&mut self, caller: Caller, txn: Txn) {
         self.call(caller, Request::Change { who: Principal::Machine, txn, needs_room: false });
     }

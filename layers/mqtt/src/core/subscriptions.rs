@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::filter_index::matching;
 use super::message::Message;
 
-/// About how much memory a subscription takes, without its filter.
+/// The approximate memory used by a subscription, excluding its filter.
 const SUBSCRIPTION_BYTES: usize = 400;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,9 +21,10 @@ pub struct Subscription {
     pub no_local: bool,
     pub retain_as_published: bool,
     pub id: Option<NonZeroU32>,
-    /// The SUBSCRIBE asked for the retained messages.
+    /// Whether the SUBSCRIBE requested the retained messages.
     pub sends_retained: bool,
-    /// If it replaces another, the revision at which that began. So subscribing again loses nothing that waits.
+    /// If this subscription replaces another, the revision at which the earlier one started. Subscribing again
+    /// therefore loses no waiting messages.
     pub continues: Option<Revision>,
     /// The revision of the SUBSCRIBE.
     #[serde(skip)]
@@ -31,14 +32,15 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    /// It gets the messages after this revision.
+    /// Returns the revision after which messages are delivered to this subscription.
     #[must_use]
     pub fn since(&self) -> Revision {
         self.continues.unwrap_or(self.made_at)
     }
 }
 
-/// How a session gets a message. It gets one copy, however many of its subscriptions match.
+/// The options with which a message is delivered to a session. The session gets one copy, however many of its
+/// subscriptions match.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DeliveryTerms {
     pub(crate) qos: QoS,
@@ -46,8 +48,8 @@ pub(crate) struct DeliveryTerms {
     pub(crate) ids: Vec<NonZeroU32>,
 }
 
-/// The levels at which a filter has `+`. Few filters of one shape can match a topic, so the number of shapes bounds the
-/// time that a message costs.
+/// The levels at which a filter has `+`. Only a few filters of one shape can match a topic, so the number of shapes
+/// bounds the time spent matching a message.
 pub(crate) type Shape = Vec<usize>;
 
 pub(crate) fn shape_of(filter: &str) -> Shape {
@@ -59,7 +61,7 @@ pub(crate) fn shape_of(filter: &str) -> Shape {
 #[derive(Clone, Debug, Default)]
 pub struct Subscriptions {
     all: BTreeMap<Arc<str>, Subscription>,
-    /// How many filters have each shape, except for the empty one.
+    /// The number of filters with each non-empty shape.
     shapes: BTreeMap<Shape, usize>,
     bytes: usize,
 }
@@ -88,12 +90,12 @@ impl Subscriptions {
         self.shapes.keys()
     }
 
-    /// About how much memory they take.
+    /// Returns the approximate memory used by the subscriptions.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The same for one with this filter.
+    /// Returns the approximate memory used by one subscription with this filter.
     pub(crate) fn bytes_of(filter: &str) -> usize {
         SUBSCRIPTION_BYTES + filter.len()
     }
@@ -123,7 +125,8 @@ impl Subscriptions {
         }
     }
 
-    /// `None` if the message is not for this session. `own` is the session's hash as a publisher.
+    /// Returns the delivery options for a message, or `None` if the message is not for this session. `own` is the
+    /// session's publisher hash.
     pub(crate) fn terms(&self, message: &Message, own: u64) -> Option<DeliveryTerms> {
         let name = &*message.content.topic;
         let meta = &message.content.meta;

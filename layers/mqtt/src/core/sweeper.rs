@@ -1,7 +1,7 @@
 //! Finds the messages of the log that no session needs any more.
 //!
-//! A message names no sessions. So the sweeper files each under one session that needs it, its *keeper*, and looks at it
-//! again only when that session has moved on.
+//! A message does not list its recipients. The sweeper therefore files each message under one session that needs it,
+//! the message's *keeper*, and examines the message again only when that session has moved past it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use super::message::Message;
 use super::mirror::{Mirror, MqttSession};
 use super::records::SessionId;
 
-/// The most messages that one sweep looks at. Each session that it finds for one counts as another.
+/// The maximum number of messages that one sweep examines. Each session found for a message counts as one more.
 const EXAMINED_MAX: usize = 1 << 14;
 
 /// Each message up to `examined_through` is in one of the three sets.
@@ -17,14 +17,14 @@ const EXAMINED_MAX: usize = 1 << 14;
 pub(crate) struct Sweeper {
     examined_through: u64,
     kept: BTreeMap<SessionId, BTreeSet<u64>>,
-    /// Their keepers no longer need them.
+    /// The messages that their keepers no longer need, and that must be examined again.
     doubtful: BTreeSet<u64>,
-    /// Nobody needs them. They stay here until the mirror shows that they are gone.
+    /// The messages that no session needs. They stay here until the mirror shows that they have been deleted.
     garbage: BTreeSet<u64>,
 }
 
 impl Sweeper {
-    /// A session has stored its position.
+    /// Handles a session that has stored a new position.
     pub(crate) fn moved(&mut self, id: &SessionId, mirror: &Mirror) {
         let Some(kept) = self.kept.get_mut(id) else { return };
         let position = mirror.session(id).map_or(u64::MAX, MqttSession::position);
@@ -36,12 +36,12 @@ impl Sweeper {
         }
     }
 
-    /// The subscriptions of a session have changed.
+    /// Handles a change of a session's subscriptions.
     pub(crate) fn resubscribed(&mut self, id: &SessionId) {
         self.doubtful.extend(self.kept.remove(id).unwrap_or_default());
     }
 
-    /// The messages up to this number are being deleted, needed or not.
+    /// Handles the deletion of all messages up to this number, whether or not they are needed.
     pub(crate) fn cut(&mut self, through: u64) {
         self.kept.retain(|_, kept| {
             while kept.first().is_some_and(|first| *first <= through) {
@@ -75,7 +75,7 @@ impl Sweeper {
         }
     }
 
-    /// The oldest messages that are in the log, and that nobody needs.
+    /// Returns the oldest logged messages that no session needs.
     pub(crate) fn garbage(&mut self, mirror: &Mirror, count_max: usize) -> Vec<u64> {
         let mut found = Vec::new();
         while found.len() < count_max

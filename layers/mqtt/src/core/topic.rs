@@ -1,12 +1,12 @@
-//! Topic names and filters, and the keys that they stand for.
+//! Topic names and filters, and the keys that they map to.
 
 use quorate_protocol::command::Range;
 use quorate_protocol::record::Key;
 
-/// The longest topic name or filter. A longer one ends its connection.
+/// The maximum length of a topic name or filter. A longer one closes the connection.
 pub const TOPIC_BYTES_MAX: usize = 1 << 10;
 
-/// Whether every client accepts this string. Some close their connection if they get a control character.
+/// Returns whether every client accepts this string. Some clients disconnect if they receive a control character.
 #[must_use]
 pub fn is_text(text: &str) -> bool {
     let is_noncharacter = |c: u32| (0xfdd0..=0xfdef).contains(&c) || c & 0xfffe == 0xfffe;
@@ -52,7 +52,7 @@ pub fn matches(filter: &str, topic: &str) -> bool {
     levels.next().is_none()
 }
 
-/// What all topics that a filter matches begin with.
+/// Returns the common prefix of all topics that a filter matches.
 #[must_use]
 pub fn stem(filter: &str) -> &str {
     // `a/#` also matches `a`.
@@ -73,7 +73,7 @@ pub fn of_key<'a>(prefix: &str, key: &'a Key) -> Option<&'a str> {
     is_name(topic).then_some(topic)
 }
 
-/// A range with the keys of all topics that a filter matches, and perhaps others.
+/// Returns a range that contains the keys of all topics that a filter matches, and possibly other keys.
 #[must_use]
 pub fn keys(prefix: &str, filter: &str) -> Range {
     let first = key(prefix, stem(filter));

@@ -1,4 +1,4 @@
-//! MQTT: the sessions of devices, and the messages that pass.
+//! The data for the dashboard's MQTT section: the sessions of devices, and recent messages.
 
 use std::collections::VecDeque;
 
@@ -16,19 +16,19 @@ use crate::core::message::Meta;
 use crate::core::topic;
 use crate::devices::{Devices, fixed_prefix};
 
-/// How many sessions are shown: those for which most waits.
+/// The maximum number of sessions shown. The dashboard shows those with the most waiting messages.
 const SESSIONS_MAX: usize = 200;
 
-/// How many subscriptions of a session are shown.
+/// The maximum number of subscriptions shown per session.
 const SUBSCRIPTIONS_MAX: usize = 5;
 
-/// The most messages in one answer. The older ones are left out.
+/// The maximum number of messages in one response. Older messages are omitted.
 const MESSAGES_MAX: usize = 100;
 
-/// One request reads about so many bytes of changes, and skips the rest.
+/// The approximate maximum size of the changes that one request reads. Further changes are skipped.
 const READ_BYTES_MAX: usize = 4 << 20;
 
-/// Longer payloads are cut.
+/// The maximum length of a displayed payload. Longer payloads are truncated.
 const PAYLOAD_BYTES_MAX: usize = 300;
 
 /// The sessions. The store shows them to administrators only.
@@ -59,7 +59,8 @@ struct MessagesJson {
     skipped: bool,
 }
 
-/// The messages that match a filter, from after a revision until now. Without a revision, only tells the current one.
+/// Returns the messages that match a filter, from after a given revision until now. Without a revision, returns only
+/// the current revision.
 pub(super) async fn messages(client: &Router, parameters: &Json) -> Result<Json, Error> {
     let filter = parameters["filter"].as_str().unwrap_or("#");
     if !topic::is_filter(filter) {
@@ -67,7 +68,7 @@ pub(super) async fn messages(client: &Router, parameters: &Json) -> Result<Json,
             "this is not a valid topic filter; use one such as home/+/state or home/#".to_owned();
         return Err(Error::Refused(Refused::Invalid { why }));
     }
-    // Every viewer may know it.
+    // Read the prefix with the machine's permissions, because every viewer may know it.
     let prefix = match fixed_prefix(&client.on_behalf_of(Principal::Machine), options()).await? {
         Some(prefix) => prefix,
         None => {

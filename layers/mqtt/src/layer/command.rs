@@ -1,6 +1,7 @@
 //! `quorate device`: users for MQTT clients, and their sessions.
 //!
-//! A device is a user with the role [`SHARED_ROLE`]. If it has further topics, they are in a role of its own.
+//! A device is a user with the role [`SHARED_ROLE`]. Permissions for additional topics are kept in a separate role for
+//! that device.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
@@ -29,10 +30,10 @@ use quorate_cli_common::connect::{ClusterTarget, STATUS_TIMEOUT};
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{Terminal, escaped, json_line, print_data, print_message, table};
 
-/// The role of all devices. It begins with each device's own topics, and operators may change it.
+/// The role that all devices share. Initially it grants each device its own topics, and operators may change it.
 const SHARED_ROLE: &str = "mqtt-device";
 
-/// The role of one device is this, and its name.
+/// The prefix of a device's own role. The device's name follows it.
 const OWN_ROLE_PREFIX: &str = "device-";
 
 const IS_OFF: &str = "warning: access control is off, so this device, and any client without a \
@@ -140,7 +141,7 @@ impl Admin {
         self.change_access(changes).await?;
 
         let mut gateways = gateways(&status);
-        // Most clients try their list in order. So the devices spread evenly.
+        // Most clients try their gateways in order, so rotate the list to spread the devices evenly.
         let earlier = users.iter().filter(|(_, user)| is_device(user)).count();
         let first = earlier.checked_rem(gateways.len()).unwrap_or(0);
         gateways.rotate_left(first);
@@ -204,7 +205,8 @@ impl Admin {
         })
     }
 
-    /// The user goes first, so that it makes no new session. If only that step was done, a second run does the rest.
+    /// Removes a device. The user is removed first, so that it cannot create a new session. If the command is
+    /// interrupted after that step, running it again removes the sessions.
     async fn remove(&self, name: &Name) -> Result<(), Failure> {
         let users = Access::new(&self.client).users(self.read_options()).await?;
         let user = users.iter().find(|(it, _)| it == name).map(|(_, user)| user);
@@ -312,7 +314,7 @@ fn shared_role() -> Name {
     SHARED_ROLE.parse().expect("it is a valid name")
 }
 
-/// `None` if the name is too long for one.
+/// Returns the name of a device's own role, or `None` if that name would be too long.
 fn own_role(device: &Name) -> Option<Name> {
     format!("{OWN_ROLE_PREFIX}{device}").parse().ok()
 }
@@ -331,7 +333,7 @@ fn check_is_device(name: &Name, user: Option<&User>) -> Result<(), Failure> {
     }
 }
 
-/// A generated password, and what the cluster stores of it.
+/// Generates a password. Returns its text, and the hash that the cluster stores.
 fn new_password(status: &ClusterStatus, user: &Name) -> Result<(String, Password), Failure> {
     let salt = status.cluster.ok_or_else(|| Failure::unavailable("no machine is responding"))?;
     let mut random = [0; 16];
@@ -387,7 +389,7 @@ fn row(device: &Device, machines: &BTreeMap<NodeId, &str>, now: Timestamp) -> [S
         Some(host) => format!("{node} {host}"),
         None => node.to_string(),
     };
-    // Only those of a stored session are known.
+    // Subscriptions are known only for stored sessions.
     let filters = Some(device.subscriptions.len()).filter(|count| *count > 0);
     let mut waiting = match device.waiting_messages {
         0 => "0".to_owned(),

@@ -13,10 +13,10 @@ use quorate_transport::audit;
 
 use crate::core::{Failure, Reply, Request};
 
-/// The timeout of a call. Longer than a failover takes.
+/// The timeout of a call. The timeout is long enough to outlast a failover.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The delay of a failure that may pass. The core may call again at once.
+/// The delay before a transient failure is reported, which lets the core retry immediately.
 const PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) async fn call(client: &Router, request: Request) -> Result<Reply, Failure> {
@@ -44,7 +44,7 @@ async fn attempt(client: &Router, request: Request) -> Result<Reply, Failure> {
                 Err(Error::Refused(
                     Refused::Invalid { why } | Refused::InvalidValue { why, .. },
                 )) => {
-                    // A device of version 3 is not told.
+                    // Log the refusal, because an MQTT 3 device is not notified of it.
                     audit::refusal(&who, format_args!("refused an MQTT message: {why}"));
                     Err(Failure::Invalid(why))
                 }

@@ -1,4 +1,4 @@
-//! The task of one connection: the CONNECT and the login, and then packets in and bytes out.
+//! The task for one connection. It handles the CONNECT and the login, and then reads packets and writes output.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,39 +20,40 @@ use super::wire::{Event, Wire};
 use crate::codec::{self, BadConnect, Codec};
 use crate::core::{ConnectionId, Hello, Input, PACKET_BYTES_MAX, refusal};
 
-/// The longest CONNECT, with its will. Anybody can send one.
+/// The maximum size of a CONNECT, including its will. The limit is low because unauthenticated clients can send one.
 const CONNECT_BYTES_MAX: usize = 16 << 10;
 
-/// How long a device has for its CONNECT.
+/// The timeout for receiving a device's CONNECT.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a device waits for this gateway to be ready, and how long its login may take. Then it should try another.
+/// The timeouts for this gateway to become ready, and for a device's login. After either, the device should try another
+/// gateway.
 const READY_TIMEOUT: Duration = Duration::from_secs(3);
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The most memory for the packets of one user that are arriving, or wait for the store. Beyond it, each of the user's
-/// connections is read only up to [`OWN_BYTES`].
+/// The maximum memory for one user's packets that are being received or wait for the store. Beyond it, each of the
+/// user's connections is read only up to [`OWN_BYTES`].
 const USER_BYTES_MAX: usize = 64 << 20;
 const OWN_BYTES: usize = 4 << 10;
 
-/// How much of a busy connection is read ahead.
+/// The number of bytes read ahead on a busy connection.
 const READ_AHEAD_BYTES: usize = 32 << 10;
 
-/// How often a connection looks whether its user has room again.
+/// The interval at which a connection checks whether its user's budget has space again.
 const BUDGET_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What the connections of one port share.
+/// The state shared by the connections of one port.
 #[derive(Debug)]
 pub(super) struct Port {
     pub(super) gateway: Arc<Gateway>,
     pub(super) is_loopback: bool,
-    /// Who a device is that has neither a certificate nor a password.
+    /// The principal of a device that has neither a certificate nor a password.
     pub(super) nobody: Principal,
 }
 
 pub(super) async fn serve(port: Arc<Port>, socket: Socket, visitor: Arc<Visitor>) {
     let mut wire = Wire::new(socket);
-    // In a box: it is large, and this task may live for months.
+    // Box this future, because it is large and this task may live for months.
     if let Some(mut device) = Box::pin(admit(&port, &mut wire, &visitor)).await
         && device.run(&mut wire).await == State::Aborted
     {
@@ -61,7 +62,7 @@ pub(super) async fn serve(port: Arc<Port>, socket: Socket, visitor: Arc<Visitor>
     Box::pin(wire.close()).await;
 }
 
-/// Reads the CONNECT, logs the device in, and gives it to the broker. `None` if it is turned away.
+/// Reads the CONNECT, logs the device in, and registers it with the broker. Returns `None` if the device is rejected.
 async fn admit(port: &Port, wire: &mut Wire, visitor: &Visitor) -> Option<Device> {
     let gateway = &port.gateway;
     let mut peer = Some(visitor.principal.clone())
@@ -112,7 +113,7 @@ async fn wait_and_log_in(
     Ok(who)
 }
 
-/// `None` if the other end hangs up before it has sent a packet.
+/// Reads and decodes the CONNECT. Returns `None` if the peer disconnects before it has sent a packet.
 async fn read_connect(
     wire: &mut Wire,
     is_loopback: bool,
@@ -153,7 +154,7 @@ async fn read_connect(
     }
 }
 
-/// `None` if there will be no more, or no room for it.
+/// Reads more input. Returns `None` at the end of the input, or if the input has reached `input_max`.
 async fn read_more(wire: &mut Wire, input_max: usize) -> Option<()> {
     if wire.is_at_end || wire.input.len() >= input_max {
         return None;
@@ -162,23 +163,23 @@ async fn read_more(wire: &mut Wire, input_max: usize) -> Option<()> {
     Some(())
 }
 
-/// A connection that the broker knows. Dropping it tells the broker.
+/// A connection that is registered with the broker. Dropping it notifies the broker.
 #[derive(Debug)]
 struct Device {
     gateway: Arc<Gateway>,
     id: ConnectionId,
     wake: Arc<Notify>,
-    /// What it counts for its user.
+    /// The connection's reservation in its user's budget.
     held: Held,
-    /// The broker was told that no packet will come.
+    /// Whether the broker has been notified that no more packets will arrive.
     is_closed: bool,
 }
 
-/// How much input a connection may have.
+/// The amount of input that a connection may buffer.
 #[derive(Clone, Copy, Debug)]
 struct InputAllowance {
     bytes: usize,
-    /// It would be more if its user had room.
+    /// Whether the allowance is reduced because the user's budget is exhausted.
     is_short: bool,
 }
 
@@ -233,7 +234,7 @@ impl Device {
         }
     }
 
-    /// Gives the broker the whole packets of the input, for as long as it takes them.
+    /// Passes the complete packets in the input to the broker, for as long as the broker accepts them.
     fn hand_over(&mut self, hub: &mut Hub, wire: &mut Wire) -> InputAllowance {
         let clock = self.gateway.clock();
         let backlog_of = |hub: &Hub| hub.broker.as_ref().and_then(|broker| broker.backlog(self.id));
@@ -278,7 +279,8 @@ impl Device {
         allowance
     }
 
-    /// Counts what the connection holds. A packet of `next_bytes` counts in full before it is read, so it can be finished.
+    /// Updates the connection's reservation, and returns its allowance. The next packet's `next_bytes` are reserved in
+    /// full before it is read, so that it can always be completed.
     fn allowance(
         &mut self,
         backlog: Option<usize>,
@@ -286,7 +288,7 @@ impl Device {
         input_bytes: usize,
     ) -> InputAllowance {
         let Some(waiting) = backlog.filter(|_| !self.is_closed) else {
-            // Enough to notice that a device has hung up.
+            // One byte is enough to detect that the device has disconnected.
             return InputAllowance { bytes: if self.is_closed { 0 } else { 1 }, is_short: false };
         };
         let needed = waiting + next_bytes.max(input_bytes);

@@ -1,7 +1,8 @@
-//! The broker behind a lock, and what becomes of its effects.
+//! Holds the broker behind a lock, and carries out its effects.
 //!
-//! All tasks of a gateway are on one thread, so only a reader of metrics ever waits for the lock. A task gives the broker
-//! its input and wakes the timer task. That one advances the broker, so all inputs of one turn of the runtime share a step.
+//! All tasks of a gateway run on one thread, so only a reader of metrics ever waits for the lock. A task gives the
+//! broker its input and wakes the timer task. The timer task advances the broker, so all inputs from one turn of the
+//! runtime are handled in one step.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -24,14 +25,14 @@ use super::calls;
 use super::outbox::{Outbox, State};
 use crate::core::{Broker, Call, Clock, ConnectionId, Counts, Effect, Gauges, Input};
 
-/// How long a planned stop waits for the gateway. Without a majority, it cannot revoke its lease.
+/// The time that a graceful shutdown waits for the gateway. Without a majority, the gateway cannot revoke its lease.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Lets other threads measure a gateway, and stop it.
 #[derive(Clone, Debug, Default)]
 pub struct Monitor {
     hub: Arc<Mutex<Hub>>,
-    /// The process stops. The gateway holds a receiver for as long as it has a lease.
+    /// Set when the process is stopping. The gateway holds a receiver for as long as it has a lease.
     is_leaving: watch::Sender<bool>,
 }
 
@@ -39,11 +40,11 @@ pub struct Monitor {
 pub(super) struct Hub {
     /// `None` before the first device, and while the cluster cannot be reached.
     pub(super) broker: Option<Broker>,
-    /// Counts the brokers. A reply is only for the one that has called.
+    /// The number of the current broker. A reply is delivered only to the broker that made the call.
     run: u64,
-    /// Those of the last broker, while there is none.
+    /// The counts of the previous broker, kept while there is no broker.
     counts: Counts,
-    /// The connections that the shell has refused, or has ended for a malformed packet.
+    /// The number of connections that the shell refused, and that it closed because of a malformed packet.
     pub(super) refused: u64,
     pub(super) malformed: u64,
     pub(super) outboxes: HashMap<ConnectionId, Outbox>,
@@ -51,7 +52,7 @@ pub(super) struct Hub {
 }
 
 impl Monitor {
-    /// The totals, and the state of the broker if one runs.
+    /// Returns the totals, and the broker's gauges if a broker is running.
     #[must_use]
     pub fn measure(&self) -> (Counts, Option<Gauges>) {
         let hub = self.lock();
@@ -61,8 +62,8 @@ impl Monitor {
         (counts, hub.broker.as_ref().map(Broker::gauges))
     }
 
-    /// Sends the devices away for good, and revokes the gateway's lease. So they go to other machines at once, and
-    /// another router takes over. The node must still run.
+    /// Disconnects all devices, stops accepting new ones, and revokes the gateway's lease. The devices then move to
+    /// other machines immediately, and another router takes over. The node must still be running.
     pub async fn leave(&self) {
         self.is_leaving.send_replace(true);
         let _ = timeout(LEAVE_TIMEOUT, self.is_leaving.closed()).await;
@@ -79,14 +80,14 @@ pub(super) struct Gateway {
     pub(super) node: OwnNode,
     hub: Monitor,
     began: Instant,
-    /// The broker has had an input.
+    /// Notified when the broker has received an input.
     has_input: Notify,
-    /// A device waits for a broker.
+    /// Notified when a device is waiting for a broker.
     pub(super) wanted: Notify,
     pub(super) is_running: watch::Sender<bool>,
     /// A copy of the broker's figures for the node's status, so that the node never waits for the broker's lock.
     pub(super) reported: watch::Sender<Option<DeviceCounts>>,
-    /// What the packets of each user take until they are in the store.
+    /// The per-user memory budgets for packets that have not reached the store yet.
     pub(super) budgets: PerKey<Option<Name>, Budget>,
 }
 
@@ -111,7 +112,7 @@ impl Gateway {
         self.hub.lock()
     }
 
-    /// Tells of a planned stop, which waits until all receivers are dropped.
+    /// Returns a receiver that signals a graceful shutdown. The shutdown waits until all receivers are dropped.
     pub(super) fn leaving(&self) -> watch::Receiver<bool> {
         self.hub.is_leaving.subscribe()
     }
@@ -124,7 +125,7 @@ impl Gateway {
         Clock { now: Moment(self.began.elapsed().as_micros() as u64), time: Timestamp(now_ms()) }
     }
 
-    /// Gives the broker an input, if there is one.
+    /// Gives an input to the broker, if a broker is running.
     pub(super) fn give(&self, hub: &mut Hub, clock: Clock, input: Input) {
         if let Some(broker) = &mut hub.broker {
             broker.take(clock, input);
@@ -136,7 +137,7 @@ impl Gateway {
         self.give(&mut self.lock(), self.clock(), input);
     }
 
-    /// Begins a run. `make` gets the counts so far.
+    /// Starts a new broker. `make` receives the counts so far.
     pub(super) fn start(&self, make: impl FnOnce(Counts) -> Broker) {
         let mut hub = self.lock();
         hub.broker = Some(make(hub.counts));
@@ -144,7 +145,7 @@ impl Gateway {
         self.is_running.send_replace(true);
     }
 
-    /// Ends a run, and with it all connections.
+    /// Stops the current broker, and closes all connections.
     pub(super) fn stop(&self) {
         let mut hub = self.lock();
         if let Some(broker) = hub.broker.take() {
@@ -156,7 +157,7 @@ impl Gateway {
         self.reported.send_replace(None);
     }
 
-    /// Advances the broker after each input, and when its time has come.
+    /// Advances the broker after each input, and when its next timer expires.
     pub(super) async fn run_timers(self: &Arc<Self>) -> Infallible {
         let timer = sleep_until(self.began);
         tokio::pin!(timer);
@@ -173,7 +174,7 @@ impl Gateway {
         }
     }
 
-    /// Returns the broker's next timer.
+    /// Advances the broker and carries out its effects. Returns the broker's next timer.
     fn advance(self: &Arc<Self>) -> Option<Moment> {
         let Hub { broker, outboxes, run, .. } = &mut *self.lock();
         let broker = broker.as_mut()?;
@@ -191,7 +192,7 @@ impl Gateway {
                 | Effect::Abort(id)
                 | Effect::Resume(id) => (id, effect),
             };
-            // Its task may have ended.
+            // The connection's task may have ended.
             let Some(outbox) = outboxes.get_mut(&id) else { continue };
             match effect {
                 Effect::Send(_, packet) => outbox.push(packet),

@@ -1,4 +1,4 @@
-//! Finds out who a device is. Whether the store lets it in is decided by the transaction of its CONNECT.
+//! Authenticates a device. Whether the store accepts the device is decided later, by its CONNECT transaction.
 
 use std::net::IpAddr;
 
@@ -12,10 +12,11 @@ use rmqtt_codec::v5::{Connect, ConnectAckReason as Reason};
 
 use super::calls::TIMEOUT;
 
-/// `peer` is who it is without a password: the owner of its certificate, or nobody.
+/// Returns the device's principal. `peer` is its principal if it sends no password: the owner of its certificate, or
+/// nobody.
 ///
 /// # Errors
-/// What to tell the device.
+/// Fails with the reason code to send to the device.
 pub(super) async fn log_in(
     client: &Router,
     connect: &Connect,
@@ -37,7 +38,7 @@ pub(super) async fn log_in(
     if peer == Principal::Unknown
         && !Access::new(client).is_on(options).await.map_err(unavailable)?
     {
-        // Many devices send a name whether it is needed or not. Only that of a user counts.
+        // Many devices send a user name even if none is needed. Ignore it unless such a user exists.
         let Ok(name) = name.parse::<Name>() else { return Ok(peer) };
         if Access::new(client).user(&name, options).await.map_err(unavailable)?.is_none() {
             return Ok(peer);

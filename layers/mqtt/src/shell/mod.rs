@@ -1,12 +1,13 @@
 //! Runs the core on one thread: sockets, the lease, the feed, and calls to the store.
 //!
-//! * `outbox`: what is to be written to a connection.
+//! The submodules are:
+//! * `outbox`: the pending output of a connection.
 //! * `calls`: the core's calls to the store.
-//! * `hub`: the broker behind a lock, and its effects.
-//! * `runs`: one broker after the other, each with its lease and its feed.
-//! * `login`: who a device is.
-//! * `websocket`, `wire`: the bytes of a connection.
-//! * `device`: the task of a connection.
+//! * `hub`: holds the broker behind a lock, and carries out its effects.
+//! * `runs`: runs successive brokers, each with its own lease and feed.
+//! * `login`: authenticates devices.
+//! * `websocket`, `wire`: read and write the bytes of a connection.
+//! * `device`: the task for one connection.
 
 mod outbox;
 mod calls;
@@ -38,20 +39,20 @@ pub use self::hub::Monitor;
 pub struct Listener {
     pub socket: TcpListener,
     pub tls: Option<Arc<Tls>>,
-    /// Without TLS, a device needs a password even while access control is off.
+    /// Whether a device without TLS needs a password even while access control is off.
     pub needs_login: bool,
-    /// With so many connections, a new one takes the place of another: see
+    /// The maximum number of connections. Beyond it, a new connection replaces another: see
     /// [`connection_limit`](quorate_transport::connection_limit).
     pub connections_max: usize,
 }
 
-/// Serves devices until the process ends.
+/// Serves devices until the process exits.
 ///
-/// `client` is the machine's, and calls on behalf of each device. `node` is this machine's node. Until the first device
-/// of the cluster connects, a gateway writes nothing to the store.
+/// `client` is the machine's own client, which makes calls on behalf of each device. `node` is this machine's node. A
+/// gateway writes nothing to the store until the cluster's first device connects.
 ///
 /// # Errors
-/// When a port cannot be used, or the task that accepts its connections panics.
+/// Fails if a port cannot be used, or if the task that accepts its connections panics.
 pub async fn serve(
     listeners: Vec<Listener>,
     client: Router,

@@ -1,4 +1,4 @@
-//! What is to be written to one connection.
+//! The pending output of one connection.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,17 +10,18 @@ use tokio::sync::Notify;
 use crate::codec::Codec;
 use crate::core::refusal;
 
-/// The core bounds what is in here: it stops sending until it hears that all is written.
+/// The output buffer of a connection. The core bounds its size: the core stops sending until it is notified that all
+/// output has been written.
 #[derive(Debug)]
 pub(super) struct Outbox {
     pub(super) codec: Codec,
     chunks: VecDeque<Bytes>,
-    /// Comes after `chunks`.
+    /// The output that follows `chunks`.
     tail: BytesMut,
     pub(super) state: State,
-    /// It has had its CONNACK.
+    /// Whether the CONNACK has been queued.
     is_answered: bool,
-    /// Its task waits for [`Effect::Resume`](crate::core::Effect::Resume).
+    /// Whether the connection's task waits for [`Effect::Resume`](crate::core::Effect::Resume).
     pub(super) is_paused: bool,
     pub(super) wake: Arc<Notify>,
 }
@@ -28,7 +29,7 @@ pub(super) struct Outbox {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
     Open,
-    /// The rest is written, and then the socket is closed.
+    /// The remaining output is written, and then the socket is closed.
     Closed,
     Aborted,
 }
@@ -62,7 +63,7 @@ impl Outbox {
         self.wake.notify_one();
     }
 
-    /// The gateway cannot serve: tells the device to try another.
+    /// Closes the connection because the gateway is unavailable, and tells the device to try another gateway.
     pub(super) fn give_up(&mut self) {
         if self.state == State::Open {
             self.push(match self.is_answered {
@@ -73,7 +74,7 @@ impl Outbox {
         }
     }
 
-    /// Takes out all there is. An idle connection keeps no buffer.
+    /// Removes and returns all pending output, so that an idle connection keeps no buffer.
     pub(super) fn take(&mut self) -> impl Iterator<Item = Bytes> + use<> {
         let tail = std::mem::take(&mut self.tail).freeze();
         std::mem::take(&mut self.chunks)

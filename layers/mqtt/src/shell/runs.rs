@@ -1,4 +1,4 @@
-//! One broker after the other. Each has a lease, and a feed without gaps.
+//! Runs successive brokers. Each broker has its own lease, and a feed without gaps.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -21,38 +21,41 @@ use super::calls::{TIMEOUT, call};
 use super::hub::Gateway;
 use crate::core::{Broker, Input, LogLimits, Mirror, Request, records};
 
-/// A dead gateway's devices count as online for this long, and if it was the router, the log waits as long. A gateway
-/// keeps its devices through an outage of two thirds of it.
+/// The TTL of a gateway's lease. A dead gateway's devices count as online for this long, and if that gateway was the
+/// router, logging pauses for as long. A gateway keeps its devices through an outage of up to two thirds of the TTL.
 const LEASE_TTL: Duration = Duration::from_secs(5);
 
-/// For how long the node may be cut off or behind before its devices are sent away.
+/// The maximum time that the node may be partitioned or lagging before the gateway disconnects its devices.
 const BEHIND_MAX: Duration = Duration::from_secs(4);
 
-/// How often a gateway without devices looks whether another has had any. Then it stands by as a router.
+/// The interval at which a gateway without devices checks whether another gateway has had any. If so, it starts a
+/// broker, so that it can take over as the router.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long an observer waits for the first router before it warns. A machine's gateway needs one [`LOOK_INTERVAL`].
+/// The time that an observer waits for the first router before it logs a warning. A machine's gateway needs one
+/// [`LOOK_INTERVAL`] to start.
 const ROUTER_WAIT: Duration = Duration::from_millis(2_500);
 
-/// An observer sends its devices away if there has been no router for so long.
+/// An observer disconnects its devices if there has been no router for this long.
 const ROUTER_ABSENT_MAX: Duration = Duration::from_secs(5);
 
-/// How often a gateway says that another shard has its keys.
+/// The interval between log messages reporting that another shard owns the gateway's keys.
 const ELSEWHERE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How long a planned stop waits for the last transactions of the connections.
+/// The time that a graceful shutdown waits for the last transactions of the connections.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// How old the figures in the node's status may be.
+/// The interval at which the figures in the node's status are refreshed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause after a failure.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The pause after changes that are not ours. So other writers cost the gateway few calls.
+/// The pause after a poll that returned no changes for the broker. The pause keeps other writers from causing many
+/// polls.
 const IDLE_PAUSE: Duration = Duration::from_millis(1);
 
-/// The broker gets so many changes at once, for so long without a break.
+/// The number of changes given to the broker at once, and the maximum time spent on changes before yielding.
 const SLICE_CHANGES: usize = 16;
 const SLICE_TIME: Duration = Duration::from_millis(2);
 
@@ -77,20 +80,21 @@ pub(super) async fn run_brokers(gateway: &Gateway) -> Infallible {
             };
             gateway.stop();
             if why.is_none() {
-                // If this fails, the lease ends by itself.
+                // If the revocation fails, the lease expires by itself.
                 let _ = lease.revoke().await;
                 drop(leaving);
                 return std::future::pending().await;
             }
             tracing::warn!(why, "the MQTT gateway has closed its connections");
-            // The other gateways need not wait for it to end.
+            // Revoke the lease, so that the other gateways need not wait for it to expire.
             tokio::spawn(lease.revoke());
         }
         sleep(PAUSE).await;
     }
 }
 
-/// Waits for a planned stop, and closes all connections. The broker gets a moment to store how far each has come.
+/// Waits for a graceful shutdown, and closes all connections. The broker gets a short time to store the progress of
+/// each session.
 async fn send_away(gateway: &Gateway, leaving: &mut Receiver<bool>) {
     drop(leaving.wait_for(|it| *it).await);
     let open: Vec<_> = gateway.lock().outboxes.keys().copied().collect();
@@ -126,7 +130,7 @@ async fn is_in_use(gateway: &Gateway) -> bool {
     gateway.node.with_standing(|it| it.has_caught_up) && has_key(gateway, records::all_keys()).await
 }
 
-/// Whether our own state has a key of the broker in this range.
+/// Returns whether the local node's state has a key of the broker in this range.
 async fn has_key(gateway: &Gateway, range: Range) -> bool {
     let options = ReadOptions::default().level(Level::Weak).timeout(LOOK_INTERVAL);
     let get = Get { limit: Some(1), keys_only: true, ..Get::system(range) };
@@ -134,8 +138,8 @@ async fn has_key(gateway: &Gateway, range: Range) -> bool {
     found.is_ok_and(|found| found.result.item().is_some())
 }
 
-/// A broker counts on one order of revisions, so its shard must have all keys of `mqtt_prefix`. Until then, its devices
-/// are refused.
+/// Waits until this shard owns all keys under `mqtt_prefix`, because a broker relies on a single order of revisions.
+/// Devices are refused until then.
 async fn wait_for_prefix(gateway: &Gateway) {
     let mut log_at = Instant::now();
     while gateway.node.with_standing(|it| it.shard.is_some()) {
@@ -159,11 +163,12 @@ fn is_observer(gateway: &Gateway) -> bool {
     gateway.node.with_standing(|it| it.node.is_some_and(NodeId::is_observer))
 }
 
-/// An observer is never the router, so it needs the gateway of a machine. Until one routes, its devices are refused.
+/// Waits until a machine's gateway is the router, because an observer can never be the router. Devices are refused
+/// until then.
 async fn wait_for_router(gateway: &Gateway) {
     let mut warn_at = Some(Instant::now() + ROUTER_WAIT);
     while !has_key(gateway, Range::Key(records::router_key())).await {
-        // The gateways of machines rest until the broker has a key.
+        // The gateways on the machines stay idle until the broker has a key, so write one.
         if !has_key(gateway, records::all_keys()).await {
             let txn = Txn::of([records::put(records::wanted_key(), &())]);
             let request = Request::Change { who: Principal::Machine, txn, needs_room: false };
@@ -190,7 +195,7 @@ async fn miss_router(gateway: &Gateway) {
     }
 }
 
-/// Returns why it has ended.
+/// Runs one broker. Returns the reason why it stopped.
 async fn run(gateway: &Gateway, lease: &mut Lease, standing: &mut Receiver<Standing>) -> String {
     let Standing { node, settings, .. } = standing.borrow_and_update().clone();
     let Some(node) = node else { return "the gateway's node has not registered".to_owned() };
@@ -220,7 +225,7 @@ async fn run(gateway: &Gateway, lease: &mut Lease, standing: &mut Receiver<Stand
     }
 }
 
-/// Gives the broker all changes after a position. Returns why it cannot go on.
+/// Gives the broker all changes after a position. Returns the reason why the feed cannot continue.
 async fn feed(
     gateway: &Gateway,
     prefix: &str,
@@ -262,7 +267,8 @@ async fn feed(
     }
 }
 
-/// A message for many subscribers takes long. The lease and the connections get their turns in between.
+/// Gives changes to the broker in slices, because a message for many subscribers takes a long time. The lease and the
+/// connections run between the slices.
 async fn give_in_slices(
     gateway: &Gateway,
     changes: Vec<KeyChange>,
@@ -289,7 +295,7 @@ async fn give_in_slices(
     }
 }
 
-/// Passes on new settings. Returns when the broker cannot go on.
+/// Passes new settings to the broker. Returns when the broker cannot continue.
 async fn follow_standing(gateway: &Gateway, standing: &mut Receiver<Standing>) -> &'static str {
     loop {
         let settings = standing.borrow_and_update().settings.clone();

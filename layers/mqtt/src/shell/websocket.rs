@@ -1,14 +1,14 @@
 //! MQTT over WebSocket (RFC 6455): the upgrade, and the frames.
 //!
-//! Frames are only a wrapping here, so they are taken apart as their bytes arrive. A library would keep each frame whole,
-//! and so let a stranger hold as much memory as the longest packet of a user.
+//! Frames are only an envelope here, so they are unwrapped as their bytes arrive. A library would buffer each complete
+//! frame, which would let an unauthenticated client hold as much memory as a user's largest packet.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use quorate_transport::browser;
 
-/// The longest request for the upgrade.
+/// The maximum size of the upgrade request.
 pub(super) const REQUEST_BYTES_MAX: usize = 8 << 10;
 
 const HEADERS_MAX: usize = 64;
@@ -28,12 +28,12 @@ const CONTROL_BYTES_MAX: u64 = 125;
 pub(super) const NOT_HTTP: &str = "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: text/plain\r\n\r\n\
     This port speaks MQTT, also over WebSocket. The dashboard is at the address of --http.\n";
 
-/// An accepted request.
+/// An accepted upgrade request.
 #[derive(Debug)]
 pub(super) struct Upgrade {
     pub(super) request_bytes: usize,
     pub(super) response: String,
-    /// It may come from any page that a browser shows. Only a password counts then.
+    /// Whether the request may come from an arbitrary web page. If so, only a password authenticates the device.
     pub(super) is_foreign: bool,
 }
 
@@ -41,7 +41,7 @@ pub(super) struct Upgrade {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct WebSocketClosed;
 
-/// `None` if the request is not complete.
+/// Parses and answers the upgrade request. Returns `None` if the request is incomplete.
 pub(super) fn upgrade(bytes: &[u8], is_loopback: bool) -> Result<Option<Upgrade>, WebSocketClosed> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut request = httparse::Request::new(&mut headers);
@@ -72,7 +72,7 @@ pub(super) fn upgrade(bytes: &[u8], is_loopback: bool) -> Result<Option<Upgrade>
     Ok(Some(Upgrade { request_bytes, response, is_foreign }))
 }
 
-/// The header of a frame with so many bytes of packets.
+/// Returns the header of a frame with a payload of `length` bytes.
 pub(super) fn header(length: usize) -> Bytes {
     let mut header = BytesMut::with_capacity(10);
     header.put_u8(LAST | BINARY);
@@ -95,12 +95,12 @@ pub(super) fn close() -> Bytes {
     Bytes::from_static(&[LAST | CLOSE, 2, 0x03, 0xe8])
 }
 
-/// The frames of a client.
+/// The decoder for a client's frames.
 #[derive(Debug, Default)]
 pub(super) struct Frames {
-    /// What has arrived, and is not taken apart yet.
+    /// The received bytes that have not been unwrapped yet.
     pub(super) raw: BytesMut,
-    /// How much of the current frame is to come, and the mask for its next bytes.
+    /// The number of bytes remaining in the current frame, and the mask for the next ones.
     left: u64,
     mask: [u8; 4],
     /// The answer to the last ping.
@@ -127,7 +127,7 @@ impl Frames {
         }
     }
 
-    /// Takes the header of a frame, or a whole control frame. `None` if that has not arrived.
+    /// Consumes the header of a frame, or a complete control frame. Returns `None` if more bytes are needed.
     fn begin_frame(&mut self) -> Result<Option<()>, WebSocketClosed> {
         let mut rest = &self.raw[..];
         let (Ok(first), Ok(second)) = (rest.try_get_u8(), rest.try_get_u8()) else {

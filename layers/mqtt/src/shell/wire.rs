@@ -1,4 +1,4 @@
-//! The bytes of one connection, with or without WebSocket.
+//! Reads and writes the bytes of one connection, with or without WebSocket.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -15,11 +15,11 @@ use tokio_util::io::poll_read_buf;
 
 use super::websocket::{self, Frames};
 
-/// How much is read at once: little from a quiet device, more from one that has filled the buffer.
+/// The size of one read: small for a quiet device, and larger for a device that has filled the buffer.
 const READ_BYTES_MIN: usize = 512;
 const READ_BYTES_MAX: usize = 32 << 10;
 
-/// How long the last packets may take to be written.
+/// The timeout for writing the last packets.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
@@ -32,16 +32,16 @@ pub(super) struct Wire {
     /// Nothing more will arrive.
     pub(super) is_at_end: bool,
     output: VecDeque<Bytes>,
-    /// Something was queued since all was last written.
+    /// Whether output has been queued since the last complete write.
     is_writing: bool,
-    /// Writing has failed. What the device has sent is still read.
+    /// Whether a write has failed. The device's remaining input is still read.
     is_broken: bool,
 }
 
-/// What has happened on the socket.
+/// An event on the socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Event {
-    /// There is more input, or its end.
+    /// More input has arrived, or the input has ended.
     Read,
     Drained,
 }
@@ -61,7 +61,7 @@ impl Wire {
         }
     }
 
-    /// From now on, all is in frames. That includes the input so far.
+    /// Switches to WebSocket frames, including for the input that is already buffered.
     pub(super) fn use_frames(&mut self) {
         let frames = self.frames.insert(Box::default());
         frames.raw = std::mem::take(&mut self.input);
@@ -77,7 +77,7 @@ impl Wire {
         for chunk in chunks {
             self.is_writing = true;
             match &self.frames {
-                // One write for both.
+                // Combine the header and the chunk into one write.
                 Some(_) if chunk.len() < READ_BYTES_MAX => {
                     self.output.push_back([websocket::header(chunk.len()), chunk].concat().into());
                 }
@@ -125,7 +125,7 @@ impl Wire {
         let Poll::Ready(read) =
             poll_read_buf(Pin::new(&mut self.socket), cx, &mut buffer.limit(wanted))
         else {
-            // A connection that waits keeps no buffer.
+            // An idle connection keeps no buffer.
             for buffer in
                 self.frames.iter_mut().map(|frames| &mut frames.raw).chain([&mut self.input])
             {
@@ -140,7 +140,7 @@ impl Wire {
         self.read_bytes = (2 * count).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
         if let Some(frames) = &mut self.frames {
             self.is_at_end |= frames.unwrap_into(&mut self.input).is_err();
-            // A client that does not read gets no more of them.
+            // Send no more pongs to a client that is not reading.
             if let Some(pong) = frames.pong.take().filter(|_| self.output.len() < 64) {
                 self.output.push_back(pong);
                 self.is_writing = true;
@@ -149,7 +149,7 @@ impl Wire {
         Poll::Ready(())
     }
 
-    /// Writes the rest, and closes the socket.
+    /// Writes the remaining output, and closes the socket.
     pub(super) async fn close(mut self) {
         self.input = BytesMut::new();
         if self.frames.is_some() {
@@ -157,9 +157,9 @@ impl Wire {
         }
         let close = async {
             poll_fn(|cx| self.poll_write(cx)).await;
-            // These fail if the device is gone, which does not matter.
+            // These calls fail if the device has disconnected, which is harmless.
             let _ = self.socket.shutdown().await;
-            // With unread input, closing would send a reset, and that could destroy our last packet.
+            // Drain the input: closing with unread input would send a TCP reset, which could destroy our last packet.
             let mut rest = vec![0; READ_BYTES_MIN];
             while matches!(self.socket.read(&mut rest).await, Ok(1..)) {}
         };

@@ -1,4 +1,4 @@
-//! The first transaction of a connection, and its last.
+//! The first and the last transaction of a connection.
 
 use core::net::SocketAddr;
 use std::num::{NonZeroU16, NonZeroU32};
@@ -19,13 +19,14 @@ use crate::core::records::{self, End, Online, Progress, SessionPart, SessionReco
 use crate::core::shared::Shared;
 use crate::core::topic;
 
-/// The longest client id.
+/// The maximum length of a client id.
 const CLIENT_ID_BYTES_MAX: usize = 256;
 
-/// How many unacknowledged messages a device of version 5 is told that it may send. More only make it wait.
+/// The Receive Maximum announced to MQTT 5 devices: the number of unacknowledged messages that a device may send. A
+/// device that sends more only has to wait.
 pub const RECEIVE_MAX: NonZeroU16 = NonZeroU16::new(512).expect("it is not zero");
 
-/// What the CONNECT has asked for.
+/// The options that the CONNECT requested.
 #[derive(Debug)]
 pub(super) struct ConnectTerms {
     address: SocketAddr,
@@ -34,17 +35,17 @@ pub(super) struct ConnectTerms {
     pub(super) keep_alive_s: u16,
     pub(super) expiry_s: u32,
     pub(super) will: Option<Box<Will>>,
-    /// The session had outlived an earlier connection.
+    /// Whether this connection resumed the session of an earlier connection.
     is_resumed: bool,
-    /// The revision of the session's record whose will the store has refused. A later record may have another will.
+    /// The revision of the session record whose will the store refused. A later record may have a different will.
     refused_will: Option<Revision>,
-    /// What its subscriptions count for its user.
+    /// The reservation for this connection's subscriptions in its user's budget.
     pub(super) share: Option<Held>,
 }
 
 impl ConnectTerms {
     /// # Errors
-    /// If the CONNECT cannot be accepted.
+    /// Fails if the CONNECT cannot be accepted.
     pub(super) fn of(connect: Connect, address: SocketAddr, link: &Link) -> Result<Self, Reason> {
         if connect.client_id.len() > CLIENT_ID_BYTES_MAX || !topic::is_text(&connect.client_id) {
             return Err(Reason::ClientIdentifierNotValid);
@@ -65,7 +66,7 @@ impl ConnectTerms {
         })
     }
 
-    /// The record of the session, if anything outlives the connection.
+    /// Returns the session record to store, if anything outlives the connection.
     fn record(&self, is_stored: bool, end: End) -> Option<SessionRecord> {
         (is_stored || self.will.is_some()).then(|| SessionRecord {
             expiry_s: self.expiry_s,
@@ -108,14 +109,15 @@ fn will_of(will: LastWill, link: &Link) -> Result<Box<Will>, Reason> {
     }))
 }
 
-/// The CONNACK that turns a device away.
+/// Returns the CONNACK that rejects a device.
 #[must_use]
 pub fn refusal(reason_code: Reason) -> Packet {
     Packet::ConnectAck(Box::new(ConnectAck { reason_code, ..ConnectAck::default() }))
 }
 
 impl Connection {
-    /// Takes the session from its last connection, wherever that is, unless the mirror is before `after`.
+    /// Takes over the session from its previous connection, on any gateway. Waits instead if the mirror has not reached
+    /// revision `after`.
     pub(super) fn connect(&mut self, after: Revision, shared: &mut Shared) {
         let mirror = &shared.mirror;
         let id = &self.link.session;
@@ -170,7 +172,8 @@ impl Connection {
         shared.call(Caller::Connection(self.link.id), request);
     }
 
-    /// The outcome of that: the revision, and whether the session was as the mirror had it.
+    /// Handles the outcome of the CONNECT transaction: its revision, and whether the session record still matched the
+    /// mirror.
     pub(super) fn connected(
         &mut self,
         is_resumed: bool,
@@ -209,7 +212,7 @@ impl Connection {
         self.phase = Phase::Gone;
     }
 
-    /// Sends CONNACK, once the mirror shows the session as the CONNECT has left it.
+    /// Sends CONNACK once the mirror shows the result of the CONNECT transaction.
     pub(super) fn open(&mut self, shared: &mut Shared) {
         if shared.mirror.revision() < self.generation {
             shared.awaiting_feed.insert(self.link.id);
@@ -219,7 +222,7 @@ impl Connection {
         let Some(session) = session
             .filter(|it| it.online.as_ref().is_some_and(|it| it.revision == self.generation))
         else {
-            // Another connection has taken the session already.
+            // Another connection has already taken over the session.
             return self.refuse(Reason::ServerUnavailable, shared);
         };
         let mut releases = Vec::new();
@@ -248,12 +251,13 @@ impl Connection {
         for packet in [Packet::ConnectAck(Box::new(ack))].into_iter().chain(releases) {
             self.link.send(packet, shared);
         }
-        // Asking for them also finds a login that has ended since.
+        // Fetching the permissions also detects a login that has been invalidated in the meantime.
         shared.awaiting_permissions.insert(self.link.id);
         shared.effects.push(Effect::Resume(self.link.id));
     }
 
-    /// Notes that the connection has ended. The router does the rest. It needs no rights: the login may have ended.
+    /// Records in the store that the connection has ended. The router then handles the will and the expiry. The
+    /// transaction does not use the user's permissions, because the login may no longer be valid.
     pub(super) fn end(&mut self, shared: &mut Shared) {
         let id = self.link.session.clone();
         let mut then = vec![records::delete(Range::Key(id.key(&SessionPart::Online)))];

@@ -1,4 +1,5 @@
-//! The packets of a device that need the store. They are checked when they arrive, and then wait their turn.
+//! The queue of a device's packets that need the store. Packets are validated when they arrive, and then processed in
+//! order.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::{NonZeroU16, NonZeroU32};
@@ -11,19 +12,19 @@ use super::link::Link;
 use crate::core::message::{Content, Meta, Properties};
 use crate::core::topic;
 
-/// With this much waiting, a connection is not read from. A small packet counts about 400 bytes.
+/// The queue size at which the gateway stops reading from a connection. A small packet counts as about 400 bytes.
 const BACKLOG_BYTES_MAX: usize = 256 << 10;
 
-/// The greatest topic alias of a device.
+/// The highest topic alias that a device may use.
 pub(super) const ALIASES_MAX: u16 = 16;
 
-/// About how much memory a waiting packet takes, and each of its filters.
+/// The approximate memory used by a queued packet, and by each of its filters.
 const PACKET_BYTES: usize = 400;
 const FILTER_BYTES: usize = 48;
 
 #[derive(Debug)]
 pub(super) enum QueuedPacket {
-    /// With its packet id, unless it has QoS 0.
+    /// A message, with its packet id unless it has QoS 0.
     Publish(Content, Option<NonZeroU16>),
     Release(NonZeroU16),
     Subscribe(Subscribe),
@@ -32,19 +33,19 @@ pub(super) enum QueuedPacket {
 
 #[derive(Debug, Default)]
 pub(super) struct Inbound {
-    /// A packet stays here until its transaction has ended. Each is with the bytes that it counts.
+    /// The queued packets, each with its accounted size. A packet stays here until its transaction has finished.
     waiting: VecDeque<(QueuedPacket, usize)>,
     bytes: usize,
     aliases: BTreeMap<NonZeroU16, ByteString>,
-    /// The messages of QoS 2 that are published and not released.
+    /// The ids of the QoS 2 messages that have been published but not yet released.
     pub(super) received: BTreeSet<NonZeroU16>,
-    /// So many of the first packets get a transaction each, because one of them was refused.
+    /// The number of packets at the front that each get their own transaction, because the store refused one of them.
     pub(super) singly: usize,
 }
 
 impl Inbound {
     /// # Errors
-    /// If a device must not send this.
+    /// Fails if a device is not allowed to send this packet.
     pub(super) fn push(&mut self, packet: Packet, link: &Link) -> Result<(), Reason> {
         let (waiting, bytes) = match packet {
             Packet::Publish(publish) => {
@@ -89,7 +90,7 @@ impl Inbound {
             if topic.is_empty() {
                 topic = self.aliases.get(&alias).cloned().ok_or(Reason::ProtocolError)?;
             } else {
-                // A copy, or it would keep the whole packet alive.
+                // Copy the topic, so that it does not keep the whole packet in memory.
                 self.aliases.insert(alias, (*topic).into());
             }
         }
@@ -130,7 +131,7 @@ impl Inbound {
         self.waiting.iter().map(|(waiting, _)| waiting)
     }
 
-    /// The first packets are done.
+    /// Removes the first `count` packets, which have been processed.
     pub(super) fn pop(&mut self, count: usize) {
         self.bytes -= self.waiting.drain(..count).map(|(_, bytes)| bytes).sum::<usize>();
         self.singly = self.singly.saturating_sub(count);
@@ -139,7 +140,7 @@ impl Inbound {
         }
     }
 
-    /// Drops all packets. Returns how many were messages.
+    /// Drops all packets. Returns the number of messages among them.
     pub(super) fn clear(&mut self) -> usize {
         let messages = self.iter().filter(|it| matches!(it, QueuedPacket::Publish(..))).count();
         self.pop(self.waiting.len());
@@ -147,10 +148,10 @@ impl Inbound {
     }
 }
 
-/// How much a packet with these filters counts.
+/// Returns the accounted size of a packet with these filters.
 ///
 /// # Errors
-/// If there is none, or one is invalid.
+/// Fails if there are no filters, or if a filter is invalid.
 fn filter_bytes<'a>(
     filters: impl ExactSizeIterator<Item = &'a ByteString>,
 ) -> Result<usize, Reason> {

@@ -1,4 +1,4 @@
-//! The device at the other end of a connection, and what was sent to it.
+//! The device at the other end of a connection, and the state of the output to that device.
 
 use std::num::NonZeroU32;
 
@@ -10,30 +10,30 @@ use crate::core::io::{ConnectionId, Effect, Version};
 use crate::core::records::SessionId;
 use crate::core::shared::Shared;
 
-/// While this much is not written, a device gets no further message.
+/// The amount of unwritten output at which a device gets no further messages.
 pub(super) const UNSENT_BYTES_MAX: usize = 16 << 10;
 
-/// A device that asks for this many bytes of acknowledgements, and does not read them, is cut off.
+/// The maximum size of unwritten acknowledgements. A device that causes more without reading them is disconnected.
 const UNSENT_ANSWER_BYTES_MAX: usize = 256 << 10;
 
-/// About how long a packet is, without topic, payload and texts.
+/// The approximate size of a packet, excluding its topic, payload and strings.
 const PACKET_BYTES: usize = 8;
 
 #[derive(Debug)]
 pub(super) struct Link {
     pub(super) id: ConnectionId,
     pub(super) session: SessionId,
-    /// The hash of the session.
+    /// The hash of the session id.
     pub(super) own: u64,
     pub(super) who: Principal,
     pub(super) version: Version,
-    /// The longest packet that the device takes.
+    /// The maximum packet size that the device accepts.
     pub(super) packet_bytes_max: Option<NonZeroU32>,
     socket: Socket,
-    /// The bytes of messages, and of other packets, since all was last written.
+    /// The bytes of messages, and of other packets, sent since the output was last fully written.
     unsent_messages: usize,
     unsent_answers: usize,
-    /// With the revision of the state that gave them.
+    /// The user's permissions, with the revision at which they were read.
     rights: Option<(Rights, Revision)>,
 }
 
@@ -75,7 +75,7 @@ impl Link {
         self.unsent_messages + self.unsent_answers
     }
 
-    /// Does nothing if the socket is closed.
+    /// Sends a packet. Does nothing if the socket is closed.
     pub(super) fn send(&mut self, packet: Packet, shared: &mut Shared) {
         if !self.is_open() {
             return;
@@ -98,7 +98,7 @@ impl Link {
         self.unsent_answers = 0;
     }
 
-    /// Only version 5 can tell the reason.
+    /// Closes the socket. Only MQTT 5 can report the reason to the device.
     pub(super) fn close(&mut self, reason: Option<DisconnectReasonCode>, shared: &mut Shared) {
         if let Some(reason) = reason.filter(|_| self.version == Version::V5) {
             self.send(Packet::Disconnect(Disconnect::new(reason)), shared);
@@ -117,8 +117,8 @@ impl Link {
         }
     }
 
-    /// The user's rights, in a state that is at least as new as any message of the mirror. If they are not known, the
-    /// broker fetches them.
+    /// Returns the user's permissions, read at a state at least as new as every message in the mirror. If they are not
+    /// known, returns `None` and asks the broker to fetch them.
     pub(super) fn rights(&self, shared: &mut Shared) -> Option<&Rights> {
         let current = self.rights.as_ref().filter(|(_, at)| *at >= shared.access_changed);
         if current.is_none() {
@@ -127,7 +127,7 @@ impl Link {
         current.map(|(rights, _)| rights)
     }
 
-    /// The rights that were last fetched allow this.
+    /// Returns whether the most recently fetched permissions pass `test`.
     pub(super) fn is_allowed(&self, test: impl FnOnce(&Rights) -> bool) -> bool {
         self.rights.as_ref().is_some_and(|(rights, _)| *rights == Rights::All || test(rights))
     }
@@ -137,7 +137,7 @@ impl Link {
     }
 }
 
-/// About how long a packet is.
+/// Returns the approximate size of a packet.
 pub(super) fn packet_bytes(packet: &Packet) -> usize {
     PACKET_BYTES
         + match packet {

@@ -1,12 +1,14 @@
-//! One device, from its CONNECT until the store has noted its end.
+//! The connection of one device, from its CONNECT until the store has recorded its end.
 //!
-//! A connection has one transaction under way at a time. Each has the condition that its generation is unchanged.
+//! A connection has at most one transaction in flight. Each transaction is conditional on the connection's generation
+//! being unchanged.
 //!
-//! * `link`: who is at the other end, and what was sent there.
+//! The submodules are:
+//! * `link`: the device's identity, and the state of the output to it.
 //! * `window`: the messages that wait for the device's acknowledgement.
-//! * `retained`: the retained messages that a SUBSCRIBE has asked for.
-//! * `outbound`: what the device gets next.
-//! * `inbound`: what it has sent.
+//! * `retained`: the retained messages that a SUBSCRIBE has requested.
+//! * `outbound`: chooses the next message for the device.
+//! * `inbound`: the packets received from the device.
 //! * `connect`, `publish`, `subscribe`: the transactions.
 
 mod link;
@@ -45,14 +47,15 @@ pub(crate) struct Connection {
     link: Link,
     terms: ConnectTerms,
     phase: Phase,
-    /// The revision of its CONNECT.
+    /// The revision of this connection's CONNECT transaction.
     generation: Revision,
-    /// The transaction under way.
+    /// The transaction in flight.
     pending: Option<Pending>,
-    /// A transaction had an unknown outcome, so the store may know of ids that we do not.
+    /// Set if a transaction had an unknown outcome. The store may then hold QoS 2 packet ids that this connection does
+    /// not know about.
     is_in_doubt: bool,
-    /// The revisions of its last two batches. The next waits until the mirror has the older one. So a publisher cannot
-    /// be faster than its gateway delivers.
+    /// The revisions of the last two batches. The next batch waits until the mirror has reached the older one, so a
+    /// publisher cannot outrun its gateway's deliveries.
     published_at: [Revision; 2],
     heard_at: Moment,
     inbound: Inbound,
@@ -63,23 +66,23 @@ pub(crate) struct Connection {
 enum Phase {
     /// An earlier connection of the session is ending at this gateway.
     Queued,
-    /// CONNECT is sent once the mirror has reached this revision.
+    /// The CONNECT transaction is sent once the mirror has reached this revision.
     Connecting(Revision),
     /// CONNECT is committed, and the mirror does not show it yet.
     Committed,
     Open,
-    /// Its end is committed, and the mirror does not show it yet.
+    /// The end of the connection is committed, but the mirror does not show it yet.
     Ended,
-    /// The broker can forget it.
+    /// The broker can drop the connection.
     Gone,
 }
 
-/// What a transaction is for.
+/// The purpose of the transaction in flight.
 #[derive(Debug)]
 enum Pending {
     Connect {
         is_resumed: bool,
-        /// The revision of the record whose will it publishes.
+        /// The revision of the session record whose will this transaction publishes.
         old_will: Option<Revision>,
     },
     /// Publishes, releases, and the progress.
@@ -91,7 +94,7 @@ enum Pending {
 
 impl Connection {
     /// # Errors
-    /// If the CONNECT cannot be accepted.
+    /// Fails if the CONNECT cannot be accepted.
     pub(crate) fn new(
         id: ConnectionId,
         hello: Hello,
@@ -129,21 +132,22 @@ impl Connection {
         self.phase == Phase::Gone
     }
 
-    /// No other connection of its session is left at this gateway.
+    /// Starts the connection, once no other connection of its session remains on this gateway.
     pub(crate) fn begin(&mut self) {
         if self.phase == Phase::Queued {
             self.phase = Phase::Connecting(Revision(0));
         }
     }
 
-    /// The bytes of its packets that wait for the store; `None` if it takes no packet now.
+    /// Returns the size of the packets that wait for the store, or `None` if the connection currently accepts no
+    /// packets.
     pub(crate) fn backlog(&self) -> Option<usize> {
         let takes_more =
             self.phase == Phase::Open && self.link.is_open() && !self.inbound.is_full();
         takes_more.then(|| self.inbound.bytes())
     }
 
-    /// About how much memory waits for the device to read or to acknowledge.
+    /// Returns the approximate memory used by output that the device has not yet read or acknowledged.
     pub(crate) fn queued_bytes(&self) -> usize {
         self.outbound.queued_bytes() + self.link.unsent_bytes()
     }
@@ -184,7 +188,7 @@ impl Connection {
         self.link.drained();
     }
 
-    /// Closes the socket. What the device has sent is still written to the store, and then the connection ends.
+    /// Closes the socket. The packets already received are still written to the store, and then the connection ends.
     pub(crate) fn close(&mut self, reason: Option<Reason>, shared: &mut Shared) {
         let is_accepted = self.phase == Phase::Open;
         self.link.close(reason.filter(|_| is_accepted), shared);
@@ -195,14 +199,15 @@ impl Connection {
         }
     }
 
-    /// Closes the socket, and drops what the device has sent. It will send again what was not acknowledged.
+    /// Closes the socket, and drops the packets received from the device. The device will resend the unacknowledged
+    /// ones.
     fn fail(&mut self, reason: Reason, shared: &mut Shared) {
         shared.counts.note_dropped(Dropped::Unacknowledged, self.inbound.clear());
         self.close(Some(reason), shared);
     }
 
-    /// Drops what waits for a device that is too slow. It keeps its connection only if all that was of QoS 0. Returns how
-    /// many more bytes the shell will free.
+    /// Drops the messages queued for a slow device. The device keeps its connection only if all of them had QoS 0.
+    /// Returns the number of additional bytes that the shell will free.
     pub(crate) fn shed(&mut self, shared: &mut Shared) -> usize {
         let may_continue = self.outbound.waits_with_qos_0();
         shared.counts.note_dropped(Dropped::Slow, self.outbound.clear_queue());
@@ -214,7 +219,7 @@ impl Connection {
         unsent
     }
 
-    /// The mirror shows a change of its session. If the generation is another one, this connection is over.
+    /// Handles a change of this session in the mirror. If the generation has changed, the connection ends.
     pub(crate) fn check_generation(&mut self, shared: &mut Shared) {
         let online = shared.mirror.session(&self.link.session).and_then(|it| it.online.as_ref());
         let is_ours = online.is_some_and(|online| online.revision == self.generation);
@@ -226,14 +231,14 @@ impl Connection {
         }
     }
 
-    /// The feed has a message for one of its filters.
+    /// Offers a message from the feed that matches one of this connection's filters.
     pub(crate) fn offer(&mut self, message: &Arc<Message>) {
         if self.link.is_open() {
             self.outbound.offer(message, self.is_subscribing());
         }
     }
 
-    /// The log has one.
+    /// Offers a message from the message log that matches one of this connection's filters.
     pub(crate) fn offer_logged(&mut self, number: u64) {
         self.outbound.offer_logged(number);
     }
@@ -242,7 +247,8 @@ impl Connection {
         matches!(self.pending, Some(Pending::Subscribe(_)))
     }
 
-    /// Users or roles have changed, so its rights are fetched again even if nothing is delivered.
+    /// Returns whether the connection's permissions must be fetched again after a change of users or roles, even if
+    /// nothing is being delivered.
     pub(crate) fn needs_permissions(&self) -> bool {
         self.phase == Phase::Open && self.link.is_open()
     }
@@ -263,7 +269,7 @@ impl Connection {
         self.outbound.take_page(outcome, shared);
     }
 
-    /// Does all that can be done now.
+    /// Performs all work that is currently possible.
     pub(crate) fn advance(&mut self, shared: &mut Shared) {
         if self.pending.is_none() {
             match self.phase {
@@ -276,7 +282,8 @@ impl Connection {
             return;
         }
         if self.inbound.is_full() {
-            // We do not read, so the device cannot be heard.
+            // The gateway is not reading from the device, so the device's silence must not count against its
+            // keep-alive.
             self.heard_at = shared.clock.now;
         }
         if self.silence_ends_at().is_some_and(|at| at <= shared.clock.now) {
@@ -298,7 +305,7 @@ impl Connection {
         }
     }
 
-    /// Begins with the next packet of the device. Returns whether there was one that could begin.
+    /// Starts processing the device's next packet. Returns whether a packet could be started.
     fn begin_request(&mut self, shared: &mut Shared) -> bool {
         let is_ahead = self.published_at[0] > shared.mirror.revision();
         match self.inbound.front() {
@@ -319,7 +326,7 @@ impl Connection {
         true
     }
 
-    /// When it has work again, unless an input comes first.
+    /// Returns the time at which the connection next has work, unless an input arrives first.
     pub(crate) fn next_timer(&self) -> Option<Moment> {
         if self.phase != Phase::Open {
             return None;
@@ -329,13 +336,13 @@ impl Connection {
         [self.silence_ends_at(), store_at, retry_at].into_iter().flatten().min()
     }
 
-    /// One and a half keep-alive periods after the last packet.
+    /// Returns the keep-alive deadline: one and a half keep-alive periods after the last packet.
     fn silence_ends_at(&self) -> Option<Moment> {
         let is_watched = self.terms.keep_alive_s > 0 && self.link.is_open();
         is_watched.then(|| self.heard_at + Millis(u64::from(self.terms.keep_alive_s) * 1_500))
     }
 
-    /// The outcome of its transaction.
+    /// Handles the outcome of the connection's transaction.
     pub(crate) fn take_reply(&mut self, outcome: Result<Reply, Failure>, shared: &mut Shared) {
         if self.is_gone() {
             return;
@@ -352,7 +359,7 @@ impl Connection {
             (Pending::Connect { is_resumed, old_will }, outcome) => {
                 self.connected(is_resumed, old_will, &outcome, shared);
             }
-            // It is tried again.
+            // The transaction is retried.
             (Pending::End, Err(_)) => {}
             (Pending::End, Ok(_)) => {
                 self.phase = Phase::Ended;
@@ -388,7 +395,7 @@ impl Connection {
         }
     }
 
-    /// Sends a transaction on behalf of the user, with the condition on the generation.
+    /// Sends a transaction on behalf of the user, conditional on the generation being unchanged.
     fn change(
         &mut self,
         pending: Pending,
@@ -411,13 +418,13 @@ impl Connection {
         Txn { compares, ..Txn::of(operations) }
     }
 
-    /// The operation that stores the progress. The transaction with it must be the next one.
+    /// Returns the operation that stores the progress. It must be part of the connection's next transaction.
     fn put_progress(&mut self, received: Vec<NonZeroU16>, shared: &Shared) -> Operation {
         let progress = Progress { received, ..self.outbound.begin_storing(shared) };
         records::put(self.link.session.key(&SessionPart::Progress), &progress)
     }
 
-    /// Takes its filters out of the index.
+    /// Removes the connection's filters from the subscriber index.
     pub(crate) fn forget(&self, shared: &mut Shared) {
         if let Some(Pending::Subscribe(subscribing)) = &self.pending {
             self.forget_filters(subscribing, shared);

@@ -1,7 +1,8 @@
-//! Decides what a device gets next.
+//! Chooses the next message to send to a device.
 //!
 //! Messages come from three sources: the queue that the feed fills, the message log, and the retained messages. Each
-//! keeps its order. Retained messages are sent when the other two have reached the revision of their SUBSCRIBE.
+//! source is delivered in order. Retained messages are sent when the other two sources have reached the revision of the
+//! SUBSCRIBE that requested them.
 
 use std::collections::VecDeque;
 use std::num::{NonZeroU16, NonZeroU32};
@@ -27,13 +28,14 @@ use crate::core::shared::Shared;
 use crate::core::subscriptions::{DeliveryTerms, Subscription, Subscriptions};
 use crate::core::topic;
 
-/// How long a new position waits to be stored. What was acknowledged in that time comes again if the gateway dies.
+/// The delay before a new position is stored. If the gateway dies, the messages acknowledged during that time are
+/// delivered again.
 const STORE_DELAY: Millis = Millis(250);
 
-/// The most bytes of packets that wait for the progress to be stored.
+/// The maximum size of the packets that wait for the progress to be stored.
 const HELD_BYTES_MAX: usize = 256 << 10;
 
-/// About how much memory a place in the queue takes.
+/// The approximate memory used by one queue entry.
 const QUEUED_BYTES: usize = 16;
 
 #[derive(Debug)]
@@ -41,7 +43,8 @@ pub(super) struct Outbound {
     pub(super) subscriptions: Subscriptions,
     pub(super) retained: Retained,
     own: u64,
-    /// Messages from the feed that may be for this session. That is decided when their turn comes.
+    /// Messages from the feed that may be for this session. Each is checked against the subscriptions when it reaches
+    /// the front.
     queue: VecDeque<Arc<Message>>,
     queue_bytes: usize,
     queue_held: Held,
@@ -50,35 +53,37 @@ pub(super) struct Outbound {
     log: Option<Box<Reader>>,
 }
 
-/// What only a stored session has.
+/// A stored session's state for reading the message log.
 #[derive(Debug, Default)]
 struct Reader {
-    /// All messages up to this number are sent, or are not for this session.
+    /// All messages up to this number have been sent, or are not for this session.
     scanned: u64,
-    /// The same holds for all that the log has now.
+    /// Whether all messages currently in the log have been sent, or are not for this session.
     is_drained: bool,
-    /// So many more messages up to this number get DUP: an earlier connection may have sent them.
+    /// The number of further messages, up to `dups_through`, that get the DUP flag because an earlier connection may
+    /// have sent them.
     dups_left: usize,
     dups_through: u64,
-    /// The last SUBSCRIBE, and the last one of which the device has all retained messages.
+    /// The revision of the last SUBSCRIBE, and of the last SUBSCRIBE whose retained messages the device has all
+    /// received.
     subscribed_at: Revision,
     retained_through: Revision,
-    /// When the progress should be stored next.
+    /// The time at which to store the progress next.
     store_at: Option<Moment>,
-    /// The packets that wait for that: a PUBLISH of QoS 2, a PUBREL, and all that follow.
+    /// The packets that wait for the progress to be stored: a QoS 2 PUBLISH or a PUBREL, and all packets after it.
     held: VecDeque<Packet>,
     held_bytes: usize,
-    /// The position in the transaction under way, and how many of those packets it is for.
+    /// The position that the transaction in flight stores, and the number of held packets that wait for it.
     storing: Option<(u64, usize)>,
 }
 
-/// Whether a source could go on.
+/// The result of trying to send the next message from one source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SendOutcome {
     Done,
-    /// It has a message, which must wait.
+    /// The source has a message that cannot be sent yet.
     Blocked,
-    /// It has nothing before the barrier.
+    /// The source has no message before the barrier.
     Empty,
 }
 
@@ -99,7 +104,8 @@ impl Outbound {
         }
     }
 
-    /// Goes on with a stored session, as the CONNECT of revision `generation` has found it. Returns the packets to send.
+    /// Resumes a stored session in the state that the CONNECT at revision `generation` found. Returns the packets to
+    /// send.
     pub(super) fn resume(
         &mut self,
         session: &MqttSession,
@@ -156,7 +162,8 @@ impl Outbound {
         self.subscriptions.insert(filter, subscription);
     }
 
-    /// While a SUBSCRIBE is under way, nobody knows yet which messages are for it.
+    /// Queues a message from the feed. While a SUBSCRIBE is in flight, every offered message is queued, because it is
+    /// not yet known which ones the new subscriptions cover.
     pub(super) fn offer(&mut self, message: &Arc<Message>, is_subscribing: bool) {
         if self.is_stored() && !is_subscribing && self.terms_from_feed(message).is_none() {
             return;
@@ -177,13 +184,14 @@ impl Outbound {
         self.retained.take_page(outcome, shared.mirror.prefix());
     }
 
-    /// `None` if the message is not for this session, or comes through the log.
+    /// Returns the delivery options for a message from the feed, or `None` if the message is not for this session or is
+    /// delivered through the log.
     fn terms_from_feed(&self, message: &Message) -> Option<DeliveryTerms> {
         let terms = self.subscriptions.terms(message, self.own)?;
         (!self.is_stored() || terms.qos == QoS::AtMostOnce).then_some(terms)
     }
 
-    /// Whether messages from the feed wait, and all may be lost.
+    /// Returns whether messages from the feed are queued, and all of them may be dropped because they have QoS 0.
     pub(super) fn waits_with_qos_0(&self) -> bool {
         let may_be_lost = |message: &Arc<Message>| {
             self.terms_from_feed(message).is_none_or(|it| it.qos == QoS::AtMostOnce)
@@ -191,7 +199,7 @@ impl Outbound {
         !self.queue.is_empty() && self.queue.iter().all(may_be_lost)
     }
 
-    /// The socket is closed, so nothing more is sent.
+    /// Discards all pending output, because the socket is closed.
     pub(super) fn discard(&mut self) {
         self.clear_queue();
         self.retained.discard();
@@ -201,14 +209,14 @@ impl Outbound {
         }
     }
 
-    /// Returns how many messages it has dropped.
+    /// Empties the queue, and returns the number of dropped messages.
     pub(super) fn clear_queue(&mut self) -> usize {
         self.queue_bytes = 0;
         self.queue_held.release();
         std::mem::take(&mut self.queue).len()
     }
 
-    /// Sends what the window and the socket have room for.
+    /// Sends as many messages as the window and the socket allow.
     pub(super) fn pump(&mut self, link: &mut Link, shared: &mut Shared) {
         self.retained.retry_at = None;
         let has_log_work = self.log.as_ref().is_some_and(|log| !log.is_drained);
@@ -313,7 +321,8 @@ impl Outbound {
                 log.dups_left = log.dups_left.saturating_sub(1);
                 self.send(publish, Some(number), link, shared);
             }
-            // The device may have it. Unless it is released, the next message with this id would count as a duplicate.
+            // The device may have received this message. Unless its id is released, the device would treat the next
+            // message with that id as a duplicate.
             (None, Some(_)) => {
                 let id = self.window.release(number);
                 self.send_after_storing(release(id), link, shared);
@@ -348,7 +357,7 @@ impl Outbound {
             self.retained.read(link.id, shared);
             return SendOutcome::Blocked;
         };
-        // After a compaction it may be newer than the mirror, and so newer than the rights that we know.
+        // After a compaction, the message may be newer than the mirror, and therefore newer than the known permissions.
         if message.place.revision > shared.mirror.revision() {
             shared.awaiting_feed.insert(link.id);
             return SendOutcome::Blocked;
@@ -383,7 +392,7 @@ impl Outbound {
         }
     }
 
-    /// Sends a packet once the store has the progress as it is now. Only a stored session has to wait.
+    /// Sends a packet once the current progress has been stored. Only a stored session has to wait.
     fn send_after_storing(&mut self, packet: Packet, link: &mut Link, shared: &mut Shared) {
         let Some(log) = &mut self.log else { return link.send(packet, shared) };
         log.held_bytes += packet_bytes(&packet);
@@ -397,7 +406,7 @@ impl Outbound {
         }
     }
 
-    /// Takes a PUBACK, PUBREC or PUBCOMP. One that does not fit its message is ignored.
+    /// Handles a PUBACK, PUBREC or PUBCOMP. An acknowledgement that does not match the state of its message is ignored.
     pub(super) fn acknowledged(&mut self, packet: &Packet, link: &mut Link, shared: &mut Shared) {
         let (id, kind, is_refusal) = match packet {
             Packet::PublishAck(ack) => (ack.packet_id, Awaits::Ack, false),
@@ -433,7 +442,7 @@ impl Outbound {
         }
     }
 
-    /// The progress, without the ids of the other direction. The next transaction has it.
+    /// Returns the progress for the next transaction to store, without the ids of inbound messages.
     pub(super) fn begin_storing(&mut self, shared: &Shared) -> Progress {
         let log = self.log.as_mut().expect("only a stored session has a progress");
         let scanned =
@@ -448,7 +457,7 @@ impl Outbound {
         Progress { position, retained_through: log.retained_through, sent, received: Vec::new() }
     }
 
-    /// A transaction has ended. It may have had the progress.
+    /// Handles the end of a transaction, which may have stored the progress.
     pub(super) fn stored(&mut self, is_committed: bool, link: &mut Link, shared: &mut Shared) {
         let Some(log) = &mut self.log else { return };
         let Some((position, count)) = log.storing.take() else { return };
@@ -472,7 +481,8 @@ fn release(id: NonZeroU16) -> Packet {
     Packet::PublishRelease(PublishAck2 { packet_id: id, ..PublishAck2::default() })
 }
 
-/// The packet for a message, without its id. `None` if the user may not read it, it has expired, or it is too long.
+/// Builds the PUBLISH for a message, without a packet id. Returns `None` if the user may not read the message, or if
+/// the message has expired or is too large.
 fn packet_of(
     message: &Arc<Message>,
     terms: DeliveryTerms,

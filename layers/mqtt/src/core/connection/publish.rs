@@ -1,4 +1,4 @@
-//! The transaction with the publishes and releases that have waited, and with the progress.
+//! The transaction that writes the queued publishes and releases, and the session's progress.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU16;
@@ -15,23 +15,23 @@ use crate::core::counts::Dropped;
 use crate::core::io::{Effect, Failure, Version};
 use crate::core::shared::Shared;
 
-/// The most packets of one transaction.
+/// The maximum number of packets in one transaction.
 const BATCH_MAX: usize = 1_024;
 
-/// The first packets that wait, and what follows from them once they are committed.
+/// A batch of packets from the front of the queue, and the results that take effect once it is committed.
 #[derive(Debug, Default)]
 pub(super) struct Batch {
     count: usize,
-    /// How many are published. A repeated message of QoS 2 is not.
+    /// The number of messages that the batch publishes. A duplicate QoS 2 message is not published.
     messages: u64,
     answers: Vec<Packet>,
-    /// The open ids of QoS 2, if they change.
+    /// The new set of unreleased QoS 2 ids, if the batch changes it.
     received: Option<BTreeSet<NonZeroU16>>,
 }
 
 impl Connection {
-    /// Sends the publishes and releases at the front. A key changes once in a transaction, so they end before the second
-    /// retained message of a topic.
+    /// Sends the publishes and releases at the front of the queue. A transaction may change a key only once, so the
+    /// batch ends before a second retained message on the same topic.
     pub(super) fn publish(&mut self, shared: &mut Shared) {
         let mut batch = Batch::default();
         let mut operations = Vec::new();
@@ -78,7 +78,7 @@ impl Connection {
         self.send_batch(batch, operations, shared);
     }
 
-    /// Adds the progress if it has changed, and sends the transaction if it has anything.
+    /// Adds the progress if it has changed, and sends the transaction unless it is empty.
     pub(super) fn send_batch(
         &mut self,
         batch: Batch,
@@ -105,7 +105,7 @@ impl Connection {
         self.finish(batch.count, batch.answers, shared);
     }
 
-    /// The first packets that wait are done.
+    /// Removes the first `count` packets from the queue, and sends their acknowledgements.
     pub(super) fn finish(
         &mut self,
         count: usize,
@@ -119,7 +119,7 @@ impl Connection {
         shared.effects.push(Effect::Resume(self.link.id));
     }
 
-    /// The store has refused a message of the batch. To find it, they are sent singly.
+    /// Handles a batch that the store refused. To find the refused message, the messages are resent one at a time.
     pub(super) fn refused(&mut self, batch: &Batch, why: Failure, shared: &mut Shared) {
         let (dropped, reason_code, text) = match why {
             Failure::Denied => (Dropped::Denied, PublishAckReason::NotAuthorized, None),
@@ -128,7 +128,8 @@ impl Connection {
             }
             _ => (Dropped::Full, PublishAckReason::QuotaExceeded, None),
         };
-        // Version 3 has no way to refuse a message. This one may pass later, so the device must keep it.
+        // MQTT 3 has no way to refuse a message. This message may be accepted later, so close the connection to make
+        // the device keep it.
         if dropped == Dropped::Full && self.link.version == Version::V3 {
             shared.counts.note_dropped(dropped, self.inbound.clear());
             return self.close(None, shared);

@@ -1,4 +1,4 @@
-//! The retained messages that subscriptions have asked for. They are read in pages, when the device is ready for them.
+//! The retained messages that subscriptions have requested. They are read in pages, when the device is ready for them.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,11 +15,11 @@ use crate::core::shared::Shared;
 use crate::core::subscriptions::{Subscription, Subscriptions};
 use crate::core::topic;
 
-/// About how many bytes a page has.
+/// The approximate size of a page.
 const PAGE_BYTES: u32 = 32 << 10;
 
-/// The most pages that a gateway reads at once, and the most memory that the pages of one user take. Beyond either, a
-/// connection waits.
+/// The maximum number of pages that a gateway reads at once, and the maximum memory for one user's pages. At either
+/// limit, a connection waits.
 const READS_MAX: usize = 64;
 pub(super) const USER_BYTES_MAX: usize = 16 << 20;
 const WAIT: Millis = Millis(5);
@@ -29,11 +29,11 @@ const WAIT: Millis = Millis(5);
 struct Job {
     filter: Arc<str>,
     subscription: Subscription,
-    /// They belong after the messages of this revision.
+    /// The retained messages are sent after the live messages of this revision.
     place: Revision,
     /// The revision to read at: `place`, unless that is compacted.
     at: Option<Revision>,
-    /// The keys that are not read yet.
+    /// The keys that have not been read yet.
     rest: Option<Range>,
 }
 
@@ -41,7 +41,7 @@ struct Job {
 pub(super) struct Retained {
     jobs: VecDeque<Job>,
     bytes: usize,
-    /// What is read of the first job, and not sent.
+    /// The messages of the first job that have been read but not sent.
     page: VecDeque<Arc<Message>>,
     is_reading: bool,
     pub(super) retry_at: Option<Moment>,
@@ -72,17 +72,17 @@ impl Retained {
         self.jobs.push_back(Job { filter, subscription, place, at: Some(place), rest });
     }
 
-    /// About how much memory the jobs take.
+    /// Returns the approximate memory used by the jobs.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// No message after this revision may be sent before the next retained one.
+    /// Returns the revision after which no live message may be sent until the next retained message has been sent.
     pub(super) fn barrier(&self) -> Option<Revision> {
         self.jobs.front().map(|job| job.place)
     }
 
-    /// The next message that is read, with its subscription.
+    /// Returns the next message that has been read, with its subscription.
     pub(super) fn front(&self) -> Option<(&Arc<Message>, &Subscription)> {
         Some((self.page.front()?, &self.jobs.front()?.subscription))
     }
@@ -118,15 +118,16 @@ impl Retained {
         shared.call(Caller::Retained(connection), Request::Read(get));
     }
 
-    /// After a failure, the page is asked for again.
+    /// Handles the result of a page read. After a failure, the page is requested again.
     pub(super) fn take_page(&mut self, outcome: Result<Reply, Failure>, prefix: &str) {
         self.is_reading = false;
         let Some(job) = self.jobs.front_mut() else { return };
         let GetResult { items, next, .. } = match outcome {
             Ok(Reply::Page(page)) => page,
-            // The present is the next best. The device gets the changes in between afterwards, and so ends with it, too.
+            // Fall back to the current revision. The device then receives the changes in between, so it still ends up
+            // with the current values.
             Err(Failure::Compacted) => return job.at = None,
-            // No key can be that long.
+            // The filter is longer than any valid key, so nothing matches.
             Err(Failure::Invalid(_)) => return job.rest = None,
             Ok(_) | Err(_) => return,
         };
@@ -148,14 +149,14 @@ impl Retained {
         }
     }
 
-    /// Frees the page. The jobs stay, so that a stored session does not take them for done.
+    /// Frees the page. The jobs are kept, so that a stored session does not record them as complete.
     pub(super) fn discard(&mut self) {
         self.page = VecDeque::new();
         self.retry_at = None;
     }
 }
 
-/// The part of a range from a key on.
+/// Returns the part of `range` that starts at `first`.
 fn from(range: &Range, first: Key) -> Range {
     match range {
         Range::Key(_) => Range::Key(first),

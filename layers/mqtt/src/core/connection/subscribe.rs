@@ -1,7 +1,8 @@
 //! SUBSCRIBE and UNSUBSCRIBE.
 //!
-//! A subscription begins at a revision: that of its transaction, or, if the session is not stored, that of a linearizable
-//! read. So a device gets no retained message that was replaced before it subscribed, however far its gateway lags.
+//! A subscription starts at a revision: the revision of its transaction or, if the session is not stored, of a
+//! linearizable read. A device therefore never gets a retained message that was replaced before it subscribed, however
+//! far its gateway lags.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,15 +24,15 @@ use crate::core::shared::Shared;
 use crate::core::subscriptions::{Shape, Subscription, Subscriptions, shape_of};
 use crate::core::topic;
 
-/// The most subscriptions of a stored session. One transaction can remove them all.
+/// The maximum number of subscriptions of a stored session. The limit lets one transaction remove them all.
 const STORED_MAX: usize = 4_000;
 
-/// The most memory for the subscriptions of one session, with the retained messages that they have yet to read: about
-/// 18,000 short ones. And the same for all sessions of a limited user at one gateway.
+/// The maximum memory for one session's subscriptions, including their pending reads of retained messages: about 18,000
+/// short subscriptions. `USER_BYTES_MAX` limits all sessions of a limited user on one gateway.
 const SESSION_BYTES_MAX: usize = 16 << 20;
 const USER_BYTES_MAX: usize = 64 << 20;
 
-/// The most [shapes](Shape) among the filters of a session.
+/// The maximum number of distinct [shapes](Shape) among the filters of a session.
 const SHAPES_MAX: usize = 32;
 
 #[derive(Debug)]
@@ -47,7 +48,7 @@ pub(super) struct Unsubscribing {
 }
 
 impl Connection {
-    /// Begins with the SUBSCRIBE at the front.
+    /// Starts processing the SUBSCRIBE at the front of the queue.
     pub(super) fn subscribe(&mut self, shared: &mut Shared) {
         let Some(QueuedPacket::Subscribe(subscribe)) = self.inbound.front() else { return };
         let subscribe = subscribe.clone();
@@ -66,7 +67,7 @@ impl Connection {
                 Some(shape_of(filter)).filter(|it| !it.is_empty() && !shapes.contains(it));
             let has_shape_too_many = new_shape.is_some() && shapes.len() >= SHAPES_MAX;
             let is_new = self.outbound.subscriptions.get(filter).is_none();
-            // Its retained messages count as much again, until they are read.
+            // The pending read of the filter's retained messages counts as much as a subscription, until it is done.
             let more_bytes = Subscriptions::bytes_of(filter) * (1 + usize::from(is_new));
             let keys = topic::keys(shared.mirror.prefix(), filter);
             let status = if filter.starts_with("$share/") {
@@ -114,7 +115,8 @@ impl Connection {
         self.outbound.subscriptions.bytes() + self.outbound.retained.bytes()
     }
 
-    /// Whether the session may have so many subscriptions of this size. Takes that from the user's budget.
+    /// Returns whether the session may have `count` subscriptions that use `bytes` in total. If so, reserves that
+    /// memory in the user's budget.
     fn has_room_for(&mut self, count: usize, bytes: usize, shared: &Shared) -> bool {
         let has_too_many = self.outbound.is_stored() && count > STORED_MAX;
         if bytes > SESSION_BYTES_MAX || has_too_many {
@@ -130,7 +132,8 @@ impl Connection {
     fn subscription_of(&self, filter: &str, options: SubscriptionOptions) -> Subscription {
         let SubscriptionOptions { qos, no_local, retain_as_published, retain_handling } = options;
         let old = self.outbound.subscriptions.get(filter);
-        // A stored session gets QoS 0 from the feed, and the rest from the log. Switching begins anew.
+        // A stored session gets QoS 0 messages from the feed, and the others from the log. A subscription that switches
+        // between the two starts afresh.
         let has_same_source = |old: &&Subscription| {
             !self.outbound.is_stored() || (old.qos == QoS::AtMostOnce) == (qos == QoS::AtMostOnce)
         };
@@ -149,7 +152,7 @@ impl Connection {
         }
     }
 
-    /// The subscriptions begin at this revision; `None` if the store is full.
+    /// Completes a SUBSCRIBE. The subscriptions start at revision `at`, which is `None` if the store is full.
     pub(super) fn subscribed(
         &mut self,
         mut subscribing: Subscribing,
@@ -180,7 +183,7 @@ impl Connection {
         }
     }
 
-    /// Begins with the UNSUBSCRIBE at the front.
+    /// Starts processing the UNSUBSCRIBE at the front of the queue.
     pub(super) fn unsubscribe(&mut self, shared: &mut Shared) {
         let Some(QueuedPacket::Unsubscribe(unsubscribe)) = self.inbound.front() else { return };
         let mut removed = BTreeSet::new();

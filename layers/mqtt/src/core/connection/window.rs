@@ -1,7 +1,7 @@
-//! The messages to a device that are not acknowledged yet, and their packet ids.
+//! The unacknowledged messages to a device, and their packet ids.
 //!
-//! The id of a message of the log follows from its number, so every gateway sends it with the same one. All other
-//! messages of a stored session have ids of their own range.
+//! The packet id of a logged message is derived from its number in the log, so every gateway sends the message with the
+//! same id. All other messages of a stored session use a separate range of ids.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroU16;
@@ -10,16 +10,16 @@ use rmqtt_codec::types::QoS;
 
 use crate::core::records::Sent;
 
-/// The most messages that wait for a device's acknowledgement. The device may ask for fewer.
+/// The maximum number of messages that wait for a device's acknowledgement. The device may request a lower limit.
 pub(super) const IN_FLIGHT_MAX: usize = 128;
 
-/// The most messages from the oldest unacknowledged one on.
+/// The maximum number of messages tracked, counting from the oldest unacknowledged one.
 const FLIGHTS_MAX: usize = 2 * IN_FLIGHT_MAX;
 
-/// Messages of the log have the ids from 1 to this.
+/// Logged messages use the packet ids from 1 to this value.
 const LOGGED_IDS: u16 = 1 << 15;
 
-/// The packet that a flight waits for.
+/// The packet that an in-flight message waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Awaits {
     Ack,
@@ -39,16 +39,17 @@ struct Flight {
 
 #[derive(Debug)]
 pub(super) struct Window {
-    /// In the order in which they were sent. The first is not acknowledged.
+    /// The in-flight messages, in the order in which they were sent. The first one is always unacknowledged.
     flights: VecDeque<Flight>,
     unacknowledged: usize,
     unacknowledged_max: usize,
-    /// The messages of QoS 2 from the log that an earlier connection has left open, and this one has not reached.
+    /// The logged QoS 2 messages that an earlier connection left incomplete, and that this connection has not reached
+    /// yet.
     resumed: BTreeMap<u64, Sent>,
-    /// The ids for messages that are not from the log begin here.
+    /// The first packet id for messages that are not from the log.
     first_own_id: u16,
     last_own_id: u16,
-    /// No message before this number was sent and lies beyond the stored position.
+    /// A lower bound on the numbers of the sent messages that the stored position does not cover yet.
     first_unstored: Option<u64>,
     last_sent: u64,
 }
@@ -68,8 +69,8 @@ impl Window {
         }
     }
 
-    /// Makes it that of a stored session. Returns the ids to release: those of retained messages, which cannot be sent
-    /// again.
+    /// Sets up the window for a stored session. Returns the ids to release: those of retained messages, which cannot be
+    /// resent.
     pub(super) fn resume(&mut self, sent: &[Sent]) -> Vec<NonZeroU16> {
         self.first_own_id = LOGGED_IDS + 1;
         self.resumed = sent.iter().filter_map(|it| Some((it.number?, *it))).collect();
@@ -86,7 +87,7 @@ impl Window {
         retained
     }
 
-    /// The first message that an earlier connection has left open.
+    /// Returns the first message that an earlier connection left incomplete.
     pub(super) fn first_resumed(&self) -> Option<(u64, Sent)> {
         self.resumed.first_key_value().map(|(number, sent)| (*number, *sent))
     }
@@ -95,7 +96,8 @@ impl Window {
         self.unacknowledged < self.unacknowledged_max && self.flights.len() < FLIGHTS_MAX
     }
 
-    /// An id is used again only when the stored position has passed its last use.
+    /// Returns whether the packet id for message `number` is available. An id is reused only after the stored position
+    /// has passed its last use.
     pub(super) fn is_id_free(&self, number: u64) -> bool {
         self.first_unstored.is_none_or(|first| number - first < LOGGED_IDS.into())
     }
@@ -140,13 +142,14 @@ impl Window {
         self.unacknowledged += 1;
     }
 
-    /// What the message with this id waits for. One that is not sent again yet counts as done.
+    /// Returns the packet that the message with this id waits for. A resumed message that has not been resent yet
+    /// counts as complete.
     pub(super) fn awaits(&self, id: NonZeroU16) -> Option<Awaits> {
         let sent = self.flights.iter().find(|flight| flight.id == id).map(|flight| flight.awaits);
         sent.or_else(|| self.resumed.values().any(|it| it.id == id).then_some(Awaits::Nothing))
     }
 
-    /// The message with this id, which is in flight, waits for something else now.
+    /// Sets the packet that the in-flight message with this id waits for next.
     pub(super) fn advance(&mut self, id: NonZeroU16, awaits: Awaits) {
         let flight = self.flights.iter_mut().find(|flight| flight.id == id);
         flight.expect("the caller has looked").awaits = awaits;
@@ -156,7 +159,7 @@ impl Window {
         }
     }
 
-    /// The first message of the log that the position must not pass.
+    /// Returns the first unacknowledged logged message. The stored position must not pass it.
     pub(super) fn first_open(&self) -> Option<u64> {
         let open = self.flights.iter().filter(|flight| flight.awaits != Awaits::Nothing);
         open.filter_map(|flight| flight.number).next()
@@ -169,7 +172,7 @@ impl Window {
             .any(|flight| flight.number.is_none() && flight.awaits != Awaits::Nothing)
     }
 
-    /// The messages of QoS 2 that a stored session with this position must remember.
+    /// Returns the QoS 2 messages that a stored session at `position` must remember.
     pub(super) fn sent(&self, position: u64) -> Vec<Sent> {
         let is_needed = |flight: &&Flight| match flight.number {
             Some(number) => number > position,
@@ -185,7 +188,7 @@ impl Window {
         sent.chain(self.resumed.values().copied()).collect()
     }
 
-    /// The store has this position.
+    /// Records that `position` has been stored.
     pub(super) fn stored(&mut self, position: u64) {
         if self.first_unstored.is_some_and(|first| first <= position) {
             self.first_unstored = (self.last_sent > position).then_some(position + 1);

@@ -1,7 +1,7 @@
-//! Golden scripts: real brokers over a real store. A file's name is its claim.
+//! Golden scripts that run real brokers over a real store. Each file's name states the property that it tests.
 //!
-//! After each command, calls and feeds run until nothing is left to do. The output is what the store commits, a revision a
-//! line, and what the devices get. `script` has the commands.
+//! After each command, calls and feeds run until there is no work left. The output shows the store's commits, one
+//! revision per line, and the packets that the devices receive. `script` defines the commands.
 
 mod print;
 mod rig;
@@ -15,7 +15,7 @@ fn scripts() {
     quorate_golden_scripts::run_all(folder, rig::Rig::default);
 }
 
-/// With a timer that is overdue, the shell would spin until the store answers.
+/// With an overdue timer, the shell would spin until the store responds.
 #[test]
 fn a_connection_that_waits_to_read_has_no_timer_while_it_subscribes() {
     let mut script = "start g1\nhold g1 reads\n".to_owned();
@@ -34,7 +34,8 @@ fn a_connection_that_waits_to_read_has_no_timer_while_it_subscribes() {
     assert_eq!(timer_after("hold g1 calls\nsubscribe d64 b\nwait 10\n"), None);
 }
 
-/// Thousands of filters that all match one topic once stalled every gateway, until their leases ended.
+/// Regression test: thousands of filters that all matched one topic stalled every gateway until the gateways' leases
+/// expired.
 #[test]
 fn a_session_has_a_bounded_number_of_shapes() {
     let mut script = "start g1\nconnect d g1\n".to_owned();

@@ -1,4 +1,4 @@
-//! Packets and changes, in a few words.
+//! Short descriptions of packets and changes.
 
 use quorate_protocol::command::KeyChange;
 use quorate_protocol::exact;
@@ -36,7 +36,8 @@ pub(super) fn packet(packet: &Packet) -> String {
     }
 }
 
-/// `None` for a head that reports no loss: nearly every transaction of the router has one.
+/// Describes a change. Returns `None` for a head that reports no loss, because nearly every router transaction writes
+/// one.
 pub(super) fn change(change: &KeyChange) -> Option<String> {
     let bytes = change.item.as_ref().map(|item| item.value.as_bytes());
     let (name, detail) = match ParsedKey::of(&change.key) {

@@ -1,4 +1,4 @@
-//! A store, and brokers with the thinnest shell.
+//! A test rig with one store, and brokers with a minimal shell.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,9 +29,9 @@ pub(super) struct Rig {
     pub(super) is_full: bool,
     now_ms: u64,
     pub(super) gateways: BTreeMap<String, Gateway>,
-    /// The lease that each gateway had last.
+    /// The most recent lease of each gateway.
     pub(super) leases: BTreeMap<String, LeaseId>,
-    /// A connection's id is its place here.
+    /// The devices, indexed by connection id.
     pub(super) devices: Vec<Device>,
     pub(super) output: Vec<String>,
 }
@@ -40,11 +40,11 @@ pub(super) struct Gateway {
     pub(super) broker: Broker,
     position: WatchPosition,
     pub(super) held: BTreeSet<Held>,
-    /// Those that are held. One without a caller was answered with "unknown".
+    /// The calls that are held back. A call without a caller has already been answered with "unknown".
     pub(super) calls: Vec<(Option<Caller>, Request)>,
 }
 
-/// What a script can hold back.
+/// The kinds of traffic that a script can hold back.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Held {
     Feed,
@@ -59,7 +59,7 @@ pub(super) enum Held {
 pub(super) struct Device {
     pub(super) name: String,
     pub(super) gateway: String,
-    /// Nothing that is sent to it gets written.
+    /// Whether the device has stopped reading, so that its output is never written.
     pub(super) is_stalled: bool,
 }
 
@@ -81,7 +81,7 @@ impl Rig {
         self.leases.insert(name.to_owned(), lease);
     }
 
-    /// Does nothing if the gateway is gone.
+    /// Gives an input to a gateway. Does nothing if the gateway no longer exists.
     pub(super) fn give(&mut self, gateway: &str, input: Input) {
         let clock = self.clock();
         if let Some(gateway) = self.gateways.get_mut(gateway) {
@@ -94,7 +94,7 @@ impl Rig {
         self.give(&gateway, Input::Packet(id, packet));
     }
 
-    /// Lets time pass. A broker runs only when it has asked to.
+    /// Advances the time. A broker runs only when one of its timers expires.
     pub(super) fn wait(&mut self, span_ms: u64) {
         let end_ms = self.now_ms + span_ms;
         let timers = |rig: &Self| {
@@ -122,7 +122,7 @@ impl Rig {
         panic!("the brokers do not come to rest");
     }
 
-    /// Returns the number of effects.
+    /// Advances a gateway's broker. Returns the number of effects.
     fn advance(&mut self, name: &str) -> usize {
         let clock = self.clock();
         let gateway = self.gateways.get_mut(name).unwrap();
@@ -148,7 +148,7 @@ impl Rig {
         count
     }
 
-    /// Returns how many it has answered.
+    /// Answers a gateway's calls that are not held back. Returns the number of answered calls.
     fn answer_calls(&mut self, name: &str) -> usize {
         let Gateway { calls, held, .. } = self.gateways.get_mut(name).unwrap();
         let kind = |caller: &Option<Caller>| match caller {
@@ -174,7 +174,7 @@ impl Rig {
         count
     }
 
-    /// Returns 1 if there was anything new.
+    /// Feeds the new changes to a gateway. Returns 1 if there were any.
     fn feed(&mut self, name: &str) -> usize {
         let gateway = self.gateways.get_mut(name).unwrap();
         if gateway.held.contains(&Held::Feed) || gateway.position.revision == self.store.revision()
@@ -242,7 +242,7 @@ impl Rig {
         }
     }
 
-    /// Applies a command of a machine.
+    /// Applies a command with a machine's permissions.
     pub(super) fn command(&mut self, command: Command) {
         self.apply(Author { via: Via::Gateway, ..Author::MACHINE }, command);
     }

@@ -1,5 +1,5 @@
 //! The commands of a script. With the flag `later=`, the brokers do not run before the next command. With `count=`, the
-//! output only says how many lines of each kind there were.
+//! output shows only the number of lines of each kind.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
@@ -161,7 +161,7 @@ impl Rig {
         let name: String = args.take()?;
         match (command, self.gateways.get_mut(&name)) {
             ("start", _) => self.start(&name),
-            // Its lease lives on until `end_lease`.
+            // The gateway's lease stays alive until `end_lease`.
             ("kill", _) => drop(self.gateways.remove(&name)),
             ("end_lease", _) => {
                 self.command(Command::Revoke {
@@ -186,7 +186,7 @@ impl Rig {
                 let keep = Millis(args.key("keep")?.unwrap_or(1 << 30));
                 self.give(&name, Input::Limits(LogLimits { bytes_max, keep }));
             }
-            // As if so many messages for other sessions had passed through the log.
+            // Pretend that this many messages for other sessions have passed through the log.
             ("skip_numbers", Some(gateway)) => {
                 let head = *gateway.broker.mirror().head().ok_or("no head")?;
                 let head = Head { last: head.last + args.take::<u64>()?, ..head };
@@ -233,7 +233,7 @@ impl Rig {
                 }
                 Command::Access(changes)
             }
-            // `allow USER START`: it may read and write the topics that begin so.
+            // `allow USER START`: the user may read and write the topics that begin with `START`.
             "allow" => {
                 let role = args.take_as(user_name)?;
                 let grant = Grant { keys: topics(args.take()?), read: true, write: true };
@@ -272,7 +272,7 @@ fn held(word: &str) -> ScriptResult<Held> {
     })
 }
 
-/// Counts the lines that begin alike.
+/// Counts the lines, grouped by their source and first word.
 fn summary(lines: &[String]) -> String {
     let mut counts = BTreeMap::<_, usize>::new();
     for line in lines {
