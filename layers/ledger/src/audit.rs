@@ -1,8 +1,8 @@
-//! The audit: replays blocks, and trusts nothing. It is pure.
+//! The audit, which replays the blocks without trusting any machine. This module does no I/O.
 //!
-//! It checks every certificate, every writer's signature and every root. It also compares the tree heads that machines
-//! have signed with the tree that it builds. A machine that has signed two that cannot both be true has lied, and that
-//! holds however many lie.
+//! The audit verifies every certificate, every writer's signature and every root. It also compares the tree heads that
+//! machines have signed with the tree that it builds itself. A machine that has signed two incompatible tree heads has
+//! provably lied, no matter how many other machines lie.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use crate::format::{
 };
 use crate::state::{BlockError, Limits, State};
 
-/// A tree head with a machine's true signature.
+/// A tree head with a machine's valid signature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Claim {
     pub head: TreeHead,
@@ -23,7 +23,7 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// `None` if the signature is false.
+    /// Returns `None` if the signature is invalid.
     #[must_use]
     pub fn new(
         ledger: &Hash,
@@ -35,7 +35,7 @@ impl Claim {
         is_signed.then_some(Self { head, key, signature })
     }
 
-    /// Those of a receipt that was verified.
+    /// Returns the claims in a verified receipt.
     #[must_use]
     pub fn of(receipt: &Receipt) -> Vec<Self> {
         let claim =
@@ -47,7 +47,7 @@ impl Claim {
 #[derive(Debug)]
 pub struct Audit {
     state: State,
-    /// Claims that the blocks have not reached.
+    /// The claims for trees larger than the one replayed so far.
     open: BTreeSet<Claim>,
     /// For each machine, the largest claim that the blocks agree with.
     confirmed: BTreeMap<PublicKey, Claim>,
@@ -58,7 +58,7 @@ pub struct Audit {
 }
 
 impl Audit {
-    /// An audit from block 0 on.
+    /// Creates an audit that starts at block 0.
     #[must_use]
     pub fn new(file: &LedgerFile, limits: Limits) -> Self {
         Self::from_state(State::new(file, limits), Vec::new())
@@ -80,7 +80,8 @@ impl Audit {
         &self.state
     }
 
-    /// Compares a claim with the blocks, now or when they reach it. One from before the last block cannot be compared.
+    /// Compares a claim with the blocks, either now or when the replay reaches it. A claim from before the last
+    /// replayed block cannot be compared.
     pub fn compare(&mut self, claim: Claim) {
         let head = self.state.head();
         if claim.head.size == head.size {
@@ -131,13 +132,14 @@ impl Audit {
         self.confirmed.values()
     }
 
-    /// The machines that have signed another history. If they are more than `f`, the ledger has forked, and some of them
-    /// may be honest.
+    /// Returns the claims of the machines that have signed a different history. If there are more than `f`, the ledger
+    /// has forked, and some of those machines may be honest.
     pub fn contradicted(&self) -> impl ExactSizeIterator<Item = &Claim> {
         self.contradicted.values()
     }
 
-    /// The machines that have signed another history, and also this one up to the same place or further.
+    /// Returns the machines that have signed a different history, and have also signed the audited history up to the
+    /// same size or beyond.
     #[must_use]
     pub fn liars(&self) -> Vec<PublicKey> {
         let has_signed_both = |other: &&Claim| {
@@ -146,13 +148,13 @@ impl Audit {
         self.contradicted().filter(has_signed_both).map(|claim| claim.key).collect()
     }
 
-    /// Where it is, for the next audit.
+    /// Serializes the audit's progress, so that the next audit can continue from it.
     pub fn save(&mut self) -> Vec<u8> {
         let state = self.state.save();
         encode(&(self.confirmed().collect::<Vec<_>>(), bytes::Bytes::from(state)))
     }
 
-    /// `None` if the bytes are malformed.
+    /// Restores a saved audit. Returns `None` if the bytes are malformed.
     #[must_use]
     pub fn load(bytes: &[u8]) -> Option<Self> {
         let (confirmed, state): (Vec<Claim>, &[u8]) = exact::decode(bytes)?;

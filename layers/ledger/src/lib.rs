@@ -1,5 +1,5 @@
-//! A store on machines that may lie. Of `3f + 1` machines, any `f` may be in an attacker's hands. They can slow the
-//! ledger down. They cannot forge, change, roll back, hide or stop anything.
+//! A Byzantine fault-tolerant store, for machines that may lie. An attacker may control any `f` of the `3f + 1`
+//! machines. Those machines can slow the ledger down, but they cannot forge, change, roll back, hide or stop anything.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
@@ -21,20 +21,20 @@
 //! # Ok(()) }
 //! ```
 //!
-//! A client signs its request, and sends it to all machines. They order it with Tendermint, apply it to the same store as a
-//! cluster's, and add it with its answer to a Merkle tree. Each signs the tree's root, and the client counts equal answers.
-//! `docs/guides/ledger.md` has the promises and the formats.
+//! A client signs its request and sends it to all machines. The machines order the request with Tendermint, apply it to
+//! the same state machine that a cluster uses, and append it with its answer to a Merkle tree. Each machine signs the
+//! tree's root, and the client counts equal answers. `docs/guides/ledger.md` describes the guarantees and the formats.
 //!
-//! The pure modules, which the simulator runs, in reading order:
+//! These modules do no I/O, and the simulator runs them. In reading order:
 //!
-//! * [`mod@format`]: all that is hashed, signed, stored or sent.
-//! * [`state`]: what the blocks add up to.
+//! * [`mod@format`]: everything that is hashed, signed, stored or sent.
+//! * [`state`]: the state that results from applying the blocks.
 //! * [`core`]: one machine.
-//! * [`caller`]: the client's rules.
-//! * [`audit`]: replays blocks, and names liars.
+//! * [`caller`]: the client protocol.
+//! * [`audit`]: replays blocks, and identifies lying machines.
 //! * [`lies`]: wrappers that make an honest machine lie.
 //!
-//! And those with sockets and files:
+//! These modules use sockets and files:
 //!
 //! * `links`: connections, with the keys of the ledger's file pinned.
 //! * [`client`]: the client.
@@ -42,8 +42,8 @@
 //!
 //! The program `quorate-ledger` is a package of its own, in the folder `cli`.
 //!
-//! What is deliberately absent: leases and times, because no machine's clock can be trusted; secrecy, because every
-//! machine reads everything; and any way to take over another machine's state.
+//! Some features are deliberately absent: leases and timestamps, because no machine's clock can be trusted;
+//! confidentiality, because every machine reads everything; and any way to adopt another machine's state.
 
 pub mod format;
 pub mod state;

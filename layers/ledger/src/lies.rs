@@ -1,6 +1,7 @@
 //! Machines that lie, for the simulator and for `quorate ledger up --lie`.
 //!
-//! A [`Liar`] wraps an honest machine, and rewrites what it sends. It has the machine's key, so its lies are well signed.
+//! A [`Liar`] wraps an honest machine, and rewrites the messages that the machine sends. The liar has the machine's
+//! key, so its lies carry valid signatures.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -17,7 +18,7 @@ use crate::format::{
 };
 use crate::state::State;
 
-/// How many blocks, requests and answers a liar remembers.
+/// The number of blocks, requests and answers that a liar remembers.
 const MEMORY: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,7 +38,7 @@ pub enum Lie {
 }
 
 impl Lie {
-    /// Each with its name, and what it does.
+    /// All lies, each with its name and description.
     pub const ALL: [(Self, &str, &str); 12] = [
         (Self::Garbage, "garbage", "puts garbage into the hash chain"),
         (Self::DropVotes, "drop-votes", "sends no votes"),
@@ -85,7 +86,8 @@ pub struct Liar {
     lie: Lie,
     key: SecretKey,
     rng: SeededRng,
-    /// Who was shown which false block in place of which true one. Votes follow suit.
+    /// Each entry records a machine, and the false block that it was shown in place of a true one. Votes sent to that
+    /// machine are rewritten to match.
     shown: VecDeque<(PublicKey, Hash, Hash)>,
     requests: VecDeque<Request>,
     answers: VecDeque<Reply>,
@@ -98,7 +100,7 @@ impl Liar {
         Self { lie, key, rng: SeededRng::new(seed), shown, requests, answers }
     }
 
-    /// Rewrites the effects of the machine with this state. What it writes to its own disk stays true.
+    /// Rewrites the effects of the machine whose state is `state`. Writes to the machine's own disk are left unchanged.
     pub fn falsify(&mut self, state: &State, effects: Vec<Effect>) -> Vec<Effect> {
         let mut falsified = Vec::new();
         for effect in effects {
@@ -161,7 +163,7 @@ impl Liar {
         proposal.signed().statement.is_signed(ledger, &self.key.public(), &proposal.signature)
     }
 
-    /// `None` if it proposes nothing.
+    /// Returns the block to propose instead of `block`, or `None` to propose nothing.
     fn falsify_block(&mut self, block: &Block) -> Option<Block> {
         let mut header = **block;
         let mut requests = block.requests().to_vec();
@@ -234,7 +236,7 @@ impl Liar {
         }
     }
 
-    /// An earlier answer of the same kind. It may be to another question.
+    /// Returns an earlier answer of the same kind, which may belong to a different question.
     fn old_answer(&mut self, reply: Reply) -> Reply {
         let kind = |reply: &Reply| match reply {
             Reply::Found { found, .. } => Some(std::mem::discriminant(found)),
@@ -248,7 +250,8 @@ impl Liar {
         old.unwrap_or(reply)
     }
 
-    /// A first block that would be valid, but was never decided. It keeps the certificate of the true one.
+    /// Replaces the first block with one that would be valid but was never decided, and keeps the real block's
+    /// certificate.
     fn false_blocks(&mut self, mut blocks: Vec<Decided>) -> Vec<Decided> {
         if let Some(Decided { block, .. }) = blocks.first_mut() {
             let header = Header { round: block.round + 1, ..**block };

@@ -12,7 +12,7 @@ use quorate_transport::{Credentials, KnownCluster, Link, Service, Tls, Traced};
 
 use crate::format::{Ask, Gossip, Hash, Member, PublicKey, Query, Reply, SecretKey, VoteKind};
 
-/// The one service of a machine. The pure modules know only what is inside.
+/// A machine's only RPC service. The modules without I/O see only its `Ask` and `Reply`.
 #[tarpc::service]
 pub(crate) trait Ledger {
     async fn ask(ask: Ask) -> Reply;
@@ -24,7 +24,7 @@ type LedgerLink = Link<LedgerRequest, LedgerResponse>;
 pub(crate) struct Links {
     ledger: Hash,
     key: SecretKey,
-    /// With the address that each dials.
+    /// The link to each machine, with the address that the link dials.
     links: Mutex<BTreeMap<PublicKey, (String, LedgerLink)>>,
 }
 
@@ -33,7 +33,7 @@ impl Links {
         Self { ledger, key, links: Mutex::default() }
     }
 
-    /// Only the owner of the member's key can answer. An error says why there is no reply.
+    /// Calls a machine. Only the owner of the member's key can reply. An error gives the reason why there is no reply.
     pub(crate) fn call(
         &self,
         member: &Member,
@@ -56,12 +56,12 @@ impl Links {
     }
 }
 
-/// An error may quote a machine.
+/// Strips control characters from an error and truncates it, because the error may quote an untrusted machine.
 fn printable(text: &str) -> String {
     text.chars().filter(|letter| !letter.is_control()).take(300).collect()
 }
 
-/// The hello names the ledger as it would a cluster.
+/// Returns the identity for the connection handshake, which sends the ledger's id in place of a cluster id.
 pub(crate) fn known(ledger: &Hash, tls: Arc<Tls>) -> KnownCluster {
     let known =
         KnownCluster::with_credentials(Credentials { tls: Some(tls), ..Credentials::default() });

@@ -1,5 +1,6 @@
-//! Freezes the formats and the rules. The files in `vectors` were written once: if a test here fails, ledgers in the field
-//! would fail their audit. `UPDATE_GOLDENFILES=1` writes those that are missing, and never changes one.
+//! Freezes the ledger's formats and state machine. The files in `vectors` were written once: if a test here fails,
+//! deployed ledgers would fail their audit. `UPDATE_GOLDENFILES=1` writes missing files, and never changes an existing
+//! one.
 
 #![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
 
@@ -63,7 +64,7 @@ fn decide(state: &State, requests: Vec<Request>) -> Decided {
     Decided { precommits: Certificate { round: 0, signatures }, block }
 }
 
-/// Every action and every common outcome, and a receipt of the last request.
+/// Builds blocks that cover every action and every common outcome, and a receipt for the last request.
 fn history() -> (Vec<Decided>, Receipt) {
     let mut state = State::new(&first_file(), Limits::REAL);
     let rights = Rights {
@@ -117,7 +118,7 @@ fn history() -> (Vec<Decided>, Receipt) {
     (blocks, Receipt { file, height: Height(5), request, outcomes, index, proof, head, signatures })
 }
 
-/// Compares with a vector, and returns it.
+/// Asserts that `made` equals the stored test vector, and returns the vector.
 fn frozen(name: &str, made: impl AsRef<[u8]>) -> Vec<u8> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vectors").join(name);
     if !path.exists() && std::env::var_os("UPDATE_GOLDENFILES").is_some() {
@@ -171,7 +172,7 @@ fn a_receipt_counts_only_machines_that_the_reader_knows() {
     assert_eq!((receipt.retired(&later), receipt.stands_alone(&later)), (vec![Seat(1)], true));
     assert!(!receipt.stands_alone(&replace(later, 2)));
 
-    // The administrator alone gives all seats to keys of its own, and signs with them.
+    // The administrator single-handedly assigns all seats to its own keys, and signs with those keys.
     let mut forged = receipt.clone();
     for (seat, signature) in &mut forged.signatures {
         let replacement = forged.file.replacement(*seat, member(20 + seat.0), &key(ADMINISTRATOR));

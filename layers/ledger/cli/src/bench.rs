@@ -1,4 +1,5 @@
-//! `bench`: measures a ledger with clients that each wait for an answer before they send again.
+//! `bench`: measures a ledger with closed-loop clients, each of which waits for a response before it sends its next
+//! request.
 //!
 //! The JSON has a subset of the fields of `quorate bench`, so that one script can compare both stores.
 
@@ -22,7 +23,8 @@ use crate::connect::{FoundLedger, failure};
 /// The approximate size of a transaction that writes the keys before they are read.
 const FILL_BYTES: u32 = 64 << 10;
 
-/// The latency counts for requests that start during the measurement, and the throughput for those that end in it.
+/// The measured results. Latency covers the requests that start during the measurement, and throughput covers those
+/// that finish during it.
 struct LedgerMeasurements {
     latency_us: Histogram<u64>,
     answered_in_time: u64,
@@ -57,7 +59,7 @@ pub(crate) async fn bench(plan: &Bench) -> Result<Code, Failure> {
     }
     let _trace = logging::trace_only("client", &plan.request.tracing);
     let ledger = FoundLedger::require(&plan.request.ledger.which)?.connect()?;
-    // Even one key shows whether the ledger accepts these writes.
+    // Write at least one key, to check that the ledger accepts these writes.
     let needed = if plan.workload == Workload::Read { plan.keys } else { 1 };
     let step = (FILL_BYTES / plan.value_bytes).clamp(1, 500);
     for first in (0..needed).step_by(step as usize) {

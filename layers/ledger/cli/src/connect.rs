@@ -11,13 +11,14 @@ use quorate_ledger::{CallError, Error, Ledger, LedgerFile, SecretKey};
 use crate::args::LedgerArgs;
 use crate::files::{LOCAL_IDENTITY, read_file, read_identity};
 
-/// The files of a ledger: those of `--ledger` and `--identity`, else those of `quorate ledger up`.
+/// The ledger file and identity to use: those given by `--ledger` and `--identity`, or by default those of `quorate
+/// ledger up`.
 #[derive(Debug)]
 pub(crate) struct FoundLedger {
     pub(crate) path: PathBuf,
     pub(crate) file: LedgerFile,
     identity: Option<PathBuf>,
-    /// The directory of `quorate ledger up`, if it is that one.
+    /// The data directory, if this is the local ledger of `quorate ledger up`.
     local: Option<PathBuf>,
 }
 

@@ -1,4 +1,4 @@
-//! The files of a ledger's users: the ledger's file, secret keys, and receipts.
+//! The files that ledger users handle: the ledger file, secret keys, and receipts.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -11,7 +11,7 @@ use tempfile::NamedTempFile;
 use quorate_cli_common::exit::Failure;
 use quorate_ledger::format::RECEIPT_MARK;
 
-/// The key that commands sign with in the directory of `quorate ledger up`.
+/// The file in the directory of `quorate ledger up` that holds the key with which commands sign requests.
 pub(crate) const LOCAL_IDENTITY: &str = "administrator.key";
 
 pub(crate) fn read_file(path: &Path) -> Result<LedgerFile, Failure> {
@@ -41,7 +41,8 @@ pub(crate) fn read_identity(path: &Path) -> Result<SecretKey, Failure> {
     }
 }
 
-/// A file that appears whole or not at all. Make it before the request, so that no answer is lost for want of a place.
+/// A file that is written atomically. Create it before sending the request, so that a result is never lost because its
+/// path is not writable.
 #[derive(Debug)]
 pub(crate) struct NewFile {
     temporary: NamedTempFile,
@@ -86,7 +87,8 @@ impl NewFile {
     }
 }
 
-/// The file for a receipt. It replaces only another receipt, so that a typing mistake cannot destroy a secret key.
+/// Creates the file for a receipt. Only another receipt may be overwritten, so that a typing mistake cannot destroy a
+/// secret key.
 pub(crate) fn new_receipt(path: &Path) -> Result<NewFile, Failure> {
     let file = NewFile::public(path)?;
     let mut start = Vec::new();

@@ -26,7 +26,8 @@ use crate::args::{LEDGER_PORT, LocalDir};
 use crate::connect::stopped;
 use crate::files::{LOCAL_IDENTITY, NewFile, read_file};
 
-/// The directory of a local ledger. Any other is refused, because it may have a cluster.
+/// Returns the directory of a local ledger. Fails for a directory without a ledger file, because that directory may
+/// hold a cluster.
 pub(crate) fn ledger_dir(args: LocalDir) -> Result<PathBuf, Failure> {
     let dir = args.data.unwrap_or_else(data_dir);
     if dir.join(LEDGER_FILE).exists() {
@@ -39,7 +40,7 @@ pub(crate) fn ledger_dir(args: LocalDir) -> Result<PathBuf, Failure> {
     )))
 }
 
-/// Makes the keys and the file of a new ledger.
+/// Creates the keys and the ledger file for a new ledger.
 pub(crate) fn found(dir: &Path, machines: u32) -> Result<LedgerFile, Failure> {
     let mut founders = Vec::new();
     for (slot, address) in (1..).zip(ports::one_each(LEDGER_PORT + 1, machines)?) {
@@ -53,7 +54,7 @@ pub(crate) fn found(dir: &Path, machines: u32) -> Result<LedgerFile, Failure> {
     Ok(file)
 }
 
-/// Why the machine of a seat is not one of this directory, if it is not.
+/// Returns an explanation if the machine in `seat` is a replacement, and therefore not managed in this directory.
 pub(crate) fn replaced(file: &LedgerFile, seat: Seat) -> Option<String> {
     let member = file.member(seat).filter(|it| file.as_of(1).seat_of(&it.key).is_none())?;
     Some(format!(
@@ -62,7 +63,7 @@ pub(crate) fn replaced(file: &LedgerFile, seat: Seat) -> Option<String> {
     ))
 }
 
-/// Starts a machine, with the lie that the runtime file has for it.
+/// Starts a machine. If the runtime file assigns it a lie, the machine tells that lie.
 pub(crate) fn start_machine(
     cluster: &mut Cluster,
     seat: Seat,
@@ -98,7 +99,8 @@ pub(crate) async fn kill(dir: &Path, seat: Seat) -> Result<Code, Failure> {
     control::kill(dir, NodeId(seat.0.into())).await.map(|()| Code::Done)
 }
 
-/// Starts a machine again, and kills it first if it runs. Without a seat, starts all machines that are down.
+/// Restarts the machine in the `wanted` seat, killing it first if it is running. If `wanted` is `None`, starts all
+/// machines that are down.
 pub(crate) async fn restart(dir: &Path, wanted: Option<Seat>) -> Result<Code, Failure> {
     RuntimeFile::read(dir)?.ok_or_else(|| stopped(dir))?;
     let (mut cluster, _lock) = control::open(dir).await?;
@@ -109,7 +111,7 @@ pub(crate) async fn restart(dir: &Path, wanted: Option<Seat>) -> Result<Code, Fa
             "{seat} does not exist; the machines are numbered 1 to {count}"
         )));
     }
-    // So that no other cluster takes their ports in between.
+    // Hold the port lock, so that no other cluster takes the machines' ports during the restart.
     let _port_lock = ports::lock().await;
     let mut is_any_due = false;
     for (seat, member) in file.members() {

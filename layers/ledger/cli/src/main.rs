@@ -1,15 +1,20 @@
 //! The program `quorate-ledger`: runs, uses and audits a ledger. `quorate ledger ...` executes it.
 //!
-//! It is separate from `quorate` because a ledger has a different trust model: no command takes one machine's word.
+//! The program is separate from `quorate` because a ledger has a different trust model: no command trusts a single
+//! machine.
 //!
+//! The modules are:
 //! * `args`: the command line.
-//! * `data`: the commands on keys; `bench`: measures them.
+//! * `data`: the commands that read and write keys.
+//! * `bench`: the benchmark.
 //! * `admin`: keys, writers, replacements, receipts, the audit and the status.
-//! * `serve`: one machine.
-//! * `up`, `local`: a whole ledger on this machine.
-//! * `connect`: finds the ledger; `files`: its file, secret keys and receipts.
+//! * `serve`: runs one machine.
+//! * `up`, `local`: run a whole ledger on this machine.
+//! * `connect`: finds the ledger.
+//! * `files`: the ledger file, secret keys and receipts.
 //!
-//! It has no shell, and no command that needs a clock. The protocol is in the library `quorate-ledger`, not here.
+//! The program has no interactive shell, and no command that needs a clock. The protocol is implemented in the
+//! `quorate-ledger` library.
 
 mod args;
 mod data;

@@ -24,10 +24,10 @@ use crate::connect::check_running;
 use crate::files::{LOCAL_IDENTITY, read_file, read_identity};
 use crate::local;
 
-/// How often to check for machines that have ended.
+/// The interval between checks for machines that have exited.
 const SUPERVISE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long the machines may take to replay their blocks.
+/// The time allowed for the machines to replay their blocks.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn up(args: &LedgerUp) -> Result<Code, Failure> {
@@ -85,7 +85,7 @@ pub(crate) fn up(args: &LedgerUp) -> Result<Code, Failure> {
     })
 }
 
-/// Reports the machines that end, until a signal arrives.
+/// Reports machines that exit, until a signal arrives.
 async fn supervise(cluster: &mut Cluster, signals: &mut Signals) {
     let mut ticks = tokio::time::interval(SUPERVISE_INTERVAL);
     loop {
@@ -114,7 +114,7 @@ async fn start(cluster: &mut Cluster, args: &LedgerUp) -> Result<(), Failure> {
             Ok(process) => {
                 print_message(&format!("{seat}  {}  process {}{lie}", member.address, process.pid));
             }
-            // The others may be enough.
+            // Continue, because the other machines may be enough for a quorum.
             Err(failure) => print_message(&failure.to_string()),
         }
     }

@@ -1,15 +1,18 @@
-//! The client's rules: what to ask the machines, and when their replies are enough. It is pure.
+//! The client protocol: which questions to send to the machines, and when enough replies have arrived. This module does
+//! no I/O.
 //!
-//! A [`Call`] goes in rounds. Each sends one question to all machines, and replies of all rounds count together.
+//! A [`Call`] proceeds in rounds. Each round sends one question to all machines, and the replies from all rounds are
+//! counted together.
 //!
-//! | task | done at |
+//! | task | completes with |
 //! | --- | --- |
-//! | strong write | `2f + 1` equal answers, each with a true proof and signature |
-//! | strong read | `2f + 1` equal answers at an equal revision; otherwise it is ordered like a write |
-//! | weak write | `f + 1` |
-//! | weak read, watch | `f + 1`; if they differ, it asks again at a revision that `f + 1` have |
+//! | strong write | `2f + 1` equal answers, each with a valid proof and signature |
+//! | strong read | `2f + 1` equal answers at the same revision; otherwise the read is ordered like a write |
+//! | weak write | `f + 1` equal answers |
+//! | weak read, watch | `f + 1` equal answers; if they differ, the call asks again at a revision that `f + 1` machines have |
 //!
-//! * `session`: what a client remembers between calls.
+//! The submodules are:
+//! * `session`: the state that a client keeps between calls.
 //! * `tally`: the replies to one question.
 
 mod session;
@@ -28,10 +31,10 @@ use crate::format::{
 };
 use tally::ReplyTally;
 
-/// How long the first round waits for enough replies. Later ones wait up to four times as long.
+/// The timeout of the first round. Later rounds wait up to four times as long.
 const ROUND_TIMEOUT: Millis = Millis(500);
 
-/// How long a round waits for the last machines, once `2f + 1` have replied without agreeing.
+/// The time that a round waits for the remaining machines, once `2f + 1` have replied without agreeing.
 const STRAGGLER_WAIT: Millis = Millis(10);
 
 /// The longest pause before the next round, if all machines have replied or failed.
@@ -45,7 +48,7 @@ pub enum Strength {
 
 #[derive(Clone, Debug)]
 pub enum Task {
-    /// Has the machines order these actions.
+    /// Submits these actions to be ordered.
     Submit(Vec<Action>, Strength),
     /// Sends a request again, exactly as it was signed. The call never signs another one, so the actions are applied at
     /// most once, however often the request is sent.
@@ -58,11 +61,11 @@ pub enum Task {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CallResult {
     Ordered(Receipt),
-    /// With the machines that agreed.
+    /// The result of a query, with the machines that agreed on it.
     Found(Found, Vec<Seat>),
 }
 
-/// Why a call has failed. Only after `Unknown` and `Forgotten` may a change have been applied.
+/// The reason why a call failed. A change may have been applied only if the error is `Unknown` or `Forgotten`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     #[error("this request needs a writer's key; specify its file with --identity")]
@@ -79,7 +82,7 @@ pub enum CallError {
     TooLarge,
     #[error("the machines rejected the request as invalid")]
     Invalid,
-    /// Only for [`Task::Resend`]. Other calls sign a new request.
+    /// Returned only for [`Task::Resend`]. Other tasks sign a new request instead.
     #[error("the writer's permissions changed before the request was applied; sign a new one")]
     Outdated,
     #[error("{0}")]
@@ -90,19 +93,19 @@ pub enum CallError {
     Forgotten(Height),
 }
 
-/// One question for all machines of the session's file.
+/// One question, to be sent to all machines in the session's ledger file.
 #[derive(Clone, Debug)]
 pub struct CallRound {
-    /// Pass it back with each reply.
+    /// Identifies the question. Pass this number back with each reply.
     pub question: u32,
     pub ask: Ask,
 }
 
 #[derive(Debug)]
 enum CallStage {
-    /// Asks without ordering.
+    /// Sends a query, which is not ordered.
     Query,
-    /// Finds out what a request must name.
+    /// Fetches the terms (anchor and `since` height) that a signed request must include.
     Terms,
     Submit(Request),
 }
@@ -111,21 +114,24 @@ enum CallStage {
 pub struct Call {
     task: Task,
     stage: CallStage,
-    /// Rises with the stage and the file. Replies to an earlier question count for nothing.
+    /// The number of the current question, which increases whenever the stage or the ledger file changes. Replies to
+    /// earlier questions are ignored.
     question: u32,
     file: u32,
     tally: ReplyTally,
     nonce: u128,
     rounds: u32,
-    /// No weak answer is older than this.
+    /// The oldest revision that is acceptable for a weak read.
     floor: Revision,
-    /// The key is not a writer, so a strong read must go on trying without being ordered.
+    /// Set if the key is not a writer. A strong read then cannot fall back to being ordered, and must keep retrying as
+    /// a query.
     cannot_order: bool,
     wake_at: Moment,
 }
 
 impl Call {
-    /// `nonce` is random. Weak reads have at least the revision `at_least`, and all that the session has seen.
+    /// Creates a call. `nonce` must be random. A weak read sees at least the revision `at_least`, and every revision
+    /// that the session has seen.
     #[must_use]
     pub fn new(session: &LedgerSession, task: Task, nonce: u128, at_least: Revision) -> Self {
         let stage = match &task {
@@ -147,7 +153,7 @@ impl Call {
         }
     }
 
-    /// When to begin the next round.
+    /// Returns the time at which to start the next round.
     #[must_use]
     pub fn wake_at(&self) -> Moment {
         self.wake_at
@@ -244,10 +250,10 @@ impl Call {
         self.wake_at = Moment(0);
     }
 
-    /// How many equal replies the current question needs.
+    /// Returns the number of equal replies that the current question needs.
     fn quorum(&self, session: &LedgerSession) -> usize {
         let strength = match (&self.stage, &self.task) {
-            // With fewer, a machine that lags and a liar could give an anchor that has expired.
+            // With a smaller quorum, a lagging machine and a liar together could supply an expired anchor.
             (CallStage::Terms, _) => return session.file().strong_quorum(),
             (_, Task::Writers) => Strength::Strong,
             (_, Task::Submit(_, strength) | Task::Resend(_, strength)) => *strength,
@@ -260,7 +266,8 @@ impl Call {
         }
     }
 
-    /// Takes a machine's reply, or why there is none. Returns the end of the call, if this is it.
+    /// Handles a machine's reply, or the reason why there is none. Returns the call's result if this completes the
+    /// call.
     pub fn receive(
         &mut self,
         session: &mut LedgerSession,
@@ -292,7 +299,7 @@ impl Call {
         ended
     }
 
-    /// Begins the next round sooner if this one is unlikely to do.
+    /// Starts the next round sooner if the current round is unlikely to succeed.
     fn hurry(&mut self, session: &LedgerSession, now: Moment) {
         let pause = Millis((1u64 << self.rounds.min(9)).saturating_sub(2)).min(PAUSE_MAX);
         let is_query = !matches!(self.stage, CallStage::Submit(_));
@@ -327,7 +334,7 @@ impl Call {
         let receipt = Receipt { file, height, request, outcomes, index, proof, head, signatures };
         let outcomes = receipt.decode_outcomes();
         if outcomes.first() == Some(&Outcome::Failed(Failure::Busy)) && !self.is_resend() {
-            // Then all others have failed so, too.
+            // If the first action failed as busy, all the others did too, so it is safe to sign a new request.
             self.enter(CallStage::Terms);
             return None;
         }
@@ -339,7 +346,7 @@ impl Call {
         Some(Ok(CallResult::Ordered(receipt)))
     }
 
-    /// A refusal is final, so one honest machine is enough.
+    /// Counts a refusal. A refusal is final, so `f + 1` equal ones, which include an honest machine's, are enough.
     fn count_refusal(
         &mut self,
         session: &mut LedgerSession,
@@ -419,7 +426,7 @@ impl Call {
         }
     }
 
-    /// The error for a call whose time is up.
+    /// Returns the error for a call that has timed out.
     #[must_use]
     pub fn give_up(&self, session: &LedgerSession) -> CallError {
         let file = session.file();

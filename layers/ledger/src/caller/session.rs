@@ -1,4 +1,4 @@
-//! What a client remembers between calls.
+//! The state that a client keeps between calls.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -9,10 +9,10 @@ use crate::format::{
     Anchor, Height, LedgerFile, PublicKey, Seat, SecretKey, Signature, Statement, TreeHead,
 };
 
-/// Terms are used for so long. The window of a request takes far longer to pass.
+/// The time for which fetched terms are reused. The anchor in the terms takes far longer to expire.
 const TERMS_AGE_MAX: Millis = Millis(1_000);
 
-/// How many checked signatures are kept for each machine. All requests of a block share one.
+/// The number of verified signatures cached for each machine. All requests in a block share one signature.
 const CHECKED_MAX: usize = 4;
 
 #[derive(Debug)]
@@ -22,14 +22,14 @@ pub struct LedgerSession {
     terms: Option<(Moment, Anchor, Height)>,
     /// The newest revision in any answer.
     revision: Revision,
-    /// What each machine has said that the file is now.
+    /// The newer ledger file that each machine has reported.
     newer_files: BTreeMap<Seat, LedgerFile>,
     checked: BTreeMap<PublicKey, VecDeque<(TreeHead, Signature)>>,
     differed: BTreeSet<Seat>,
 }
 
 impl LedgerSession {
-    /// Without an identity, it can only read.
+    /// Creates a session. A session without an identity can only read.
     #[must_use]
     pub fn new(file: LedgerFile, identity: Option<SecretKey>) -> Self {
         Self {
@@ -53,13 +53,13 @@ impl LedgerSession {
         self.identity.as_ref()
     }
 
-    /// The machines whose answers were found false since this was last called.
+    /// Returns the machines that gave provably wrong answers since the last call of this method.
     pub fn take_differed(&mut self) -> BTreeSet<Seat> {
         std::mem::take(&mut self.differed)
     }
 
-    /// Adopts the newest file that `f + 1` machines have reached. The administrator's signature alone does not show that
-    /// a replacement was ordered.
+    /// Records a ledger file reported by a machine, and adopts the newest file that `f + 1` machines have reached. The
+    /// administrator's signature alone does not prove that a replacement was ordered.
     pub fn hear_of_file(&mut self, from: Seat, file: LedgerFile) {
         if !file.extends(&self.file) {
             return;

@@ -10,17 +10,17 @@ use crate::format::{Executed, Hash, Request, Seat, Signature, encode, leaf};
 
 #[derive(Debug, Default)]
 pub(super) struct ReplyTally {
-    /// Who has given each answer, by its hash. A machine adds at most one in each round.
+    /// The machines that gave each answer, keyed by the answer's hash. A machine adds at most one answer per round.
     answers: BTreeMap<Hash, BTreeSet<Seat>>,
     /// The answer to an ordered request that each machine has signed.
     signed: BTreeMap<Seat, (Executed, Signature)>,
     /// The newest revision that each machine claims.
     revisions: BTreeMap<Seat, Revision>,
-    /// The revisions that they have answered a read at.
+    /// The revisions at which the machines have answered a read.
     read_at: BTreeSet<(Revision, Seat)>,
-    /// Why the last call to each machine has failed; `None` if it has replied.
+    /// The error of the last call to each machine, or `None` if the machine replied.
     last: BTreeMap<Seat, Option<String>>,
-    /// The same for this round: whether it has replied.
+    /// For each machine whose call in this round has ended, whether it replied.
     this_round: BTreeMap<Seat, bool>,
 }
 
@@ -34,17 +34,17 @@ impl ReplyTally {
         self.last.insert(from, failure.cloned());
     }
 
-    /// How many calls of this round have ended.
+    /// Returns the number of calls in this round that have ended.
     pub(super) fn ended(&self) -> usize {
         self.this_round.len()
     }
 
-    /// How many of those have ended with a reply.
+    /// Returns the number of calls in this round that ended with a reply.
     pub(super) fn replied(&self) -> usize {
         self.this_round.values().filter(|has_replied| **has_replied).count()
     }
 
-    /// How many machines have replied to their last call that has ended.
+    /// Returns the number of machines whose last completed call returned a reply.
     pub(super) fn answering(&self) -> usize {
         self.last.values().filter(|failure| failure.is_none()).count()
     }
@@ -53,14 +53,15 @@ impl ReplyTally {
         self.last.iter().filter_map(|(seat, failure)| Some((*seat, failure.as_deref()?)))
     }
 
-    /// Counts an answer, and returns all who have given it.
+    /// Counts an answer, and returns all machines that have given it.
     pub(super) fn count(&mut self, from: Seat, answer: &impl Serialize) -> Vec<Seat> {
         let agreed = self.answers.entry(Hash::of(&[&encode(answer)])).or_default();
         agreed.insert(from);
         agreed.iter().copied().collect()
     }
 
-    /// The same for an ordered request, with their signatures. One without a true proof and signature counts for nothing.
+    /// Counts the answer to an ordered request, and returns all machines that have given it, with their signatures. An
+    /// answer without a valid proof and signature is ignored.
     pub(super) fn count_executed(
         &mut self,
         session: &mut LedgerSession,
@@ -90,7 +91,8 @@ impl ReplyTally {
         self.revisions.insert(from, revision);
     }
 
-    /// The newest revision that `quorum` machines claim to have. With `f + 1`, an honest one has it.
+    /// Returns the newest revision that `quorum` machines claim to have. With a quorum of `f + 1`, at least one honest
+    /// machine has that revision.
     pub(super) fn common_revision(&self, quorum: usize) -> Option<Revision> {
         let mut claimed: Vec<_> = self.revisions.values().copied().collect();
         claimed.sort_unstable();
@@ -101,7 +103,7 @@ impl ReplyTally {
         self.read_at.insert((at, from));
     }
 
-    /// Those that have read something else at the same revision.
+    /// Returns the machines that read a different result at the same revision.
     pub(super) fn read_otherwise(&self, at: Revision, agreed: &[Seat]) -> Vec<Seat> {
         let same = self.read_at.iter().filter(|(revision, _)| *revision == at);
         same.map(|(_, seat)| *seat).filter(|seat| !agreed.contains(seat)).collect()

@@ -1,4 +1,4 @@
-//! Runs an [`Audit`] on the blocks of the machines, and says what it has found.
+//! Runs an [`Audit`] on the machines' blocks, and reports its findings.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, VecDeque};
@@ -17,9 +17,10 @@ use crate::state::{BlockError, Limits};
 
 #[derive(Debug)]
 pub struct AuditReport {
-    /// For the next time. Do not keep it if the ledger is broken: the old one has what the ledger has gone back on.
+    /// The audit state to save for the next run. Do not save it if the ledger is broken: the old state records the
+    /// history that the ledger has since contradicted.
     pub audit: Audit,
-    /// The last block of the earlier audit that this one has continued.
+    /// The last block of the earlier audit from which this audit continued.
     pub from: Height,
     pub findings: Vec<Finding>,
 }
@@ -37,32 +38,34 @@ pub enum Finding {
     FalseBlock(Seat, Height),
     /// A machine has signed a history that the blocks contradict.
     OtherHistory(PublicKey),
-    /// A machine has signed two histories that contradict each other. That is proof, however many lie.
+    /// A machine has signed two histories that contradict each other. This proves that it lied, no matter how many
+    /// machines lie.
     BothHistories(PublicKey),
     Evidence(Box<Evidence>),
-    /// The blocks do not have what a receipt for this block says.
+    /// A receipt for this block does not match the blocks.
     LacksReceipt(Height),
-    /// `2f + 1` machines have decided a block that breaks the rules.
+    /// `2f + 1` machines have decided an invalid block.
     BrokenBlock(Height, BlockError),
-    /// `f + 1` machines have signed another history, or two blocks were decided at one height.
+    /// `f + 1` machines have signed a different history, or two blocks were decided at the same height.
     Fork,
-    /// `2f + 1` machines lack this block, which an earlier audit or a receipt has.
+    /// `2f + 1` machines are missing this block, although an earlier audit or a receipt includes it.
     RolledBack(Height),
 }
 
 impl Finding {
-    /// Whether it shows that more than `f` machines have failed.
+    /// Returns whether this finding shows that more than `f` machines have failed.
     fn breaks_the_ledger(&self) -> bool {
         matches!(self, Self::BrokenBlock(..) | Self::Fork | Self::RolledBack(_))
     }
 }
 
 impl Ledger {
-    /// Continues an earlier audit, or begins at block 0. The receipts must be verified. `progress` gets the last block that
-    /// was checked, and the last that there is.
+    /// Continues an earlier audit, or starts at block 0. The receipts must already be verified. `progress` is called
+    /// with the last checked block and the last existing block.
     ///
     /// # Errors
-    /// If fewer than `2f + 1` machines answer, or blocks are missing, unless the rest shows that the ledger is broken.
+    /// Fails if fewer than `2f + 1` machines respond or if blocks are missing, unless the available data already shows
+    /// that the ledger is broken.
     pub async fn audit(
         &self,
         earlier: Option<Audit>,
@@ -87,12 +90,13 @@ impl Ledger {
             findings.extend(judge(&survey, &audit, &claims, seen));
             AuditReport { audit, from, findings }
         };
-        // Receipts of earlier blocks need their roots again.
+        // A receipt for an already audited block needs that block's root, so start over at block 0.
         let earlier = earlier.filter(|_| receipts.iter().all(|receipt| receipt.height >= audited));
         let mut report = replay(earlier.unwrap_or_else(|| Audit::new(file, Limits::REAL))).await;
         let is_incomplete = report.is_broken() || report.audit.state().tip().height < end;
         if report.from > Height(0) && is_incomplete {
-            // The machines may be on another side of a fork. Only that side from its start shows who has signed both.
+            // The machines may be on the other side of a fork. Only a replay of that side from block 0 shows which
+            // machines signed both sides.
             let mut broken = std::mem::take(&mut report.findings);
             report = replay(Audit::new(file, Limits::REAL)).await;
             broken.retain(|it| it.breaks_the_ledger() && !report.findings.contains(it));
@@ -119,8 +123,8 @@ impl Ledger {
         Err(CallError::Unavailable(why))
     }
 
-    /// Whether the last block of some machine, and another at its height, were both decided. Then that machine is not
-    /// a liar that was outvoted, but may be the only one with the first side of a fork.
+    /// Returns whether some machine's last block and a different block at the same height were both decided. If so,
+    /// that machine is not an outvoted liar, and may be the only machine that holds the first side of a fork.
     async fn has_two_sides(&self, survey: &LedgerSurvey, timeout: Duration) -> bool {
         let files: Vec<_> = (1..=survey.file.number()).map(|it| survey.file.as_of(it)).collect();
         let decided_at = async |source: &SurveyedMachine, height| {
@@ -140,7 +144,7 @@ impl Ledger {
         false
     }
 
-    /// Gives the audit all blocks that any machine has. Returns what was wrong with them.
+    /// Feeds the audit every block that any machine has. Returns the findings about those blocks.
     async fn fetch(
         &self,
         survey: &LedgerSurvey,
@@ -148,7 +152,7 @@ impl Ledger {
         timeout: Duration,
         mut progress: impl FnMut(Height),
     ) -> Vec<Finding> {
-        // The longest first: if there is a fork, that side has the proof.
+        // Start with the longest chain: if there is a fork, that side has the proof.
         let mut sources: Vec<_> = survey.statuses().collect();
         sources.sort_by_key(|(_, status)| Reverse(status.height));
         let mut sources = VecDeque::from(sources);
@@ -169,7 +173,7 @@ impl Ledger {
                 Ok(()) if blocks.len() == BLOCKS_AT_ONCE_MAX || bytes >= BLOCKS_AT_ONCE_BYTES => {
                     sources.push_front((source, status));
                 }
-                // One that sends little at a time must not set the pace.
+                // Rotate the sources, so that a machine that sends small batches cannot slow down the audit.
                 Ok(()) => sources.push_back((source, status)),
                 Err(BlockError::Uncertified) => {
                     findings.push(Finding::FalseBlock(source.seat, next));
@@ -184,13 +188,14 @@ impl Ledger {
     }
 }
 
-/// What the claims and the evidence show. `seen` is the newest block that an earlier audit or a receipt has.
+/// Returns the findings that follow from the claims and the evidence. `seen` is the newest block included in an earlier
+/// audit or a receipt.
 fn judge(survey: &LedgerSurvey, audit: &Audit, claims: &[Claim], seen: Height) -> Vec<Finding> {
     let file = &survey.file;
-    // A machine that was replaced for it is no longer a reason for alarm.
+    // Ignore evidence against a machine that has since been replaced.
     let evidence = survey.evidence.values().filter(|it| file.seat_of(&it.key).is_some());
     let mut findings: Vec<_> = evidence.map(|it| Finding::Evidence(Box::new(it.clone()))).collect();
-    // These need no blocks.
+    // Two conflicting claims for the same tree size prove a lie without any blocks.
     let has_twin = |claim: &&Claim| {
         claims.iter().any(|it| {
             (it.key, it.head.size) == (claim.key, claim.head.size) && it.head != claim.head
@@ -200,7 +205,7 @@ fn judge(survey: &LedgerSurvey, audit: &Audit, claims: &[Claim], seen: Height) -
         claims.iter().filter(has_twin).map(|it| it.key).chain(audit.liars()).collect();
     let others: Vec<_> =
         audit.contradicted().map(|it| it.key).filter(|key| !liars.contains(key)).collect();
-    // The keys of retired machines may have leaked, so it takes more of those.
+    // The keys of retired machines may have leaked, so a fork needs more signers if retired keys are among them.
     let members = liars.iter().chain(&others).filter(|key| file.seat_of(key).is_some()).count();
     let is_fork =
         members >= file.weak_quorum() || liars.len() + others.len() >= file.strong_quorum();

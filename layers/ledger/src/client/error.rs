@@ -1,4 +1,4 @@
-//! Why a request to a ledger has failed, sorted by what the caller must do.
+//! The errors of a ledger request, grouped by what the caller must do about them.
 
 use quorate_protocol::command::CommandError;
 
@@ -30,7 +30,7 @@ pub(super) const MISMATCH: &str =
     "the response does not match the request; check that all machines run this release";
 
 impl Error {
-    /// `request` is the signed request that was in flight when the call ended.
+    /// Converts the error of a call. `request` is the signed request that was in flight when the call ended.
     pub(super) fn of_call(error: CallError, request: Option<&Request>) -> Self {
         let why = error.to_string();
         match (error, request) {
@@ -45,7 +45,7 @@ impl Error {
         }
     }
 
-    /// For a question that changes nothing.
+    /// Returns the error for a reply that does not match a read-only question.
     pub(super) fn mismatch() -> Self {
         Self::NotApplied(CallError::Unavailable(MISMATCH.to_owned()))
     }

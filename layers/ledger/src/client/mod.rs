@@ -1,8 +1,9 @@
-//! The client of a ledger: sockets and timers around the rules in [`caller`](crate::caller).
+//! The ledger client, which adds sockets and timers to the protocol logic in [`caller`](crate::caller).
 //!
-//! * `error`: why a request has failed.
+//! The submodules are:
+//! * `error`: the error type.
 //! * `reads`: lists and watches.
-//! * `survey`: what all machines say of themselves, and who is caught lying.
+//! * `survey`: collects the status of all machines, and detects lying machines.
 //! * `auditor`: fetches the blocks for an [`Audit`](crate::audit::Audit).
 
 mod error;
@@ -35,10 +36,11 @@ use crate::format::{
 use crate::links::Links;
 use error::MISMATCH;
 
-/// How long after the next round has begun a reply still counts.
+/// The time for which a reply is still accepted after the next round has started.
 const LATE_REPLY: Duration = Duration::from_secs(10);
 
-/// A client of a ledger. Cheap to clone; all clones share their connections, and never go back in time together.
+/// A ledger client. Cloning is cheap. All clones share their connections, and no clone reads an older state than any
+/// clone has already seen.
 #[derive(Clone, Debug)]
 pub struct Ledger {
     shared: Arc<Shared>,
@@ -54,8 +56,8 @@ struct Shared {
 /// The options of one request.
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
-    /// A weak request is done at `f + 1` equal answers. A weak change is committed permanently, but a read may not see
-    /// it yet. A weak read may be stale.
+    /// The required strength. A weak request completes with `f + 1` equal answers. A weak write is committed
+    /// permanently, but a read may not see it yet. A weak read may be stale.
     pub strength: Strength,
     pub timeout: Duration,
 }
@@ -73,7 +75,7 @@ impl Default for Options {
     }
 }
 
-/// The result of an ordered transaction, with the proof of it.
+/// The result of an ordered transaction, with the receipt that proves it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Committed {
     pub result: TxnResult,
@@ -98,7 +100,7 @@ impl TryFrom<Receipt> for Committed {
 }
 
 impl Ledger {
-    /// Connects when it is first used. Without an identity it can only read.
+    /// Creates a client, which connects on first use. A client without an identity can only read.
     #[must_use]
     pub fn new(file: LedgerFile, identity: Option<SecretKey>) -> Self {
         let links = Links::new(*file.id(), identity.clone().unwrap_or_else(SecretKey::generate));
@@ -106,14 +108,14 @@ impl Ledger {
         Self { shared: Arc::new(Shared { session, links, started: Instant::now() }) }
     }
 
-    /// The newest file that `f + 1` machines have vouched for.
+    /// Returns the newest ledger file that `f + 1` machines have confirmed.
     #[must_use]
     pub fn file(&self) -> LedgerFile {
         self.session().file().clone()
     }
 
-    /// The machines whose answers were found false since this was last called. One that answers after a call has ended
-    /// is not noticed.
+    /// Returns the machines that gave provably wrong answers since the last call of this method. An answer that arrives
+    /// after its request has completed is not checked.
     #[must_use]
     pub fn take_differed(&self) -> BTreeSet<Seat> {
         self.session().take_differed()
@@ -129,14 +131,14 @@ impl Ledger {
         self.txn(Txn::put(key, value), options).await
     }
 
-    /// Has a transaction ordered. This is also the way to get a receipt for a read.
+    /// Submits a transaction to be ordered. Use this method also to get a receipt for a read.
     pub async fn txn(&self, txn: Txn, options: Options) -> Result<Committed, Error> {
         check_limits(&txn)?;
         self.submit(vec![Action::Txn(txn)], options).await?.try_into()
     }
 
-    /// Signs many actions at once, and has them ordered. The receipt has an outcome for each. If the future is dropped,
-    /// the actions may still be applied.
+    /// Signs several actions as one request, and submits it to be ordered. The receipt contains an outcome for each
+    /// action. If the future is dropped, the actions may still be applied.
     pub async fn submit(&self, actions: Vec<Action>, options: Options) -> Result<Receipt, Error> {
         self.order(Task::Submit(actions, options.strength), options.timeout).await
     }
@@ -251,7 +253,8 @@ impl Ledger {
     }
 }
 
-/// The machines cannot decode a transaction that exceeds the limits, so they could not say what is wrong with it.
+/// Checks a transaction's limits on the client. The machines cannot decode a transaction that exceeds the limits, so
+/// they could not report the reason.
 fn check_limits(txn: &Txn) -> Result<(), Error> {
     txn.validation_error().map_or(Ok(()), |why| Err(Error::Invalid(why)))
 }

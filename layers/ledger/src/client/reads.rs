@@ -15,10 +15,10 @@ use crate::format::{Found, WatchQuery};
 /// The approximate size of one page of a list.
 const PAGE_BYTES: u32 = 1 << 20;
 
-/// How long the machines may hold a poll for future changes.
+/// The maximum time that the machines may hold a long poll for future changes.
 const POLL_WAIT: Millis = Millis(10_000);
 
-/// A list in pages, all of one revision: see [`Ledger::list`].
+/// A paginated list, with all pages read at the same revision. See [`Ledger::list`].
 #[derive(Debug)]
 pub struct Listing {
     ledger: Ledger,
@@ -39,7 +39,7 @@ impl Listing {
         self.revision
     }
 
-    /// The next page; `None` after the last one. A page may be empty.
+    /// Returns the next page, or `None` after the last page. A page may be empty.
     pub async fn next(&mut self) -> Result<Option<Vec<Item>>, Error> {
         let Some(get) = self.get.clone() else { return Ok(None) };
         let paged = Get { bytes_max: get.bytes_max.or(Some(PAGE_BYTES)), ..get.clone() };
@@ -82,12 +82,13 @@ impl Changes {
         self
     }
 
-    /// Waits for the next changes, also through outages. Cancel safe.
+    /// Waits for the next changes, and keeps retrying during outages. Cancel safe.
     ///
     /// # Errors
-    /// [`Error::Unreadable`] with [`CommandError::Compacted`] if the history no longer has the next changes.
+    /// Fails with [`Error::Unreadable`] and [`CommandError::Compacted`] if the history no longer contains the next
+    /// changes.
     pub async fn next(&mut self) -> Result<Vec<KeyChange>, Error> {
-        // The second half is for asking again.
+        // Allow twice the poll time, so that there is time to ask again if the machines disagree.
         let timeout = Duration::from_millis(POLL_WAIT.0 * 2);
         loop {
             match self.poll(POLL_WAIT, timeout).await {
@@ -98,8 +99,8 @@ impl Changes {
         }
     }
 
-    /// The next changes up to the revision `last`, which must exist; `None` once all were returned. Later changes stay
-    /// for the next call. `timeout` is for each request.
+    /// Returns the next changes up to the revision `last`, which must exist, or `None` once all of them have been
+    /// returned. Later changes are left for the next call. `timeout` applies to each request.
     pub async fn next_until(
         &mut self,
         last: Revision,

@@ -1,4 +1,4 @@
-//! What all machines say of themselves, and which of them are caught lying.
+//! Collects the status that each machine reports, and detects lying machines.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,25 +13,25 @@ use crate::format::{
     Ask, Evidence, Found, Height, LedgerFile, Member, PublicKey, Query, Reply, Seat, Status,
 };
 
-/// All machines are asked for so many of the first keys, and the answers compared.
+/// The number of keys that the survey reads from every machine in order to compare the answers.
 const PROBED_KEYS: u32 = 8;
 
 #[derive(Clone, Debug)]
 pub struct LedgerSurvey {
     pub file: LedgerFile,
     pub machines: Vec<SurveyedMachine>,
-    /// Checked, and at most one for each key. It may be against a machine that was replaced.
+    /// Verified evidence, at most one piece per key. It may concern a machine that has been replaced.
     pub evidence: BTreeMap<PublicKey, Evidence>,
 }
 
-/// One machine.
+/// The survey's result for one machine.
 #[derive(Clone, Debug)]
 pub struct SurveyedMachine {
     pub seat: Seat,
     pub member: Member,
-    /// Or why there is none.
+    /// The machine's status, or the reason why there is none.
     pub status: Result<Status, String>,
-    /// Where it has contradicted `f + 1` others, or itself.
+    /// A description of how the machine contradicted `f + 1` others, or itself, if it did.
     pub differs: Option<&'static str>,
 }
 
@@ -40,20 +40,21 @@ impl LedgerSurvey {
         self.machines.iter().filter_map(|it| Some((it, it.status.as_ref().ok()?)))
     }
 
-    /// The highest figure that `f + 1` machines have reached. So an honest one has.
+    /// Returns the highest value that `f + 1` machines have reached, and that at least one honest machine has therefore
+    /// reached.
     pub fn vouched_by<T: Ord>(&self, figure: impl Fn(&Status) -> T) -> Option<T> {
         let mut all: Vec<_> = self.statuses().map(|(_, status)| figure(status)).collect();
         all.sort_unstable();
         all.into_iter().rev().nth(self.file.liars_max())
     }
 
-    /// The same for the last block and the revision.
+    /// Returns the highest block height and revision that `f + 1` machines have reached.
     #[must_use]
     pub fn vouched(&self) -> Option<(Height, Revision)> {
         self.vouched_by(|it| it.height).zip(self.vouched_by(|it| it.revision))
     }
 
-    /// The tree heads with true signatures.
+    /// Returns the reported tree heads that have valid signatures.
     pub fn claims(&self) -> impl Iterator<Item = Claim> {
         let claim = |(it, status): (&SurveyedMachine, &Status)| {
             Claim::new(self.file.id(), it.member.key, status.head, status.signature)
@@ -80,7 +81,7 @@ impl LedgerSurvey {
 }
 
 impl Ledger {
-    /// Asks all machines, and waits for each at most so long, a few times.
+    /// Surveys all machines. A survey makes a few calls to each machine, and `timeout` applies to each call.
     pub async fn survey(&self, timeout: Duration) -> LedgerSurvey {
         let mut survey = self.statuses(timeout).await;
         while survey.file != self.file() {
@@ -109,7 +110,8 @@ impl Ledger {
                 |it: &&Evidence| file.seat_ever_of(&it.key).is_some() && it.holds(file.id());
             evidence.extend(status.evidence.iter().filter(holds).map(|it| (it.key, it.clone())));
             let mut session = self.session();
-            // Seats are those of one file.
+            // A seat identifies a machine only within one ledger file, so stop once the session has moved to a newer
+            // file.
             if *session.file() == file {
                 session.hear_of_file(*seat, status.file.clone());
             }
@@ -139,7 +141,7 @@ impl Ledger {
             return;
         };
         for (machine, answer) in survey.machines.iter_mut().zip(&answers) {
-            // One whose history no longer reaches so far back answers at its newest revision.
+            // A machine whose history no longer reaches back to `at` answers at its newest revision.
             let is_newer = matches!(answer, Some(Found::Read(revision, _)) if *revision > at);
             if answer.as_ref().is_some_and(|it| it != agreed) && !is_newer {
                 machine.differs.get_or_insert("it returns a different result for a read");

@@ -1,4 +1,4 @@
-//! What clients ask, and what they are told.
+//! Handles the calls of clients.
 
 use quorate_protocol::time::{Millis, Moment};
 
@@ -10,14 +10,14 @@ use crate::format::{
 };
 use crate::state::Eligibility;
 
-/// The most watches that wait. A further one ends the oldest early.
+/// The maximum number of waiting watches. A further watch makes the oldest one return early.
 const WATCHERS_MAX: usize = 1_024;
 const WATCH_WAIT_MAX: Millis = Millis(30_000);
 
-/// After so many timeouts without a block, the status says so.
+/// The number of round timeouts without a new block after which the status reports a stall.
 const STALL_TIMEOUTS: u64 = 8;
 
-/// A watch that waits for a change. Its position moves on over the changes of other keys.
+/// A watch that waits for a change. Its position advances past the changes of other keys.
 #[derive(Debug)]
 pub(super) struct Watcher {
     call: CallId,
@@ -36,7 +36,8 @@ impl Machine {
             Ask::Submit { request, .. } => self.submit(call, &request),
             Ask::Query { query, .. } => self.query(call, query),
             Ask::Status => Some(Reply::Status(Box::new(self.status()))),
-            // The shell has other events for these, unless a stranger plays a machine.
+            // The shell turns these into other events. They arrive here only if an unauthenticated client poses as a
+            // machine.
             Ask::Tell(_) | Ask::Blocks(_) => Some(Reply::Later),
         };
         self.effects.extend(reply.map(|reply| Effect::Reply { call, reply }));
@@ -46,7 +47,8 @@ impl Machine {
         self.effects.push(Effect::Reply { call, reply });
     }
 
-    /// Only the members of one file answer under it, and only while it holds. So two quorums are of the same machines.
+    /// Returns a refusal unless the caller's ledger file is the current one and lists this machine. This ensures that
+    /// any two quorums are drawn from the same set of machines.
     fn refuse_file(&self, theirs: u32) -> Option<Reply> {
         let ours = self.state.file();
         if theirs < ours.number() {
@@ -66,7 +68,7 @@ impl Machine {
         None
     }
 
-    /// Puts a request into the pool, or says why not.
+    /// Adds a request to the pool, or returns the reply that rejects it.
     pub(super) fn admit(&mut self, request: &Request) -> Result<(), Box<Reply>> {
         if let Some(reply) = self.settled(request) {
             return Err(reply.into());
@@ -84,7 +86,7 @@ impl Machine {
         Ok(())
     }
 
-    /// The reply to a request that the next block cannot have.
+    /// Returns the reply for a request that is not eligible for the next block, or `None` if it is eligible.
     fn settled(&mut self, request: &Request) -> Option<Reply> {
         match self.state.eligibility(request) {
             Eligibility::Open { .. } => None,
@@ -117,7 +119,7 @@ impl Machine {
         self.signed_head.get_or_insert_with(sign).1
     }
 
-    /// Answers the calls that have waited for this block, which is applied.
+    /// Replies to the calls that were waiting for this block. The block has already been applied.
     pub(super) fn settle_calls(&mut self, block: &Block, is_new_file: bool) {
         if is_new_file {
             let watchers = std::mem::take(&mut self.watchers).into_iter().map(|it| it.call);
@@ -168,7 +170,8 @@ impl Machine {
         )
     }
 
-    /// Whether other machines may be going on under a newer file. Their quorums need not meet ours then (INV-20).
+    /// Returns whether other machines may already be running under a newer ledger file. Their quorums then need not
+    /// intersect ours (INV-20).
     fn may_be_replaced(&self) -> bool {
         let Some(voting) = &self.voting else { return true };
         let requests = voting.precommitted().flat_map(Block::requests);
@@ -176,7 +179,7 @@ impl Machine {
         own.filter_map(Request::decode_actions).flatten().any(|it| matches!(it, Action::Replace(_)))
     }
 
-    /// Answers a watch if it has changes, or has waited long enough.
+    /// Replies to a watch if it has changes, or if its wait has timed out.
     fn watch(&mut self, mut watcher: Watcher) {
         let revision = self.state.store().revision();
         match self.state.changes(&watcher.query, None) {

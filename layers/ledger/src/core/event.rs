@@ -1,34 +1,35 @@
-//! What goes into a machine, and what comes out.
+//! The inputs and outputs of a machine.
 
 use super::voting::Input;
 use crate::format::{Ask, Decided, Evidence, Height, Message, PublicKey, Reply};
 
-/// The shell's number for a call that waits for its reply.
+/// The id that the shell assigns to a call that is waiting for its reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CallId(pub u64);
 
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// TLS has shown that it is from this key.
+    /// A message from another machine. TLS has authenticated the key `from`.
     Message { from: PublicKey, message: Message },
-    /// From anybody. It gets exactly one [`Effect::Reply`].
+    /// A call from any client. Each call gets exactly one [`Effect::Reply`].
     Ask { call: CallId, ask: Ask },
-    /// Ends each [`Effect::Fetch`]. It is empty if the call failed.
+    /// The result of an [`Effect::Fetch`]; every fetch gets one. `blocks` is empty if the call failed.
     Fetched { from: PublicKey, blocks: Vec<Decided> },
-    /// In place of an [`Ask::Blocks`]: what the shell has read for it from the disk.
+    /// Sent instead of an [`Ask::Blocks`], with the blocks that the shell has read from disk for that call.
     Loaded { call: CallId, blocks: Vec<Decided> },
 }
 
-/// The shell does all writes of a batch before anything of it leaves the machine (INV-18). Blocks come first.
+/// An action for the shell to perform. The shell completes all writes of a batch, blocks first, before it sends
+/// anything from that batch (INV-18).
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// Append it to the blocks, durably.
+    /// Append the block durably to the block file.
     Keep(Decided),
-    /// Append it to the log of votes. Inputs of a height that is kept are no longer needed.
+    /// Append the input to the vote log. Inputs are no longer needed once the block at their height is stored.
     Log(Height, Input),
-    /// Make that log durable: something was signed.
+    /// Make the vote log durable, because this machine has signed something.
     Sync,
-    /// Keep it, and pass it back at the next start.
+    /// Store the evidence, and pass it back to the machine at the next start.
     Accuse(Evidence),
     Send {
         to: PublicKey,
@@ -43,6 +44,7 @@ pub enum Effect {
         call: CallId,
         reply: Reply,
     },
-    /// A decided block vouches for other answers than ours. Drop the checkpoint, and replay all blocks.
+    /// A decided block certifies different answers than this machine computed. Discard the checkpoint, and replay all
+    /// blocks.
     Diverged,
 }

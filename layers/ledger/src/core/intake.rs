@@ -1,24 +1,24 @@
-//! What other machines say about the current height, checked and bounded before the voting library sees it.
+//! Validates and bounds the other machines' messages for the current height before the voting library sees them.
 //!
-//! The library verifies nothing and keeps everything. So it gets only votes with true signatures, proposals of the
-//! round's proposer, and nothing of a future round until `f + 1` machines are there.
+//! The library verifies nothing and stores everything. It therefore receives only votes with valid signatures, only
+//! proposals from the round's proposer, and nothing for a future round until `f + 1` machines have reached that round.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::voting::{Input, Voting};
 use crate::format::{Evidence, Polka, Proposal, Seat, Signed, Vote, VoteKind};
 
-/// What has come too early: one future round for each machine.
+/// Buffers the votes and proposals that arrived early: one future round for each machine.
 #[derive(Debug, Default)]
 pub(super) struct Intake {
     votes: BTreeMap<(Seat, VoteKind), Vote>,
     proposals: BTreeMap<Seat, Proposal>,
-    /// Found since the caller last took it.
+    /// The evidence found since the caller last drained this list.
     pub(super) evidence: Vec<Evidence>,
 }
 
 impl Intake {
-    /// The votes that the library may have now.
+    /// Returns the votes that may be passed to the library now, and buffers those for future rounds.
     pub(super) fn votes(&mut self, voting: &Voting, votes: Vec<Vote>) -> Vec<Vote> {
         let mut all: Vec<_> = votes.into_iter().filter(|it| self.is_new(voting, it)).collect();
         all.extend(std::mem::take(&mut self.votes).into_values());
@@ -28,7 +28,7 @@ impl Intake {
         }
         present.retain(|_, seats| seats.len() >= voting.file().weak_quorum());
         let reached = present.into_keys().fold(voting.round(), u32::max);
-        // Rising, so that the newest vote of a machine is the one that stays.
+        // Sort by ascending round, so that each machine's newest vote is the one that stays buffered.
         all.sort_by_key(|vote| vote.round);
         for vote in all.extract_if(.., |vote| vote.round > reached) {
             self.votes.insert((vote.seat, vote.kind), vote);
@@ -68,7 +68,7 @@ impl Intake {
         Some(Input::Polka(polka))
     }
 
-    /// The proposal, if the library may have it now. Its block is still to be checked.
+    /// Returns the proposal if it may be passed to the library now. Its block has not been validated yet.
     pub(super) fn proposal(&mut self, voting: &Voting, proposal: Proposal) -> Option<Proposal> {
         let round = proposal.round;
         let signed = proposal.signed();
@@ -88,13 +88,14 @@ impl Intake {
         }
         let Some(first) = known.first() else { return Some(proposal) };
         self.accuse(voting, seat, [first.signed(), signed]);
-        // There is one polka in a round, unless more than `f` lie.
+        // Accept a second proposal only if it has a polka. A round has at most one polka, unless more than `f` machines
+        // lie.
         let is_certified =
             known.len() == 1 && voting.polka(round, *proposal.block.hash()).is_some();
         is_certified.then_some(proposal)
     }
 
-    /// An early proposal whose round has come.
+    /// Removes and returns a buffered proposal whose round has been reached.
     pub(super) fn due_proposal(&mut self, voting: &Voting) -> Option<Proposal> {
         let mut due = self.proposals.extract_if(.., |_, it| it.round <= voting.round());
         due.next().map(|(_, proposal)| proposal)

@@ -1,6 +1,6 @@
-//! Our types, as the voting library wants them.
+//! Adapts the ledger's types to the traits of the voting library.
 //!
-//! The library gets hashes in place of blocks, and no signatures: it would check neither.
+//! The library receives hashes instead of blocks, and no signatures, because it would verify neither.
 
 use std::convert::Infallible;
 

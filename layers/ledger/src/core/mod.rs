@@ -1,14 +1,18 @@
-//! One machine of a ledger. It is pure: it takes the time and an [`Event`], and returns [`Effect`]s.
+//! One machine of a ledger, as a pure state machine: it takes the time and an [`Event`], and returns [`Effect`]s.
 //!
-//! Blocks are ordered by Tendermint. In each round one machine proposes a block, and all prevote for it if it is valid.
-//! A machine that sees `2f + 1` prevotes *locks* the block and precommits it, and `2f + 1` precommits decide it. A round
-//! that fails ends by timeouts, and the next has another proposer. Those rules are a library's. All around them is here:
+//! Blocks are ordered by Tendermint. In each round, one machine proposes a block, and all machines prevote for the
+//! block if it is valid. A machine that sees `2f + 1` prevotes *locks* the block and precommits it, and `2f + 1`
+//! precommits decide it. A failed round ends with timeouts, and the next round has a different proposer. A library
+//! implements those rules, and this module implements everything around them:
 //!
-//! * `event`: what goes in and out.
-//! * `library`, `voting`: the library's types; the rounds of one height.
-//! * `intake`: checks and bounds what the library gets.
-//! * `pool`: requests that wait; `peers`: the other machines.
-//! * `order`: messages, timers and proposals; `calls`: what clients ask.
+//! * `event`: the inputs and outputs.
+//! * `library`: adapters for the library's types.
+//! * `voting`: the rounds of one height.
+//! * `intake`: validates and bounds the library's input.
+//! * `pool`: the requests that wait for a block.
+//! * `peers`: the state of the other machines.
+//! * `order`: messages, timers and proposals.
+//! * `calls`: the calls of clients.
 //!
 //! An idle ledger waits in round 0 with no timer, and makes no empty blocks.
 
@@ -38,18 +42,19 @@ use peers::Peers;
 use pool::Pool;
 use voting::Voting;
 
-/// How long the first round waits for a proposal, unless the operator says otherwise.
+/// The default time that the first round waits for a proposal.
 pub const ROUND_TIMEOUT: Millis = Millis(500);
 
 #[derive(Clone, Debug)]
 pub struct Config {
     pub key: SecretKey,
-    /// The operator's file. It may be newer than that of the state, and then says where the other machines are.
+    /// The ledger file given by the operator. It may be newer than the file in the state, and then provides the
+    /// addresses of the other machines.
     pub file: LedgerFile,
     pub round_timeout: Millis,
 }
 
-/// What a machine has from before its start. All of it is durable.
+/// The durable data that a machine recovers at startup.
 #[derive(Debug)]
 pub struct Recovered {
     pub state: State,
@@ -61,19 +66,21 @@ pub struct Recovered {
 pub struct Machine {
     config: Config,
     state: State,
-    /// `None` without a seat, and while `resume` is ahead.
+    /// The rounds of the current height. `None` if this machine has no seat, or has not yet reached the height in
+    /// `resume`.
     voting: Option<Voting>,
     intake: Intake,
-    /// The log's last height, if blocks before it were lost. We may have voted for those, so we do not vote until then.
+    /// The last height in the vote log with its inputs, if blocks before that height were lost. This machine may
+    /// already have voted on those blocks, so it does not vote until it reaches that height.
     resume: Option<(Height, Vec<Input>)>,
-    /// When the running timers of this round began.
+    /// The start times of this round's running timers.
     timers: BTreeMap<(u32, Timer), Moment>,
-    /// When the first input of this height came.
+    /// The arrival time of the first input for this height.
     busy_since: Option<Moment>,
     pool: Pool,
     peers: Peers,
     watchers: VecDeque<Watcher>,
-    /// One piece for each key.
+    /// The evidence against lying machines, one piece per key.
     evidence: BTreeMap<PublicKey, Evidence>,
     has_seen_fork: bool,
     /// The last tree head that was signed.
@@ -117,7 +124,7 @@ impl Machine {
         &self.state
     }
 
-    /// See [`State::save`]. All effects so far must be done.
+    /// See [`State::save`]. All effects returned so far must have been carried out.
     pub fn save(&mut self) -> Vec<u8> {
         self.state.save()
     }
@@ -143,7 +150,8 @@ impl Machine {
         self.take_due();
     }
 
-    /// Call it after each batch of events, and at [`wake_at`](Self::wake_at). So a block has all that came together.
+    /// Runs the timers and returns the pending effects. Call this after each batch of events, and at
+    /// [`wake_at`](Self::wake_at). Batching lets one block include all requests that arrived together.
     pub fn advance(&mut self, now: Moment) -> Vec<Effect> {
         self.now = now;
         self.run_timers();
@@ -191,7 +199,7 @@ impl Machine {
         }
     }
 
-    /// Takes blocks from a machine that may lie.
+    /// Verifies and applies blocks fetched from an untrusted machine.
     fn catch_up(&mut self, from: &PublicKey, blocks: Vec<Decided>) {
         let before = self.state.next_height();
         for decided in blocks {

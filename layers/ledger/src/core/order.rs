@@ -1,4 +1,4 @@
-//! A machine's part in ordering: the messages of the others, its timers, and its proposals.
+//! A machine's role in ordering blocks: it handles the other machines' messages, runs its timers, and makes proposals.
 
 use quorate_protocol::time::Millis;
 
@@ -24,7 +24,7 @@ impl Machine {
             Gossip::Heartbeat { .. } => {}
             _ if message.height > height => self.peers.hold(from, message),
             _ if message.height < height => {}
-            // Each step may decide the block. The next ones then find another height, and do nothing.
+            // Each step may decide the block. The following steps then see a different height, and do nothing.
             Gossip::Proposal(proposal, polka) => {
                 self.take_polka(height, polka);
                 self.take_proposal(height, proposal);
@@ -36,7 +36,7 @@ impl Machine {
         }
     }
 
-    /// Takes what was early for its height or round, and is not now.
+    /// Processes the buffered messages whose height or round has now been reached.
     pub(super) fn take_due(&mut self) {
         loop {
             let height = self.state.next_height();
@@ -71,7 +71,8 @@ impl Machine {
     fn take_proposal(&mut self, height: Height, proposal: Proposal) {
         let Some(voting) = at(&self.voting, height) else { return };
         let Some(proposal) = self.intake.proposal(voting, proposal) else { return };
-        // The round in the block decides who is passed over. A polka shows that honest machines have checked it before.
+        // The round recorded in the block determines which proposers are skipped later, so validate it. A polka shows
+        // that honest machines have already validated it.
         let names_its_round = match proposal.polka_round {
             None => proposal.block.round == proposal.round,
             Some(earlier) => proposal.block.round <= earlier,
@@ -142,9 +143,9 @@ impl Machine {
         }
     }
 
-    /// Sends a machine at our height what it may have lost, or what a liar has told only us.
+    /// Resends to a machine at our height the messages that it may have missed, or that a liar sent only to us.
     ///
-    /// The votes of this round and the one before show why we are in it, and so bring the other machine here.
+    /// The votes of this round and the previous one justify our current round, and so move the other machine to it.
     fn resend(&mut self, to: &PublicKey, its_round: u32, its_proposals: &[Hash]) {
         let is_slow = self.busy_since.is_some_and(|since| self.now.since(since) >= RESEND_AFTER);
         let Some(voting) = self.voting.as_ref().filter(|_| is_slow) else { return };
@@ -168,7 +169,7 @@ impl Machine {
         all.into_iter().for_each(|gossip| self.send(*to, gossip));
     }
 
-    /// Proposes if it is our turn, and ends the timers that have run out.
+    /// Proposes a block if it is our turn, and fires the expired timers.
     pub(super) fn run_timers(&mut self) {
         while let Some(input) = self.due_input() {
             self.log_and_run(self.state.next_height(), input);
@@ -179,7 +180,8 @@ impl Machine {
     fn due_input(&mut self) -> Option<Input> {
         let voting = self.voting.as_ref()?;
         let round = voting.round();
-        // A machine that is behind would vote for blocks that are decided. If its disk was rolled back, it has done so before.
+        // A lagging machine would vote at heights that are already decided. If its disk was rolled back, it has voted
+        // at those heights before.
         let is_behind = self.peers.beyond(self.now, voting.height()) >= voting.file().weak_quorum();
         let has_work = !self.pool.is_empty() && !is_behind;
         if has_work && voting.wants_block() {
@@ -196,7 +198,7 @@ impl Machine {
         Some(Input::Timeout(*timer))
     }
 
-    /// Timeouts grow with the round, so they outlast any delay in the end.
+    /// Returns the duration of a timer. Timeouts grow with the round, so they eventually exceed any network delay.
     pub(super) fn timeout(&self, (round, timer): (u32, Timer)) -> Millis {
         let full = self.config.round_timeout.times(u64::from(round) + 2);
         match timer {
@@ -206,8 +208,9 @@ impl Machine {
         }
     }
 
-    /// Whether waiting is of no use: the proposer is down, or the round has failed for certain. An early timeout is always
-    /// safe. But liars could use it to hurry past what others have seen, so it is only for the rounds of `f` dead machines.
+    /// Returns whether waiting is pointless, because the proposer is down or the round has certainly failed. An early
+    /// timeout is always safe. But liars could use early timeouts to rush past rounds that other machines have seen, so
+    /// they apply only to the first `f` rounds, enough to skip `f` dead machines.
     fn is_hopeless(&self, round: u32, timer: Timer) -> bool {
         let voting = self.voting.as_ref().filter(|it| (round as usize) < it.file().liars_max());
         voting.is_some_and(|voting| match timer {
@@ -224,7 +227,7 @@ impl Machine {
     }
 }
 
-/// The voting, if it is still at this height.
+/// Returns the voting state if it is still at this height.
 fn at(voting: &Option<Voting>, height: Height) -> Option<&Voting> {
     voting.as_ref().filter(|voting| voting.height() == height)
 }

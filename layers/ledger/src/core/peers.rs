@@ -1,4 +1,5 @@
-//! The other machines: how far they say they are, what they have sent too early, and whom to ask for blocks.
+//! Tracks the other machines: the heights that they report, the messages that they sent early, and which of them to
+//! fetch blocks from.
 
 use std::collections::BTreeMap;
 
@@ -8,31 +9,33 @@ use crate::format::{Gossip, Height, Message, PublicKey};
 
 pub(super) const HEARTBEAT_INTERVAL: Millis = Millis(200);
 
-/// A machine that was not heard for so long is probably down.
+/// A machine that has been silent for this long is presumed down.
 const SILENCE: Millis = Millis(500);
 
-/// A machine that is a little ahead gets this long for its last votes to arrive, before it is asked for the block.
+/// The time to wait for the last votes of a machine that is slightly ahead, before fetching the block from it.
 const FETCH_GRACE: Millis = Millis(40);
 
-/// If a fetch takes longer, another machine is asked as well. The same pause follows one that brought nothing.
+/// The time after which an unfinished fetch is also sent to another machine. The same pause follows a fetch that
+/// returned nothing.
 const FETCH_INTERVAL: Millis = Millis(200);
 
-/// The most early messages of one machine: a proposal and two votes for each of two heights, and some to spare.
+/// The maximum number of early messages buffered per machine: a proposal and two votes for each of two heights, plus a
+/// margin.
 const EARLY_MAX: usize = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct Peers {
     peers: BTreeMap<PublicKey, Peer>,
     fetch_at: Moment,
-    /// They take turns, so that one that is slow on purpose does not set the pace.
+    /// The machine last fetched from. Machines take turns, so that a deliberately slow one cannot stall the catch-up.
     fetched_last: Option<PublicKey>,
 }
 
 #[derive(Debug)]
 struct Peer {
-    /// When it was last heard, or else when we learned of it.
+    /// The time of the peer's last message or, if there was none, the time at which we learned of the peer.
     heard: Moment,
-    /// The block that it claims to be deciding; zero until it was heard.
+    /// The height that the peer claims to be deciding, or zero before its first message.
     height: Height,
     early: Vec<Message>,
     is_fetching: bool,
@@ -74,12 +77,13 @@ impl Peers {
         self.peers.get(key).is_some_and(|peer| peer.is_silent(now))
     }
 
-    /// How many were heard lately, and claim to be beyond this height.
+    /// Returns the number of recently heard peers that claim to be beyond this height.
     pub(super) fn beyond(&self, now: Moment, height: Height) -> usize {
         self.peers.values().filter(|it| it.height > height && !it.is_silent(now)).count()
     }
 
-    /// Keeps a message of a later height. Only the last two heights of a machine count: older blocks can be fetched.
+    /// Buffers a message for a later height. Only each machine's last two heights are kept, because older blocks can be
+    /// fetched.
     pub(super) fn hold(&mut self, key: &PublicKey, message: Message) {
         let Some(Peer { early, .. }) = self.peers.get_mut(key) else { return };
         early.retain(|it| it.height.next() >= message.height);
@@ -91,7 +95,7 @@ impl Peers {
         }
     }
 
-    /// The next message that was early, and is not now.
+    /// Removes and returns the next buffered message whose height has been reached.
     pub(super) fn take_due(&mut self, height: Height) -> Option<(PublicKey, Message)> {
         self.peers.iter_mut().find_map(|(key, Peer { early, .. })| {
             let at = early.iter().position(|it| it.height <= height)?;
@@ -99,21 +103,23 @@ impl Peers {
         })
     }
 
-    /// Takes a machine's turn to be sent what it may lack. A flood of heartbeats gets no more turns.
+    /// Rate-limits resends to a machine, so that a flood of heartbeats causes no extra resends. Returns `None` if it is
+    /// too early for another resend.
     pub(super) fn take_resend_turn(&mut self, now: Moment, key: &PublicKey) -> Option<()> {
         let peer = self.peers.get_mut(key).filter(|peer| peer.resend_at <= now)?;
         peer.resend_at = now + Millis(HEARTBEAT_INTERVAL.0 / 2);
         Some(())
     }
 
-    /// Those that may have the block at this height. A machine that hears too few cannot tell, and tries all.
+    /// Returns the peers that may have the block at this height. A machine that hears from too few peers cannot know
+    /// which do, and tries all of them.
     fn sources(&self, now: Moment, height: Height, quorum: usize) -> Vec<PublicKey> {
         let hears_too_few = self.beyond(now, Height(0)) < quorum;
         let sources = self.peers.iter().filter(|(_, it)| hears_too_few || it.height > height);
         sources.filter(|(_, it)| !it.is_fetching).map(|(key, _)| *key).collect()
     }
 
-    /// When [`begin_fetch`](Self::begin_fetch) has something to do.
+    /// Returns the time at which [`begin_fetch`](Self::begin_fetch) next has work to do.
     pub(super) fn fetch_due(&self, now: Moment, height: Height, quorum: usize) -> Option<Moment> {
         (!self.sources(now, height, quorum).is_empty()).then_some(self.fetch_at)
     }
@@ -144,7 +150,7 @@ impl Peers {
         }
     }
 
-    /// This machine has decided a block by itself.
+    /// Delays the next fetch, because this machine has just decided a block by voting.
     pub(super) fn postpone_fetch(&mut self, now: Moment) {
         self.fetch_at = now + FETCH_GRACE;
     }

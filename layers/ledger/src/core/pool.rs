@@ -1,4 +1,4 @@
-//! The requests that wait for a block, and the calls that wait for them.
+//! The requests that wait for a block, and the calls that wait for those requests.
 
 use std::collections::BTreeMap;
 
@@ -8,20 +8,21 @@ use super::event::CallId;
 use crate::format::{BLOCK_BYTES_MAX, BLOCK_REQUESTS_MAX, FORWARDED_MAX, Hash, PublicKey, Request};
 use crate::state::{Eligibility, State};
 
-/// Beyond these, a request is told to come later. Once the pool is half full, a writer may have only one in it.
+/// The limits of the pool, per writer and in total. A request beyond them is told to retry later. Once the pool is half
+/// full, each writer may have only one request in it.
 const WRITER_BYTES_MAX: usize = 8 << 20;
 const WRITER_REQUESTS_MAX: usize = 4 * BLOCK_REQUESTS_MAX;
 const BYTES_MAX: usize = 256 << 20;
 const REQUESTS_MAX: usize = 64 * BLOCK_REQUESTS_MAX;
 
-/// The most calls that wait for one request. A further one takes the place of the oldest.
+/// The maximum number of calls that wait for one request. A further call replaces the oldest one.
 const CALLS_MAX: usize = 4;
 
-/// A request is passed on after waiting so long, and again after each of these pauses.
+/// A request is forwarded to the other machines after waiting this long, and then again every `FORWARD_INTERVAL`.
 const FORWARD_AFTER: Millis = Millis(100);
 const FORWARD_INTERVAL: Millis = Millis(2_000);
 
-/// It has only requests with true signatures that the next block may have.
+/// The pool holds verified requests that are eligible for the next block.
 #[derive(Debug, Default)]
 pub(super) struct Pool {
     waiting: BTreeMap<Hash, PooledRequest>,
@@ -54,7 +55,7 @@ impl Pool {
         self.waiting.is_empty()
     }
 
-    /// Whether it has this request with this very signature.
+    /// Returns whether the pool contains this request with exactly this signature.
     pub(super) fn has(&self, request: &Request) -> bool {
         self.waiting
             .get(request.id())
@@ -89,14 +90,14 @@ impl Pool {
         );
     }
 
-    /// Lets a call wait for a request in the pool. Returns a call that has to give way.
+    /// Makes a call wait for a request in the pool. Returns the call that this displaces, if any.
     pub(super) fn attach(&mut self, request: &Hash, call: CallId) -> Option<CallId> {
         let calls = &mut self.waiting.get_mut(request).expect("it was inserted").calls;
         calls.push(call);
         (calls.len() > CALLS_MAX).then(|| calls.remove(0))
     }
 
-    /// Takes a request out, and returns the calls that wait for it.
+    /// Removes a request, and returns the calls that were waiting for it.
     pub(super) fn remove(&mut self, request: &Hash) -> Vec<CallId> {
         let Some(PooledRequest { request, arrival, calls, .. }) = self.waiting.remove(request)
         else {
@@ -112,7 +113,7 @@ impl Pool {
         calls
     }
 
-    /// The requests that no block can have any more.
+    /// Returns the requests that are no longer eligible for any block.
     pub(super) fn closed(&self, state: &State) -> Vec<Request> {
         let all = self.waiting.values().map(|it| &it.request);
         all.filter(|it| !matches!(state.eligibility(it), Eligibility::Open { .. }))
@@ -120,12 +121,12 @@ impl Pool {
             .collect()
     }
 
-    /// Ends the wait of all calls. The requests stay.
+    /// Detaches and returns all waiting calls. The requests stay in the pool.
     pub(super) fn detach_all(&mut self) -> Vec<CallId> {
         self.waiting.values_mut().flat_map(|it| std::mem::take(&mut it.calls)).collect()
     }
 
-    /// The requests of a block: the oldest of each writer, then the second oldest, and so on.
+    /// Selects the requests for a block: the oldest request of each writer, then the second oldest, and so on.
     pub(super) fn pick(&self, state: &State) -> Vec<Request> {
         let mut ranked = Vec::new();
         for queue in self.queues.values() {
@@ -143,7 +144,8 @@ impl Pool {
         within_a_block(ranked.into_iter().map(|(_, _, request)| request).take(BLOCK_REQUESTS_MAX))
     }
 
-    /// The oldest request of some writers, if it has waited. That is enough to start the timers of the other machines.
+    /// Returns the requests to forward: for a limited number of writers, the oldest request if it has waited long
+    /// enough. That is enough to start the timers of the other machines.
     pub(super) fn overdue(&mut self, now: Moment) -> Vec<Request> {
         let oldest = self.queues.values().filter_map(|queue| queue.by_arrival.values().next());
         let overdue = oldest.filter(|it| self.waiting[it.id()].forward_at <= now);

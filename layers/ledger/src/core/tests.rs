@@ -52,7 +52,7 @@ struct Host {
     log: Vec<(Height, Input)>,
 }
 
-/// Who waits for a reply.
+/// The party that waits for a reply.
 enum Asker {
     Client { call: usize, question: u32 },
     Host(u8),
@@ -84,7 +84,7 @@ struct Stage {
     losses: Vec<Loss>,
     last_request: Option<Request>,
     shows_votes: bool,
-    /// Each line is printed once in a `run`, with the machines that it is true of.
+    /// The output lines. Each is printed once per `run`, with the machines that it applies to.
     lines: Vec<(String, Vec<u8>)>,
 }
 

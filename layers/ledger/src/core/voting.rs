@@ -1,7 +1,7 @@
 //! The rounds of one height. This is the only code that calls the voting library, and the only code that signs votes.
 //!
-//! It takes [`Input`]s that `intake` has checked. The same inputs always lead to the same signatures, so replaying them
-//! after a restart restores the lock (INV-18).
+//! The [`Input`]s have already been validated by `intake`. The same inputs always lead to the same signatures, so
+//! replaying them after a restart restores the lock (INV-18).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,7 +19,7 @@ use crate::format::{
 };
 use crate::state::State;
 
-/// What the rounds of a height depend on. Each is logged.
+/// An input to the rounds of a height. Every input is logged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Input {
     Proposal {
@@ -28,7 +28,7 @@ pub enum Input {
     },
     Vote(Vote),
     Polka(Polka),
-    /// A timer of the current round has run out.
+    /// A timer of the current round has expired.
     Timeout(Timer),
     /// The block that this machine proposes in the current round.
     OwnBlock(Block),
@@ -43,7 +43,7 @@ pub enum Timer {
 
 #[derive(Debug)]
 pub(super) enum Output {
-    /// Newly signed. The inputs must be durable before it leaves.
+    /// A newly signed message. The inputs must be durable before it is sent.
     Broadcast(Gossip),
     Decided(Decided),
 }
@@ -54,13 +54,13 @@ pub(super) struct Voting {
     file: LedgerFile,
     key: SecretKey,
     seat: Seat,
-    /// The first vote of each machine. The library counts no other.
+    /// The first vote of each machine per round and kind. The library ignores any later vote.
     votes: BTreeMap<(u32, VoteKind, Seat), Vote>,
-    /// Those that came whole. They may have a liar's second vote.
+    /// The polkas that were received complete. They may include a liar's second vote.
     polkas: BTreeMap<u32, Polka>,
-    /// For each round the first one, and any that has a polka.
+    /// The first proposal of each round, and any further proposal that has a polka.
     proposals: BTreeMap<u32, Vec<Proposal>>,
-    /// Our own new block, until the library has made a proposal of it.
+    /// This machine's new block, until the library has turned it into a proposal.
     own_block: Option<Block>,
     /// The timers that the library has asked for in this round.
     timers: Vec<Timer>,
@@ -110,7 +110,7 @@ impl Voting {
         self.wants_block && self.driver.step() == Step::Propose
     }
 
-    /// The timers of this round whose end would change something.
+    /// Returns the timers of this round whose expiry would have an effect.
     pub(super) fn timers(&self) -> impl Iterator<Item = Timer> {
         self.timers.iter().copied().filter(|timer| match timer {
             Timer::Propose => self.driver.step() == Step::Propose,
@@ -132,8 +132,8 @@ impl Voting {
         self.proposals.get(&round).map_or(&[], Vec::as_slice)
     }
 
-    /// The polka for a block. It is sent with each precommit and repeated proposal. Without it, one machine with two
-    /// prevotes stops the ledger permanently.
+    /// Returns the polka for a block. The polka is sent with each precommit and each repeated proposal. Without it, one
+    /// machine that sends two different prevotes could halt the ledger permanently.
     pub(super) fn polka(&self, round: u32, block: Hash) -> Option<Polka> {
         let whole = self.polkas.get(&round).filter(|polka| polka.block == block).cloned();
         whole.or_else(|| {
@@ -220,7 +220,7 @@ impl Voting {
         Call::NewRound(self.height(), round.into(), self.proposer(round))
     }
 
-    /// Calls the library, and feeds it what it has ordered itself, until it is quiet.
+    /// Calls the library, and feeds its own outputs back in until it produces no more.
     fn run(&mut self, first: Call<Types>) -> Vec<Output> {
         let mut outputs = Vec::new();
         let mut calls = VecDeque::from([first]);
@@ -230,7 +230,7 @@ impl Voting {
                     Order::NewRound(_, round) => {
                         self.timers.clear();
                         self.wants_block = false;
-                        // First, because the library expects it before anything else.
+                        // Queue this call first, because the library expects it before any other input.
                         calls.push_front(self.new_round(number(round)));
                     }
                     Order::GetValue(..) => {
@@ -244,7 +244,8 @@ impl Voting {
                     }),
                     Order::Propose(bare) => calls.extend(self.sign_proposal(&bare, &mut outputs)),
                     Order::Vote(bare) => calls.extend(self.sign_vote(&bare, &mut outputs)),
-                    // The order's own round is the current one, which may be later than that of the precommits.
+                    // Use the round of the proposal. The round in `Decide` is the current one, which may be later than
+                    // the round of the precommits.
                     Order::Decide(_, bare) => {
                         let block = self.block(&bare.block).expect("it was proposed").clone();
                         let precommits = self
@@ -259,7 +260,7 @@ impl Voting {
         outputs
     }
 
-    /// Signs nothing if this key has proposed in the round, perhaps before its disk was rolled back.
+    /// Signs a proposal, unless this key has already proposed in the round, possibly before its disk was rolled back.
     fn sign_proposal(&mut self, bare: &BareProposal, out: &mut Vec<Output>) -> Option<Call<Types>> {
         let round = number(bare.round);
         let polka_round = bare.polka_round.as_u32();
@@ -273,7 +274,7 @@ impl Voting {
         Some(self.keep_proposal(proposal, true))
     }
 
-    /// The same for a vote.
+    /// Signs a vote, unless this key has already cast a vote of that kind in the round.
     fn sign_vote(&mut self, bare: &BareVote, out: &mut Vec<Output>) -> Option<Call<Types>> {
         let round = number(bare.round);
         let is_prevote = bare.kind == VoteType::Prevote;

@@ -1,4 +1,5 @@
-//! What a request gets. The tree has the hash of these bytes, so they have no wording that could change.
+//! The outcomes of a request. The Merkle tree contains the hash of their encoding, so they include no message text that
+//! could change.
 
 use quorate_protocol::command::{CommandError, Range, TxnResult};
 use quorate_protocol::list;
@@ -8,7 +9,7 @@ use super::hash::Hash;
 use super::ids::Height;
 use super::request::{ACTIONS_MAX, PREFIXES_MAX, WRITERS_MAX};
 
-/// One outcome for each action. Malformed actions get a single failure.
+/// One outcome for each action. A request whose actions are malformed gets a single failure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcomes(
     #[serde(deserialize_with = "list::at_most::<_, _, ACTIONS_MAX>")] pub Vec<Outcome>,
@@ -39,7 +40,7 @@ pub enum Failure {
     NotAdministrator,
     #[error("the ledger's keys and values have reached their size limit; delete some keys")]
     Full,
-    /// The writer's earlier requests have used up its share of this block.
+    /// The writer's earlier requests have used up the writer's share of this block.
     #[error("this writer has used up its share of the block; try again")]
     Busy,
     #[error("that key is not a writer; `quorate ledger writers` lists the writers")]
@@ -54,7 +55,7 @@ pub enum Failure {
     BadReplacement,
 }
 
-/// The leaf of an ordered request.
+/// Returns the Merkle tree leaf for an ordered request.
 #[must_use]
 pub fn leaf(height: Height, request: &Hash, outcomes: &[u8]) -> Vec<u8> {
     [&height.0.to_be_bytes()[..], &request.0, &Hash::of(&[outcomes]).0].concat()

@@ -19,11 +19,11 @@ pub const BLOCK_BYTES_MAX: usize = 4 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
     pub height: Height,
-    /// The hash of the block before.
+    /// The hash of the previous block.
     pub previous: Hash,
-    /// The root of the tree after the block before.
+    /// The root of the Merkle tree after the previous block.
     pub root: Hash,
-    /// The round in which it was first proposed.
+    /// The round in which this block was first proposed.
     pub round: u32,
 }
 
@@ -34,7 +34,7 @@ struct Contents {
     requests: Vec<Request>,
 }
 
-/// Cheap to clone.
+/// A block: its header, requests and hash. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Contents", into = "Contents")]
 pub struct Block(Arc<(Header, Vec<Request>, Hash)>);
@@ -93,7 +93,7 @@ impl From<Block> for Contents {
 pub struct Proposal {
     pub block: Block,
     pub round: u32,
-    /// If the block is proposed again: the round in which it had a [`Polka`].
+    /// For a block that is proposed again, the round in which it had a [`Polka`].
     pub polka_round: Option<u32>,
     pub signature: Signature,
 }
@@ -119,7 +119,7 @@ impl Proposal {
     }
 }
 
-/// A vote at the height that its message names.
+/// A vote. Its height is that of the enclosing message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vote {
     pub seat: Seat,
@@ -150,7 +150,7 @@ impl Vote {
     }
 }
 
-/// Votes of one kind for one block in one round, by rising seats.
+/// Votes of one kind for one block in one round, in ascending seat order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificate {
     pub round: u32,
@@ -171,7 +171,7 @@ impl Certificate {
         self.signatures.iter().map(vote)
     }
 
-    /// Whether it names `2f + 1` machines. The signatures are still to be checked.
+    /// Returns whether the certificate lists `2f + 1` distinct machines. Does not verify the signatures.
     #[must_use]
     pub fn has_quorum(&self, file: &LedgerFile) -> bool {
         self.signatures.len() >= file.strong_quorum()
@@ -186,7 +186,7 @@ pub struct Polka {
     pub prevotes: Certificate,
 }
 
-/// A block with its commit certificate. It is as good from a stranger as from a machine.
+/// A block with its commit certificate. The certificate makes it verifiable no matter who sent it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decided {
     pub block: Block,
@@ -194,7 +194,7 @@ pub struct Decided {
 }
 
 impl Decided {
-    /// `file` is the one that holds at the block's height.
+    /// Verifies the certificate. `file` must be the ledger file in effect at the block's height.
     #[must_use]
     pub fn is_certified(&self, file: &LedgerFile) -> bool {
         let mut votes = self.precommits.votes(VoteKind::Precommit, *self.block.hash());

@@ -1,6 +1,8 @@
-//! The ledger's file: its administrator, its first machines, and every replacement since. It has no secrets.
+//! The ledger file, which lists the administrator, the founding machines, and every later replacement. It contains no
+//! secrets.
 //!
-//! A newer file is an older one with more replacements. So any file is enough to check the whole ledger from its start.
+//! A newer file is an older file with replacements appended, so any file is enough to verify the whole ledger from its
+//! start.
 
 use std::sync::Arc;
 
@@ -12,10 +14,11 @@ use super::ids::Seat;
 use super::keys::{PublicKey, SecretKey, Signature};
 use super::statement::Statement;
 
-/// The version of all formats and rules of a ledger.
+/// The version of the ledger's formats and state machine.
 const FORMAT: u32 = 1;
 
-/// Each block takes messages between all pairs of machines.
+/// The maximum number of machines. The number is limited because each block needs messages between all pairs of
+/// machines.
 pub const MACHINES_MAX: usize = 16;
 
 const REPLACEMENTS_MAX: usize = 256;
@@ -29,7 +32,7 @@ pub struct Member {
     pub address: String,
 }
 
-/// Gives a seat to another machine, or its machine another address.
+/// Assigns a seat to a different machine, or changes the address of the machine in that seat.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Replacement {
@@ -51,7 +54,7 @@ struct Contents {
     replacements: Vec<Replacement>,
 }
 
-/// A file whose signatures were checked. It has exactly `3f + 1` machines, with distinct keys.
+/// A ledger file whose signatures have been verified. It lists exactly `3f + 1` machines, with distinct keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Contents", into = "Contents")]
 pub struct LedgerFile {
@@ -88,7 +91,7 @@ pub enum FileError {
 }
 
 impl LedgerFile {
-    /// The first file of a new ledger.
+    /// Creates the first file of a new ledger.
     pub fn found(
         name: &str,
         administrator: &SecretKey,
@@ -116,13 +119,14 @@ impl LedgerFile {
         serde_json::to_string_pretty(self).expect("plain data") + "\n"
     }
 
-    /// The hash of block 0. It is the same in all files of a ledger.
+    /// Returns the hash of block 0, which is the same in all files of a ledger.
     #[must_use]
     pub fn id(&self) -> &Hash {
         &self.id
     }
 
-    /// The hash of all of it, for people to compare. The administrator alone can make another file with the same id.
+    /// Returns a hash of the whole file, for people to compare. The id is not enough, because the administrator can
+    /// single-handedly make a different file with the same id.
     #[must_use]
     pub fn fingerprint(&self) -> String {
         format!("{:.32}", Hash::of(&[&encode(self)]))
@@ -138,7 +142,7 @@ impl LedgerFile {
         &self.contents.administrator
     }
 
-    /// 1 for the first file, and one more for each replacement.
+    /// Returns the file's number: 1 for the first file, plus one for each replacement.
     #[must_use]
     pub fn number(&self) -> u32 {
         1 + self.contents.replacements.len() as u32
@@ -165,31 +169,31 @@ impl LedgerFile {
         replacement.map(|it| it.seat).or_else(|| self.as_of(1).seat_of(key))
     }
 
-    /// `3f + 1`.
+    /// Returns the number of machines, `3f + 1`.
     #[must_use]
     pub fn machines(&self) -> usize {
         self.members.len()
     }
 
-    /// `f`: how many machines may lie.
+    /// Returns `f`, the number of lying machines that the ledger tolerates.
     #[must_use]
     pub fn liars_max(&self) -> usize {
         self.machines() / 3
     }
 
-    /// `f + 1`: so many machines include an honest one.
+    /// Returns `f + 1`. Any set of that many machines includes an honest one.
     #[must_use]
     pub fn weak_quorum(&self) -> usize {
         self.liars_max() + 1
     }
 
-    /// `2f + 1`: any two such sets share an honest machine.
+    /// Returns `2f + 1`. Any two sets of that many machines share an honest one.
     #[must_use]
     pub fn strong_quorum(&self) -> usize {
         2 * self.liars_max() + 1
     }
 
-    /// The file with this number, or this one if that is higher.
+    /// Returns the earlier file with this number, or this file if `number` is higher than its own.
     #[must_use]
     pub fn as_of(&self, number: u32) -> Self {
         let contents = Contents { replacements: Vec::new(), ..(*self.contents).clone() };
@@ -205,21 +209,22 @@ impl LedgerFile {
         self.id == other.id && self.contents.replacements.starts_with(&other.contents.replacements)
     }
 
-    /// The replacement that leads to the next file. It holds only once the machines have ordered it.
+    /// Signs the replacement that leads to the next file. The replacement takes effect only once the machines have
+    /// ordered it.
     #[must_use]
     pub fn replacement(&self, seat: Seat, member: Member, by: &SecretKey) -> Replacement {
         let signature = self.statement(seat, &member).sign(&self.id, by);
         Replacement { seat, member, signature }
     }
 
-    /// The next file.
+    /// Returns the next file, with `replacement` appended.
     pub fn with(&self, replacement: Replacement) -> Result<Self, FileError> {
         let Replacement { seat, member, signature } = &replacement;
         let old = self.member(*seat).ok_or(FileError::NoSeat(*seat))?;
         if self.contents.replacements.len() == REPLACEMENTS_MAX {
             return Err(FileError::TooMany);
         }
-        // A retired key may have voted from another disk.
+        // Never reuse a retired key, because it may already have voted from a different disk.
         if member.key != old.key && self.seat_ever_of(&member.key).is_some() {
             return Err(FileError::KeyTwice(member.key));
         }

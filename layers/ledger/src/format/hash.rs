@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub struct Hash(pub [u8; 32]);
 
 impl Hash {
-    /// The hash of these parts, one after the other.
+    /// Returns the hash of the concatenation of `parts`.
     #[must_use]
     pub fn of(parts: &[&[u8]]) -> Self {
         let mut context = Context::new(&SHA256);
@@ -17,7 +17,7 @@ impl Hash {
         Self(context.finish().as_ref().try_into().expect("SHA-256 has 32 bytes"))
     }
 
-    /// The first half. Nobody can find a second input for it either.
+    /// Returns the first 128 bits of the hash, which are still resistant to second-preimage attacks.
     #[must_use]
     pub fn short(&self) -> u128 {
         u128::from_be_bytes(*self.0.first_chunk().expect("it has 32 bytes"))
@@ -36,7 +36,7 @@ impl fmt::Debug for Hash {
     }
 }
 
-/// The bytes that are hashed, stored and sent.
+/// Encodes data into the bytes that are hashed, stored and sent.
 pub fn encode(data: &impl Serialize) -> Vec<u8> {
     postcard::to_stdvec(data).expect("encoding into memory cannot fail")
 }
@@ -46,7 +46,7 @@ pub(super) fn to_hex(bytes: &[u8]) -> String {
     digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
 }
 
-/// `None` unless the text has exactly `N` bytes.
+/// Decodes hexadecimal text. Returns `None` unless the text encodes exactly `N` bytes.
 pub(super) fn from_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
     let digits: Option<Vec<u32>> = text.chars().map(|letter| letter.to_digit(16)).collect();
     let digits = digits.filter(|digits| digits.len() == 2 * N)?;

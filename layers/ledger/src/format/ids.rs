@@ -29,7 +29,8 @@ impl fmt::Display for Height {
     }
 }
 
-/// A machine's place in the ledger's file, from 1 on. A replacement takes the seat of the machine that it replaces.
+/// A machine's position in the ledger file, starting at 1. A replacement takes the seat of the machine that it
+/// replaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Seat(pub u8);
 

@@ -82,7 +82,8 @@ thread_local! {
     static IS_TOY: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Makes signatures on this thread mere hashes, which anybody can forge. A simulation runs ten times as many seeds so.
+/// Replaces signatures on this thread with plain hashes, which anybody can forge. This lets a simulation run ten times
+/// as many seeds.
 #[cfg(feature = "simulation")]
 pub fn use_toy_signatures(is_toy: bool) {
     IS_TOY.set(is_toy);
@@ -111,7 +112,7 @@ impl FromStr for PublicKey {
     }
 }
 
-/// Hexadecimal for people and in JSON, and a string of bytes in postcard.
+/// Implements the encodings of a byte array: hexadecimal for display and JSON, and a byte string for postcard.
 macro_rules! as_hex_or_bytes {
     ($name:ident) => {
         impl fmt::Display for $name {

@@ -1,4 +1,5 @@
-//! What is sent. TLS says who sends it, and ties each reply to its call. Every list has a bound.
+//! The network messages. TLS authenticates the sender, and ties each reply to its call. Every list has a maximum
+//! length.
 
 use bytes::Bytes;
 use quorate_protocol::command::{
@@ -18,47 +19,49 @@ use super::request::{Anchor, Request, WRITERS_MAX, Writer};
 use super::statement::Evidence;
 use super::tree::TreeHead;
 
-/// A reply with blocks ends at so many, or once it has this size.
+/// A reply with blocks ends when it reaches this number of blocks, or the size below.
 pub const BLOCKS_AT_ONCE_MAX: usize = 256;
 pub const BLOCKS_AT_ONCE_BYTES: usize = 1 << 20;
 
-/// The most requests that a machine passes on in one message.
+/// The maximum number of requests that a machine forwards in one message.
 pub const FORWARDED_MAX: usize = 16;
 
-/// From one machine to another. Any may be lost.
+/// A message from one machine to another. Any message may be lost.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message {
-    /// The block that the sender is deciding. It has all before.
+    /// The height that the sender is deciding. The sender has all earlier blocks.
     pub height: Height,
     pub gossip: Gossip,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Gossip {
-    /// Five times a second. If the height takes long, the receiver answers with what the sender may lack.
+    /// Sent five times a second. If the height is taking a long time, the receiver resends the messages that the sender
+    /// may be missing.
     Heartbeat {
         round: u32,
-        /// The blocks whose proposals it has for that round.
+        /// The blocks for which the sender has proposals in that round.
         #[serde(deserialize_with = "list::at_most::<_, _, 2>")]
         proposals: Vec<Hash>,
     },
-    /// From its proposer, or with a polka from anybody.
+    /// A proposal, sent by its proposer, or by any machine together with a polka.
     Proposal(Proposal, Option<Polka>),
     /// A new vote, or all votes of two rounds. A precommit for a block comes with its polka.
     Votes(
         #[serde(deserialize_with = "list::at_most::<_, _, { 4 * MACHINES_MAX }>")] Vec<Vote>,
         Option<Polka>,
     ),
-    /// Requests that have waited. They start the receiver's timer.
+    /// Requests that have waited too long in the sender's pool. They start the receiver's timer.
     Requests(#[serde(deserialize_with = "list::at_most::<_, _, FORWARDED_MAX>")] Vec<Request>),
 }
 
 /// A call to a machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ask {
-    /// Only from machines.
+    /// A consensus message. Only machines may send this.
     Tell(Message),
-    /// The reply comes once the request is in a block. `file` is the number of the caller's.
+    /// Submits a request. The reply is sent once the request is in a block. `file` is the number of the caller's ledger
+    /// file.
     Submit {
         file: u32,
         request: Request,
@@ -68,20 +71,20 @@ pub enum Ask {
         query: Query,
     },
     Status,
-    /// Some blocks from this one on.
+    /// Requests a batch of blocks, starting at this height.
     Blocks(Height),
 }
 
-/// A question that is not ordered.
+/// A read-only question, which is not ordered in a block.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
-    /// What a key needs to sign a request.
+    /// Requests the terms that a key needs in order to sign a request.
     Terms(PublicKey),
     Writers,
     StrongRead(Txn),
-    /// As of a revision, if there is one and the transaction has no conditions.
+    /// Reads at the given revision, if one is given and the transaction has no conditions.
     WeakRead(Txn, Option<Revision>),
-    /// Up to a revision and at once. Without one, the reply waits for a change.
+    /// Returns the changes up to the given revision immediately. Without a revision, the reply waits for a change.
     Changes(WatchQuery, Option<Revision>),
 }
 
@@ -96,7 +99,7 @@ pub struct WatchQuery {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// To `Tell`.
+    /// The reply to `Tell`.
     Heard,
     /// The machine is behind, busy, or not a member. Ask again.
     Later,
@@ -104,7 +107,7 @@ pub enum Reply {
     NewerFile(LedgerFile),
     Executed(Executed),
     Refused(Refusal),
-    /// Only `found` has to agree. `revision` is the machine's newest.
+    /// The reply to a query. Only `found` must be equal across machines. `revision` is the machine's newest revision.
     Found {
         revision: Revision,
         found: Found,
@@ -121,22 +124,23 @@ pub struct Executed {
     pub index: u64,
     #[serde(deserialize_with = "list::at_most::<_, _, 64>")]
     pub proof: Vec<Hash>,
-    /// The tree after the request's own block, so that all machines sign the same one.
+    /// The tree head after the request's own block, so that all machines sign the same tree head.
     pub head: TreeHead,
     pub signature: Signature,
 }
 
-/// Why a request will be in no later block.
+/// The reason why a request will not be included in any later block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// Its signature or its anchor is false. It was not applied, nor were those of the next two.
+    /// The request's signature or anchor is invalid. With this refusal, `Outdated` and `OverQuota`, the request was not
+    /// applied.
     Invalid,
-    /// The writer's rights have changed since.
+    /// The writer's permissions have changed since the request was signed.
     Outdated,
     OverQuota,
-    /// Its anchor is too old. Nobody remembers whether it was applied.
+    /// The request's anchor is too old. The machines no longer know whether the request was applied.
     Expired,
-    /// It is in this block, and its answer is no longer kept.
+    /// The request was applied in this block, but its answer is no longer kept.
     Forgotten(Height),
 }
 
@@ -147,40 +151,41 @@ pub enum Found {
     Writers(
         #[serde(deserialize_with = "list::at_most::<_, _, WRITERS_MAX>")] Vec<(PublicKey, Writer)>,
     ),
-    /// A result, and the revision that it is of.
+    /// The result of a read, and the revision at which it was read.
     Read(Revision, Result<TxnResult, CommandError>),
     Changes(
         #[serde(deserialize_with = "list::at_most::<_, _, ITEMS_MAX>")] Vec<KeyChange>,
         WatchPosition,
     ),
-    /// The history begins at this revision, after the position of the watch.
+    /// The history starts at this revision, which is after the position of the watch.
     Compacted(Revision),
 }
 
-/// What a machine says of itself. Only the signatures prove anything.
+/// The status that a machine reports. Only the signed fields prove anything.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     pub file: LedgerFile,
-    /// Its last block.
+    /// The height of the machine's last block.
     pub height: Height,
     pub head: TreeHead,
     pub signature: Signature,
     pub revision: Revision,
     pub keys: u64,
     pub state_bytes: u64,
-    /// The bytes of all requests in its blocks.
+    /// The total size of all requests in the machine's blocks.
     pub chain_bytes: u64,
-    /// Its round of the next block; `None` if it does not vote.
+    /// The machine's current round for the next block, or `None` if it does not vote.
     pub round: Option<u32>,
-    /// The requests that wait for a block.
+    /// The number of requests that wait for a block.
     pub waiting: u64,
-    /// How many other machines it has heard lately.
+    /// The number of other machines that this machine has heard from recently.
     pub hears: u8,
-    /// Whether `f + 1` of them are more than a block ahead.
+    /// Whether `f + 1` other machines are more than one block ahead.
     pub is_behind: bool,
     /// Whether requests have waited for the next block for many timeouts.
     pub is_stalled: bool,
-    /// Whether it was sent a decided block that does not follow its own. Then more than `f` have failed.
+    /// Whether the machine has received a decided block that does not extend its own chain. If so, more than `f`
+    /// machines have failed.
     pub has_seen_fork: bool,
     #[serde(deserialize_with = "list::at_most::<_, _, { 4 * MACHINES_MAX }>")]
     pub evidence: Vec<Evidence>,

@@ -1,14 +1,17 @@
 //! Plain data: everything that is hashed, signed, stored or sent. `docs/guides/ledger.md` describes the bytes, and the
 //! vectors in `layers/ledger/tests/vectors` freeze them.
 //!
-//! * `hash`, `ids`: SHA-256; heights and seats.
+//! The submodules are:
+//! * `hash`: SHA-256.
+//! * `ids`: heights and seats.
 //! * `tree`: the Merkle tree of RFC 6962.
-//! * `keys`: Ed25519; `statement`: all that a key can sign, and the proof that it has lied.
-//! * `file`: the ledger's file, which names the machines.
-//! * `request`, `answer`: what a client signs, and what it gets.
+//! * `keys`: Ed25519.
+//! * `statement`: everything that a key can sign, and the evidence that a key has lied.
+//! * `file`: the ledger file, which lists the machines.
+//! * `request`, `answer`: signed requests, and their outcomes.
 //! * `block`: blocks, votes and certificates.
-//! * `receipt`: an answer with its proof, as a file.
-//! * `message`: what is sent.
+//! * `receipt`: the file format of an answer with its proof.
+//! * `message`: the network messages.
 
 mod hash;
 mod ids;

@@ -1,6 +1,7 @@
 //! A receipt: a request, its answer, the proof that both are in the tree, and the machines' signatures on that tree.
 //!
-//! It is text, and ends with a C2SP signed note. Only one spelling is accepted, so any changed byte fails.
+//! A receipt is text that ends with a C2SP signed note. Only the canonical encoding is accepted, so changing any byte
+//! makes verification fail.
 
 use std::fmt::Write as _;
 
@@ -18,12 +19,12 @@ use super::request::Request;
 use super::statement::Statement;
 use super::tree::TreeHead;
 
-/// How every receipt begins.
+/// The first line of every receipt.
 pub const RECEIPT_MARK: &str = "quorate receipt 1";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Receipt {
-    /// The file whose machines have signed.
+    /// The ledger file that lists the signing machines.
     pub file: LedgerFile,
     pub height: Height,
     pub request: Request,
@@ -32,7 +33,7 @@ pub struct Receipt {
     pub index: u64,
     pub proof: Vec<Hash>,
     pub head: TreeHead,
-    /// By rising seats.
+    /// The signatures, in ascending seat order.
     pub signatures: Vec<(Seat, Signature)>,
 }
 
@@ -58,7 +59,8 @@ pub enum BadReceipt {
 }
 
 impl Receipt {
-    /// Reads a receipt, and checks it against the file that it contains. [`signers`](Self::signers) ties it to a known one.
+    /// Parses a receipt, and verifies it against the ledger file embedded in it. Use [`signers`](Self::signers) to
+    /// check it against a trusted file.
     pub fn verify(text: &str) -> Result<Self, BadReceipt> {
         let has_other_ends = text.contains('\r') || !text.ends_with('\n') || text.ends_with("\n\n");
         if text.starts_with(RECEIPT_MARK) && has_other_ends {
@@ -82,12 +84,13 @@ impl Receipt {
         Ok(receipt)
     }
 
-    /// The machines whose signatures count for somebody who trusts this file: at least `f + 1`.
+    /// Returns the machines whose signatures are valid under the `trusted` file. Fails if there are fewer than `f + 1`.
     pub fn signers(&self, trusted: &LedgerFile) -> Result<Vec<Seat>, BadReceipt> {
         if trusted.id() != self.file.id() {
             return Err(BadReceipt::OtherLedger);
         }
-        // The administrator alone can sign a newer file, so its new machines count for nothing.
+        // The administrator can sign a newer file single-handedly, so machines that appear only in that file do not
+        // count.
         let counts = |seat: &Seat| {
             trusted.extends(&self.file) || trusted.seat_of(&self.key(*seat)).is_some()
         };
@@ -96,7 +99,8 @@ impl Receipt {
         if signers.len() < trusted.weak_quorum() { Err(BadReceipt::TooFew) } else { Ok(signers) }
     }
 
-    /// The signers that have been replaced since. Their keys may have leaked: that is a common reason.
+    /// Returns the signers that have since been replaced. Their keys may have leaked, which is a common reason for a
+    /// replacement.
     #[must_use]
     pub fn retired(&self, present: &LedgerFile) -> Vec<Seat> {
         let signers = self.signatures.iter().map(|(seat, _)| *seat);
@@ -106,7 +110,7 @@ impl Receipt {
         signers.filter(|seat| is_retired(self.key(*seat))).collect()
     }
 
-    /// Whether `f + 1` of its signers are still machines.
+    /// Returns whether `f + 1` of the signers are still machines of the ledger.
     #[must_use]
     pub fn stands_alone(&self, present: &LedgerFile) -> bool {
         let signers =
@@ -114,7 +118,7 @@ impl Receipt {
         signers.count() >= present.weak_quorum()
     }
 
-    /// One for each action. Empty only if more than `f` machines have lied.
+    /// Returns one outcome for each action. The list is empty only if more than `f` machines have lied.
     #[must_use]
     pub fn decode_outcomes(&self) -> Vec<Outcome> {
         exact::decode(&self.outcomes).map(|Outcomes(all)| all).unwrap_or_default()
@@ -151,7 +155,8 @@ impl Receipt {
         text
     }
 
-    /// Skips what `to_text` derives: the caller compares the two texts.
+    /// Parses a receipt, skipping the fields that `to_text` derives. The caller verifies those by comparing the two
+    /// texts.
     fn parse(text: &str) -> Option<Self> {
         let mut parts = text.splitn(3, "\n\n");
         let mut fields = parts.next()?.lines().skip(1).map(|line| Some(line.split_once(' ')?.1));

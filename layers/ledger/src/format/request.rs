@@ -1,4 +1,4 @@
-//! What a client signs, and who may.
+//! Signed requests, and the permissions of the writers that sign them.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -16,19 +16,21 @@ use super::ids::Height;
 use super::keys::{PublicKey, SecretKey, Signature};
 use super::statement::Statement;
 
-/// The limit of the encoded actions of a request.
+/// The maximum size of a request's encoded actions.
 pub const REQUEST_BYTES_MAX: usize = 2 << 20;
 pub const ACTIONS_MAX: usize = 4_096;
 
 pub const WRITERS_MAX: usize = 4_096;
 
-/// The most prefixes of one writer.
+/// The maximum number of prefixes per writer.
 pub const PREFIXES_MAX: usize = 16;
 
-/// What a request counts besides its actions: enough for a block of its own, with the certificate of four machines.
+/// The fixed size charged for each request in addition to its actions. It covers a block with only that request and a
+/// certificate from four machines.
 const OVERHEAD_BYTES: usize = 512;
 
-/// A recent block. A request that names it cannot be used much later, nor on another side of a fork.
+/// A reference to a recent block. A request with this anchor cannot be replayed much later, or on the other side of a
+/// fork.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Anchor {
     pub height: Height,
@@ -38,7 +40,8 @@ pub struct Anchor {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Body {
     pub writer: PublicKey,
-    /// The writer's [`Writer::since`]. So a refusal is final: no later `Allow` revives the request.
+    /// The writer's [`Writer::since`]. Including it makes a refusal final: no later `Allow` can make the request valid
+    /// again.
     pub since: Height,
     pub anchor: Anchor,
     pub nonce: u128,
@@ -50,7 +53,7 @@ pub struct Body {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
     Txn(Txn),
-    /// For the administrator, as are the next two: sets all rights of a key.
+    /// Sets all permissions of a key. Only the administrator may use `Allow`, `Revoke` and `Replace`.
     Allow(PublicKey, Rights),
     Revoke(PublicKey),
     Replace(Replacement),
@@ -58,12 +61,12 @@ pub enum Action {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rights {
-    /// What the history calls this writer.
+    /// The writer's name in the history.
     pub name: Name,
-    /// It may change the keys that begin with one of these.
+    /// The writer may change the keys that start with one of these prefixes.
     #[serde(deserialize_with = "list::at_most::<_, _, PREFIXES_MAX>")]
     pub prefixes: Vec<Key>,
-    /// How much its requests may add to the blocks, for ever.
+    /// The total number of bytes that the writer's requests may add to the blocks over the ledger's lifetime.
     pub quota_bytes: u64,
 }
 
@@ -71,12 +74,12 @@ pub struct Rights {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Writer {
     pub rights: Rights,
-    /// The block that set its rights.
+    /// The block that set the writer's permissions.
     pub since: Height,
     pub used_bytes: u64,
 }
 
-/// A body with a signature, which may be false. Cheap to clone.
+/// A request body with a signature, which has not necessarily been verified. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "(Body, Signature)", into = "(Body, Signature)")]
 pub struct Request(Arc<(Body, Signature, Hash)>);
@@ -88,7 +91,7 @@ impl Request {
         Self(Arc::new((body, Statement::Request(id).sign(ledger, key), id)))
     }
 
-    /// The hash of its body.
+    /// Returns the hash of the request's body.
     #[must_use]
     pub fn id(&self) -> &Hash {
         &self.0.2
@@ -104,13 +107,13 @@ impl Request {
         Statement::Request(*self.id()).is_signed(ledger, &self.writer, self.signature())
     }
 
-    /// What it counts towards a quota and a block.
+    /// Returns the size that the request counts towards a quota and a block.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.actions.len() + OVERHEAD_BYTES
     }
 
-    /// `None` if they are malformed.
+    /// Decodes the actions. Returns `None` if they are malformed.
     #[must_use]
     pub fn decode_actions(&self) -> Option<Vec<Action>> {
         #[derive(Deserialize)]

@@ -1,4 +1,5 @@
-//! All that a key can sign. The signed bytes name their kind and the ledger, so no signature is good for anything else.
+//! Everything that a key can sign. The signed bytes include the kind of statement and the ledger's id, so a signature
+//! cannot be reused for another purpose.
 
 use std::fmt;
 
@@ -19,11 +20,11 @@ pub enum VoteKind {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Statement {
-    /// By the administrator: the first file.
+    /// The first ledger file, signed by the administrator.
     Founding,
-    /// By the administrator: the hash of a replacement and of the signature before it.
+    /// The hash of a replacement and of the preceding signature, signed by the administrator.
     Replacement(Hash),
-    /// By a writer: the id of a request.
+    /// The id of a request, signed by a writer.
     Request(Hash),
     Proposal {
         height: Height,
@@ -39,7 +40,8 @@ pub enum Statement {
         /// `None` is a vote for no block.
         block: Option<Hash>,
     },
-    /// By a machine that has applied a block. These bytes are a C2SP checkpoint, so other programs can check them.
+    /// A tree head, signed by a machine that has applied a block. The signed bytes are a C2SP checkpoint, so other
+    /// programs can verify them.
     TreeHead(TreeHead),
 }
 
@@ -88,7 +90,8 @@ pub struct Signed {
     pub signature: Signature,
 }
 
-/// Two statements of one key that contradict each other. Anybody can check it, and no honest machine causes it.
+/// Two contradictory statements signed by the same key. Anybody can verify the evidence, and an honest machine never
+/// produces any.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Evidence {
     pub key: PublicKey,
@@ -104,7 +107,7 @@ impl Evidence {
     }
 }
 
-/// What the machine has done, as the end of a sentence about it.
+/// Describes what the machine did, in a form that completes the sentence "The machine has ...".
 impl fmt::Display for Evidence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.signed[0].statement {

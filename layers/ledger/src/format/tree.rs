@@ -1,7 +1,7 @@
 //! The Merkle tree of RFC 6962 over all ordered requests.
 //!
-//! Nobody keeps the whole tree. A proof is always for the tree right after the leaf's own block, and that needs only the
-//! leaves of the block and the [`Frontier`] before it.
+//! No machine stores the whole tree. A proof always refers to the tree right after the leaf's own block, so it needs
+//! only that block's leaves and the preceding [`Frontier`].
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ impl TreeHead {
     }
 }
 
-/// The root that a proof leads to. Its last hash is the sibling at the top.
+/// Computes the root that a proof leads to. The proof's last hash is the topmost sibling.
 fn root_from_proof(index: u64, size: u64, leaf: Hash, proof: &[Hash]) -> Option<Hash> {
     if size == 1 {
         return proof.is_empty().then_some(leaf);
@@ -38,7 +38,7 @@ fn root_from_proof(index: u64, size: u64, leaf: Hash, proof: &[Hash]) -> Option<
     })
 }
 
-/// The roots of the largest complete subtrees, from left to right. They are enough to go on.
+/// The roots of the largest complete subtrees, from left to right. They are enough to append further leaves.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Frontier {
     size: u64,
@@ -76,13 +76,14 @@ impl Frontier {
     }
 }
 
-/// What one block has added to the tree.
+/// The part of the tree that one block added.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Growth {
-    /// The index of its first leaf.
+    /// The index of the block's first leaf.
     pub first: u64,
     pub head: TreeHead,
-    /// The peaks before it and all complete subtrees that end in it, by their ranges of leaves.
+    /// The peaks from before the block, and all complete subtrees that end in the block, keyed by their ranges of
+    /// leaves.
     nodes: BTreeMap<(u64, u64), Hash>,
 }
 
@@ -122,7 +123,7 @@ impl Growth {
     }
 }
 
-/// The largest power of two below a size of at least two.
+/// Returns the largest power of two below `size`, which must be at least two.
 fn left_size(size: u64) -> u64 {
     1 << (size - 1).ilog2()
 }

@@ -1,4 +1,4 @@
-//! The directory of a machine.
+//! The data directory of a machine.
 //!
 //! ```text
 //! key          its secret key; from the first start on, also its ledger
@@ -9,7 +9,8 @@
 //! evidence     what it has caught other machines at
 //! ```
 //!
-//! Blocks that are lost or damaged come again from the other machines. `votes` cannot, so the key is of no use without it.
+//! Lost or damaged blocks are fetched again from the other machines. `votes` cannot be recovered in that way, so the
+//! key is unusable without it.
 
 use std::fs::{self, File};
 use std::io;
@@ -36,13 +37,13 @@ const CHECKPOINT: &str = "checkpoint";
 const FILE: &str = "ledger.json";
 const EVIDENCE: &str = "evidence";
 
-/// The index has the offset of every so many blocks.
+/// The number of blocks between two entries of the offset index.
 const INDEX_STEP: u64 = 64;
 
-/// A longer log of votes is emptied when a height is over.
+/// The size above which the vote log is emptied at the end of a height.
 const VOTES_BYTES: u64 = 4 << 20;
 
-/// A checkpoint is due after at least so many bytes of blocks, and at least its own size.
+/// The minimum number of block bytes between two checkpoints. The distance is also at least the size of the checkpoint.
 const CHECKPOINT_AFTER_BYTES: u64 = 8 << 20;
 
 #[derive(Debug, thiserror::Error)]
@@ -70,7 +71,7 @@ pub enum DiskError {
     VotesLost(PathBuf),
 }
 
-/// Makes the key of a machine in its directory, unless there is one. Returns the public key.
+/// Creates a machine's key in its directory, unless one exists. Returns the public key.
 pub fn make_key(dir: &Path) -> Result<PublicKey, DiskError> {
     if !dir.join(KEY).exists() {
         let _lock = quorate_disk::claim(dir, OWNER)?;
@@ -80,7 +81,7 @@ pub fn make_key(dir: &Path) -> Result<PublicKey, DiskError> {
     Ok(read_key(dir)?.0.public())
 }
 
-/// The key, and the rest of its file.
+/// Returns the secret key, and the remaining text of the key file.
 fn read_key(dir: &Path) -> Result<(SecretKey, String), DiskError> {
     let path = dir.join(KEY);
     let bytes = fs::read(&path).map_err(|error| match error.kind() {
@@ -98,11 +99,12 @@ pub(super) struct Disk {
     _lock: File,
     blocks: RecordFile,
     votes: RecordFile,
-    /// Before this, `votes` names its ledger and its key. So it is never empty.
+    /// The offset of the first input in `votes`. A header before it identifies the ledger and the key, so the file is
+    /// never empty.
     votes_start: u64,
     evidence: RecordFile,
     index: Vec<u64>,
-    /// The last block.
+    /// The height of the last stored block.
     height: Height,
     /// The newest height in `votes`.
     voted: Height,
@@ -171,7 +173,8 @@ impl Disk {
         quorate_disk::replace(&self.dir, FILE, file.to_json().as_bytes())
     }
 
-    /// Reads the checkpoint and the blocks after it. From the first block that is false, all are set aside.
+    /// Reads the checkpoint and the blocks after it. The first invalid block and all later blocks are moved to a
+    /// separate file.
     pub(super) fn recover(&mut self, file: &LedgerFile) -> io::Result<Recovered> {
         let (mut state, mut at) = self.read_checkpoint(file).unwrap_or_else(|| {
             self.index.clear();
@@ -188,7 +191,8 @@ impl Disk {
             at = next;
         }
         if at < self.blocks.end() {
-            // A power cut can leave this too. But it may be the only copy of later blocks, so it is not dropped.
+            // A power failure can also cause this. But the tail may be the only copy of later blocks, so save it
+            // instead of dropping it.
             let aside = self.dir.join(format!("{BLOCKS}-from-{}.damaged", self.height.next()));
             warn!(file = %aside.display(), "a stored block is incomplete or invalid; fetching it \
                 and all later blocks again");
@@ -207,7 +211,8 @@ impl Disk {
         Ok(Recovered { state, log, evidence: records::read_all(&mut self.evidence, 0)? })
     }
 
-    /// The state, and where the next block begins. `None` if there is none that fits the blocks.
+    /// Returns the checkpoint's state and the offset of the next block, or `None` if there is no checkpoint that
+    /// matches the blocks.
     fn read_checkpoint(&mut self, file: &LedgerFile) -> Option<(State, u64)> {
         let bytes = fs::read(self.dir.join(CHECKPOINT)).ok()?;
         let mut read = || {
@@ -236,7 +241,7 @@ impl Disk {
         self.height = self.height.next();
     }
 
-    /// `None` if the file is damaged.
+    /// Returns the offset of a block, or `None` if the block file is damaged.
     fn offset_of(&self, height: Height) -> io::Result<Option<u64>> {
         let before = height.0.saturating_sub(1);
         let Some(mut at) = self.index.get((before / INDEX_STEP) as usize).copied() else {
@@ -249,7 +254,7 @@ impl Disk {
         Ok(Some(at))
     }
 
-    /// Some blocks from a height on; `None` if one is damaged.
+    /// Reads a batch of blocks starting at `from`. Returns `None` if one of them is damaged.
     pub(super) fn load(&self, from: Height) -> io::Result<Option<Vec<Decided>>> {
         let mut blocks = Vec::new();
         let mut bytes = 0;
@@ -271,7 +276,7 @@ impl Disk {
         Ok(Some(blocks))
     }
 
-    /// Does the writes of a batch of effects.
+    /// Performs the disk writes in a batch of effects.
     pub(super) fn write(&mut self, effects: &[Effect]) -> io::Result<()> {
         for effect in effects {
             match effect {
@@ -309,9 +314,10 @@ impl Disk {
             && self.saving.as_ref().is_none_or(JoinHandle::is_finished)
     }
 
-    /// Writes the saved state of the last block, on another thread. A failure costs only time at the next start.
+    /// Writes a checkpoint of the state after the last block, on another thread. A failure only makes the next start
+    /// slower.
     pub(super) fn save_checkpoint(&mut self, state: Vec<u8>) {
-        // Machines that pause at different blocks do not pause the ledger.
+        // Add jitter, so that the machines pause at different blocks and the ledger as a whole keeps running.
         let jitter = getrandom::u64().unwrap_or(0) % CHECKPOINT_AFTER_BYTES;
         self.checkpoint_at =
             self.blocks.end() + CHECKPOINT_AFTER_BYTES.max(state.len() as u64) + jitter;

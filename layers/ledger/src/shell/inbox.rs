@@ -1,5 +1,5 @@
-//! What waits for the machine's thread. Each caller has a queue and gets a slice of each turn, so none can crowd out
-//! the votes. The transport bounds what a caller has in it.
+//! The work that waits for the machine's thread. Each caller has its own queue and gets a time slice in each turn, so
+//! no caller can starve the votes. The transport limits the size of each caller's queue.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -8,15 +8,16 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::format::PublicKey;
 
-/// How long one queue is served in a turn.
+/// The time for which one queue is served in each turn.
 const SLICE: Duration = Duration::from_millis(4);
 
-/// A caller whose one question takes longer than a slice rests so many times as long.
+/// If a single call takes longer than a slice, its queue is suspended for this multiple of the call's duration.
 const REST_FACTOR: u32 = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Queue {
-    /// The messages and blocks of a machine. They never rest: applying a block counts as theirs.
+    /// The messages and blocks from another machine. This queue is never suspended, because the time to apply a block
+    /// is charged to it.
     Machine(PublicKey),
     Writer(PublicKey),
     Unauthenticated,
@@ -30,7 +31,7 @@ pub(super) struct Inbox<T> {
 
 #[derive(Debug)]
 struct Inner<T> {
-    /// None is empty.
+    /// The non-empty queues.
     queues: BTreeMap<Queue, VecDeque<T>>,
     resting: BTreeMap<Queue, Instant>,
     is_closed: bool,
@@ -56,7 +57,7 @@ impl<T> Inbox<T> {
         self.arrived.notify_one();
     }
 
-    /// Waits until some queues may be served, or until a time. `None` once it is closed.
+    /// Waits until some queues can be served, or until the deadline `until`. Returns `None` once the inbox is closed.
     pub(super) fn wait(&self, until: Instant) -> Option<Vec<Queue>> {
         let mut inner = self.lock();
         while !inner.is_closed {
@@ -98,7 +99,8 @@ impl<T> Inbox<T> {
     }
 }
 
-/// The processor time of this thread. A caller must not rest because the system ran another process.
+/// Returns the CPU time of this thread. With wall-clock time, a caller could be suspended because the system ran
+/// another process.
 fn thread_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     Duration::try_from(time).unwrap_or_default()

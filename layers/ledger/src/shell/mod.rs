@@ -1,8 +1,10 @@
-//! A machine as a process: its sockets on the caller's runtime, and its core and disk on a thread of their own.
+//! Runs a machine as a process. The sockets run on the caller's runtime, and the core and the disk run on a dedicated
+//! thread.
 //!
-//! * `records`, `disk`: its files.
-//! * `inbox`: who is served next.
-//! * `runner`: the thread.
+//! The submodules are:
+//! * `records`, `disk`: the machine's files.
+//! * `inbox`: decides which caller is served next.
+//! * `runner`: the dedicated thread.
 
 mod records;
 mod disk;
@@ -55,22 +57,22 @@ impl Server {
         self.config.key.public()
     }
 
-    /// The newest file that it knows at its start.
+    /// Returns the newest ledger file that the machine knew at startup.
     #[must_use]
     pub fn file(&self) -> &LedgerFile {
         &self.config.file
     }
 
-    /// A function that says how the machine is, at any later time.
+    /// Returns a function that reports the machine's current status whenever it is called.
     pub fn reporter(&self) -> impl Fn() -> Report + Clone + Send + use<> {
         let shared = Arc::clone(&self.shared);
         move || shared.report.lock().clone()
     }
 
-    /// Serves until `stop`. With a lie, a [`Liar`] is wrapped around the machine.
+    /// Serves until `stop` completes. If `lie` is given, a [`Liar`] wraps the machine.
     ///
     /// # Errors
-    /// If the disk fails. The machine must not go on then: it would not know what it has signed.
+    /// Fails if the disk fails. The machine must then stop, because it would no longer know what it has signed.
     pub async fn run(
         self,
         port: TcpListener,
@@ -102,7 +104,7 @@ impl Server {
         let mut stop = std::pin::pin!(stop);
         let ended = loop {
             tokio::select! {
-                // A refusal concerns one connection, and is in the audit log.
+                // A rejection affects only one connection, and is recorded in the audit log.
                 accepted = listener.accept() => if let Ok(accepted) = accepted {
                     connections.spawn(serve(accepted, Arc::clone(&shared)));
                 },
@@ -122,7 +124,8 @@ fn first_half(key: &[u8; 32]) -> [u8; 16] {
     *key.first_chunk().expect("it has 32 bytes")
 }
 
-/// Each machine and writer counts as a user with a share of its own. Anybody can make keys, so all others count as one.
+/// Maps a key to a principal. Each machine and each writer is a user with its own resource share. Anybody can generate
+/// keys, so all other keys share one principal.
 fn principal(shared: &Shared, key: &[u8; 32]) -> Principal {
     let half = first_half(key);
     match queue_of(shared, &half) {
@@ -152,7 +155,8 @@ async fn serve(accepted: Accepted, shared: Arc<Shared>) {
                     (queue, Arrival::Message(from, message, responder))
                 }
                 (Queue::Machine(key), ask) => (Queue::Writer(key), Arrival::Call(ask, responder)),
-                // Its key may have become known since it has connected. The next connection finds out.
+                // The caller's key may have become known since it connected. Close the connection, so that the next one
+                // looks up the key again.
                 (_, ask @ Ask::Tell(_))
                 | (Queue::Unauthenticated, ask @ Ask::Query { query: Query::Terms(_), .. }) => {
                     (queue, Arrival::LastCall(ask, responder))

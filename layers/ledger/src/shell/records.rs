@@ -18,7 +18,7 @@ const BODY_BYTES_MAX: usize = 2 * BLOCK_BYTES_MAX;
 
 /// The contents of a file at an offset.
 pub(super) enum Read<T> {
-    /// With the offset of the next one.
+    /// A record, and the offset of the next record.
     Record(T, u64),
     /// The file ends here, or within the record.
     End,
@@ -54,7 +54,7 @@ pub(super) fn read<T: DeserializeOwned>(file: &RecordFile, at: u64) -> io::Resul
     Ok(record.map_or(Read::Damaged, |record| Read::Record(record, end)))
 }
 
-/// All records from an offset up to the first bad one. The file then ends there.
+/// Reads all records from an offset up to the first invalid one, and truncates the file there.
 pub(super) fn read_all<T: DeserializeOwned>(
     file: &mut RecordFile,
     mut at: u64,

@@ -1,4 +1,5 @@
-//! The machine's own thread: it takes a batch of events, writes, and only then sends (INV-18).
+//! The machine's dedicated thread, which handles a batch of events, writes to disk, and only then sends messages
+//! (INV-18).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -21,7 +22,8 @@ use crate::format::{Ask, Decided, Height, LedgerFile, Member, Message, PublicKey
 use crate::lies::Liar;
 use crate::links::{LedgerResponse, Links};
 
-/// The most messages on their way to one machine. Further ones are dropped, and sent again if they matter.
+/// The maximum number of messages in flight to one machine. Further messages are dropped, and resent later if they are
+/// still needed.
 const SENDS_MAX: usize = 256;
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -36,23 +38,23 @@ pub(super) enum Arrival {
     Fetched(PublicKey, Vec<Decided>),
 }
 
-/// What the two threads share.
+/// The state shared between the network thread and the machine's thread.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) inbox: Inbox<Arrival>,
-    /// The keys of machines and writers, by their first halves.
+    /// The keys of machines and writers, indexed by their first 16 bytes.
     pub(super) keys: RwLock<BTreeMap<[u8; 16], Queue>>,
     pub(super) report: Mutex<Report>,
 }
 
-/// For metrics and health checks.
+/// A machine's status, for metrics and health checks.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// `None` while it replays its blocks.
+    /// `None` while the machine replays its blocks.
     pub status: Option<Status>,
-    /// The rounds that have ended without a block.
+    /// The number of rounds that ended without a block.
     pub failed_rounds: u64,
-    /// How often it has found its own files false.
+    /// The number of times that the machine found its own files invalid and replayed its blocks.
     pub replays: u64,
 }
 
@@ -66,18 +68,18 @@ pub(super) struct Runner {
     pub(super) runtime: Handle,
     pub(super) started: Instant,
     pub(super) sends: BTreeMap<PublicKey, Arc<Semaphore>>,
-    /// With whether it is the last of its connection.
+    /// The calls that wait for a reply, each with whether its connection closes after the reply.
     pub(super) calls: BTreeMap<CallId, (Responder<LedgerResponse>, bool)>,
     pub(super) last_call: u64,
 }
 
-/// Why the loop has ended.
+/// The reason why the main loop ended.
 #[derive(PartialEq, Eq)]
 enum LoopExit {
     Stopped,
     /// A block cannot be read.
     Damaged,
-    /// The state is not the one that the others have.
+    /// This machine's state differs from that of the other machines.
     Diverged,
 }
 
@@ -191,7 +193,7 @@ impl Runner {
                 Event::Message { from, message }
             }
             Arrival::Fetched(from, blocks) => Event::Fetched { from, blocks },
-            // Its caller has given up, or does not read its replies.
+            // Drop the call if the caller has given up, or is not reading its replies.
             Arrival::Call(_, responder)
                 if responder.deadline() < Instant::now() || !responder.has_room() =>
             {
@@ -272,7 +274,7 @@ impl Runner {
         let Some(member) = members(machine).find(|it| it.key == to) else { return };
         let call = self.links.call(member, Ask::Tell(message), CALL_TIMEOUT);
         self.runtime.spawn(async move {
-            // A lost message is sent again if it matters.
+            // Ignore failures: a lost message is resent if it is still needed.
             let _ = call.await;
             drop(permit);
         });
@@ -290,7 +292,8 @@ impl Runner {
     }
 }
 
-/// The other machines, with the newest address first.
+/// Returns the machines of the newest ledger file, followed by those of the state's file, so that the newest address
+/// comes first.
 fn members(machine: &Machine) -> impl Iterator<Item = &Member> {
     machine.newest_file().members().chain(machine.state().file().members()).map(|(_, it)| it)
 }

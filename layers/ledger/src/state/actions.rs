@@ -1,4 +1,4 @@
-//! What the requests of a block do.
+//! Executes the requests of a block.
 
 use std::collections::BTreeMap;
 
@@ -16,13 +16,13 @@ use crate::format::{
     WRITERS_MAX, Writer, encode,
 };
 
-/// Once a writer's answers in one block have this size, its further actions fail. So they do after one transaction's
-/// limit of scanning.
+/// The maximum size of one writer's answers in one block. Beyond it, the writer's further actions fail. They also fail
+/// once the writer has scanned as many bytes as one transaction may.
 const ANSWER_BYTES_OF_WRITER_MAX: usize = 4 << 20;
 
 const PREFIX_BYTES_MAX: usize = 256;
 
-/// What a writer has cost in one block.
+/// The resources that a writer has used in one block.
 #[derive(Default)]
 struct Share {
     answer_bytes: usize,
@@ -101,7 +101,7 @@ impl State {
     }
 
     fn run_txn(&mut self, writer: &PublicKey, txn: Txn) -> Result<Outcome, Failure> {
-        // An earlier request of this block may have revoked it.
+        // An earlier request in this block may have revoked the writer.
         let rights = &self.chain.writers.get(writer).ok_or(Failure::NoWriter)?.rights;
         if txn.validation_error().is_some() {
             return Err(Failure::Malformed);
@@ -129,7 +129,7 @@ impl State {
         }
     }
 
-    /// Applies a command to the store. That has no users, and takes the name only for its history.
+    /// Applies a command to the store. The store has no users, and uses the name `by` only in its history.
     pub(super) fn command(&mut self, by: Option<Name>, command: Command) -> Answer {
         let user = |name| Principal::user(name, Proof::Certificate(Serial([0; 16])));
         let author = Author { who: by.map_or(Principal::Machine, user), ..Author::MACHINE };

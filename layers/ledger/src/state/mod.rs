@@ -1,11 +1,12 @@
-//! What the blocks add up to. Machines and the audit run this same code, and it is pure.
+//! The state that results from applying the blocks. The machines and the audit run this same code, which does no I/O.
 //!
-//! * This file: which block may come next, and what is remembered of the earlier ones.
-//! * `actions`: what one action does.
-//! * `turns`: who proposes.
-//! * `queries`: questions that are not ordered.
+//! The code is divided as follows:
+//! * This file: validates the next block, and records the necessary data about earlier blocks.
+//! * `actions`: executes one action.
+//! * `turns`: chooses the proposers.
+//! * `queries`: answers read-only questions, which are not ordered.
 //!
-//! Everything here is a rule of the ledger: a change to it, also to a limit, makes old blocks fail the audit.
+//! Everything here is part of the ledger's protocol. Any change, even to a limit, makes old blocks fail the audit.
 
 mod actions;
 mod turns;
@@ -28,20 +29,21 @@ use crate::format::{
 };
 use turns::Turns;
 
-/// The limits of the rules. Simulations use small ones.
+/// The limits of the ledger's state machine. Simulations use small values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
-    /// A request may be in so many blocks after its anchor.
+    /// The number of blocks after its anchor in which a request may be included.
     pub window_blocks: u64,
-    /// Only every so many blocks is an anchor, so machines at different heights name the same one.
+    /// The distance between anchor blocks. Anchors are sparse so that machines at different heights report the same
+    /// one.
     pub anchor_blocks: u64,
-    /// For so long a proposer that has missed its turn is passed over.
+    /// The number of blocks for which a proposer that missed its turn is skipped.
     pub pass_over_blocks: u64,
-    /// Keys and values. Beyond that, only reads and deletes pass.
+    /// The maximum size of all keys and values. Beyond it, only reads and deletes succeed.
     pub state_bytes: u64,
-    /// The history has the changes of the newest blocks of this size.
+    /// The maximum total size of the recent blocks whose changes the history keeps.
     pub history_bytes: u64,
-    /// The newest answers, for retries.
+    /// The maximum size of the recent answers that are kept for retries.
     pub answers_bytes: u64,
 }
 
@@ -56,7 +58,7 @@ impl Limits {
     };
 }
 
-/// What a change takes in the history, and a request among the answers, besides its own bytes.
+/// The overhead of a change in the history, and of a request in the stored answers, in addition to its own bytes.
 const RECORD_BYTES: u64 = 256;
 
 #[derive(Debug)]
@@ -65,7 +67,7 @@ pub struct State {
     chain: Chain,
 }
 
-/// All but the store.
+/// The part of the state that is not in the store.
 #[derive(Debug, Serialize, Deserialize)]
 struct Chain {
     limits: Limits,
@@ -74,20 +76,20 @@ struct Chain {
     tip: Anchor,
     tree: Frontier,
     turns: Turns,
-    /// With the administrator.
+    /// All writers, including the administrator.
     writers: BTreeMap<PublicKey, Writer>,
     anchors: VecDeque<Anchor>,
-    /// The requests of the window, and the same by block.
+    /// The requests applied within the window, by id. `seen_in` lists the same requests by block.
     seen: BTreeMap<u128, Height>,
     seen_in: VecDeque<Vec<u128>>,
-    /// The last blocks, without a gap.
+    /// The answers of the most recent consecutive blocks.
     applied: Bounded<Applied>,
-    /// The revision after each block that the history has.
+    /// The revision after each block that is still in the history.
     history: Bounded<Revision>,
     bytes: u64,
 }
 
-/// The newest items, within a size. The last one always stays.
+/// The newest items, up to a total size. The newest item is always kept.
 #[derive(Debug, Serialize, Deserialize)]
 struct Bounded<T> {
     items: VecDeque<(T, u64)>,
@@ -97,7 +99,7 @@ struct Bounded<T> {
 impl<T> Bounded<T> {
     const EMPTY: Self = Self { items: VecDeque::new(), bytes: 0 };
 
-    /// Returns the newest item that had to go.
+    /// Appends an item, evicting old items as needed. Returns the newest evicted item.
     fn push(&mut self, item: T, bytes: u64, bytes_max: u64) -> Option<T> {
         let mut dropped = None;
         self.bytes += bytes;
@@ -119,20 +121,20 @@ pub struct Applied {
     pub growth: Growth,
 }
 
-/// Whether the next block may have a request. Its signature is a separate question.
+/// Whether a request is eligible for the next block. The signature is checked separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Eligibility {
-    /// Yes, if the writer's requests in it stay within these bytes.
+    /// The request is eligible, if the writer's requests in the block total at most `quota_left` bytes.
     Open {
         quota_left: u64,
     },
     Applied(Height),
-    /// It names a block that this state lacks.
+    /// The request refers to a block that this state has not reached.
     Early,
     Refused(Refusal),
 }
 
-/// Why a block cannot be the next one.
+/// The reason why a block is not valid as the next block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BlockError {
     #[error("it does not have the signatures of enough machines")]
@@ -153,7 +155,7 @@ pub enum BlockError {
 }
 
 impl State {
-    /// The state at block 0. Any file of the ledger will do.
+    /// Returns the state at block 0. `file` may be any file of the ledger.
     #[must_use]
     pub fn new(file: &LedgerFile, limits: Limits) -> Self {
         let tip = Anchor { height: Height(0), hash: *file.id() };
@@ -177,7 +179,7 @@ impl State {
         Self { store: Store::new(), chain }
     }
 
-    /// The file that holds for the next block.
+    /// Returns the ledger file in effect for the next block.
     #[must_use]
     pub fn file(&self) -> &LedgerFile {
         &self.chain.file
@@ -209,13 +211,13 @@ impl State {
         &self.chain.writers
     }
 
-    /// The bytes of all requests so far.
+    /// Returns the total size of all requests so far.
     #[must_use]
     pub fn chain_bytes(&self) -> u64 {
         self.chain.bytes
     }
 
-    /// The proposers of the next block's rounds. After the last comes the first again.
+    /// Returns the proposers for the rounds of the next block, in order. After the last proposer, the order repeats.
     #[must_use]
     pub fn proposers(&self) -> Vec<Seat> {
         self.chain.turns.order(self.file())
@@ -261,7 +263,7 @@ impl State {
         }
     }
 
-    /// Checks all of a block (INV-19). `is_known` says which signatures were checked before.
+    /// Fully validates a block (INV-19). `is_known` returns whether a request's signature has already been verified.
     pub fn check(
         &self,
         block: &Block,
@@ -287,7 +289,8 @@ impl State {
         if block.requests().iter().all(is_signed) { Ok(()) } else { Err(BlockError::Forged) }
     }
 
-    /// Checks a block that others have decided. `f + 1` honest machines have checked its requests.
+    /// Validates a block that other machines have decided. Its requests need no check, because `f + 1` honest machines
+    /// have checked them.
     pub fn check_decided(&self, decided: &Decided) -> Result<(), BlockError> {
         if decided.block.height != self.next_height() || !decided.is_certified(self.file()) {
             return Err(BlockError::Uncertified);
@@ -303,7 +306,7 @@ impl State {
         if block.root == ours.root { Ok(()) } else { Err(BlockError::OtherRoot) }
     }
 
-    /// Applies the next block, which is decided.
+    /// Applies the next block, which must have been decided.
     pub fn apply(&mut self, block: &Block) -> &Applied {
         assert_eq!(self.check_header(block), Ok(()), "blocks are checked before they are applied");
         let limits = self.chain.limits;
@@ -323,12 +326,12 @@ impl State {
 
         let bytes: u64 = answers.iter().map(|(_, it)| it.len() as u64 + RECORD_BYTES).sum();
         let applied = Applied { height, answers, growth };
-        // The peaks of the tree take about as much as four requests.
+        // The tree's peaks take about as much memory as four requests.
         self.chain.applied.push(applied, bytes + 4 * RECORD_BYTES, limits.answers_bytes);
         self.applied(height).expect("the last block stays")
     }
 
-    /// Moves the window.
+    /// Advances the window of anchors and seen requests.
     fn remember(&mut self, block: &Block) {
         let Chain { limits, tip, anchors, seen, seen_in, bytes, .. } = &mut self.chain;
         *tip = Anchor { height: block.height, hash: *block.hash() };
@@ -347,7 +350,7 @@ impl State {
         }
     }
 
-    /// The whole state, for a fast restart. Nobody sends it to another machine.
+    /// Serializes the whole state, for a fast restart. The result is never sent to another machine.
     pub fn save(&mut self) -> Vec<u8> {
         let chain = encode(&self.chain);
         let mut bytes = [&(chain.len() as u64).to_le_bytes()[..], &chain].concat();
@@ -359,7 +362,7 @@ impl State {
         bytes
     }
 
-    /// `None` if the bytes are malformed.
+    /// Restores a saved state. Returns `None` if the bytes are malformed.
     #[must_use]
     pub fn load(bytes: &[u8]) -> Option<Self> {
         let (length, rest) = bytes.split_first_chunk()?;

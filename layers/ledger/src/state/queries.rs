@@ -1,4 +1,5 @@
-//! Questions that are not ordered. Honest machines at different revisions give the same answer if the question names one.
+//! Read-only questions, which are not ordered. If a question specifies a revision, honest machines give the same answer
+//! even if they are at different revisions.
 
 use quorate_protocol::command::{
     Answer, CommandError, Get, Operation, Txn, TxnResult, WatchPosition, WatchScope,
@@ -8,7 +9,7 @@ use quorate_protocol::ids::Revision;
 use super::State;
 use crate::format::{Found, PublicKey, WatchQuery};
 
-/// About the size of one answer to a watch.
+/// The approximate maximum size of one answer to a watch.
 const CHANGES_BYTES: usize = 1 << 20;
 
 impl State {
@@ -18,7 +19,8 @@ impl State {
         Found::Terms { anchor, since: self.chain.writers.get(key).map(|writer| writer.since) }
     }
 
-    /// Reads as of `at` if that is possible, and otherwise now. `None` if the transaction is not a valid read.
+    /// Reads at revision `at` if possible, and otherwise at the newest revision. Returns `None` if the transaction is
+    /// not a valid read.
     #[must_use]
     pub fn read(&self, txn: &Txn, at: Option<Revision>) -> Option<Found> {
         if txn.validation_error().is_some() || !txn.is_read() {
@@ -57,7 +59,8 @@ impl State {
     }
 }
 
-/// The same reads at an earlier revision. Conditions know only the present.
+/// Rewrites the reads of `txn` for an earlier revision. Returns `None` if the transaction has conditions, which can
+/// only test the current state.
 fn rewind(txn: &Txn, at: Revision) -> Option<Txn> {
     let rewound = txn.then.iter().map(|operation| match operation {
         Operation::Get(get) if get.at.is_none_or(|its| its <= at) => {

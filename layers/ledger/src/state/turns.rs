@@ -1,5 +1,5 @@
-//! Who proposes. Machines take turns, so none can keep a request out. One that has missed its turn goes to the end of
-//! the line for a while, so a dead one does not hold up every fourth block.
+//! Chooses the proposers. Machines take turns, so no machine can censor a request. A machine that missed its turn moves
+//! to the end of the order for a while, so that a dead machine does not delay every fourth block.
 
 use std::collections::VecDeque;
 
@@ -11,7 +11,8 @@ use crate::format::{Header, Height, LedgerFile, Seat};
 pub(super) struct Turns {
     /// The proposer of the last block; zero before the first.
     last: u8,
-    /// Who is passed over, until which block. At most `f`, so liars cannot push all honest machines aside.
+    /// The skipped proposers, each with the height until which it is skipped. There are at most `f`, so liars cannot
+    /// displace all honest machines.
     passed_over: VecDeque<(Seat, Height)>,
 }
 

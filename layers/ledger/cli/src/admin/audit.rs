@@ -107,7 +107,8 @@ pub(super) async fn audit(args: &LedgerAudit) -> Result<CommandOutput, Failure> 
     Ok(CommandOutput { code, ..CommandOutput::text(lines.join("\n"), json) })
 }
 
-/// A damaged state is an error: starting over in silence would forget what the ledger has promised.
+/// Reads the saved audit state. A damaged file is an error, because silently starting over would forget the history
+/// that the ledger has already signed.
 fn read_state(path: &Path, file: &LedgerFile) -> Result<Option<Audit>, Failure> {
     let wrong = |why: &str| {
         Failure::usage(format!(

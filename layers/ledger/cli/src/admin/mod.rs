@@ -1,9 +1,10 @@
 //! The commands of a ledger's administrator, writers and auditors.
 //!
-//! * `setup`: keys, the first file, and replacements.
-//! * `writers`: who may write.
-//! * `verify`, `audit`: receipts, and the whole ledger.
-//! * [`status`]: the state of all machines.
+//! The modules are:
+//! * `setup`: creates keys and the first ledger file, and replaces machines.
+//! * `writers`: manages write permissions.
+//! * `verify`, `audit`: check a receipt, and the whole ledger.
+//! * [`status`]: shows the state of all machines.
 
 mod setup;
 mod writers;
@@ -21,7 +22,7 @@ use crate::connect::failure;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{CommandOutput, print_data, print_message};
 
-/// How long to wait for a machine that may be down.
+/// The time to wait for a machine that may be down.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) async fn run(command: AdminCommand) -> Result<Code, Failure> {
@@ -56,7 +57,7 @@ pub(crate) async fn run(command: AdminCommand) -> Result<Code, Failure> {
     Ok(reply.code)
 }
 
-/// Has one action of the administrator ordered.
+/// Submits one administrator action to the ledger.
 async fn administer(
     ledger: &Ledger,
     action: Action,

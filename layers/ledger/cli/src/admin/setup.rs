@@ -16,7 +16,7 @@ use crate::files::{NewFile, read_identity};
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::CommandOutput;
 
-/// A new machine counts as caught up if it lacks at most so many blocks.
+/// The maximum number of blocks by which a new machine may lag and still count as caught up.
 const LAG_BLOCKS_MAX: u64 = 2_000;
 
 #[derive(Serialize)]
@@ -123,7 +123,7 @@ pub(super) async fn replace(
         .ok_or_else(|| Failure::refused(quorate_ledger::format::Failure::NotAdministrator))?;
     let survey = ledger.survey(SURVEY_TIMEOUT.min(options.timeout)).await;
     let mut file = survey.file.clone();
-    // It may be in place already, if an earlier attempt got no answer.
+    // The replacement may already be in effect, if an earlier attempt got no response.
     if file.member(seat) != Some(member) {
         let replacement = file.replacement(seat, member.clone(), &administrator);
         file = file.with(replacement.clone()).map_err(Failure::usage)?;
@@ -147,7 +147,8 @@ pub(super) async fn replace(
     Ok(describe(&note, &file))
 }
 
-/// A machine that cannot vote would use up a failure that the ledger survives.
+/// Fails unless the new machine has caught up. A machine that cannot vote would use up one of the failures that the
+/// ledger tolerates.
 async fn check_ready(next: &LedgerFile, seat: Seat, height: u64) -> Result<(), Failure> {
     let survey = Ledger::new(next.clone(), None).survey(SURVEY_TIMEOUT).await;
     match &survey.machines[usize::from(seat.0) - 1].status {

@@ -15,7 +15,7 @@ use quorate_cli_common::output::{json_line, print_data, size, table};
 use crate::args::LedgerStatus;
 use crate::connect::FoundLedger;
 
-/// A machine that lacks more blocks than this is catching up.
+/// A machine that lags by more blocks than this is reported as catching up.
 const LAG_BLOCKS_MAX: u64 = 200;
 
 pub(crate) async fn status(args: &LedgerStatus) -> Result<Code, Failure> {
@@ -23,7 +23,7 @@ pub(crate) async fn status(args: &LedgerStatus) -> Result<Code, Failure> {
     show(&ledger, args.timeout, args.output.format()).await.map(|()| Code::Done)
 }
 
-/// Prints the status. Returns an error unless all is well.
+/// Prints the status. Returns an error unless the ledger is healthy.
 async fn show(ledger: &Ledger, timeout: Duration, format: Format) -> Result<(), Failure> {
     let given = ledger.file().number();
     let survey = ledger.survey(timeout).await;
@@ -37,7 +37,7 @@ async fn show(ledger: &Ledger, timeout: Duration, format: Format) -> Result<(), 
     let faulty = file.machines() - count(&["ok"]);
     let is_stalled = survey.vouched_by(|status| status.is_stalled) == Some(true);
     let able = answering - count(&["behind", "forked"]);
-    // One machine that hears enough can decide blocks, and the others fetch them.
+    // One machine that can reach enough others can decide blocks, and the others then fetch those blocks.
     let serves = able >= file.strong_quorum() && able > count(&["isolated"]) && !is_stalled;
     print_data(match format {
         Format::Json => json_line(status_json(&survey, &states, serves)),
@@ -83,7 +83,7 @@ async fn show(ledger: &Ledger, timeout: Duration, format: Format) -> Result<(), 
     }
 }
 
-/// One word for programs, and the rest for people.
+/// Returns a machine's state as one word for programs, and an explanation for people.
 fn state(
     survey: &LedgerSurvey,
     machine: &SurveyedMachine,
@@ -126,7 +126,7 @@ fn to_text(survey: &LedgerSurvey, states: &[(&str, String)], given: u32) -> Stri
         counted(file.liars_max(), "faulty machine")
     );
     if let Some((height, revision)) = survey.vouched() {
-        // A figure that `f + 1` machines reach is at most that of an honest one.
+        // A value that `f + 1` machines have reached is no higher than an honest machine's value.
         let vouched = |figure: fn(&Status) -> u64| survey.vouched_by(figure).unwrap_or(0);
         let keys = counted(vouched(|it| it.keys), "key");
         let state = size(vouched(|it| it.state_bytes));

@@ -18,7 +18,7 @@ use crate::connect::FoundLedger;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::CommandOutput;
 
-/// A longer value is shown in full only with `--json`.
+/// The maximum length of a value shown as text. Longer values are shown in full only with `--json`.
 const SHOWN_BYTES_MAX: usize = 200;
 
 /// Reads a receipt and checks it. Also returns the machines whose signatures count.
@@ -128,14 +128,15 @@ pub(super) fn verify(path: &Path, options: &LedgerOptions) -> Result<CommandOutp
     Ok(CommandOutput { code, ..CommandOutput::text(text, json) })
 }
 
-/// What a request has done, one line each.
+/// The facts that a receipt proves about a request, one per line.
 #[derive(Default)]
 struct Facts {
     text: String,
     json: Vec<Json>,
     /// The revision after the transaction.
     revision: u64,
-    /// The revision that its reads see. `None` once it has changed something: they see no revision then.
+    /// The revision that the transaction's reads see. `None` after the transaction's first write, because later reads
+    /// see a state that matches no revision.
     read_at: Option<u64>,
 }
 
@@ -291,7 +292,7 @@ impl Facts {
     }
 }
 
-/// Whether an operation has taken a revision.
+/// Returns whether an operation made a change, and therefore created a revision.
 fn changes(result: &OperationResult) -> bool {
     match result {
         OperationResult::Put { .. } | OperationResult::Publish => true,
@@ -342,7 +343,7 @@ fn shortened(value: &[u8]) -> String {
     }
 }
 
-/// A key must not be able to pass for the rest of the sentence.
+/// Quotes and escapes bytes, so that a key cannot be mistaken for part of the surrounding sentence.
 fn quoted(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) => format!("{text:?}"),

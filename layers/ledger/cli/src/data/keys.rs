@@ -1,4 +1,4 @@
-//! The commands that end with one transaction, and so can have a receipt.
+//! The commands that finish with a single transaction, and can therefore produce a receipt.
 
 use std::time::Instant;
 
@@ -19,7 +19,7 @@ use serde::Serialize;
 use super::session::CommandSession;
 use crate::args::Conditions;
 
-/// A key that does not exist. `()` is `null`.
+/// The JSON output for a key that does not exist. `()` serializes as `null`.
 #[derive(Serialize)]
 struct NoValueJson<'a> {
     key: &'a str,
@@ -174,7 +174,8 @@ pub(super) async fn add(
     }
 }
 
-/// Commits the statements, and retries if a number has changed meanwhile. Also returns the numbers that it read.
+/// Commits the statements, and retries if a number that they read has changed in the meantime. Also returns the numbers
+/// that were read.
 async fn commit(
     session: &mut CommandSession,
     statements: &Statements,
@@ -193,7 +194,8 @@ async fn commit(
     }
 }
 
-/// Whether the conditions of the statements held, and their results. `None` if a number had changed.
+/// Returns whether the statements' conditions held, and their results. Returns `None` if a number that they read had
+/// changed.
 fn inner(result: &TxnResult) -> Option<(bool, &[OperationResult])> {
     match &result.results[..] {
         [OperationResult::Txn { succeeded, results }] => Some((*succeeded, results)),

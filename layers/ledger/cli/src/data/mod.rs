@@ -1,4 +1,4 @@
-//! The commands on keys. They print what the commands of the same names print for a cluster.
+//! The commands that read and write keys. Their output matches that of the cluster commands with the same names.
 //!
 //! * `session`: the requests of one command, and its receipt.
 //! * `keys`: `read`, `write`, `delete`, `txn` and `add`, which can have a receipt.

@@ -1,4 +1,4 @@
-//! The commands that take several requests, and print or write as they go.
+//! The commands that make several requests, and print or write their results incrementally.
 
 use std::path::Path;
 
@@ -68,7 +68,7 @@ pub(super) async fn history(session: &CommandSession, keys: &Keys) -> Result<(),
             Err(error) => return Err(failure(error)),
         }
     }
-    // A key has its last write even if the history no longer does.
+    // The key itself records its last write, even if the history no longer contains that write.
     match now.item().filter(|item| keys.key.is_some() && item.modified > last) {
         Some(item) => print_data(change_lines(&[last_write(item.clone())], session.format)),
         None => Ok(()),
@@ -92,7 +92,8 @@ pub(super) async fn watch(session: &CommandSession, args: &Watch) -> Result<(), 
     }
 }
 
-/// Prints `left` changes, and then the rest of the last revision. Otherwise `--after` would skip that rest.
+/// Prints `left` changes, and then the remaining changes of the last revision, which a later `--after` would otherwise
+/// skip.
 async fn follow(
     session: &CommandSession,
     mut changes: Changes,

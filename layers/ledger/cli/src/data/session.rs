@@ -23,14 +23,15 @@ impl CommandSession {
         self.ledger.query(txn, self.options).await.map_err(failure)
     }
 
-    /// Has the command's only transaction ordered, and saves its receipt.
+    /// Submits the command's only transaction, and saves its receipt.
     pub(super) async fn commit(&mut self, txn: Txn) -> Result<TxnResult, Failure> {
         let Committed { result, receipt } = self.attempt(txn).await?;
         self.save(&receipt)?;
         Ok(result)
     }
 
-    /// Has a transaction ordered. If the machines refuse it in a block, that ends the command, so the receipt is saved.
+    /// Submits a transaction. If the transaction is ordered in a block but fails, the command ends, so this function
+    /// saves the receipt of the failure.
     pub(super) async fn attempt(&mut self, txn: Txn) -> Result<Committed, Failure> {
         let error = match self.ledger.txn(txn, self.options).await {
             Ok(committed) => return Ok(committed),
