@@ -1,5 +1,5 @@
-//! The shards layer: spreads keys over several clusters, for more data than one machine holds. `docs/guides/shards.md` is for
-//! users, and `docs/internals/cross-shard-protocol.md` has the rules.
+//! The shards layer, which spreads keys over several clusters to hold more data than fits on one machine.
+//! `docs/guides/shards.md` is the user guide, and `docs/internals/cross-shard-protocol.md` specifies the protocol.
 //!
 //! * [`recovery`]: the shard recovery task, which runs beside each coordinator.
 //! * `commands`: `quorate shard`, which adds and removes shards, and moves and balances keys.

@@ -1,4 +1,4 @@
-//! `shard add`: puts an empty cluster into the map. The first shard then gives it the map and the users.
+//! `shard add`: adds an empty cluster to the shard map. The first shard then sends it the map and the users.
 
 use std::time::Duration;
 
@@ -22,15 +22,16 @@ const UNREACHABLE: &str = "start the new shard with `quorate serve` and its own 
     If you connect through a tunnel, also forward one of the new shard's ports. With TLS, its \
     certificates must come from this cluster's certificate authority";
 
-/// An empty state may have one record, the version of the rules. Two records take more than this.
+/// The maximum size of an empty state, which may hold one record with the state machine version. Two records would
+/// exceed this size.
 const VERSION_RECORD_BYTES_MAX: u64 = 400;
 
-/// What has become of a cluster.
+/// The result of adding a cluster to the map.
 pub enum Entered {
     Added(ShardId),
-    /// The map has its new addresses.
+    /// The cluster was already a shard, and its addresses were updated.
     Updated(ShardId),
-    /// The map had it already.
+    /// The cluster was already in the map.
     Known(ShardId),
 }
 
@@ -75,7 +76,7 @@ pub async fn enter(
     let shards = Shards::open(target, timeout).await?;
     let first = shards.first().report().await?;
     let own = site(&shards.first().client).await?;
-    // It has no users yet, so it would refuse a login.
+    // The new cluster has no users yet, so it would refuse a login.
     let credentials = Credentials { login: None, ..target.credentials.clone() };
     let other = ClusterTarget { credentials, ..ClusterTarget::plain(addresses, UNREACHABLE) };
     let client =
@@ -103,13 +104,13 @@ pub async fn enter(
     let node = coordinator_status(&candidate).await?;
     check_empty(&node)?;
     if node.rules < first.node.rules {
-        // It would ignore the quotas, for example.
+        // A shard with an older version would ignore quotas, for example.
         let why = "that cluster has an older state machine version than the first shard";
         return Err(
             Failure::refused(why).hint("upgrade it, and run `quorate upgrade finish` there")
         );
     }
-    // Each registry has its own list, and a shard trusts every machine that is not on it.
+    // Each registry has its own revocation list, and a shard trusts every machine that is not on it, so copy the list.
     for serial in first.node.revoked {
         Operator::new(&client).admin(AdminCommand::Revoke { serial }, timeout).await?;
     }
@@ -122,7 +123,8 @@ pub async fn enter(
     Ok(Entered::Added(id))
 }
 
-/// The status of its coordinator. That of a shard of another map may need a login, so it is not asked for.
+/// Returns the status of the candidate's coordinator. The status of a shard that belongs to another map is not
+/// requested, because that may need a login.
 async fn coordinator_status(candidate: &Shard) -> Result<NodeStatus, Failure> {
     let nodes = Operator::new(&candidate.client).status(STATUS_TIMEOUT).await.nodes;
     match nodes.into_iter().filter_map(|it| it.status.ok()).find(|it| it.shard.is_some()) {
@@ -148,7 +150,8 @@ fn check_empty(node: &NodeStatus) -> Result<(), Failure> {
     ))
 }
 
-/// Where a cluster runs, by its own registry: an operator's `localhost` would be of no use to other machines.
+/// Returns a cluster's addresses according to its own registry. The address that the operator typed, such as
+/// `localhost`, might be useless to other machines.
 async fn site(client: &Router) -> Result<Site, Failure> {
     let (_, server) = Operator::new(client).status(STATUS_TIMEOUT).await.server?;
     let seats = server.servers.iter().map(|seat| seat.address.clone());
@@ -166,7 +169,8 @@ fn sorted(mut addresses: Vec<String>) -> Vec<String> {
     addresses
 }
 
-/// Waits until the new shard has the map, and the others know it. So a move to it can follow at once.
+/// Waits until the new shard has the map and the other shards know about it, so that a move to it can start
+/// immediately.
 async fn wait_joined(
     target: &ClusterTarget,
     id: ShardId,

@@ -22,13 +22,14 @@ use quorate_cli_common::output::{
     CommandOutput, ask, print_data, print_message, progress, size, table,
 };
 
-/// For how long the load is measured.
+/// The duration of the load measurement.
 const LOAD_WINDOW: Duration = Duration::from_secs(2);
 
-/// A move may miss its amount by one part in so many, to end at a short key. A shard may be off the mean by twice that.
+/// A move may miss its target amount by `1 / TOLERANCE`, in order to end at a short key. A shard may deviate from the
+/// mean by twice that.
 const TOLERANCE: u64 = 10;
 
-/// With a lower mean, in requests per second, the load is noise.
+/// The minimum mean load, in requests per second. A lower load is only noise.
 const LOAD_MIN: u64 = 10;
 
 struct PlannedMove {
@@ -113,7 +114,7 @@ fn show(steps: &[PlannedMove]) -> String {
 
 async fn weigh(shards: &Shards, survey: &ShardReports, by: Measure) -> BTreeMap<ShardId, u64> {
     if by == Measure::Size {
-        // Each shard has the users too, and they do not move.
+        // Count only the keys: every shard also stores the users, which do not move.
         let bytes = |it: &Report| if it.node.keys == 0 { 0 } else { it.node.memory.keys };
         return survey.reports.iter().map(|(id, report)| (*id, bytes(report))).collect();
     }
@@ -138,7 +139,7 @@ async fn plan(
         let source = &survey.reports[&from];
         let wanted = match by {
             Measure::Size => amount,
-            // Nobody counts the requests of each key.
+            // Requests are not counted per key, so assume that all keys have the same load.
             Measure::Load => source.node.keys.saturating_mul(amount) / weights[&from],
         };
         let mut left = wanted;
@@ -167,7 +168,8 @@ async fn plan(
     Ok(steps)
 }
 
-/// How much each shard above the mean gives to each one below. Nothing if all are near the mean.
+/// Returns the amount that each shard above the mean gives to each shard below it. Returns nothing if all shards are
+/// near the mean.
 fn transfers(weights: &BTreeMap<ShardId, u64>) -> Vec<(ShardId, ShardId, u64)> {
     let mean = weights.values().sum::<u64>() / (weights.len() as u64).max(1);
     let mut transfers = Vec::new();
@@ -197,7 +199,8 @@ fn weight(size: Size, by: Measure) -> u64 {
 
 /// Finds where to cut a range, so that the keys before the cut weigh about `wanted`.
 ///
-/// It prefers a short key. That keeps keys with a common prefix together, and those are often used together.
+/// The search prefers a short key for the cut. That keeps keys with a common prefix together, and such keys are often
+/// used together.
 struct Search {
     by: Measure,
     wanted: u64,
@@ -222,7 +225,7 @@ impl Search {
         }
         let seen = weight(self.seen, self.by);
         let is_leased = item.lease != LeaseId::NONE;
-        // Leased keys side by side may be the queue of a lock.
+        // Do not cut between adjacent leased keys, which may be the queue of a lock.
         let last = self.last.as_ref().filter(|(_, was_leased)| !(*was_leased && is_leased));
         if let Some((last, _)) = last.filter(|_| seen >= self.wanted - self.wanted / TOLERANCE) {
             let key = item.key.as_bytes();
@@ -238,7 +241,8 @@ impl Search {
         ControlFlow::Continue(())
     }
 
-    /// The cut, or none for the whole range, and what it moves. `None` if no move would make the shards more even.
+    /// Returns the cut (`None` for the whole range) and the size that it moves. Returns `None` if no move would improve
+    /// the balance.
     fn finish(self) -> Option<(Option<Key>, Size)> {
         let is_beyond = self.is_beyond();
         let (end, size) = match self.best {
@@ -267,7 +271,7 @@ mod tests {
         }
     }
 
-    /// Searches keys that count the same. Those that end with `!` have a lease.
+    /// Runs a search over keys of equal weight. Keys that end with `!` have a lease.
     fn cut(keys: &[String], wanted: u64) -> Option<(Option<String>, u64)> {
         let mut search = Search::new(Measure::Load, wanted);
         let _ = keys.iter().try_for_each(|key| {

@@ -16,7 +16,7 @@ use super::shards::{Report, Shard, ShardReports, Shards};
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::{CommandOutput, size, table};
 
-/// For how long the load is measured.
+/// The duration of the load measurement.
 const LOAD_WINDOW: Duration = Duration::from_millis(200);
 
 /// One shard of the list.
@@ -24,9 +24,9 @@ struct Row<'a> {
     shard: &'a Shard,
     report: Option<&'a Report>,
     load: Option<Load>,
-    /// What it owns. If it cannot say, what the map gives it.
+    /// The ranges that the shard owns. If the shard cannot report them, these are its ranges in the map.
     ranges: Vec<Range>,
-    /// What an operator should know.
+    /// Warnings for the operator.
     notes: Vec<String>,
 }
 
@@ -177,7 +177,8 @@ struct OwnerJson<'a> {
     addresses: Option<&'a Vec<String>>,
 }
 
-/// The map may lag behind a move, so it counts only if no shard says that it has the key.
+/// Finds the shard that owns a key. The map may lag behind a move, so it is used only if no shard reports owning the
+/// key.
 pub(super) async fn of(shards: &Shards, key: &Key) -> Result<CommandOutput, Failure> {
     let survey = shards.survey_once().await;
     let owner = |report: &Report| -> Option<ShardId> {

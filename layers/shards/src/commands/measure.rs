@@ -17,13 +17,13 @@ use quorate_cli_common::exit::Failure;
 
 const PAGE_BYTES: u32 = 1 << 20;
 
-/// What the store counts for a key, besides its bytes.
+/// The overhead that the store counts for each key, in addition to its bytes.
 const RECORD_BYTES: u64 = 200;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Size {
     pub(super) keys: u64,
-    /// As the state counts them.
+    /// The size as the store accounts for it.
     pub(super) bytes: u64,
 }
 
@@ -48,7 +48,8 @@ pub(super) struct Load {
     pub(super) writes: u64,
 }
 
-/// Reads pages until `each` has enough. Each page is of its own moment, so this needs no history and meets no lock.
+/// Reads pages until `each` breaks. Each page is read at its own revision, so the scan needs no history and is not
+/// blocked by locks.
 async fn read_pages(
     reader: &Router,
     mut get: Get,
@@ -70,7 +71,7 @@ async fn read_pages(
     }
 }
 
-/// Reads the keys of a range with their values, until `each` has enough.
+/// Reads the keys of a range with their values, until `each` breaks.
 pub(super) async fn scan(
     reader: &Router,
     range: &Range,
@@ -80,7 +81,7 @@ pub(super) async fn scan(
         .await
 }
 
-/// The size of some ranges. It reads all their values.
+/// Returns the total size of the ranges. This reads all of their values.
 pub(super) async fn size(reader: &Router, ranges: &[Range]) -> Result<Size, Failure> {
     let mut size = Size::default();
     for range in ranges {
@@ -93,7 +94,7 @@ pub(super) async fn size(reader: &Router, ranges: &[Range]) -> Result<Size, Fail
     Ok(size)
 }
 
-/// How many keys some ranges have. It is only shown, so it skips a range that has just moved.
+/// Returns the number of keys in the ranges. The count is only for display, so a range that has just moved is skipped.
 pub(super) async fn count(reader: &Router, ranges: &[Range]) -> u64 {
     let mut keys = 0;
     for range in ranges {
@@ -107,7 +108,7 @@ pub(super) async fn count(reader: &Router, ranges: &[Range]) -> u64 {
     keys
 }
 
-/// Watches a shard for a while. `None` if no node answers.
+/// Measures a shard's load over `window`. Returns `None` if no node responds.
 pub(super) async fn load(shard: &Shard, window: Duration) -> Option<Load> {
     let nodes = Operator::new(&shard.client).status(STATUS_TIMEOUT).await.nodes;
     let answering = nodes.iter().filter(|node| node.status.is_ok());

@@ -1,12 +1,13 @@
 //! `quorate shard`: see `docs/guides/shards.md`.
 //!
-//! These commands keep no state. They look at the shards, refuse what would go wrong, and send orders, which the shards
-//! carry out by themselves. So each can be interrupted and repeated.
+//! These commands keep no state. They inspect the shards, refuse operations that would fail, and send orders that the
+//! shards then carry out by themselves. Each command can therefore be interrupted and repeated.
 //!
+//! The submodules are:
 //! * `args`: the command line.
 //! * `list`, `add`, `moves`, `balance`, `remove`, `resume`: the commands.
 //! * `measure`: counts keys, bytes and requests.
-//! * `shards`: finds the shards, and asks their coordinators.
+//! * `shards`: finds the shards, and queries their coordinators.
 //! * `ranges`: sets of ranges.
 
 mod args;

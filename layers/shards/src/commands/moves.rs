@@ -1,4 +1,5 @@
-//! `shard move` and `shard cancel`. The sources carry out a move; this checks it, orders it and follows it.
+//! `shard move` and `shard cancel`. The source shards carry out a move; this module validates it, orders it and tracks
+//! its progress.
 
 use futures::future::{join_all, try_join_all};
 use quorate_client::router::command::{Range, ShardCommand, ShardError};
@@ -20,7 +21,7 @@ struct Move<'a> {
     order: (Range, ShardId),
     target: &'a Shard,
     sources: Vec<&'a Shard>,
-    /// The parts that the target lacks.
+    /// The parts of the range that the target does not own yet.
     left: Vec<Range>,
     keys: u64,
 }
@@ -46,7 +47,7 @@ pub(super) fn describe(range: &Range, to: ShardId, keys: u64) -> String {
     format!("{to} owns {}; {} moved", ranges::show(range), counted(keys, "key"))
 }
 
-/// Moves a range, and returns how many keys that were. Ctrl-C cancels it.
+/// Moves a range, and returns the number of keys moved. Ctrl-C cancels the move.
 pub(super) async fn carry_out(shards: &Shards, range: &Range, to: ShardId) -> Result<u64, Failure> {
     let mut interrupts = Signals::listen(&[Signal::INT])?;
     let mut planned = tokio::select! {
@@ -81,11 +82,11 @@ pub(super) async fn carry_out(shards: &Shards, range: &Range, to: ShardId) -> Re
 impl<'a> Move<'a> {
     async fn check(shards: &'a Shards, range: &Range, to: ShardId) -> Result<Self, Failure> {
         let target = shards.get(to)?;
-        // A shard that has no part in the move may be down.
+        // A shard that is not involved in the move may be down.
         let mut survey = shards.survey_once().await;
         if survey.silent.contains_key(&to) || !ranges::without(range, survey.accounted()).is_empty()
         {
-            // There may be a failover, or a slice has passed between the looks at two shards.
+            // Ask again: a failover may be in progress, or a slice may have moved between the queries to two shards.
             survey = shards.survey().await;
         }
         survey.expect(to)?;
@@ -109,7 +110,8 @@ impl<'a> Move<'a> {
                 planned.sources.push(shards.get(*id)?);
                 check_cursors(shards, report, &owned).await?;
                 planned.keys += measure::count(&report.reader, &owned).await;
-                // A move that is under way was checked before, and changes while we look.
+                // Skip a move that is already in progress: it was checked before, and its ranges change during the
+                // check.
                 if report.status.order.is_none() {
                     parts.push((report, owned));
                 }
@@ -138,7 +140,7 @@ impl<'a> Move<'a> {
         }
     }
 
-    /// Gives the order to each source. If one refuses, the others stop.
+    /// Sends the order to each source shard. If one refuses, the others are stopped.
     async fn begin(&self) -> Result<(), Failure> {
         let (range, to) = self.order.clone();
         for source in &self.sources {
@@ -167,7 +169,8 @@ impl<'a> Move<'a> {
         loop {
             let sources = try_join_all(self.sources.iter().map(|it| it.report())).await;
             let sources = sources.map_err(still_running)?;
-            // After the sources, so that it has every slice that they have dropped.
+            // Query the target after the sources, so that its report includes every slice that the sources have
+            // dropped.
             let target = self.target.report().await.map_err(still_running)?;
             let owned = &target.status.owned;
             let new: Vec<_> = self.left.iter().flat_map(|it| ranges::within(it, owned)).collect();
@@ -178,7 +181,7 @@ impl<'a> Move<'a> {
                 let delivers = it.status.outgoing.as_ref().is_some_and(|it| it.0.overlaps(&range));
                 delivers || it.status.order.as_ref() == Some(&self.order)
             };
-            // A suspended shard keeps its order, and does nothing about it.
+            // A suspended shard keeps its order but does not carry it out.
             sources.iter().try_for_each(Report::expect_ready)?;
             if sources.iter().any(is_busy) {
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -203,7 +206,7 @@ impl<'a> Move<'a> {
     }
 }
 
-/// Fails unless a shard that serves has each key of the range.
+/// Fails unless every key of the range is owned by an available shard.
 fn check_owners(survey: &mut ShardReports, range: &Range) -> Result<(), Failure> {
     let missing = ranges::without(range, survey.accounted());
     if missing.is_empty() {
@@ -232,7 +235,7 @@ pub(super) async fn check_cursors(
 
 /// Fails unless these ranges of these shards fit into the target.
 async fn check_room(target: &Report, parts: &[(&Report, Vec<Range>)]) -> Result<(), Failure> {
-    // Measuring reads every value, so skip it if all that the sources have would fit.
+    // Measuring reads every value, so skip it if the sources' entire data would fit.
     if parts.iter().map(|(source, _)| source.node.live_bytes).sum::<u64>() <= target.room() {
         return Ok(());
     }
@@ -256,7 +259,7 @@ pub(super) fn expect_capacity(target: &Report, bytes: u64) -> Result<(), Failure
     )))
 }
 
-/// Cancels the order of a shard if it is `wanted`, and waits for the slice under way. Returns the order.
+/// Cancels a shard's order if `wanted` matches it, and waits for the slice in progress. Returns the cancelled order.
 async fn stop(
     shard: &Shard,
     wanted: impl Fn(&(Range, ShardId)) -> bool,

@@ -1,4 +1,4 @@
-//! Sets of ranges, and how ranges are typed and shown.
+//! Set operations on ranges, and the parsing and display of ranges.
 
 use quorate_admin::json::{BytesField, to_json};
 use quorate_client::Key;
@@ -48,7 +48,7 @@ fn parts<'a>(
     covered.cut(range).filter(|(_, is_covered)| **is_covered == wanted).map(|it| it.0).collect()
 }
 
-/// `orders/*` for a prefix, else `a..b`.
+/// Formats a range as `orders/*` if it is a prefix, and otherwise as `a..b`.
 pub(super) fn show(range: &Range) -> String {
     let first = range.first();
     match !first.is_empty() && *range == Range::prefix(first) {

@@ -50,13 +50,13 @@ pub(super) async fn remove(
     }
     let mut keys = 0;
     let is_mapped = shards.map.owners.iter().any(|(_, owner)| owner.shard == id);
-    // One that has never joined has nothing to give, and would not understand `Retire`.
+    // A shard that has never joined owns no keys, and would not understand `Retire`.
     if survey.reports[&id].has_joined() || is_mapped {
         survey.reports[&id].expect_ready()?;
         let owned = survey.reports[&id].status.owned.clone();
         if !owned.is_empty() {
             let recipient = choose_recipient(shards, &mut survey, id, into)?;
-            // For all ranges, before the first of them moves.
+            // Check all ranges before the first one moves.
             for end in [id, recipient] {
                 moves::check_cursors(shards, &survey.reports[&end], &owned).await?;
             }
@@ -77,7 +77,7 @@ pub(super) async fn remove(
     Ok(CommandOutput::done(note, RemovedJson { shard: id.0, keys }))
 }
 
-/// The shard that gets the keys. Fails unless all of them fit.
+/// Chooses the shard that receives the keys. Fails unless all of them fit.
 fn choose_recipient(
     shards: &Shards,
     survey: &mut ShardReports,
@@ -93,12 +93,13 @@ fn choose_recipient(
     Ok(recipient)
 }
 
-/// Takes a shard out of the map, once that gives it no keys.
+/// Removes a shard from the map, once the map assigns it no keys.
 pub(super) async fn take_out(shards: &Shards, id: ShardId) -> Result<(), Failure> {
     send_when_unused(shards.first(), ShardCommand::Remove { shard: id }, shards.timeout).await
 }
 
-/// Transactions, the last slice and the new owners' claims need a moment to finish.
+/// Sends a command, and retries while the shard is still in use. Transactions, the last slice and the new owners'
+/// claims need a moment to finish.
 async fn send_when_unused(
     to: &Shard,
     command: ShardCommand,

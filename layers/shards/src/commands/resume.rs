@@ -1,6 +1,7 @@
 //! `shard resume`: a shard that has lost data gets the ranges that no other shard owns.
 //!
-//! Its own state cannot say what it owns: it may have forgotten that it gave a range away, or took one.
+//! The shard's own state cannot be trusted to show what it owns: the shard may have forgotten that it gave a range
+//! away, or received one.
 
 use std::fmt::Write as _;
 use std::time::Instant;
@@ -18,11 +19,11 @@ use super::{ranges, remove};
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::{CommandOutput, Terminal, confirm, print_message};
 
-/// What a shard would get.
+/// The ranges that a shard would own after resuming.
 #[derive(Debug, PartialEq, Eq)]
 struct Plan {
     owned: Vec<Range>,
-    /// What its state says that it owns.
+    /// The ranges that the shard owns according to its own state.
     had: Vec<Range>,
     is_suspended: bool,
 }
@@ -62,14 +63,14 @@ pub(super) async fn resume(
     }
     print_message(&plan.describe(id, gone));
     confirm(yes, "Continue?")?;
-    // Two equal looks also rule out a move between the answers of two shards.
+    // Two identical surveys also rule out a move between the responses of two shards.
     if make_plan(shards, id, gone).await? != plan {
         return Err(Failure::refused(
             "keys have moved in the meantime, so nothing was changed; try again",
         ));
     }
     if is_needed {
-        // The last owner of these keys may have made any revision until now.
+        // The last owner of these keys may have used any revision so far, so jump past them all.
         let claimed = shards.map.owners.iter().map(|(_, owner)| owner.revision).max();
         jump_past(&shard.client, claimed.unwrap_or_default(), shards.timeout, &Terminal).await?;
         shard.send(ShardCommand::Resume { owned: plan.owned.clone() }).await?;
@@ -85,8 +86,8 @@ pub(super) async fn resume(
     Ok(CommandOutput::done(format!("{id} now owns {}", ranges::show_all(&plan.owned)), json))
 }
 
-/// Puts back into the map the shards that the first one has forgotten, and another one knows. Otherwise it would take their
-/// ranges, and give out their numbers again.
+/// Restores to the map the shards that the first shard has forgotten but another shard knows. Otherwise the first shard
+/// would take their ranges, and reuse their numbers.
 pub(super) async fn recall_shards(shards: &Shards) -> Result<(), Failure> {
     shards.expect_sharded()?;
     let first = shards.first();
@@ -102,7 +103,7 @@ pub(super) async fn recall_shards(shards: &Shards) -> Result<(), Failure> {
     let fullest = maps.max_by_key(|map| (map.last, map.version)).unwrap_or(&own.map);
     for id in (own.map.last.0..fullest.last.0).map(|before| ShardId(before).next()) {
         let known = fullest.shards.get(&id);
-        // The number of a shard that has been removed is only used up.
+        // A shard that was removed is added and removed again, only to use up its number.
         let nowhere = || Site { cluster: ClusterId(id.0.into()), addresses: Vec::new() };
         let new = known.cloned().unwrap_or_else(nowhere);
         first.send(ShardCommand::Add { own: own.map.shards[&own.id].clone(), new }).await?;
@@ -136,7 +137,7 @@ async fn make_plan(shards: &Shards, id: ShardId, gone: Option<ShardId>) -> Resul
     }
     let mut taken = Vec::new();
     for (other, report) in survey.reports.iter().filter(|(other, _)| **other != id) {
-        // If it has lost data too, its word is not enough: the map must agree.
+        // If the other shard has also lost data, its report cannot be trusted, so use the map.
         let is_sure = report.expect_ready().is_ok();
         let mapped = shards.map.split(&Range::all()).into_iter();
         let mapped = mapped.filter(|(_, owner)| owner == other).map(|(range, _)| range);
@@ -149,7 +150,7 @@ async fn make_plan(shards: &Shards, id: ShardId, gone: Option<ShardId>) -> Resul
     })
 }
 
-/// Waits until no keys are on their way. A slice that arrives after our look would be dropped by `Resume`.
+/// Waits until no keys are being moved. `Resume` would drop a slice that arrived after the survey.
 async fn wait_quiet(
     shards: &Shards,
     id: ShardId,
@@ -169,7 +170,7 @@ async fn wait_quiet(
             it.hint("all other shards must be available to report which ranges they own")
         })?;
         let is_moving = |report: &&Report| {
-            // A suspended shard does nothing about its order, but delivers its slice.
+            // A suspended shard does not carry out its order, but still delivers its outgoing slice.
             let order = report.status.order.as_ref().filter(|_| !report.status.is_suspended);
             let mut moves = order.into_iter().chain(&report.status.outgoing);
             moves.any(|(range, to)| !range.is_empty() && Some(*to) != gone)
@@ -188,7 +189,7 @@ async fn wait_quiet(
 }
 
 impl Plan {
-    /// Says what happens, and what is at risk.
+    /// Describes what the plan does, and what is at risk.
     fn describe(&self, id: ShardId, gone: Option<ShardId>) -> String {
         let minus = |all: &[Range], others: &[Range]| -> Vec<Range> {
             all.iter().flat_map(|range| ranges::without(range, others)).collect()

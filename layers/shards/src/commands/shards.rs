@@ -1,4 +1,5 @@
-//! Finds the shards, and asks their coordinators. Another node may not have applied the last command yet.
+//! Finds the shards, and queries their coordinators. Other nodes are not queried, because they may not have applied the
+//! last command yet.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -18,10 +19,10 @@ use quorate_protocol::shard::ShardMap;
 use quorate_cli_common::connect::{ClusterTarget, STATUS_TIMEOUT};
 use quorate_cli_common::exit::{Code, Failure};
 
-/// The pause between two looks at a shard.
+/// The pause between two polls of a shard.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// All shards of the map. A cluster that is not sharded counts as the first.
+/// All shards of the map. A cluster that is not sharded counts as the first shard.
 pub(super) struct Shards {
     pub(super) map: ShardMap,
     pub(super) timeout: Duration,
@@ -31,24 +32,24 @@ pub(super) struct Shards {
 pub(super) struct Shard {
     pub(super) id: ShardId,
     pub(super) addresses: Vec<String>,
-    /// For this shard only.
+    /// A client pinned to this shard.
     pub(super) client: Router,
     /// `None` for a cluster that is in no map.
     cluster: Option<ClusterId>,
     timeout: Duration,
-    /// The address of its coordinator at the last look.
+    /// The address of the shard's coordinator at the last poll.
     coordinator: Cell<Option<String>>,
 }
 
-/// What the coordinator of a shard says.
+/// The status that a shard's coordinator reports.
 pub(super) struct Report {
     pub(super) status: ShardStatus,
     pub(super) node: NodeStatus,
-    /// It reads at that coordinator.
+    /// A client that reads from that coordinator.
     pub(super) reader: Router,
 }
 
-/// The report of each shard, or why there is none.
+/// The report of each shard, or the reason why there is none.
 pub(super) struct ShardReports {
     pub(super) reports: BTreeMap<ShardId, Report>,
     pub(super) silent: BTreeMap<ShardId, Failure>,
@@ -74,7 +75,8 @@ impl Shards {
             }
         }
         shards.connect(&entry.client)?;
-        // The given addresses work even if those in the map are outdated. An observer's are of no use.
+        // Prefer the given addresses, which work even if those in the map are outdated. An observer's address cannot be
+        // used in that way.
         let is_of_machines = entry.coordinator.get_mut().is_some();
         match shards.all.get_mut(&status.id) {
             Some(own) if is_of_machines => {
@@ -125,7 +127,7 @@ impl Shards {
         self.collect(join_all(self.iter().map(Shard::look)).await)
     }
 
-    /// Asks each shard until it answers, or the time is up.
+    /// Asks each shard until it responds or the timeout expires.
     pub(super) async fn survey(&self) -> ShardReports {
         self.collect(join_all(self.iter().map(Shard::report)).await)
     }
@@ -141,7 +143,8 @@ impl Shards {
         survey
     }
 
-    /// Waits until the first shard, and each other one that answers, has a map like this. Returns whether they do.
+    /// Waits until `holds` is true for the map of the first shard and of every other shard that responds. Returns
+    /// `false` on timeout.
     pub(super) async fn wait_for_map(&self, holds: impl Fn(&ShardMap) -> bool) -> bool {
         let deadline = Instant::now() + self.timeout;
         loop {
@@ -169,7 +172,7 @@ impl Shard {
         Self { id, addresses, client, cluster: None, timeout, coordinator: Cell::new(None) }
     }
 
-    /// One try.
+    /// Asks the shard's coordinator for its report once, without retrying.
     pub(super) async fn look(&self) -> Result<Report, Failure> {
         if let Some(address) = self.coordinator.take()
             && let Ok(report) = self.ask(address).await
@@ -202,7 +205,7 @@ impl Shard {
         let reader = self.client.via(&address).map_err(|why| self.down(why))?;
         let timeout = STATUS_TIMEOUT + reader.connection().links().setup_time();
         let status = match node.shard {
-            // It has no users either, so it would refuse a login.
+            // A cluster that has not joined has no users either, so it would refuse a login.
             None => None,
             Some(_) => reader.shard_status(timeout).await.map_err(|error| match error {
                 Error::Unavailable { why } => self.down(why),
@@ -219,12 +222,12 @@ impl Shard {
         Failure::unavailable(format!("{} is unavailable: {why}", self.id))
     }
 
-    /// Tries until the time is up, so it outlasts a failover.
+    /// Asks for the shard's report, retrying until the timeout so that it outlasts a failover.
     pub(super) async fn report(&self) -> Result<Report, Failure> {
         self.wait_for(|_| true).await
     }
 
-    /// Returns the first report for which `holds` is true, or the last one if the time is up.
+    /// Returns the first report for which `holds` is true, or the last report if the timeout expires.
     pub(super) async fn wait_for(
         &self,
         holds: impl Fn(&Report) -> bool,
@@ -262,23 +265,25 @@ impl Shard {
 }
 
 impl Report {
-    /// False until the first shard has reached it, and again after it has lost everything.
+    /// Returns `false` until the first shard has contacted this shard, and again after this shard has lost all its
+    /// data.
     pub(super) fn has_joined(&self) -> bool {
         self.node.shard.is_some()
     }
 
-    /// How many more bytes its state may take.
+    /// Returns the number of bytes by which the shard's state can still grow.
     pub(super) fn room(&self) -> u64 {
         self.node.state_bytes_max.saturating_sub(self.node.live_bytes)
     }
 
-    /// What it was told to give away, else the slice that it still delivers.
+    /// Returns the range that the shard was ordered to give away or, without an order, the slice that it is still
+    /// delivering.
     pub(super) fn moving(&self) -> Option<&(Range, ShardId)> {
         let outgoing = self.status.outgoing.as_ref().filter(|(range, _)| !range.is_empty());
         self.status.order.as_ref().or(outgoing)
     }
 
-    /// Fails unless it can give and take keys.
+    /// Fails unless the shard can give and receive keys.
     pub(super) fn expect_ready(&self) -> Result<(), Failure> {
         let id = self.status.id;
         if self.status.is_suspended {
@@ -305,7 +310,8 @@ impl ShardReports {
         self.silent.pop_first().map_or(Ok(()), |(_, failure)| Err(failure))
     }
 
-    /// The ranges that the shards own, or have on their way. That of a suspended shard may be outdated.
+    /// Returns the ranges that the shards own or are sending. Suspended shards are excluded, because their ranges may
+    /// be outdated.
     pub(super) fn accounted(&self) -> impl Iterator<Item = &Range> {
         let sound = self.reports.values().map(|it| &it.status).filter(|it| !it.is_suspended);
         sound.flat_map(|it| it.owned.iter().chain(it.outgoing.iter().map(|(range, _)| range)))

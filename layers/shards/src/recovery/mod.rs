@@ -1,7 +1,8 @@
 //! The shard recovery task finishes transactions that span shards, moves ranges, and copies the map and the users.
 //!
-//! * [`core`]: all decisions. It has no clock or socket of its own, so the simulator runs the real code.
-//! * `task`: runs the core while the node of this process coordinates a shard.
+//! The submodules are:
+//! * [`core`]: all of the logic. It has no clock or socket of its own, so the simulator runs the real code.
+//! * `task`: runs the core while the node in this process coordinates a shard.
 
 pub mod core;
 #[cfg(feature = "layer")]

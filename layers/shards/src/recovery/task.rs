@@ -19,10 +19,10 @@ use tokio::time::Instant;
 use super::core::{self, Host};
 use super::mismatch;
 
-/// The timeout of a command. Longer than a failover takes.
+/// The timeout of a command. The timeout is long enough to outlast a failover.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The shortest time between two lines of the log.
+/// The minimum interval between two log messages.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The layer that runs the shard recovery task. It does nothing in a cluster that was never sharded.
@@ -71,7 +71,7 @@ async fn run(
 
 struct OwnShard {
     node: OwnLink,
-    /// Only its routers for single shards are used: a command must never follow a redirection.
+    /// Used only to obtain routers for single shards, because a command must never follow a redirection.
     shards: Router,
     began: Instant,
     logged_at: Cell<Option<Instant>>,
@@ -87,7 +87,8 @@ impl Host for OwnShard {
     }
 
     async fn send(&self, to: ShardId, command: ShardCommand) -> Result<Answer, Error> {
-        // Only an answer of that shard may count as a failure of the command.
+        // Report a routing error as unavailability. Only a response from that shard may count as a failure of the
+        // command.
         let shard = self.shards.shard(to);
         let shard = shard.map_err(|error| Error::Unavailable { why: error.to_string() })?;
         let options = ChangeOptions::default().timeout(TIMEOUT);

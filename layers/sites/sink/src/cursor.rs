@@ -1,6 +1,8 @@
-//! The database's cursor. It only keeps the cluster from dropping changes that the database lacks.
+//! The database's cursor in the cluster. Its only purpose is to keep the cluster from compacting changes that the
+//! database does not have yet.
 //!
-//! The sink never reads from it. So it may lag, another sink may hold it, and it goes back if the database does.
+//! The sink never reads its position from the cursor. The cursor may therefore lag, may be held by another sink, and
+//! moves back if the database does.
 
 use std::time::Duration;
 
@@ -14,16 +16,17 @@ use tokio::time::{Instant, timeout};
 
 use crate::error::{Error, Fault};
 
-/// The least time between two moves: each takes a revision.
+/// The minimum interval between two moves of the cursor. Each move creates a revision.
 const MOVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How far the cursor falls behind before it moves without new rows. Otherwise two sinks would keep each other moving.
+/// The number of revisions by which the cursor must lag before it moves without new rows. Otherwise two sinks would
+/// keep triggering each other's moves.
 const IDLE_REVISIONS_MIN: u64 = 100;
 
-/// How long a move may hold up the sink.
+/// The maximum time for which a move of the cursor may block the sink.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// After a sink was killed, the next one can move the cursor after this time.
+/// The TTL of the cursor's lease. After a sink is killed, the next sink can move the cursor once this time has passed.
 const LEASE_TTL: Duration = Duration::from_secs(15);
 
 pub(crate) struct Cursor {
@@ -31,7 +34,7 @@ pub(crate) struct Cursor {
     pub(crate) name: CursorName,
     range: Range,
     lease: Option<Lease>,
-    /// Where we have put it. `None` if that failed.
+    /// The revision to which this sink last moved the cursor, or `None` if that move failed.
     at: Option<Revision>,
     wanted: Revision,
     has_new_rows: bool,
@@ -54,7 +57,7 @@ impl Cursor {
         }
     }
 
-    /// Notes that the database needs the changes after a revision, and moves the cursor there if that is due.
+    /// Records that the database needs the changes after revision `to`, and moves the cursor there if a move is due.
     pub(crate) async fn follow(&mut self, to: Revision, has_new_rows: bool) -> Result<(), Fault> {
         self.wanted = to;
         self.has_new_rows |= has_new_rows;
@@ -76,7 +79,7 @@ impl Cursor {
                     self.name
                 ))));
             }
-            // The cluster is behind the database. The next attempt finds out why.
+            // The cluster is behind the database. The next attempt determines why.
             Err(ClientError::Failed(CommandError::Future { .. })) => return Err(Fault::Overtaken),
             Err(error @ ClientError::Refused(Refused::Denied(_))) => {
                 return Err(Fault::Fatal(Error::Refused(format!(
@@ -84,7 +87,8 @@ impl Cursor {
                      to write at least one key"
                 ))));
             }
-            // Another sink moves it. An outage shows in the sink's reads.
+            // Ignore these errors: either another sink holds the cursor, or there is an outage that the sink's reads
+            // will report.
             Err(ClientError::Failed(CommandError::Cursor(_, CursorError::Held)))
             | Err(ClientError::Failed(CommandError::NoLease { .. }))
             | Err(ClientError::Unavailable { .. } | ClientError::Unknown { .. }) => {}
@@ -98,7 +102,7 @@ impl Cursor {
         Ok(())
     }
 
-    /// Moves it a last time, and lets the next sink have it. If that fails, the lease expires by itself.
+    /// Moves the cursor a final time, and releases it for the next sink. If that fails, the lease expires by itself.
     pub(crate) async fn close(mut self) {
         if self.at != Some(self.wanted) {
             let _ = self.set().await;

@@ -1,4 +1,4 @@
-//! The sink's tables. Every write of rows goes through an [`Advance`], which moves the position with them.
+//! The sink's tables. All rows are written through an [`Advance`], which moves the position in the same transaction.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -29,9 +29,9 @@ pub(crate) struct Stored {
 }
 
 impl Stored {
-    /// `None` if there are no tables yet.
+    /// Reads the row. Returns `None` if the tables do not exist yet.
     pub(crate) async fn read(client: &impl GenericClient) -> Result<Option<Self>, Fault> {
-        // Not `to_regclass`: its cache may not know of a table that another sink has just created.
+        // Avoid `to_regclass`, whose cache may miss a table that another sink has just created.
         let sql = "SELECT FROM pg_tables WHERE tablename = 'sink' AND schemaname = ANY (current_schemas(false))";
         if client.query(sql, &[]).await?.is_empty() {
             return Ok(None);
@@ -54,7 +54,7 @@ impl Stored {
         }))
     }
 
-    /// Rows of two prefixes must never mix.
+    /// Fails if the database was created for a different prefix. The rows of two prefixes must never be mixed.
     pub(crate) fn check_prefix(&self, prefix: &Key) -> Result<(), Fault> {
         if self.prefix != *prefix {
             return Err(Fault::Mismatch(format!(
@@ -67,7 +67,7 @@ impl Stored {
     }
 }
 
-/// Creates the tables, unless another sink just has.
+/// Creates the tables, unless another sink has just created them.
 pub(crate) async fn create(
     client: &mut Client,
     cluster: ClusterId,
@@ -95,15 +95,15 @@ pub(crate) async fn create(
     Ok(transaction.commit().await?)
 }
 
-/// How many gaps are losses, and not the sink's start or `--keep`.
+/// Returns the number of gaps that are data losses, excluding those caused by the sink's start or by `--keep`.
 pub(crate) async fn count_losses(client: &Client) -> Result<u64, Fault> {
     let sql = "SELECT count(*) FROM gaps WHERE reason IN ('lost', 'new history')";
     Ok(client.query_one(sql, &[]).await?.try_get::<_, i64>(0)?.cast_unsigned())
 }
 
-/// The end of what the database has at a position.
+/// Returns the tail of the database's history as of `position`.
 pub(crate) async fn tail(client: &Client, position: SinkPosition) -> Result<Tail, Fault> {
-    // One statement, because another sink may turn rows into a gap meanwhile.
+    // Use a single statement, because another sink may concurrently turn rows into a gap.
     let sql = "SELECT (SELECT coalesce(max(revision), 0) FROM gaps WHERE history = $1), last.*
         FROM sink LEFT JOIN (
             SELECT revision, round(extract(epoch FROM time) * 1000)::bigint FROM changes
@@ -119,9 +119,10 @@ pub(crate) async fn tail(client: &Client, position: SinkPosition) -> Result<Tail
     })
 }
 
-/// Deletes the first few revisions that are older than `keep`. Returns how many rows that were.
+/// Deletes one batch of the oldest revisions that are older than `keep`. Returns the number of deleted rows.
 ///
-/// The deleted ones are recorded as a gap, so that a sibling does not take their absence for a time without changes.
+/// The deleted revisions are recorded as a gap, so that a sibling does not mistake their absence for a period without
+/// changes.
 pub(crate) async fn prune(client: &mut Client, keep: Duration) -> Result<u64, Fault> {
     let sql = format!(
         "SELECT history, revision FROM (
@@ -134,7 +135,7 @@ pub(crate) async fn prune(client: &mut Client, keep: Duration) -> Result<u64, Fa
     let history: i64 = last.try_get(0)?;
     let revision: i64 = last.try_get(1)?;
     let transaction = client.transaction().await?;
-    // One sink at a time.
+    // Lock the row, so that only one sink prunes at a time.
     transaction.execute("SELECT FROM sink FOR UPDATE", &[]).await?;
     let sql = "DELETE FROM changes WHERE (history, revision) <= ($1, $2)";
     let deleted = transaction.execute(sql, &[&history, &revision]).await?;
@@ -149,7 +150,8 @@ pub(crate) async fn prune(client: &mut Client, keep: Duration) -> Result<u64, Fa
 
 /// A transaction that moves the position.
 ///
-/// Its statements are planned anew each time. A plan from the day when the tables were empty would scan them.
+/// The statements are planned afresh each time. A cached plan made while the tables were empty would scan them
+/// sequentially.
 pub(crate) struct Advance<'a> {
     pub(crate) transaction: Transaction<'a>,
     from: SinkPosition,
@@ -157,7 +159,8 @@ pub(crate) struct Advance<'a> {
 }
 
 impl<'a> Advance<'a> {
-    /// Fails with [`Fault::Raced`] unless the position is `from`. Another sink waits here until this transaction has ended.
+    /// Starts the transaction. Fails with [`Fault::Raced`] unless the position is `from`. Any other sink blocks here
+    /// until this transaction has ended.
     pub(crate) async fn begin(
         client: &'a mut Client,
         from: SinkPosition,
@@ -205,19 +208,19 @@ impl<'a> Advance<'a> {
         self.execute_for(&sql, rows).await
     }
 
-    /// Names the cluster of the new position. Only an adoption changes it.
+    /// Sets the cluster of the new position. The cluster changes only on an adoption.
     pub(crate) async fn set_cluster(&self, cluster: ClusterId) -> Result<(), Fault> {
         let sql = "UPDATE sink SET cluster = $1::text::uuid";
         self.transaction.execute(sql, &[&cluster.to_string()]).await?;
         Ok(())
     }
 
-    /// Not `TRUNCATE`: that would block readers, and show an empty table to a sibling's older snapshot.
+    /// Empties `current`. `TRUNCATE` would block readers, and would show an empty table to a sibling's older snapshot.
     pub(crate) async fn clear_current(&self) -> Result<(), Fault> {
         Ok(self.transaction.batch_execute("DELETE FROM current").await?)
     }
 
-    /// Records that `changes` may lack rows between two positions. The reason follows from them.
+    /// Records that `changes` may be missing rows between two positions. The reason is derived from the positions.
     pub(crate) async fn add_gap(
         &self,
         after: SinkPosition,

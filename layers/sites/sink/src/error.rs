@@ -1,4 +1,4 @@
-//! Errors, sorted by whether waiting can help.
+//! Errors, grouped by whether a retry can help.
 
 use std::error::Error as _;
 use std::io;
@@ -9,33 +9,33 @@ use quorate_client::router::command::CommandError;
 use tokio_postgres::error::SqlState;
 use tokio_rustls::rustls;
 
-/// Why a sink stops.
+/// An error that stops a sink.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
     /// The configuration is wrong, or does not fit the database.
     #[error("{0}")]
     Config(String),
-    /// The cluster refuses the sink, or the database did at its start.
+    /// The cluster refused the sink, or the database refused it at startup.
     #[error("{0}")]
     Refused(String),
 }
 
-/// Why an attempt ended. Unless it is fatal, the next one begins by reading the position.
+/// The reason why an attempt ended. Unless the fault is fatal, the next attempt starts by reading the position again.
 #[derive(Debug)]
 pub(crate) enum Fault {
-    /// The database is down, restarts, or cannot be reached.
+    /// The database is down, restarting, or unreachable.
     DatabaseAway(String),
-    /// The database needs an operator.
+    /// The database refused a request, and needs an operator's attention.
     DatabaseRefuses(String),
     DiskFull(String),
     ClusterAway(String),
     /// A sibling that might close a gap cannot be read.
     SiblingAway(String),
-    /// The cluster no longer has the next changes, or it has another history.
+    /// The cluster no longer has the next changes, or has a different history.
     Overtaken,
     /// Another sink has moved the position.
     Raced,
-    /// The database does not fit this sink. That is fatal.
+    /// The database does not match this sink's configuration. This fault is fatal.
     Mismatch(String),
     Fatal(Error),
 }
@@ -43,7 +43,7 @@ pub(crate) enum Fault {
 impl From<tokio_postgres::Error> for Fault {
     fn from(error: tokio_postgres::Error) -> Self {
         let Some(answer) = error.as_db_error() else { return without_answer(&error) };
-        // Only the message: the details may quote a payload.
+        // Use only the message, because the details may quote a payload.
         let code = answer.code();
         let message = answer.message();
         let with_hint = |hint: &str| format!("{message}; {hint}");
@@ -68,7 +68,7 @@ impl From<tokio_postgres::Error> for Fault {
                 "another session holds a lock on the sink's tables; see pg_stat_activity",
             )),
             _ if *code == SqlState::TOO_MANY_CONNECTIONS => Self::DatabaseAway(message.to_owned()),
-            // A broken connection; a shutdown or a start.
+            // A broken connection, or a server that is shutting down or starting.
             Some("08" | "57") => Self::DatabaseAway(message.to_owned()),
             _ => Self::DatabaseRefuses(message.to_owned()),
         }
@@ -104,7 +104,7 @@ fn without_answer(error: &tokio_postgres::Error) -> Fault {
 impl From<ClientError> for Fault {
     fn from(error: ClientError) -> Self {
         match error {
-            // A read far in the past can be too much work. A later one is less.
+            // A read far in the past can exceed the work limit. A read at a later revision costs less.
             ClientError::Compacted { .. }
             | ClientError::Failed(CommandError::Compacted { .. } | CommandError::TooLarge) => {
                 Self::Overtaken

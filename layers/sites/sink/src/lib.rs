@@ -1,26 +1,33 @@
-//! The sink: keeps every change of a prefix in PostgreSQL, exactly once. `docs/guides/sites.md` describes it for users.
+//! The sink, which stores every change under a prefix in PostgreSQL, exactly once. `docs/guides/sites.md` is the user
+//! guide.
 //!
-//! The database holds the sink's *position*. Rows and position go into one SQL transaction, under the condition that
-//! the position is still the one that was read. After any error the sink reads it again. So nothing is written twice or
-//! skipped, whichever process dies, and two sinks on one database do no harm.
+//! The database holds the sink's *position*. Rows and position are written in one SQL transaction, on the condition
+//! that the position has not changed since it was read. After any error, the sink reads the position again. Nothing is
+//! therefore written twice or skipped, whichever process dies, and it is safe to run two sinks on one database.
 //!
-//! If the cluster no longer has the changes after the position, the sink copies them from a sibling database. What no
-//! sibling has is recorded as a gap, in one transaction with the keys as they were at the end of the gap.
+//! If the cluster no longer has the changes after the position, the sink copies them from a sibling database. Changes
+//! that no sibling has are recorded as a gap, in the same transaction that stores the keys as they were at the end of
+//! the gap.
 //!
-//! A cluster whose disks were rolled back uses revisions again. So after each pause the sink compares its last changes with
-//! the cluster's, and stops if they differ. An operator may then *adopt* that cluster, or another one, as a new history.
+//! A cluster whose disks were rolled back reuses revisions. After each pause, the sink therefore compares its last
+//! changes with the cluster's, and stops if they differ. An operator may then *adopt* that cluster, or a different one,
+//! as a new history.
 //!
-//! * `command`: `quorate sink`, with its arguments.
-//! * `sink`: the loop; `report`: what it logs; `metrics`: what it counts.
-//! * `source`: reading the cluster; `cursor`: keeping the cluster from dropping unread changes.
-//! * `sibling`: filling a gap from another database.
-//! * `database`: all writes; `schema.sql`: the tables.
-//! * `row`: a change as a row; `payload`: which bytes PostgreSQL takes as text or JSON.
-//! * `target`: URLs and connections; `password`, `tls`: their credentials; `timeout`: their timeout.
+//! The modules are:
+//! * `command`: `quorate sink` and its arguments.
+//! * `sink`: the main loop.
+//! * `report`, `metrics`: log messages and metrics.
+//! * `source`: reads the cluster.
+//! * `cursor`: keeps the cluster from compacting unread changes.
+//! * `sibling`: fills a gap from another database.
+//! * `database`: all writes. `schema.sql` defines the tables.
+//! * `row`: converts changes to rows.
+//! * `payload`: decides which values PostgreSQL accepts as text or JSON.
+//! * `target`: URLs and connections, with their credentials in `password` and `tls`, and their timeout in `timeout`.
 //! * `position`, `error`: plain data.
 //!
-//! What is deliberately absent: state outside the database, and any write to the cluster besides the cursor and its
-//! lease.
+//! The sink deliberately keeps no state outside the database, and writes nothing to the cluster except the cursor and
+//! its lease.
 
 mod command;
 mod sink;

@@ -1,4 +1,4 @@
-//! The sink's metrics for Prometheus, and its health check. They have counts only, and no key or value.
+//! The sink's Prometheus metrics and health check. They contain only counts, never keys or values.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 /// The default port.
 pub const METRICS_PORT: u16 = 4_745;
 
-/// What a sink counts. `values` says what each is.
+/// The metrics of a sink. `values` describes each one.
 #[derive(Debug, Default)]
 pub struct Metrics {
     pub(crate) up: AtomicU64,
@@ -21,12 +21,12 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Whether it works.
+    /// Returns whether the sink is working, rather than waiting to retry.
     pub fn is_up(&self) -> bool {
         self.up.load(Relaxed) != 0
     }
 
-    /// The name, help and value of each.
+    /// Returns the name, help text and value of each metric.
     pub fn values(&self) -> Vec<(&'static str, &'static str, u64)> {
         let revision = self.revision.load(Relaxed);
         let behind = self.newest.load(Relaxed).saturating_sub(revision);

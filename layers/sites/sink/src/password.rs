@@ -1,4 +1,4 @@
-//! Finds the password for a database where libpq would.
+//! Finds the password for a database in the same places as libpq.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt as _;
@@ -19,7 +19,7 @@ pub(crate) fn find(wanted: [&str; 4]) -> Result<Option<String>, String> {
         Err(error) if error.kind() == ErrorKind::NotFound || !is_named => return Ok(None),
         Err(error) => return Err(format!("cannot read {}: {error}", path.display())),
     };
-    // The group may read it: that is how a service gets a file that belongs to root.
+    // Allow group access, which is how a service reads a file that root owns.
     if path.metadata().is_ok_and(|found| found.permissions().mode() & 0o007 != 0) {
         let path = path.display();
         return Err(format!("every user can read the passwords in {path}; run `chmod o= {path}`"));

@@ -1,22 +1,23 @@
-//! Which bytes PostgreSQL takes as text or as `jsonb`. One value that it refuses would stop the sink for ever, so these
-//! checks are stricter than its own.
+//! Decides which values PostgreSQL accepts as text or as `jsonb`. A single refused value would stop the sink
+//! permanently, so these checks are stricter than PostgreSQL's own.
 
 use serde::de::IgnoredAny;
 use serde_json::Value as Json;
 
-/// Parsing takes the server many times the memory of the text.
+/// The maximum size of a JSON value. The server needs many times that much memory to parse it.
 const JSON_BYTES_MAX: usize = 4 << 20;
 
-/// The server parses by recursion, on a limited stack.
+/// The maximum nesting depth. The server parses recursively, on a limited stack.
 const JSON_DEPTH_MAX: usize = 128;
 
-/// The most characters of a number, and the largest exponent.
+/// The maximum length of a number, and the maximum exponent.
 const DIGITS_MAX: usize = 1_000;
 
-/// The server prints `1e1000` with all its zeros. A value that it cannot print can be neither copied nor dumped.
+/// The maximum sum of all exponents in a value. The server prints `1e1000` with all its zeros, and a value that it
+/// cannot print can be neither copied nor dumped.
 const EXPONENTS_MAX: usize = 16 << 20;
 
-/// What a value is. Each includes the one before. The numbers are those in the SQL of `row`.
+/// The most specific type of a value: JSON is also text, and text is also bytes. The SQL in `row` uses these numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Form {
     Bytes = 0,
@@ -47,7 +48,7 @@ pub(crate) fn time_in_field(json: &[u8], field: &str) -> Option<u64> {
             text.parse::<jiff::Timestamp>().ok()?.as_microsecond().try_into().ok()
         }
         Json::Number(number) => {
-            // As seconds, 10^11 is in the year 5138. As milliseconds, it is in 1973.
+            // Infer the unit from the magnitude: 10^11 seconds is in the year 5138, and 10^11 milliseconds is in 1973.
             let micros = match number.as_f64()? {
                 ..0.0 => return None,
                 seconds @ ..1e11 => seconds * 1e6,
@@ -61,7 +62,7 @@ pub(crate) fn time_in_field(json: &[u8], field: &str) -> Option<u64> {
     }
 }
 
-/// Checks valid JSON for what `jsonb` cannot hold.
+/// Returns `None` if valid JSON contains something that `jsonb` cannot hold.
 fn check_limits(json: &[u8]) -> Option<()> {
     let mut at = 0;
     let mut depth = 0;
@@ -109,7 +110,8 @@ fn string_length(json: &[u8]) -> Option<usize> {
     }
 }
 
-/// The size of a number's exponent. `None` if that, or the number, exceeds [`DIGITS_MAX`].
+/// Returns the magnitude of a number's exponent, or `None` if the exponent or the number's length exceeds
+/// [`DIGITS_MAX`].
 fn exponent(number: &[u8]) -> Option<usize> {
     if number.len() >= DIGITS_MAX {
         return None;

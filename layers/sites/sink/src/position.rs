@@ -1,15 +1,17 @@
-//! How far a database has come.
+//! The position of a database in the cluster's history.
 
 use quorate_client::Revision;
 use quorate_protocol::time::Timestamp;
 
-/// Each adoption adds this to the cluster's own number of its history. So sites that adopt alike get the same numbers.
+/// The offset that each adoption adds to the cluster's own history number. Sites that make the same adoptions therefore
+/// get the same numbers.
 pub(crate) const HISTORIES_PER_ADOPTION: u64 = 1_000_000;
 
-/// A database has all changes up to here, apart from its gaps. Positions are ordered as their changes are.
+/// The position up to which a database has all changes, apart from its gaps. Positions are ordered in the same way as
+/// their changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SinkPosition {
-    /// Rises when the cluster may have lost changes: at `abandon-data`, `rebuild` and `--adopt-cluster`.
+    /// Increases when the cluster may have lost changes: on `abandon-data`, `rebuild` and `--adopt-cluster`.
     pub(crate) history: u64,
     pub(crate) revision: Revision,
 }
@@ -22,7 +24,7 @@ impl SinkPosition {
         Self { history: history.cast_unsigned(), revision: Revision(revision.cast_unsigned()) }
     }
 
-    /// How often the database has adopted a cluster.
+    /// Returns the number of times that the database has adopted a cluster.
     pub(crate) fn adoptions(self) -> u64 {
         self.history / HISTORIES_PER_ADOPTION
     }
@@ -33,12 +35,12 @@ impl SinkPosition {
     }
 }
 
-/// The end of what a database has of one history, to compare with the cluster's.
+/// The most recent part of one history in a database, for comparison with the cluster's history.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Tail {
     /// The database has all changes after this revision.
     pub(crate) whole_after: Revision,
-    /// The revision and the time of its last change.
+    /// The revision and time of the database's last change.
     pub(crate) last: Option<(Revision, Timestamp)>,
     pub(crate) through: Revision,
 }

@@ -1,4 +1,4 @@
-//! The sink's log: one line when it begins to wait, one when it goes on, and its progress while it catches up.
+//! The sink's log: one line when the sink starts waiting, one when it continues, and its progress while it catches up.
 
 use std::mem::{Discriminant, discriminant};
 use std::sync::Arc;
@@ -16,7 +16,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) struct Report {
     pub(crate) metrics: Arc<Metrics>,
-    /// The kinds of faults that were logged since the sink last worked. A restart shows as several errors of one kind.
+    /// The kinds of faults logged since the sink last worked. Each kind is logged once, because a restart causes
+    /// several errors of one kind.
     logged: Vec<Discriminant<Fault>>,
     has_seen_other_sink: bool,
     is_caught_up: bool,

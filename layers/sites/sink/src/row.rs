@@ -1,4 +1,4 @@
-//! Changes as rows. Many rows travel as one array for each column.
+//! Converts changes to rows. A batch of rows is sent as one array per column.
 
 use std::time::{Duration, SystemTime};
 
@@ -11,10 +11,10 @@ use tokio_postgres::types::ToSql;
 
 use crate::payload::{Form, is_text, time_in_field};
 
-/// A longer key has no `key_text`: an entry of an index must fit into a third of a page.
+/// The maximum length of a key that gets a `key_text`. An index entry must fit into a third of a page.
 const KEY_TEXT_BYTES_MAX: usize = 2_048;
 
-/// A statement takes no further row once it has this many, or this many bytes.
+/// The number of rows, and of bytes, at which a statement takes no further rows.
 pub(crate) const ROWS_MAX: usize = 8_192;
 const BYTES_MAX: usize = 4 << 20;
 
@@ -34,7 +34,7 @@ pub(crate) type Parameter<'a> = Box<dyn ToSql + Send + Sync + 'a>;
 
 pub(crate) struct Row<'a> {
     revision: Revision,
-    /// Its place among the changes of its revision, from zero.
+    /// The index of this change within its revision, starting at zero.
     ordinal: i32,
     time: Timestamp,
     author: Option<&'a str>,
@@ -105,7 +105,7 @@ fn examine(item: &Item, time_field: Option<&str>) -> (Form, Option<u64>) {
     (form, in_field.or_else(|| device_time::decode(&item.headers)))
 }
 
-/// Splits rows into the parts for one statement each.
+/// Splits rows into batches of one statement each.
 pub(crate) fn parts<'a, 'b>(rows: &'a [Row<'b>]) -> Vec<&'a [Row<'b>]> {
     let mut count = 0;
     let mut bytes = 0;

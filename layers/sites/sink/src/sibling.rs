@@ -1,7 +1,7 @@
 //! Fills a gap from a sibling: the database of another sink with the same cluster and prefix.
 //!
-//! The copy takes all that the sibling has beyond our position, from one snapshot and in one transaction: its changes,
-//! its gaps, its `current` and its position.
+//! The copy reads one snapshot of the sibling, and writes in one transaction everything that the sibling has beyond our
+//! position: its changes, its gaps, its `current` table and its position.
 
 use std::pin::pin;
 
@@ -17,13 +17,14 @@ use crate::source::SourceCluster;
 use crate::target::{Connection, DatabaseTarget};
 use crate::timeout::DatabaseTimeout;
 
-/// A user may add columns of their own, so the copy names ours.
+/// The copy lists the sink's columns explicitly, because users may add their own.
 const CHANGES: &str = "cluster, history, revision, ordinal, time, author, kind, key, key_text, value, \
     value_text, value_json, headers, device_time";
 const CURRENT: &str =
     "key_hash, revision, time, key, key_text, value, value_text, value_json, headers, device_time";
 
-/// Whether a sibling's sink seems to run. Then it may have read changes that it has not committed yet.
+/// A query for whether a sibling's sink appears to be running. If so, that sink may have read changes that it has not
+/// committed yet.
 const IS_ACTIVE: &str =
     "SELECT updated BETWEEN now() - interval '20 seconds' AND clock_timestamp() FROM sink";
 
@@ -34,13 +35,13 @@ pub(crate) struct Sibling<'a> {
     timeout: DatabaseTimeout,
     cluster: ClusterId,
     position: SinkPosition,
-    /// Its gaps after our position.
+    /// The sibling's gaps after our position.
     gaps: Vec<(SinkPosition, SinkPosition)>,
 }
 
-/// The sibling to copy from; `None` if none is ahead of us.
+/// Chooses the sibling to copy from. Returns `None` if no sibling is ahead of us.
 ///
-/// A recorded gap stays for ever. So while a sibling that might close it cannot be read, this fails.
+/// A recorded gap is permanent, so this function fails while a sibling that might close the gap is unreadable.
 pub(crate) async fn choose<'a>(
     targets: &'a [DatabaseTarget],
     ours: &Stored,
@@ -81,7 +82,7 @@ impl<'a> Sibling<'a> {
             return Ok(None);
         };
         stored.check_prefix(&ours.prefix)?;
-        // All sites may share one list of siblings.
+        // Skip our own database: all sites may share one list of siblings.
         if stored.cursor == ours.cursor {
             return Ok(None);
         }
@@ -115,7 +116,7 @@ impl<'a> Sibling<'a> {
         Ok(Some(Self { target, connection, timeout, cluster, position, gaps }))
     }
 
-    /// About how many revisions its gaps have.
+    /// Returns the approximate number of revisions in the sibling's gaps.
     fn missing(&self) -> u64 {
         self.gaps.iter().map(|(after, last)| last.revision.0.abs_diff(after.revision.0)).sum()
     }
@@ -144,7 +145,7 @@ impl<'a> Sibling<'a> {
         Ok(copied)
     }
 
-    /// Streams rows from its table to ours.
+    /// Streams rows from the sibling's table into ours.
     async fn copy(
         &self,
         advance: &Advance<'_>,
@@ -167,7 +168,8 @@ impl<'a> Sibling<'a> {
     }
 }
 
-/// Whether a sibling's positions mean the same as ours. While we adopt a cluster, it may have the old one or the new one.
+/// Returns whether a sibling's positions are comparable with ours. While we adopt a cluster, the sibling may follow
+/// either the old cluster or the new one.
 fn has_comparable_positions(
     theirs: &Stored,
     ours: &Stored,
@@ -188,7 +190,7 @@ fn has_comparable_positions(
     }
 }
 
-/// Says that a fault is a sibling's, and not one of our own database.
+/// Attributes a fault to a sibling rather than to our own database.
 fn blame(target: &DatabaseTarget, fault: Fault) -> Fault {
     match fault {
         Fault::DatabaseAway(why) | Fault::DatabaseRefuses(why) | Fault::DiskFull(why) => {

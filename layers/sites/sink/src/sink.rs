@@ -1,4 +1,5 @@
-//! The sink's loop: read the position, close a gap if there is one, follow the cluster, and begin again after any error.
+//! The sink's main loop: read the position, close a gap if there is one, follow the cluster, and start over after any
+//! error.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -28,16 +29,17 @@ use crate::timeout::DatabaseTimeout;
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// How many answers of the cluster may wait for the database. Then the sink stops reading. One transaction takes them all.
+/// The maximum number of batches from the cluster that may wait for the database. At this limit, the sink stops
+/// reading. One transaction writes all waiting batches.
 const BATCHES_MAX: usize = 16;
 
-/// How often old rows are deleted.
+/// The interval at which old rows are deleted.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How often the sink asks for the cluster's revision and epoch.
+/// The interval at which the sink checks the cluster's revision and epoch.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What a sink does.
+/// The configuration of a sink.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub database: DatabaseTarget,
@@ -46,27 +48,29 @@ pub struct Config {
     pub siblings: Vec<DatabaseTarget>,
     /// The field of a JSON object that has the device's time.
     pub time_field: Option<String>,
-    /// Older changes are deleted.
+    /// The retention period. Older changes are deleted.
     pub keep: Option<Duration>,
     /// Whether to stop once the database has caught up.
     pub once: bool,
-    /// If this cluster does not continue the database's history, it begins a new one there.
+    /// A cluster to adopt. If that cluster does not continue the database's history, the sink starts a new history in
+    /// the database.
     pub adopt: Option<ClusterId>,
-    /// How long a database may take to answer. Then the sink connects again.
+    /// The timeout for the database's responses. After a timeout, the sink reconnects.
     pub database_timeout: Duration,
 }
 
 /// Copies the changes of a prefix into one database.
 pub struct Sink {
     cluster: Router,
-    /// For the shard that has the prefix.
+    /// A client for the shard that owns the prefix.
     client: Router,
     config: Config,
     report: Report,
     cursor: Option<Cursor>,
-    /// Until the database has accepted the sink once, a refusal is more likely a mistake than an incident.
+    /// Whether the database has accepted the sink at least once. Before that, a refusal is more likely a configuration
+    /// mistake than an incident.
     has_started: bool,
-    /// How often compaction has overtaken the sink since it last caught up.
+    /// The number of times that compaction has overtaken the sink since it last caught up.
     overtaken: u32,
     pause: Duration,
     prune_at: Instant,
@@ -93,10 +97,11 @@ impl Sink {
         self.report.metrics.clone()
     }
 
-    /// Runs through all outages. Returns `Ok` only with [`Config::once`]. The future may be dropped at any time.
+    /// Runs the sink, retrying through all outages. Returns `Ok` only with [`Config::once`]. The future may be dropped
+    /// at any time.
     ///
     /// # Errors
-    /// If waiting cannot help.
+    /// Fails on an error that retrying cannot fix.
     pub async fn run(&mut self) -> Result<(), Error> {
         loop {
             let Err(fault) = self.attempt().await else { return Ok(()) };
@@ -133,7 +138,8 @@ impl Sink {
         let mut connection = self.config.database.connect(timeout).await?;
         self.client = source::owner(&self.cluster, &self.config.prefix).await?;
         loop {
-            // In this order, the position is never ahead of the cluster, even if another sink writes.
+            // Read the database before the cluster, so that the position is never ahead of the cluster, even if another
+            // sink is writing.
             let stored = timeout.wait(Stored::read(&connection.client)).await?;
             let mut source = SourceCluster::read(&self.client, &self.range()).await?;
             let Some(stored) = stored else {
@@ -165,7 +171,8 @@ impl Sink {
         }
     }
 
-    /// Why the cluster does not continue the database, if so. It ends with the condition under which to adopt it.
+    /// Returns the reason why the cluster does not continue the database's history, if it does not. The message ends
+    /// with the condition under which to adopt the cluster.
     async fn mismatch(
         &self,
         stored: &Stored,
@@ -203,7 +210,7 @@ impl Sink {
         )))
     }
 
-    /// Holds the history that the database needs.
+    /// Initializes the metrics, and sets the cursor so that the cluster keeps the history that the database needs.
     async fn begin(
         &mut self,
         connection: &Connection,
@@ -245,7 +252,8 @@ impl Sink {
             info!(changes, gaps_left = sibling.gaps(), "filled");
             return Ok(());
         }
-        // The oldest revision loses least. But a full history drops it within a second, and then we must give way.
+        // Starting at the oldest revision loses the least data. But a full history compacts that revision within a
+        // second, so after repeated failures start later.
         let revision = match self.overtaken {
             0 | 1 => source.oldest,
             2 => Revision(source.oldest.0.midpoint(source.newest.0)),
@@ -315,7 +323,7 @@ impl Sink {
         let timeout = self.timeout();
         let mut received = Vec::new();
         loop {
-            // Before any write, because it may make room.
+            // Prune before any write, because pruning may free disk space.
             self.prune(&mut connection).await?;
             if position.revision >= source.newest {
                 self.overtaken = 0;
@@ -352,7 +360,7 @@ impl Sink {
         }
     }
 
-    /// Deletes one round of old rows. If there were any, the next round is due at once.
+    /// Deletes one batch of old rows. If there were any, the next batch is due immediately.
     async fn prune(&mut self, connection: &mut Connection) -> Result<(), Fault> {
         let Some(keep) = self.config.keep.filter(|_| self.is_pruning_due()) else { return Ok(()) };
         let deleted = self.timeout().wait(database::prune(&mut connection.client, keep)).await?;
@@ -380,7 +388,7 @@ impl Sink {
     }
 }
 
-/// Joins batches. Only the last one can be an error.
+/// Merges batches. Only the last item can be an error.
 fn merge(received: impl Iterator<Item = Result<Batch, Fault>>) -> (Option<Batch>, Option<Fault>) {
     let mut merged: Option<Batch> = None;
     for next in received {
@@ -396,8 +404,8 @@ fn merge(received: impl Iterator<Item = Result<Batch, Fault>>) -> (Option<Batch>
     (merged, None)
 }
 
-/// Keeps the cluster's revision in the metrics, and returns when a new history has begun or the cluster is behind us. A
-/// watch notices neither while the cluster's revisions are below ours.
+/// Keeps the cluster's revision up to date in the metrics, and returns when a new history has started or the cluster is
+/// behind the database. A watch detects neither while the cluster's revisions are below the database's.
 async fn check_history(
     client: &Router,
     range: &Range,
@@ -407,7 +415,7 @@ async fn check_history(
     loop {
         sleep(CHECK_INTERVAL).await;
         let ours = Revision(metrics.revision.load(Relaxed));
-        // An outage shows in the watch.
+        // The watch reports outages, so ignore them here.
         let Ok((epoch, newest)) = source::newest(client).await else { continue };
         metrics.newest.store(newest.0, Relaxed);
         if newest < ours {

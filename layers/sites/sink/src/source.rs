@@ -1,4 +1,4 @@
-//! Reads the cluster: which history it has, and its changes in whole revisions.
+//! Reads the cluster: identifies its history, and streams its changes in complete revisions.
 
 use std::time::Duration;
 
@@ -16,47 +16,49 @@ use tokio::time::Instant;
 use crate::error::{Error as SinkError, Fault};
 use crate::position::{HISTORIES_PER_ADOPTION, SinkPosition, Tail};
 
-/// How long a node may take to answer a poll. Without changes in the prefix, the position moves about this often.
+/// The timeout of a poll. If the prefix has no changes, the position advances about this often.
 const POLL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long to wait for the status of a process that does not answer.
+/// The time to wait for the status of an unresponsive process.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// After a longer time without an answer, the cluster may have restarted from older disks.
+/// The longest pause without a response that needs no check. After a longer pause, the cluster may have restarted from
+/// older disks.
 const UNCHECKED_PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// How many revisions a comparison looks back. The node searches them all.
+/// The maximum number of revisions that a comparison looks back. The node searches all of them.
 const COMPARED_MAX: u64 = 10_000;
 
 /// The revision of a new store. No change has it.
 const EMPTY: Revision = Revision(1);
 
-/// What a cluster has at one moment.
+/// The identity and revision range of a cluster at one moment.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SourceCluster {
     pub(crate) cluster: ClusterId,
     pub(crate) epoch: Epoch,
     pub(crate) history: u64,
-    /// How often the database has adopted a cluster, including this one.
+    /// The number of times that the database has adopted a cluster, including this one.
     pub(crate) adoptions: u64,
-    /// It has the changes after this revision.
+    /// The cluster has all changes after this revision.
     pub(crate) oldest: Revision,
     pub(crate) newest: Revision,
 }
 
-/// All changes of the range after the batch before, up to and including a revision.
+/// All changes in the range since the previous batch, up to and including the revision `through`.
 #[derive(Debug)]
 pub(crate) struct Batch {
     pub(crate) changes: Vec<KeyChange>,
     pub(crate) through: Revision,
 }
 
-/// Linearizable, and answered by any node or observer.
+/// Returns the options for a linearizable read that any node or observer can answer.
 pub(crate) fn read_options() -> ReadOptions {
     ReadOptions::default().level(Level::Nearby)
 }
 
-/// A client for the shard that has a prefix. A database follows one order of revisions, so there must be only one.
+/// Returns a client for the shard that owns a prefix. A database follows a single order of revisions, so exactly one
+/// shard must own the prefix.
 pub(crate) async fn owner(cluster: &Router, prefix: &Key) -> Result<Router, Fault> {
     match &ShardListing::all(cluster, Range::prefix(prefix), read_options()).await?[..] {
         [only] => Ok(only.client.clone()),
@@ -70,10 +72,11 @@ pub(crate) async fn owner(cluster: &Router, prefix: &Key) -> Result<Router, Faul
 /// The revision after which a shard has all changes of a range.
 async fn oldest(client: &Router, range: &Range) -> Result<Revision, Error> {
     let mut oldest = EMPTY;
-    // One read finds when the range has come from another shard, and one where the history begins.
+    // One read finds the revision at which the range moved here from another shard, and another finds the start of the
+    // history.
     for _ in 0..2 {
         let look = |range| Operation::Get(Get { at: Some(oldest), ..Get::of(range) });
-        // This branch does not run, but a shard checks first that it had those keys.
+        // This branch never runs, but a shard still checks that it owned those keys at that revision.
         let owned = Txn { otherwise: vec![look(range.clone())], ..Txn::default() };
         let first = look(Range::Key(range.first().successor()));
         let txn = Txn::of([Operation::Txn(Box::new(owned)), first]);
@@ -94,7 +97,7 @@ pub(crate) async fn newest(client: &Router) -> Result<(Epoch, Revision), Error> 
 
 impl SourceCluster {
     pub(crate) async fn read(client: &Router, range: &Range) -> Result<Self, Fault> {
-        // If a new history begins after this read, `oldest` is too low, and the next read says so.
+        // If a new history starts after this read, `oldest` is too low, and the next read detects that.
         let oldest = oldest(client, range).await?;
         let (epoch, newest) = newest(client).await?;
         let status = Operator::new(client).status(STATUS_TIMEOUT).await;
@@ -113,7 +116,7 @@ impl SourceCluster {
         SinkPosition { history: self.adoptions * HISTORIES_PER_ADOPTION + self.history, revision }
     }
 
-    /// Whether it has all changes after a position.
+    /// Returns whether the cluster has all changes after a position.
     pub(crate) fn continues(&self, position: SinkPosition) -> bool {
         match position {
             SinkPosition::START => self.oldest <= EMPTY,
@@ -136,7 +139,8 @@ impl SourceCluster {
         }
     }
 
-    /// Whether the cluster's changes end as `tail` does, as far as it still has them. It must have reached `tail.through`.
+    /// Returns whether the cluster's changes match `tail`, to the extent that the cluster still has them. The cluster
+    /// must have reached `tail.through`.
     pub(crate) async fn agrees(
         &self,
         client: &Router,
@@ -168,7 +172,8 @@ impl SourceCluster {
         Ok(unseen.is_none())
     }
 
-    /// Sends the changes after `tail`. Waits while the channel is full. Returns `Ok` once that is closed.
+    /// Sends the changes after `tail` to `batches`, waiting while the channel is full. Returns `Ok` once the channel is
+    /// closed.
     pub(crate) async fn follow(
         &self,
         client: &Router,
@@ -176,11 +181,12 @@ impl SourceCluster {
         batches: &mpsc::Sender<Result<Batch, Fault>>,
     ) -> Result<(), Fault> {
         let mut watch = self.watch(range, tail.through);
-        // The first part of a revision. It is bounded by the cluster's history, which holds all of it.
+        // The changes of an incomplete revision. Their size is bounded by the cluster's history, which holds the whole
+        // revision.
         let mut pending = Vec::new();
         let mut moved_at = Instant::now();
         loop {
-            // While it catches up, the sink wants to hear of revisions without a change in its range too.
+            // While catching up, the sink also needs to be notified of revisions that change nothing in its range.
             watch.eager = tail.through < self.newest;
             let polled = poll(client, watch.clone(), POLL_TIMEOUT).await?;
             watch.after = polled.up_to;
@@ -189,7 +195,7 @@ impl SourceCluster {
             if through <= tail.through {
                 continue;
             }
-            // A poll goes on through a restart of the cluster, and does not say so.
+            // A poll continues silently across a restart of the cluster, so compare the histories after a pause.
             if moved_at.elapsed() > UNCHECKED_PAUSE_MAX && !self.agrees(client, range, tail).await?
             {
                 return Err(Fault::Overtaken);

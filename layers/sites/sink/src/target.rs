@@ -21,17 +21,18 @@ const DEFAULT_PORT: u16 = 5_432;
 /// The directory of the server's socket, for a URL without a host.
 const DEFAULT_SOCKETS: &str = "/var/run/postgresql";
 
-/// The time for connecting and logging in.
+/// The timeout for connecting and logging in.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection ends if the other host is silent for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// A sink that hangs in a transaction must not hold its locks for ever. Notices would only fill our log.
+/// The session settings. A sink that hangs in a transaction must not hold its locks forever, and notices would only
+/// clutter the sink's log.
 const SESSION: &str =
     "SET idle_in_transaction_session_timeout = '60s'; SET client_min_messages = error";
 
-/// A database. It holds no password, so it can be shown.
+/// The address of a database. It contains no password, so it is safe to display.
 #[derive(Clone, Debug)]
 pub struct DatabaseTarget {
     config: Config,
@@ -48,7 +49,7 @@ pub(crate) struct Connection {
     task: JoinSet<Result<(), tokio_postgres::Error>>,
 }
 
-/// The parameters of a URL that tokio-postgres does not know, or only in part.
+/// The URL parameters that tokio-postgres does not support, or supports only in part.
 #[derive(Default)]
 struct TlsParameters {
     mode: Option<String>,
@@ -60,7 +61,7 @@ struct TlsParameters {
 impl FromStr for DatabaseTarget {
     type Err = Error;
 
-    /// An error never quotes the URL, which may have a password.
+    /// Parses a URL. An error never quotes the URL, which may contain a password.
     fn from_str(url: &str) -> Result<Self, Error> {
         Self::parse(url).map_err(Error::Config)
     }
@@ -77,7 +78,7 @@ impl DatabaseTarget {
             let why = std::error::Error::source(&error).map(ToString::to_string);
             format!("the URL is not valid: {}; {FORM}", why.unwrap_or_default())
         })?;
-        // A `?` in a password hides it from the parser.
+        // A `?` in a password hides the password from the parser.
         let login = url.rsplit_once('@').and_then(|(start, _)| start.split_once("://"));
         if config.get_password().is_some() || login.is_some_and(|(_, login)| login.contains(':')) {
             return Err(
@@ -114,12 +115,14 @@ impl DatabaseTarget {
         let port = config.get_ports().first().copied().unwrap_or(DEFAULT_PORT);
         let database = config.get_dbname().unwrap_or(&user).to_owned();
         let target = Self { config, tls, host, port, database, user };
-        // A sibling is used only when there is a gap. A mistake must show before that day.
+        // Check the credentials now: a sibling is used only when there is a gap, and a mistake must be found before
+        // then.
         target.credentials()?;
         Ok(target)
     }
 
-    /// The files are read for each connection, so they can be replaced while the sink runs.
+    /// Loads the password and the TLS configuration. The files are read for each connection, so they can be replaced
+    /// while the sink runs.
     fn credentials(&self) -> Result<(Option<String>, MakeRustlsConnect), String> {
         let port = self.port.to_string();
         let password = password::find([&self.host, &port, &self.database, &self.user])?;
@@ -163,7 +166,7 @@ impl Connection {
 }
 
 impl TlsParameters {
-    /// Returns the URL without them.
+    /// Extracts the TLS parameters from a URL, and returns the URL without them.
     fn take(url: &str) -> (String, Self) {
         let (start, query) = url.split_once('?').unwrap_or((url, ""));
         let mut taken = Self::default();
@@ -182,7 +185,8 @@ impl TlsParameters {
         (format!("{start}?{}", others.join("&")), taken)
     }
 
-    /// Adds libpq's variables and the defaults. Unlike libpq, we verify a server on another machine by default.
+    /// Applies libpq's environment variables and the defaults. Unlike libpq, the sink verifies a remote server by
+    /// default.
     fn resolve(self, is_local: bool) -> Result<(SslMode, TlsOptions), String> {
         let roots = self.roots.or_else(|| variable("PGSSLROOTCERT"));
         let default = if is_local && roots.is_none() { "prefer" } else { "verify-full" };

@@ -1,15 +1,15 @@
-//! A limit for the database's answers. TCP does not notice a server that hangs on a healthy host.
+//! A timeout for the database's responses. TCP does not detect a server that hangs on a healthy host.
 
 use std::time::Duration;
 
 use crate::error::Fault;
 
-/// How long the database may take for one step of bounded size.
+/// The timeout for one database operation of bounded size.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DatabaseTimeout(pub(crate) Duration);
 
 impl DatabaseTimeout {
-    /// After a failure the connection must be dropped.
+    /// Runs `step` with the timeout. After a failure, the connection must be dropped.
     pub(crate) async fn wait<T, E: Into<Fault>>(
         self,
         step: impl Future<Output = Result<T, E>>,
@@ -23,7 +23,8 @@ impl DatabaseTimeout {
         }
     }
 
-    /// The server gives up on a lock before we give up on the server. Otherwise each attempt would leave a waiting backend.
+    /// Returns a lock timeout that makes the server give up on a lock before the sink gives up on the server. Otherwise
+    /// each attempt would leave a waiting backend behind.
     pub(crate) fn lock_timeout_ms(self) -> u128 {
         (self.0.as_millis() * 3 / 4).clamp(1, 1 << 30)
     }

@@ -17,11 +17,11 @@ use tokio_rustls::rustls::{
     ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
 };
 
-/// Where Debian, Red Hat and the BSDs keep the authorities that the system trusts.
+/// The paths of the system's trusted certificate authorities on Debian, Red Hat and the BSDs.
 const SYSTEM_ROOTS: [&str; 3] =
     ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 
-/// What is checked of the server's certificate.
+/// The level of verification for the server's certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Check {
     Nothing,
@@ -40,7 +40,7 @@ pub(crate) struct TlsOptions {
 }
 
 impl TlsOptions {
-    /// Reads the files.
+    /// Builds a TLS configuration from the certificate and key files.
     pub(crate) fn load(&self) -> Result<ClientConfig, String> {
         let trusted =
             match (self.check, self.roots.as_deref()) {

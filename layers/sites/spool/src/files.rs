@@ -2,11 +2,11 @@
 //!
 //! | name | contents |
 //! | --- | --- |
-//! | `spool` | its id and its key; written once |
+//! | `spool` | the spool's id and key; written once |
 //! | `NUMBER.lines` | a segment, named after its first line |
-//! | `done` | the mark of the last line that no longer waits |
+//! | `done` | the mark of the last line that is no longer waiting |
 //! | `refused`, `refused.old` | the newest lines that the cluster refused |
-//! | `damaged` | the last bytes that could not be read |
+//! | `damaged` | the most recent bytes that could not be read |
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
@@ -33,7 +33,7 @@ const REFUSED_BYTES_MAX: u64 = 1 << 20;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Identity {
     format: u32,
-    /// Random, in lowercase hexadecimal.
+    /// A random id, in lowercase hexadecimal.
     pub id: String,
     pub key: String,
 }
@@ -57,7 +57,7 @@ pub enum OpenError {
     OtherKey { dir: PathBuf, found: String, wanted: String },
     #[error(transparent)]
     Directory(DirError),
-    /// The operating system failed while a new spool was created.
+    /// An I/O error occurred while creating a new spool.
     #[error(transparent)]
     Create(io::Error),
 }
@@ -73,7 +73,7 @@ impl Identity {
     }
 }
 
-/// Locks the directory for as long as the file is open. Makes a new spool if it is empty.
+/// Locks the directory for as long as the returned file is open. Creates a new spool if the directory is empty.
 pub fn claim(dir: &Path, key: &str) -> Result<(Identity, File), OpenError> {
     let lock = quorate_disk::claim(dir, OWNER).map_err(|error| match error {
         DirError::InUse { .. } => OpenError::InUse(dir.to_owned()),
@@ -100,7 +100,7 @@ fn create(dir: &Path, key: &str) -> io::Result<()> {
 #[derive(Clone, Debug)]
 pub struct Segment {
     pub path: PathBuf,
-    /// The line before its first one.
+    /// The mark of the line before this segment's first line.
     pub before: Mark,
     pub bytes: u64,
 }
@@ -113,7 +113,7 @@ impl Segment {
         Ok(Self { path: dir.join(name), before, bytes: MARK_BYTES as u64 })
     }
 
-    /// `None` if its mark is damaged.
+    /// Opens a segment. Returns `None` if its mark is damaged.
     pub fn open(path: &Path) -> io::Result<Option<Self>> {
         let file = File::open(path)?;
         let bytes = file.metadata()?.len();
@@ -122,7 +122,7 @@ impl Segment {
         Ok(Mark::decode(&head).map(|before| Self { path: path.to_owned(), before, bytes }))
     }
 
-    /// Up to `length` bytes from `offset` on.
+    /// Reads up to `length` bytes, starting at `offset`.
     pub fn read(&self, offset: u64, length: u64) -> io::Result<Vec<u8>> {
         let mut file = File::open(&self.path)?;
         file.seek(SeekFrom::Start(offset))?;

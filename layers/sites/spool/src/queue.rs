@@ -1,7 +1,8 @@
-//! The lines that wait, on the local disk.
+//! The on-disk queue of lines that wait to be published.
 //!
-//! Lines are appended to the newest segment, and read from the oldest. A segment is deleted when none of its lines waits.
-//! Damage costs the rest of one segment, and never stops the spool: a device has no operator at hand.
+//! Lines are appended to the newest segment, and read from the oldest. A segment is deleted when none of its lines is
+//! waiting. Corruption loses the rest of one segment, but never stops the spool, because a device has no operator at
+//! hand.
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
@@ -14,16 +15,17 @@ use quorate_disk::RecordFile;
 use crate::files::{self, DAMAGED, DONE, Segment};
 use crate::segment::{LINE_BYTES_MAX, Mark, RECORD_HEAD_BYTES, SegmentPosition, records};
 
-/// The size at which a new segment begins. A small spool has smaller ones, so that it has at least [`SEGMENTS_MIN`].
+/// The size at which a new segment is started. A small spool uses smaller segments, so that it has at least
+/// [`SEGMENTS_MIN`].
 const SEGMENT_BYTES_MAX: u64 = 1 << 20;
 const SEGMENTS_MIN: u64 = 8;
 
-/// The most bytes of one [`Queue::peek`], unless its first line is longer.
+/// The maximum number of bytes returned by one [`Queue::peek`], unless its first line is longer.
 const BATCH_BYTES_MAX: u64 = 128 << 10;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Line {
-    /// The place after it.
+    /// The position just after this line.
     pub place: SegmentPosition,
     pub bytes: Vec<u8>,
 }
@@ -32,20 +34,20 @@ pub struct Line {
 pub struct Queue {
     dir: PathBuf,
     bytes_max: u64,
-    /// Oldest first. Never empty.
+    /// The segments, oldest first. Never empty.
     segments: VecDeque<Segment>,
-    /// The newest durable line. It ends the newest segment.
+    /// The newest durable line, which is the last line of the newest segment.
     last: Mark,
-    /// After the last line that no longer waits. Always in the oldest segment.
+    /// The position after the last line that is no longer waiting. Always in the oldest segment.
     done: SegmentPosition,
     done_file: File,
-    /// How many lines were dropped, refused or damaged since the start.
+    /// The number of lines dropped, refused or damaged since startup.
     left_out: u64,
     warn: fn(&str),
 }
 
 impl Queue {
-    /// The caller has claimed the directory. `warn` receives a message whenever lines are lost.
+    /// Opens the queue. The caller must have locked the directory. `warn` receives a message whenever lines are lost.
     pub fn open(dir: &Path, bytes_max: u64, warn: fn(&str)) -> io::Result<Self> {
         let done = files::read_done(dir);
         let mut segments = VecDeque::new();
@@ -68,7 +70,7 @@ impl Queue {
                 done
             }
         };
-        // The last process may have been killed before it synced the name of a new segment.
+        // The previous process may have been killed before it synced the directory entry of a new segment.
         quorate_disk::sync(dir)?;
         let mut options = File::options();
         options.write(true).create(true).truncate(false).mode(0o600);
@@ -103,14 +105,15 @@ impl Queue {
         self.left_out
     }
 
-    /// The newest segment cannot be deleted, so it never makes the queue full on its own.
+    /// Returns whether the queue is full. The newest segment cannot be deleted, so it never makes the queue full on its
+    /// own.
     pub fn is_full(&self) -> bool {
         let bytes: u64 = self.segments.iter().map(|segment| segment.bytes).sum();
         bytes >= self.bytes_max && self.segments.len() > 1
     }
 
-    /// Makes the first of `lines` durable, and as many more as fit into its segment, with one sync. Returns how many.
-    /// After an error, nothing more may be appended.
+    /// Durably appends the first of `lines`, and as many more as fit into its segment, with one sync. Returns the
+    /// number of appended lines. After an error, nothing more may be appended.
     pub fn append(&mut self, lines: &[Vec<u8>], now_us: u64) -> io::Result<usize> {
         let segment_bytes = (self.bytes_max / SEGMENTS_MIN).min(SEGMENT_BYTES_MAX);
         if self.newest().bytes >= segment_bytes {
@@ -125,7 +128,8 @@ impl Queue {
                 break;
             }
         }
-        // Opened each time, so that a deleted segment causes an error instead of taking lines that nobody can read.
+        // Open the file each time, so that a deleted segment causes an error instead of accepting lines that can never
+        // be read.
         let mut file = RecordFile::reopen(&self.newest().path, offset)?;
         file.append(&bytes);
         file.sync()?;
@@ -135,7 +139,7 @@ impl Queue {
         Ok(count as usize)
     }
 
-    /// The oldest lines that wait, at most `lines_max`. Empty only if none waits.
+    /// Returns up to `lines_max` of the oldest waiting lines. The result is empty only if no lines are waiting.
     pub fn peek(&mut self, lines_max: usize) -> io::Result<Vec<Line>> {
         while self.waiting() > 0 {
             for length in [BATCH_BYTES_MAX, (RECORD_HEAD_BYTES + LINE_BYTES_MAX) as u64] {
@@ -153,7 +157,7 @@ impl Queue {
         Ok(Vec::new())
     }
 
-    /// The lines up to `place` no longer wait. They may have been dropped since they were read.
+    /// Marks the lines up to `place` as no longer waiting. They may have been dropped since they were read.
     pub fn finish(&mut self, place: SegmentPosition) -> io::Result<()> {
         if place.mark.number <= self.done.mark.number {
             return Ok(());
@@ -161,7 +165,8 @@ impl Queue {
         self.advance(place)
     }
 
-    /// The place after line `number`, which is from `done` to `last`. If that line is damaged, the next place that is known.
+    /// Returns the position after line `number`, which must be between `done` and `last`. If that line is damaged,
+    /// returns the next known position.
     pub fn find(&self, number: u64) -> io::Result<SegmentPosition> {
         let index = self.segments.partition_point(|segment| segment.before.number <= number) - 1;
         let place = self.segments[index].seek(number)?;
@@ -174,7 +179,7 @@ impl Queue {
         })
     }
 
-    /// Gives up the lines of the oldest segment.
+    /// Drops the lines of the oldest segment.
     pub fn drop_oldest(&mut self, why: &str) -> io::Result<()> {
         if self.segments.len() == 1 {
             self.begin_segment()?;
@@ -186,7 +191,8 @@ impl Queue {
         self.advance(next)
     }
 
-    /// Counts a line that will not be published. Reports the 1st, 2nd, 4th, 8th and so on, to bound the log.
+    /// Counts a line that will not be published. Reports only the 1st, 2nd, 4th, 8th and so on, to limit the log
+    /// output.
     pub fn leave_out(&mut self, why: &str) {
         self.left_out += 1;
         if self.left_out.is_power_of_two() {
@@ -215,15 +221,16 @@ impl Queue {
             fs::remove_file(&self.segments[0].path)?;
             self.segments.pop_front();
         }
-        // No sync: the cluster's position key is the truth. This mark only counts if that key is lost.
+        // No sync is needed: the cluster's position key is authoritative. This mark matters only if that key is lost.
         self.done_file.write_all_at(&self.done.mark.encode(), 0)
     }
 }
 
-/// Cuts an incomplete write off the newest segment. Returns its last line.
+/// Truncates an incomplete write at the end of the newest segment. Returns the segment's last line.
 fn recover(dir: &Path, newest: &mut Segment, warn: fn(&str)) -> io::Result<Mark> {
     let end = newest.seek(u64::MAX)?;
-    // This syncs: a line that was published and then lost in a power cut would give its number to another one.
+    // This call syncs the file. Otherwise a line could be published and then lost in a power failure, and its number
+    // would be reused.
     let mut file = RecordFile::recover(&newest.path)?;
     if end.offset < newest.bytes {
         keep_damaged(dir, newest, end.offset);
@@ -238,7 +245,7 @@ fn recover(dir: &Path, newest: &mut Segment, warn: fn(&str)) -> io::Result<Mark>
     Ok(end.mark)
 }
 
-/// Saves the rest of a segment for people to look at. Ignores errors: the disk may be full.
+/// Saves the rest of a segment for manual inspection. Ignores errors, because the disk may be full.
 fn keep_damaged(dir: &Path, segment: &Segment, offset: u64) {
     if let Ok(bytes) = segment.read(offset, u64::MAX)
         && !bytes.is_empty()

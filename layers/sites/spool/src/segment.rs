@@ -6,17 +6,17 @@
 //! record  := sum:u32 length:u32 time:u64 bytes
 //! ```
 //!
-//! The `sum` of a record is a CRC-32C of its other fields that continues the sum of the line before. So it finds damage,
-//! and it also tells two copies of a directory apart once they have read different lines.
+//! The `sum` of a record is a CRC-32C of its other fields, seeded with the sum of the previous line. It therefore
+//! detects corruption, and also distinguishes two copies of a directory once they have read different lines.
 
 use crc32c::{crc32c, crc32c_append};
 
 pub const MARK_BYTES: usize = 24;
 
-/// What a record takes besides its line.
+/// The size of a record, excluding its line.
 pub const RECORD_HEAD_BYTES: usize = 16;
 
-/// The longest line. The default of the setting `value_bytes_max` allows it.
+/// The maximum length of a line. The default of the setting `value_bytes_max` allows this length.
 pub const LINE_BYTES_MAX: usize = 1 << 20;
 
 /// Identifies a line. The default is the mark before the first line.
@@ -24,7 +24,8 @@ pub const LINE_BYTES_MAX: usize = 1 << 20;
 pub struct Mark {
     /// The first line has number 1.
     pub number: u64,
-    /// When it was read, in microseconds since 1970. Later than the time of the line before.
+    /// The time at which the line was read, in microseconds since 1970. Always later than the time of the previous
+    /// line.
     pub time_us: u64,
     /// The checksum of all lines up to this one.
     pub sum: u32,
@@ -69,7 +70,7 @@ impl Mark {
     }
 }
 
-/// A place in a segment: just after the line of `mark`.
+/// A position in a segment, just after the line of `mark`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentPosition {
     pub mark: Mark,
@@ -77,14 +78,14 @@ pub struct SegmentPosition {
 }
 
 impl SegmentPosition {
-    /// Before the first record of the segment that begins with `mark`.
+    /// Returns the position before the first record of the segment that starts with `mark`.
     pub fn first(mark: Mark) -> Self {
         Self { mark, offset: MARK_BYTES as u64 }
     }
 }
 
-/// The lines in `bytes`, which begin at `from`, each with the place after it. Ends at the first record that is
-/// incomplete or damaged.
+/// Returns the lines in `bytes`, which start at `from`, each with the position after it. Stops at the first incomplete
+/// or damaged record.
 pub fn records(
     mut bytes: &[u8],
     mut from: SegmentPosition,

@@ -1,7 +1,7 @@
-//! The decisions of the shard recovery task, which runs beside a shard's coordinator and talks to other shards.
+//! The logic of the shard recovery task, which runs beside a shard's coordinator and communicates with other shards.
 //!
-//! It keeps nothing that matters. Its shard's state says what is to be done, and every command may be sent again, also by
-//! the task of a coordinator that was deposed long ago.
+//! The task keeps no durable state. The shard's state determines the work to do, and every command may safely be sent
+//! again, even by the task of a coordinator that was deposed long ago.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -25,19 +25,19 @@ use quorate_protocol::time::{Millis, Moment};
 
 use super::mismatch;
 
-/// A part that has been prepared for so long is resolved.
+/// The time after which a transaction that is still prepared at this participant is resolved.
 const RESOLVE_AFTER: Millis = Millis(1_000);
 
 /// The wait after a job has failed, and between two claims.
 const PAUSE: Millis = Millis(200);
 
-/// The first and the longest wait before `Give` is sent again after it has met a lock, and how often it is. Each try is an
-/// entry, and a lock stays for as long as its home is down.
+/// The initial and maximum wait before `Give` is retried after it hit a lock, and the number of attempts. Each attempt
+/// adds a log entry, and a lock remains for as long as its deciding shard is down.
 const GIVE_AGAIN_AFTER: Millis = Millis(2);
 const GIVE_WAIT_MAX: Millis = Millis(50);
 const GIVE_TRIES: u32 = 20;
 
-/// Each shard gets the map at least this often, in case that it has lost data.
+/// Each shard receives the map at least this often, in case it has lost data.
 const SYNC_INTERVAL: Millis = Millis(30_000);
 
 /// The calls and the clock that the task needs.
@@ -46,19 +46,19 @@ const SYNC_INTERVAL: Millis = Millis(30_000);
     reason = "each user knows the type, and so whether its futures are Send"
 )]
 pub trait Host {
-    /// Asks our own node, which coordinates.
+    /// Queries the local node, which is the coordinator.
     async fn ask(&self, query: StewardQuery) -> Result<StewardReply, Error>;
-    /// Sends a command as a machine. An answer that is a failure is returned as [`Error::Failed`].
+    /// Sends a command with a machine's permissions. A failure result is returned as [`Error::Failed`].
     async fn send(&self, to: ShardId, command: ShardCommand) -> Result<Answer, Error>;
-    /// Our shard's status has come. Its map says where the others are.
+    /// Reports this shard's latest status, whose map has the addresses of the other shards.
     fn note_status(&self, status: &ShardStatus);
-    /// A job has failed, and will be tried again.
+    /// Reports that a job has failed and will be retried.
     fn note_failure(&self, job: &'static str, error: &Error);
     async fn sleep(&self, time: Millis);
     fn now(&self) -> Moment;
 }
 
-/// Identifies a job. Each runs at most once at a time.
+/// Identifies a job. At most one instance of each job runs at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum JobId {
     Finish(AttemptId),
@@ -71,7 +71,7 @@ enum JobId {
 
 enum Job {
     Finish(Decision),
-    /// Whether its home is still in the map.
+    /// Resolves a prepared transaction. The flag is whether its deciding shard is still in the map.
     Resolve(Attempt, bool),
     Forget(Vec<AttemptId>),
     Move(ShardMap),
@@ -79,7 +79,7 @@ enum Job {
     Sync(ShardId, ShardMap, Option<Revision>),
 }
 
-/// What a job has found out.
+/// The result of a job.
 enum JobResult {
     Nothing,
     Finished(AttemptId),
@@ -89,15 +89,15 @@ enum JobResult {
 #[derive(Default)]
 struct Planner {
     running: BTreeSet<JobId>,
-    /// The decisions whose parts are all finished.
+    /// The decisions that all participants have finished.
     finished: BTreeSet<AttemptId>,
-    /// When each part was first seen.
+    /// The time at which each prepared transaction was first seen.
     parts: BTreeMap<AttemptId, Moment>,
-    /// The versions of the map and the users that each shard has, and when it said so.
+    /// The versions of the map and of the users that each shard has, and the time at which the shard confirmed them.
     synced: BTreeMap<ShardId, (EntryId, Revision, Moment)>,
 }
 
-/// Looks after a shard, until the future is dropped.
+/// Runs the shard recovery task for a shard until the future is dropped.
 pub async fn run(host: &impl Host) -> Infallible {
     let mut planner = Planner::default();
     let mut jobs = FuturesUnordered::new();
@@ -140,7 +140,7 @@ impl Planner {
         }
     }
 
-    /// The jobs to begin.
+    /// Returns the jobs to start.
     fn plan(&mut self, recovery_work: Chores, now: Moment) -> Vec<(JobId, Job)> {
         let Chores { status, must_claim, parts, decisions, .. } = recovery_work;
         let map = &status.map;
@@ -155,7 +155,7 @@ impl Planner {
             if self.finished.contains(&decision.attempt) {
                 finished.insert(decision.attempt);
             } else {
-                // A shard that has left the map had no parts.
+                // A shard that has left the map had no prepared transactions.
                 decision.others.retain(|shard| map.shards.contains_key(shard));
                 begin(JobId::Finish(decision.attempt), &mut || Job::Finish(decision.clone()));
             }
@@ -240,7 +240,7 @@ async fn finish(
         .map(|shard| host.send(*shard, ShardCommand::Finish { attempt, commit: true }));
     for sent in join_all(sends).await {
         match sent {
-            // It was applied, and has left no part.
+            // Even with a failure result, the command was applied and left nothing prepared.
             Ok(_) | Err(Error::Failed(_)) => {}
             Err(error) => return Err(error),
         }
@@ -254,7 +254,8 @@ async fn resolve(
     attempt: Attempt,
     has_deciding_shard: bool,
 ) -> Result<JobResult, Error> {
-    // A home leaves the map only without decisions.
+    // A deciding shard leaves the map only when it has no decisions, so without that shard the transaction never
+    // committed.
     let commit = has_deciding_shard
         && match host.send(attempt.home, ShardCommand::Resolve { attempt }).await? {
             Answer::Shard(ShardAnswer::Resolved { commit }) => commit,
@@ -288,9 +289,9 @@ async fn sync(
     }
 }
 
-/// Moves slice after slice, until nothing is left or a step fails.
+/// Moves one slice after another, until nothing is left or a step fails.
 async fn move_range(host: &impl Host, me: ShardId, map: &ShardMap) -> Result<JobResult, Error> {
-    // Our map may be older than an order, so only a number that it has issued can have been removed.
+    // Our map may be older than an order, so a shard counts as removed only if this map has already issued its number.
     let is_removed = |shard: ShardId| shard <= map.last && !map.shards.contains_key(&shard);
     loop {
         let StewardReply::Next(next) = host.ask(StewardQuery::Plan).await? else {
@@ -333,7 +334,7 @@ async fn move_range(host: &impl Host, me: ShardId, map: &ShardMap) -> Result<Job
     }
 }
 
-/// Whether a target's refusal of a slice needs an operator.
+/// Returns whether a target's refusal of a slice is permanent, and needs an operator.
 fn is_permanent(error: &Error) -> bool {
     match error {
         Error::Refused(Refused::Full { .. } | Refused::Denied(_)) => true,
@@ -346,14 +347,15 @@ fn is_permanent(error: &Error) -> bool {
     }
 }
 
-/// While it meets locks, the shard prepares no new parts there.
+/// Sends `Give`, and retries while it hits locks. In the meantime, the shard prepares no new transactions in that
+/// range.
 async fn give(host: &impl Host, plan: Plan) -> Result<(), Error> {
     for round in 0..GIVE_TRIES {
         match host.send(plan.from, ShardCommand::Give(plan.clone())).await {
             Err(Error::Failed(CommandError::Locked)) => {
                 host.sleep(GIVE_AGAIN_AFTER.times(1 << round).min(GIVE_WAIT_MAX)).await;
             }
-            // The next plan fits, or says why none does.
+            // The next plan will either succeed or report why no plan can.
             Err(Error::Failed(_)) => {
                 host.sleep(GIVE_AGAIN_AFTER).await;
                 return Ok(());

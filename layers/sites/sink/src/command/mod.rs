@@ -38,7 +38,8 @@ pub fn run(SinkCommand::Postgres(args): &SinkCommand) -> Result<Code, Failure> {
     }
 }
 
-/// The first signal closes the sink, and the second skips that.
+/// Runs the sink until a signal arrives. The first signal closes the sink gracefully, and a second signal skips the
+/// closing.
 async fn run_until_signal(mut sink: Sink, mut signals: Signals) -> Result<(), Error> {
     let ended = tokio::select! {
         ended = sink.run() => ended,
@@ -51,7 +52,7 @@ async fn run_until_signal(mut sink: Sink, mut signals: Signals) -> Result<(), Er
     ended
 }
 
-/// The port shows no key or value, so it needs no protection.
+/// Serves the metrics. The port exposes no keys or values, so it needs no authentication.
 fn serve_metrics(process: &Process, address: &str, sink: &Sink) -> Result<(), Failure> {
     let port = Port::open(&with_port(address, METRICS_PORT), "--http")?;
     let metrics = sink.metrics();

@@ -10,10 +10,10 @@ use tokio::time::{sleep, timeout};
 
 use quorate_cli_common::output::print_message;
 
-/// How long a command may still run once the other one is due, or the spool ends.
+/// The time that a hook command may keep running after the other hook becomes due, or after the spool starts to exit.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// How often to look whether a command has ended.
+/// The interval between checks whether a hook command has exited.
 const POLL: Duration = Duration::from_millis(50);
 
 pub(super) struct Hooks {
@@ -21,9 +21,9 @@ pub(super) struct Hooks {
     on_offline: Option<String>,
     offline_after: Duration,
     grace: Duration,
-    /// `None` at the start: the device may be in either state, so the first command always runs.
+    /// `None` at startup. The device may then be in either state, so the first hook always runs.
     is_online: Option<bool>,
-    /// The command that runs, and its option.
+    /// The running command, and the option that specified it.
     running: Option<(Child, &'static str)>,
 }
 
@@ -36,7 +36,7 @@ impl Hooks {
         Self { on_online, on_offline, offline_after, grace: GRACE, is_online: None, running: None }
     }
 
-    /// Runs until it is dropped. `served` is notified each time that the cluster has served the spool.
+    /// Runs the hooks until the future is dropped. `served` is notified after each successful request to the cluster.
     pub(super) async fn run(&mut self, served: &Notify) {
         loop {
             let next = timeout(self.offline_after, served.notified());
@@ -52,10 +52,10 @@ impl Hooks {
         }
     }
 
-    /// Lets the last command end.
+    /// Waits for the running command to exit, and kills it after the grace period.
     pub(super) async fn finish(&mut self) {
         let _ = timeout(self.grace, self.wait()).await;
-        // A command that hangs must not keep the device from its safe state.
+        // A hung command must not keep the device from reaching its safe state.
         if let Some((child, option)) = &self.running {
             print_message(&format!(
                 "warning: killing the {option} command, which is still running"
@@ -77,7 +77,7 @@ impl Hooks {
         };
         let Some(command) = command else { return };
         self.finish().await;
-        // Standard input has the spool's lines.
+        // Do not inherit standard input, which carries the spool's lines.
         match Command::new("sh")
             .args(["-c", &command])
             .stdin(Stdio::null())

@@ -1,6 +1,6 @@
 //! Reads standard input into the queue, on a thread of its own.
 //!
-//! The lines of one read share one sync. While that takes, the next lines gather in the pipe.
+//! All lines from one read share one sync. During the sync, the next lines accumulate in the pipe.
 
 use std::io::{self, Read};
 use std::mem;
@@ -13,13 +13,13 @@ use quorate_cli_common::data::time::span;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::print_message;
 
-/// The most bytes of one read: what a pipe holds.
+/// The maximum size of one read, which is the capacity of a pipe.
 const READ_BYTES_MAX: usize = 64 << 10;
 
-/// A clock that is this far behind the last line gets a warning.
+/// The spool warns if the clock is this far behind the time of the last line.
 const CLOCK_BEHIND_US_MAX: u64 = 1_000_000;
 
-/// Returns at the end of the input.
+/// Reads lines into the queue until the input ends.
 pub(super) fn read(mut from: impl Read, to: &Shared, when_full: WhenFull) -> Result<(), Failure> {
     let mut writer = Writer { shared: to, when_full, is_full: false, is_clock_behind: false };
     let mut splitter = Splitter::default();
@@ -45,7 +45,7 @@ pub(super) fn read(mut from: impl Read, to: &Shared, when_full: WhenFull) -> Res
 struct Writer<'a> {
     shared: &'a Shared,
     when_full: WhenFull,
-    /// These two say that the warning was given, and still holds.
+    /// Each of these two flags is set while its warning has been printed and still applies.
     is_full: bool,
     is_clock_behind: bool,
 }
@@ -92,7 +92,7 @@ impl Writer<'_> {
 /// Finds the lines in a stream of bytes. `None` stands for a line that is too long.
 #[derive(Default)]
 struct Splitter {
-    /// The beginning of the next line. It is cut once it is certainly too long.
+    /// The start of the next line. It is truncated once it is certainly too long.
     partial: Vec<u8>,
 }
 
@@ -110,7 +110,7 @@ impl Splitter {
         lines
     }
 
-    /// The last line needs no newline.
+    /// Returns the last line if the input ended without a newline.
     fn end(&mut self) -> Vec<Option<Vec<u8>>> {
         if self.partial.is_empty() { Vec::new() } else { vec![self.take()] }
     }

@@ -1,11 +1,13 @@
 //! `quorate spool`: makes each line of standard input durable on the local disk, and publishes it exactly once and in
 //! order. See `docs/guides/sites.md`.
 //!
-//! * `input` reads lines into [`crate::queue`], and `publisher` takes them out. They meet in `shared`.
-//! * `hooks`: the commands for going offline and online.
-//! * `status`: what waits.
+//! The submodules are:
+//! * `input` reads lines into [`crate::queue`], and `publisher` takes them out. They share the queue through `shared`.
+//! * `hooks`: the commands that run when the spool goes offline or online.
+//! * `status`: reports the waiting lines.
 //!
-//! Nothing that the cluster does stops the input: a refusal is waited out like an outage, for as long as lines may come.
+//! The cluster never causes the spool to stop reading its input. As long as more lines may arrive, a refusal is retried
+//! like an outage.
 
 mod args;
 mod input;
@@ -35,14 +37,14 @@ use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::print_message;
 use quorate_cli_common::signals::Signals;
 
-/// The longest pause after a failed step.
+/// The maximum pause after a failed step.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 
-/// How long the spool goes on after a signal. The program that writes its lines often gets the same signal, and its last
-/// lines are still in the pipe.
+/// The time for which the spool keeps running after a signal. The program that writes the lines often gets the same
+/// signal, and its last lines are still in the pipe.
 const STOP_GRACE: Duration = Duration::from_secs(1);
 
-/// How long it may take, after `--wait`, to find out why nobody answers.
+/// The timeout for determining why the cluster does not respond, after `--wait` has expired.
 const REASON_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Runs `quorate spool`.
@@ -96,28 +98,28 @@ async fn run(args: Spool) -> Result<Code, Failure> {
     run.conclude(ended)
 }
 
-/// What the tasks of a running spool share.
+/// The state shared by the tasks of a running spool.
 struct SpoolRun {
     shared: Arc<Shared>,
-    /// The cluster has served the spool.
+    /// Notified after each successful request to the cluster.
     served: Notify,
     has_input_ended: Cell<bool>,
     input_failure: Cell<Option<Failure>>,
-    /// A signal has come.
+    /// Whether a signal has arrived.
     is_stopping: Cell<bool>,
     /// Why the last step failed, if it did.
     last_reason: Cell<Option<String>>,
 }
 
 impl SpoolRun {
-    /// Reads the input to its end. Returns only if `--wait` is over after that.
+    /// Reads the input to its end. Returns only if `--wait` then expires.
     async fn read(&self, args: &Spool, cluster: &ClusterTarget) -> Failure {
         let (sender, ended) = oneshot::channel();
         let shared = self.shared.clone();
         let when_full = args.when_full;
-        // Not a task of the runtime, which would wait for the blocked read when it ends.
+        // Use a plain thread, because the runtime would wait for the blocked read at shutdown.
         std::thread::spawn(move || sender.send(input::read(std::io::stdin(), &shared, when_full)));
-        // What is durable is still published. On a full disk, that makes room for the next start.
+        // The lines that are already durable are still published. On a full disk, that frees space for the next start.
         if let Err(failure) = ended.await.expect("the input's thread does not panic") {
             print_message(&format!("warning: stopped reading input: {failure}"));
             self.input_failure.set(Some(failure));
@@ -137,14 +139,15 @@ impl SpoolRun {
         }
     }
 
-    /// Returns once the input has ended, and all is published or the cluster refuses.
+    /// Publishes lines. Returns once the input has ended, and either all lines are published or the cluster refuses
+    /// them.
     async fn publish(&self, mut publisher: Publisher, idle: Duration) -> Result<(), Failure> {
         // Each outage gets one line in the log, and so does each new refusal.
         let mut reported: Option<PublishError> = None;
         loop {
             let is_last = self.has_input_ended.get();
             if is_last && self.waiting().await? == 0 {
-                // Lets the hooks see the last answer.
+                // Yield, so that the hooks see the last successful request.
                 tokio::task::yield_now().await;
                 return Ok(());
             }
@@ -187,7 +190,7 @@ impl SpoolRun {
         self.shared.with(|queue| Ok(queue.waiting())).await
     }
 
-    /// Says what is left, and decides the exit code.
+    /// Reports the lines that are still waiting, and determines the exit code.
     fn conclude(&self, ended: Result<(), Failure>) -> Result<Code, Failure> {
         let queue = self.shared.lock();
         let dir = self.shared.dir.display();

@@ -1,8 +1,9 @@
-//! Publishes the lines that wait, exactly once and in order.
+//! Publishes the waiting lines, exactly once and in order.
 //!
-//! The *position key* names the spool and its last published line. Each batch is one transaction: if that key still has
-//! the value that we know, publish the lines and raise it. After any failure the key is read again. So it does not matter
-//! whether a batch without an answer was applied, or will be: of two batches from the same position, only one succeeds.
+//! The *position key* identifies the spool and its last published line. Each batch is one transaction: if that key
+//! still has the expected value, publish the lines and advance the key. After any failure, the key is read again. It
+//! therefore does not matter whether a batch without a response was applied, or will be: of two batches from the same
+//! position, only one can succeed.
 
 use std::fmt;
 use std::sync::Arc;
@@ -25,17 +26,17 @@ use quorate_cli_common::data::time::utc_micros;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::print_message;
 
-/// The most lines of one transaction.
+/// The maximum number of lines in one transaction.
 const BATCH_LINES_MAX: usize = 1_024;
 
-/// Why a step failed.
+/// The reason why a step failed.
 #[derive(Debug)]
 pub(super) enum PublishError {
-    /// Try again.
+    /// The cluster did not respond. The step can be retried.
     Retryable(String),
-    /// Trying again helps once an operator has done something.
+    /// The cluster refused. A retry can succeed once an operator has fixed the cause.
     NeedsOperator(String),
-    /// The spool cannot go on.
+    /// The spool cannot continue.
     Fatal(Failure),
 }
 
@@ -58,7 +59,8 @@ impl From<Failure> for PublishError {
     }
 }
 
-/// The value of the position key: `IDLnumberCsum`. It has only letters and digits, as a cluster's pattern may demand.
+/// The value of the position key: `IDLnumberCsum`. It contains only letters and digits, because a cluster's value
+/// pattern may require that.
 #[derive(Debug, PartialEq, Eq)]
 struct PublishedPosition {
     id: String,
@@ -88,11 +90,12 @@ pub(super) struct Publisher {
     cluster: connect::ClusterTarget,
     client: Router,
     timeout: Duration,
-    /// Holds while the position key is as we last saw it. `None`: the key must be read.
+    /// The condition that the position key is unchanged since it was last seen. `None` means that the key must be read.
     expected: Option<Target>,
-    /// Halved when a batch fails: the link may be slow, or one of its lines invalid. Doubled when one succeeds.
+    /// The batch size. It is halved when a batch fails, because the link may be slow or a line invalid, and doubled
+    /// when a batch succeeds.
     batch_lines: usize,
-    /// The last line in the file `refused`.
+    /// The number of the last line written to the file `refused`.
     refused: u64,
     /// The line at which we last warned that the position key is behind.
     warned_at: u64,
@@ -129,7 +132,8 @@ impl Publisher {
         })
     }
 
-    /// Publishes one batch. If no line waits, it only reads the position key. Success shows that the cluster serves us.
+    /// Publishes one batch, or only reads the position key if no lines are waiting. Success shows that the cluster
+    /// accepts the spool's requests.
     pub(super) async fn step(&mut self) -> Result<(), PublishError> {
         loop {
             let known = self.expected.take();
@@ -151,7 +155,7 @@ impl Publisher {
         }
     }
 
-    /// Sets `expected` if the position has moved past these lines.
+    /// Publishes `lines`. Sets `expected` if the position has moved past them.
     async fn publish(&mut self, expected: Target, lines: &[Line]) -> Result<(), PublishError> {
         let last = lines.last().expect("a batch has lines");
         let mut sent = self.send(expected.clone(), lines, last.place.mark).await;
@@ -162,7 +166,7 @@ impl Publisher {
                 if lines.len() > 1 {
                     return Ok(());
                 }
-                // If it is the position that is invalid, this fails too, and the line stays.
+                // If the position value is the invalid one, the send below also fails, and the line stays in the queue.
                 self.keep_refused(last, why).await?;
                 refusal = Some(why.clone());
                 sent = self.send(expected, &[], last.place.mark).await;
@@ -189,7 +193,8 @@ impl Publisher {
         Ok(counted.await?)
     }
 
-    /// Publishes `lines`, and moves the position to `to`. Returns its new value, or `None` if it was not as expected.
+    /// Publishes `lines`, and moves the position to `to`. Returns the position key's new value, or `None` if the key
+    /// did not have the expected value.
     async fn send(
         &self,
         expected: Target,
@@ -229,7 +234,8 @@ impl Publisher {
         self.shared.with(move |_| files::keep_refused(&dir, &json.to_string())).await
     }
 
-    /// Reads the position key, and finishes the lines that it covers. Returns the condition that it has not changed.
+    /// Reads the position key, and marks the lines that it covers as published. Returns the condition that the key is
+    /// unchanged.
     async fn read_position(&mut self) -> Result<Target, PublishError> {
         let Some(value) = self.read_key().await? else {
             self.follow(0, Mark::default().sum).await?;
@@ -251,8 +257,9 @@ impl Publisher {
             Client::from(router.clone()).with_timeout(self.timeout).read(key).await
         };
         match read(&self.client).await {
-            // A client keeps to the first cluster that it met. A cluster that was restored from a backup is a new one.
-            // The old client stays until a new one gets an answer, because it knows more addresses.
+            // A client stays with the first cluster that it connected to, and a cluster restored from a backup is a new
+            // cluster, so try a new client. Keep the old client until the new one gets a response, because the old one
+            // knows more addresses.
             Err(error @ Error::Unavailable { .. }) => {
                 let client = self.cluster.client_of(&self.cluster.addresses)?;
                 let value = read(&client).await.map_err(|_| error)?;
@@ -263,14 +270,14 @@ impl Publisher {
         }
     }
 
-    /// Acts on a position of this spool's id.
+    /// Reconciles the queue with a position that has this spool's id.
     async fn follow(&mut self, number: u64, sum: u32) -> Result<(), PublishError> {
         let done = self.shared.with(move |queue| {
             let is_ours = if number > queue.last().number {
                 false
             } else if number > queue.done().number {
                 let place = queue.find(number)?;
-                // The sum of a damaged line is not known.
+                // The checksum of a damaged line is unknown.
                 let is_ours = place.mark.number != number || place.mark.sum == sum;
                 if is_ours {
                     queue.finish(place)?;

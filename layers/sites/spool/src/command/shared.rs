@@ -27,12 +27,12 @@ impl Shared {
         Arc::new(Self { dir, queue: Mutex::new(queue), room: Condvar::new(), news: Notify::new() })
     }
 
-    /// Blocks while another thread waits for the disk.
+    /// Locks the queue. Blocks while another thread holds it and waits for the disk.
     pub(super) fn lock(&self) -> MutexGuard<'_, Queue> {
         self.queue.lock()
     }
 
-    /// Also blocks while the queue is full.
+    /// Locks the queue, and blocks until it is not full.
     pub(super) fn lock_with_room(&self) -> MutexGuard<'_, Queue> {
         let mut queue = self.lock();
         self.room.wait_while(&mut queue, |queue| queue.is_full());

@@ -1,4 +1,4 @@
-//! `quorate spool --status`: what waits in a directory. It takes no lock and changes nothing.
+//! `quorate spool --status`: reports the lines waiting in a directory. The command takes no lock and changes nothing.
 
 use std::io;
 use std::path::Path;
@@ -13,7 +13,7 @@ use quorate_cli_common::data::time::utc_micros;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::{json_line, print_data, table};
 
-/// How often to look again, if a running spool deletes a segment while we read.
+/// The maximum number of attempts, in case a running spool deletes a segment while it is being read.
 const ATTEMPTS_MAX: usize = 10;
 
 #[derive(Default)]
