@@ -1,4 +1,4 @@
-//! Measures what recording costs: nanoseconds per event, for clocks of several sizes.
+//! Measures the cost of recording, in nanoseconds per event, for vector clocks of several sizes.
 //!
 //! ```text
 //! cargo run --release -p quorate-traces --example cost
@@ -13,10 +13,10 @@ use quorate_traces::{Level, Options, ProcessIdentity, Recorder};
 
 const ROUNDS: u32 = 200_000;
 
-/// How many rounds are timed together.
+/// The number of rounds that are timed together.
 const BATCH: u32 = 500;
 
-/// How many messages are sent between two flushes.
+/// The number of messages sent between two flushes.
 const FLUSH_EVERY: u32 = 32;
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -61,7 +61,7 @@ fn measure(hosts: usize) -> Result<(), Box<dyn Error>> {
         })
     };
     let other = start("node-2")?;
-    // Now its stamps count all hosts, and each has one count that is new to `node`.
+    // From now on, the stamps of `other` include all hosts, and each stamp has one count that is new to `node`.
     other.unpack_receive(&send(0).ok_or("no stamp")?, Level::Debug, "append", |_| ());
     let stamps: Vec<_> =
         (0..ROUNDS).filter_map(|_| other.prepare_send(Level::Debug, "append", |_| ())).collect();

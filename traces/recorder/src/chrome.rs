@@ -1,21 +1,20 @@
-//! Spans: one Chrome trace file a process, for `chrome://tracing`, Perfetto and `quorate trace merge`.
+//! Writes spans to one Chrome trace file per process, for `chrome://tracing`, Perfetto and `quorate trace merge`.
 //!
 //! tracing-chrome writes the spans, on a thread of its own. This module adds what a long-running
 //! process also needs:
 //!
-//! * Cheap spans: waking the writer thread for each span would cost more than the span. So the thread
-//!   sleeps for [`FLUSH_INTERVAL`] after each flush, and then writes all spans that were queued.
-//! * A bounded queue: over the limit, whole spans are left out and counted.
-//! * Regular flushes: tracing-chrome buffers the last 8 KiB. Here they are written every
-//!   [`FLUSH_INTERVAL`], so a killed process loses no more than that.
-//! * No panic on write errors: after the first one, all writes are ignored, and the error is reported
-//!   once.
-//! * Rotation: the spans continue in a new file when one is full, and the oldest file is removed.
-//! * A start time: tracing-chrome counts from a start that it does not write. Here it is in the first
-//!   line of every file, with the name of the process.
+//! * Cheap spans: waking the writer thread for each span would cost more than the span itself. The thread therefore
+//!   sleeps for [`FLUSH_INTERVAL`] after each flush, and then writes all queued spans.
+//! * A bounded queue: beyond the limit, whole spans are dropped and counted.
+//! * Regular flushes: tracing-chrome buffers the last 8 KiB. This module flushes them every [`FLUSH_INTERVAL`], so a
+//!   killed process loses only the spans of that interval.
+//! * No panic on write errors: after the first error, all writes are ignored, and the error is reported once.
+//! * Rotation: when a file is full, the spans continue in a new file, and the oldest file is removed.
+//! * A start time: tracing-chrome's times are relative to a start time that it does not write. This module writes that
+//!   time in the first line of every file, with the name of the process.
 //!
-//! Create spans as roots (`parent: None`), and connect them by their fields: spans within one root
-//! share an id, and viewers merge them into one bar if they overlap.
+//! Create spans as roots (`parent: None`), and relate them through their fields. Spans under one root share an id, and
+//! viewers merge them into one bar if they overlap.
 //!
 //! ```
 //! use quorate_traces::{ChromeTrace, Identity, Options, Recorder, chrome::SpanOptions};
@@ -59,18 +58,18 @@ use crate::record::{Bounds, OnError, Recorder, RotatedFiles, TraceError};
 /// The extension of span files.
 pub const SPANS_EXTENSION: &str = "trace.json";
 
-/// How often the file is flushed.
+/// The interval at which the file is flushed.
 pub const FLUSH_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The most beginnings and ends of spans that wait to be written. Beyond that, new spans are left out.
+/// The maximum number of span starts and ends that wait to be written. Beyond that, new spans are dropped.
 pub const WAITING_MAX: u64 = 64 * 1024;
 
 /// Options of a [`ChromeTrace`].
 #[derive(Clone, Default)]
 pub struct SpanOptions {
-    /// Limits the size of the files. Spans that are already queued may still go into a full one.
+    /// Limits the size of the files. Spans that are already queued may still be written to a full file.
     pub bounds: Bounds,
-    /// Called if writing has to stop, and if spans are left out.
+    /// Called if writing has to stop, or if spans are dropped.
     pub on_error: Option<OnError>,
 }
 
@@ -84,11 +83,11 @@ pub struct ChromeTrace {
 /// Shared by the layer, the file and the supervisor.
 struct Shared {
     file: Mutex<PathBuf>,
-    /// How many beginnings and ends of spans were ever queued.
+    /// The total number of span starts and ends that have been queued.
     queued: AtomicU64,
-    /// How many of them have left the queue.
+    /// The number of queued entries that have left the queue.
     written: AtomicU64,
-    /// How many spans were not queued.
+    /// The number of spans that were dropped instead of queued.
     left_out: AtomicU64,
     /// The size of the current file.
     bytes: AtomicU64,
@@ -101,19 +100,18 @@ struct Shared {
 #[derive(Default)]
 struct FlushState {
     stopping: bool,
-    /// The writer thread has paused, and needs another flush in its queue to do so again.
+    /// Set when the writer thread has paused, and needs another flush in its queue in order to pause again.
     wants_flush: bool,
-    /// The flushes in the writer's queue: one for each pause, and one for each file that it is to
-    /// close.
+    /// The number of flushes in the writer's queue: one for each pause, and one for each file to close.
     flushes_queued: u32,
 }
 
 impl ChromeTrace {
-    /// Creates the span file of a process that has a log, `HOST.trace.json` beside it. Add the layer
-    /// to the process's subscriber, next to any others.
+    /// Creates the span file `HOST.trace.json` next to the recorder's log. Add the returned layer to the process's
+    /// subscriber, alongside any other layers.
     ///
     /// # Errors
-    /// When the file cannot be created.
+    /// Fails if the file cannot be created.
     pub fn beside<S>(
         recorder: &Recorder,
         options: SpanOptions,
@@ -153,7 +151,7 @@ impl Drop for ChromeTrace {
         self.shared.state().stopping = true;
         self.shared.state_changed.notify_all();
         if let Some(supervisor) = self.supervisor.take() {
-            // It panics only if tracing-chrome's thread did, and then nothing can be written anyway.
+            // The supervisor panics only if tracing-chrome's thread did, and then nothing can be written anyway.
             let _ = supervisor.join();
         }
     }
@@ -185,8 +183,8 @@ impl Shared {
         state
     }
 
-    /// Pauses the writer thread, so that new spans do not have to wake it. Returns when its queue has
-    /// the flush that will pause it again.
+    /// Pauses the writer thread, so that new spans do not have to wake it. Returns once the writer's queue contains the
+    /// flush that will pause it again.
     fn pause_writer(&self) {
         {
             let mut state = self.state();
@@ -205,7 +203,8 @@ impl Shared {
         }
     }
 
-    /// Reserves room for the beginning of a span in the queue. If there is none, the span is left out.
+    /// Reserves a queue slot for the start of a span. If the queue is full, counts the span as dropped and returns
+    /// `false`.
     fn reserve(&self) -> bool {
         let waiting = self.queued.load(Ordering::Relaxed);
         let waiting = waiting.saturating_sub(self.written.load(Ordering::Relaxed));
@@ -243,7 +242,7 @@ impl Supervisor {
                     self.shared.state_changed.notify_all();
                 }
             }
-            // After an error nothing more is written, so do not remove older files for it.
+            // After an error nothing more is written, so do not rotate, which would remove older files.
             if !self.has_failed() && self.parts.is_full(self.shared.bytes.load(Ordering::Relaxed)) {
                 self.rotate();
             }
@@ -298,8 +297,8 @@ impl Supervisor {
     }
 }
 
-/// Passes spans to tracing-chrome while there is room in its queue. Ignores events: an
-/// [`EventLayer`](crate::EventLayer) records those.
+/// Passes spans to tracing-chrome while its queue has space. Ignores events, which an [`EventLayer`](crate::EventLayer)
+/// records.
 pub struct SpanLayer<S>
 where
     S: Subscriber + for<'span> LookupSpan<'span> + Send + Sync,
@@ -308,7 +307,7 @@ where
     shared: Arc<Shared>,
 }
 
-/// Marks a span whose beginning was written: its end must follow.
+/// Marks a span whose start was written, and whose end must therefore be written too.
 struct BeginWritten;
 
 impl<S> Layer<S> for SpanLayer<S>
@@ -354,17 +353,17 @@ impl SpanHeader {
     }
 }
 
-/// A file that ignores all writes after its first error: tracing-chrome's thread would panic on one.
+/// A file that ignores all writes after its first error, because tracing-chrome's thread would panic on an error.
 struct SpanFile {
     file: Option<File>,
-    /// Written after the opening bracket.
+    /// The header line, which is written after the opening bracket.
     header: Option<String>,
-    /// The header was written last, so an entry after it needs a comma.
+    /// Set if the header was the last thing written, so that the next entry needs a comma.
     comma: bool,
     shared: Arc<Shared>,
 }
 
-/// What tracing-chrome writes first.
+/// The first bytes that tracing-chrome writes.
 const OPENING: &[u8] = b"[\n";
 
 impl SpanFile {
@@ -404,7 +403,7 @@ impl Write for SpanFile {
             }
         }
         self.append(rest);
-        // Every entry has one line. It has left the queue even if it could not be written.
+        // Each line is one entry. An entry has left the queue even if it could not be written.
         let lines = rest.iter().filter(|&&b| b == b'\n').count();
         self.shared.written.fetch_add(lines as u64, Ordering::Relaxed);
         Ok(bytes.len())

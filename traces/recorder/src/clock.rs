@@ -7,12 +7,12 @@ use std::sync::Arc;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// The longest host name.
+/// The maximum length of a host name.
 pub const HOST_BYTES_MAX: usize = 64;
 
-/// The most hosts in a clock. A full clock ignores new hosts, and still orders the events of the others.
-/// Every event and every message carries a clock, so a higher limit would make traces with many
-/// short-lived processes much larger.
+/// The maximum number of hosts in a clock. A full clock ignores new hosts, and still orders the events of the others.
+/// Every event and every message carries a clock, so a higher limit would make traces with many short-lived processes
+/// much larger.
 pub const CLOCK_HOSTS_MAX: usize = 64;
 
 /// The name of one process in a trace: printable ASCII without spaces, quotes or backslashes, so
@@ -27,7 +27,7 @@ pub struct Host(Arc<str>);
      without spaces, quotes or backslashes"
 )]
 pub struct BadHost {
-    /// The name as given, cut short if it is too long.
+    /// The name as given, truncated if it is too long.
     pub name: String,
 }
 
@@ -35,7 +35,7 @@ impl Host {
     /// Checks a host name.
     ///
     /// # Errors
-    /// When the name is empty, too long, or contains a character that is not allowed.
+    /// Fails if the name is empty, too long, or contains a character that is not allowed.
     pub fn new(name: &str) -> Result<Self, BadHost> {
         let plain = |b: u8| b.is_ascii_graphic() && !matches!(b, b'"' | b'\'' | b'\\');
         if name.is_empty() || name.len() > HOST_BYTES_MAX || !name.bytes().all(plain) {
@@ -44,7 +44,7 @@ impl Host {
         Ok(Self(name.into()))
     }
 
-    /// The name.
+    /// Returns the name as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -84,7 +84,7 @@ impl<'de> Deserialize<'de> for Host {
     }
 }
 
-/// How many events of each host are known. A missing host counts as zero.
+/// A vector clock: the number of known events of each host. A missing host counts as zero.
 ///
 /// `<` means "happened before": every count is lower or equal, and one is lower. `partial_cmp` returns
 /// `None` for concurrent events.
@@ -134,7 +134,7 @@ impl VectorClock {
         self.tick(host);
     }
 
-    /// How many events of `host` are known.
+    /// Returns the number of known events of `host`.
     #[must_use]
     pub fn get(&self, host: &Host) -> u64 {
         self.index(host).map_or(0, |index| self.counts[index].1)
@@ -178,7 +178,8 @@ impl VectorClock {
         Self { counts }
     }
 
-    /// The count of `host`, inserted if there is room. The caller must set it above zero.
+    /// Returns the count of `host`, inserting the host if the clock is not full. The caller must set the count above
+    /// zero.
     fn entry(&mut self, host: &Host) -> Option<&mut u64> {
         let index = match self.index(host) {
             Ok(index) => index,
@@ -325,7 +326,7 @@ mod tests {
             let me = host(&name);
             received.receive(&me, &b);
             prop_assert!(received > a);
-            // Only its own events raise its own count. For all others it takes the higher count.
+            // Only a host's own events raise its own count. For all other hosts, it takes the higher count.
             prop_assert_eq!(received.get(&me), a.get(&me) + 1);
             prop_assert!(b.iter().all(|(other, count)| *other == me || received.get(other) >= count));
         }

@@ -1,8 +1,8 @@
 //! Copies the events of `tracing` into the event log of a process.
 //!
-//! Log messages explain what a process did, so they belong in its trace. Each becomes a local event
-//! with the same fields. The start of the message becomes the kind. The fields `from` and `to`, which
-//! would make it look like a message between processes, become `from_` and `to_`.
+//! Log messages explain what a process did, so they belong in its trace. Each message becomes a local event with the
+//! same fields, and the start of the message becomes the event's kind. The fields `from` and `to`, which would make the
+//! event look like a message between processes, are renamed to `from_` and `to_`.
 //!
 //! ```
 //! use quorate_traces::{EventLayer, Identity, Options, Recorder};
@@ -31,7 +31,7 @@ use tracing_subscriber::layer::Context;
 use crate::level::Level;
 use crate::record::Recorder;
 
-/// A layer that records `tracing` events. Add a filter to leave out those of libraries.
+/// A layer that records `tracing` events. Add a filter to exclude the events of libraries.
 pub struct EventLayer {
     recorder: Recorder,
 }

@@ -11,13 +11,13 @@ use std::fmt;
 pub enum Level {
     /// Something failed.
     Error,
-    /// Something is wrong, but the process can go on.
+    /// Something is wrong, but the process can continue.
     Warn,
-    /// A step in the life of a process: it started, it was elected.
+    /// A lifecycle event of a process, such as its start or its election.
     Info,
     /// A step in the handling of one request.
     Debug,
-    /// Frequent routine, such as heartbeats.
+    /// Frequent routine events, such as heartbeats.
     Trace,
 }
 

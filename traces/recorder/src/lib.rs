@@ -1,9 +1,9 @@
-//! Vector clocks, message stamps and Chrome traces: what happened before what, across machines.
+//! Vector clocks, message stamps and Chrome traces, which record the happened-before order of events across machines.
 //!
-//! The clocks of different machines disagree, so the times in their logs cannot order their events. A
-//! *vector clock* can: every process counts its own events, every message carries the counts of its
-//! sender, and the receiver keeps the higher of each count. One event happened before another if all
-//! of its counts are lower or equal. If that holds in neither direction, they are concurrent.
+//! The clocks of different machines disagree, so the timestamps in their logs cannot order their events. A *vector
+//! clock* can: every process counts its own events, every message carries the counts of its sender, and the receiver
+//! keeps the higher of each count. One event happened before another if all of its counts are lower or equal. If that
+//! holds in neither direction, the events are concurrent.
 //!
 //! This crate runs in every process: a [`Recorder`] logs sends, receipts and local events, and a [`ChromeTrace`]
 //! writes spans. The crate in `traces/viewer` reads them afterwards, and has an example of both.
@@ -11,16 +11,15 @@
 //! The modules, in reading order:
 //!
 //! * [`clock`]: host names, and vector clocks with their partial order.
-//! * [`stamp`]: what a message carries: its sender, and the sender's clock.
+//! * [`stamp`]: the sender and the sender's clock, which each message carries.
 //! * [`level`]: the severity of an event.
 //! * [`record`]: writes the event log of one process.
 //! * [`event_layer`]: a `tracing` layer that copies log messages into the event log.
 //! * [`chrome`]: writes the spans of one process.
 //!
-//! The last two need the feature `subscriber`, which is on by default.
+//! `event_layer` and `chrome` need the feature `subscriber`, which is on by default.
 //!
-//! What is deliberately absent: this crate knows nothing of the store and its messages, and opens no
-//! socket.
+//! This crate deliberately knows nothing about the store and its messages, and opens no sockets.
 
 pub mod clock;
 pub mod stamp;

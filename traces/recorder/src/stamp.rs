@@ -1,4 +1,4 @@
-//! What a message carries for tracing: the event that sent it, and the sender's clock.
+//! The tracing data that a message carries: the event that sent it, and the sender's clock.
 
 use std::fmt;
 
@@ -7,10 +7,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::clock::{CLOCK_HOSTS_MAX, HOST_BYTES_MAX, Host, VectorClock, bounded_counts};
 
-/// The longest encoded stamp: every host has the longest name and the highest count.
+/// The maximum size of an encoded stamp, reached when every host has the longest name and the highest count.
 pub const STAMP_BYTES_MAX: usize = 1 + CLOCK_HOSTS_MAX * (1 + HOST_BYTES_MAX + 10);
 
-/// Names the event that sent a message, and contains the sender's clock.
+/// Identifies the event that sent a message, and contains the sender's clock.
 ///
 /// Encoded as the sender, its count, and a map of the other counts. A stamp comes from a peer, so
 /// decoding checks it: more than [`CLOCK_HOSTS_MAX`] hosts, an invalid [`Host`], or a sender with a
@@ -18,7 +18,7 @@ pub const STAMP_BYTES_MAX: usize = 1 + CLOCK_HOSTS_MAX * (1 + HOST_BYTES_MAX + 1
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stamp {
     host: Host,
-    /// Invariant: it counts at least one event of `host`.
+    /// Invariant: the clock counts at least one event of `host`.
     clock: VectorClock,
 }
 
@@ -37,7 +37,7 @@ impl Stamp {
     /// The stamp of a message that `host` sends at this clock.
     ///
     /// # Errors
-    /// When the clock counts no event of `host`.
+    /// Fails if the clock counts no event of `host`.
     pub fn of(host: &Host, clock: &VectorClock) -> Result<Self, NoSendEvent> {
         Self::new(host.clone(), clock.clone())
     }

@@ -1,4 +1,4 @@
-//! Reads what the crate in `traces/recorder` has recorded, and shows it.
+//! Reads and displays the traces that the crate in `traces/recorder` writes.
 //!
 //! A [`Trace`] merges the logs of all processes, even incomplete ones, and aligns the clocks of the machines. It can be
 //! printed for Chrome and Perfetto, for ShiViz and TSViz, as text, or as the data of a web page.

@@ -64,7 +64,7 @@ fn spans_reach_the_file_without_a_flush() {
     tracing::subscriber::with_default(subscriber, || {
         drop(tracing::info_span!(parent: None, "step"));
         let file = trace.file();
-        // As after a kill: nothing is flushed or dropped here.
+        // Simulate a kill: nothing is flushed or dropped here.
         wait_for("the span is written", || {
             fs::read_to_string(&file).unwrap().matches("step").count() == 2
         });

@@ -2,7 +2,7 @@
 
 use std::fmt::{self, Display, Write};
 
-/// The longest value. A longer one is cut, and ends in `…`.
+/// The maximum length of a value. A longer value is truncated, and ends in `…`.
 const VALUE_BYTES_MAX: usize = 1024;
 
 /// Once the details of an event exceed this length, further fields are left out.
@@ -10,9 +10,9 @@ pub const EVENT_BYTES_MAX: usize = 8 * 1024;
 
 /// Writes the details of an event. Fields come first, free text last.
 ///
-/// Readers interpret `rpc`, `dir` (`request` or `reply`), `key`, `request`, `epoch` and the versions of log
-/// entries, and only show the others. Two names are reserved: a field `to` marks a send, and `from`, which the
-/// recorder writes itself, a receipt.
+/// Readers interpret `rpc`, `dir` (`request` or `reply`), `key`, `request`, `epoch` and the versions of log entries,
+/// and only display the other fields. Two names are reserved: `to` marks a send, and `from`, which the recorder writes
+/// itself, marks a receipt.
 pub struct Fields<'a> {
     out: &'a mut Vec<u8>,
 }
@@ -79,12 +79,12 @@ impl<'a> Fields<'a> {
     }
 
     fn write(&mut self, value: &impl Display) {
-        // An error means that the limit is reached. What fits is written.
+        // An error means that the limit was reached. The part that fits has been written.
         let _ = write!(Limited { out: self.out, left: VALUE_BYTES_MAX }, "{value}");
     }
 }
 
-/// Control characters, and the two Unicode line ends that are not among them.
+/// Returns whether `c` is a control character, or one of the two other Unicode line separators.
 fn ends_line(c: char) -> bool {
     c.is_control() || matches!(c, '\u{2028}' | '\u{2029}')
 }

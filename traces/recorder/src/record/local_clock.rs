@@ -18,7 +18,7 @@ pub(crate) struct LocalClock {
 struct Entry {
     host: Host,
     count: u64,
-    /// Where the text has the digits of the count.
+    /// The position of the count's digits in `text`.
     digits: std::ops::Range<usize>,
 }
 
@@ -39,8 +39,8 @@ impl LocalClock {
         self.set_count(self.own, self.entries[self.own].count.saturating_add(1));
     }
 
-    /// Merges the clock of the sender of a message. A full clock ignores new hosts. Their messages can
-    /// still be paired, because each receipt names its send event.
+    /// Merges the clock of a message's sender. A full clock ignores new hosts. Their messages can still be paired,
+    /// because each receipt identifies its send event.
     pub(crate) fn merge(&mut self, sender: &VectorClock) {
         let mut index = 0;
         for (host, count) in sender.iter() {

@@ -1,8 +1,7 @@
-//! The event log of one process: its sends, its receipts and its own steps, each with its clock.
+//! The event log of one process: its sends, receipts and local events, each with a vector clock.
 //!
-//! The format is that of GoVector, and so are the names [`Recorder::prepare_send`] and
-//! [`Recorder::unpack_receive`]. An event has two lines: the first holds the time, the process and its
-//! clock, the second what happened:
+//! The format is GoVector's, as are the names [`Recorder::prepare_send`] and [`Recorder::unpack_receive`]. An event has
+//! two lines. The first holds the time, the process and its clock, and the second describes what happened:
 //!
 //! ```text
 //! 1764222000123456789 node-1.1 {"client-5f0c.1":2, "node-1.1":7}
@@ -13,8 +12,8 @@
 //! calls it before it sends messages, so a killed process never loses an event that another process
 //! knows of.
 //!
-//! What is deliberately absent: a thread, a queue, and errors after the start. If the log cannot be
-//! written, the recorder reports that once and stops, and the process continues.
+//! The recorder deliberately has no thread and no queue, and returns no errors after it has started. If the log cannot
+//! be written, the recorder reports that once and stops, and the process continues.
 
 mod fields;
 mod local_clock;
@@ -48,22 +47,22 @@ const FORMAT: u32 = 1;
 /// The extension of log files.
 pub const LOG_EXTENSION: &str = "govec";
 
-/// A buffer with more than this is flushed.
+/// The size above which the buffer is flushed.
 const BUFFER_BYTES_MAX: usize = 256 * 1024;
 
 /// Called with a message for the user if a trace cannot be written completely.
 pub type OnError = Arc<dyn Fn(&str) + Send + Sync>;
 
-/// Describes a process. Every file of its log begins with it.
+/// Describes a process. Every file of the process's log starts with this description.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProcessIdentity {
-    /// What it does: `node`, `server`, `client`.
+    /// The role of the process: `node`, `server` or `client`.
     pub role: String,
-    /// Where others reach it.
+    /// The address at which other processes reach this one.
     pub address: Option<String>,
-    /// The cluster it belongs to.
+    /// The cluster that the process belongs to.
     pub cluster: Option<String>,
-    /// Its name in the cluster, if it has one: `n3`.
+    /// The name of the process in the cluster, if it has one, such as `n3`.
     pub node: Option<String>,
 }
 
@@ -86,8 +85,8 @@ impl Default for Options {
 
 /// The log of one process. Clones write to the same log; threads may share it.
 ///
-/// Dropping the last clone, or [`Recorder::stop`], writes the buffered events and the event `stop`.
-/// A log without `stop` may lack its end.
+/// Dropping the last clone, or calling [`Recorder::stop`], writes the buffered events and the event `stop`. A log
+/// without `stop` may be missing its last events.
 #[derive(Clone)]
 pub struct Recorder(Arc<Shared>);
 
@@ -96,10 +95,10 @@ struct Shared {
     level: Level,
     time: Time,
     on_error: Option<OnError>,
-    /// Recording has ended.
+    /// Whether recording has ended.
     stopped: AtomicBool,
-    /// Lock it before `state` if both are needed. It stays locked during a write, so that a flush
-    /// with an empty buffer waits until another thread has written its events.
+    /// Lock this before `state` if both are needed. It stays locked during a write, so that a flush with an empty
+    /// buffer waits until another thread has written its events.
     files: Mutex<Files>,
     state: Mutex<State>,
 }
@@ -125,11 +124,11 @@ thread_local! {
 }
 
 impl Recorder {
-    /// Creates the log of a process in `dir`, and `dir` if it is missing. In all clocks the process is
-    /// called `NAME.1`, or `NAME.N` with the next number that has no file in `dir`.
+    /// Creates the log of a process in `dir`, creating `dir` if needed. In all clocks, the process is called `NAME.1`,
+    /// or `NAME.N` with the next number that has no file in `dir`.
     ///
     /// # Errors
-    /// When the directory or the file cannot be written, or the name cannot be part of a file's name.
+    /// Fails if the directory or the file cannot be written, or if `name` cannot be part of a file name.
     pub fn start(
         dir: &Path,
         name: &str,
@@ -139,7 +138,7 @@ impl Recorder {
         Self::start_at(dir, name, identity, options, Time::start())
     }
 
-    /// As [`start`](Self::start), with another clock than that of the system.
+    /// Like [`start`](Self::start), but uses `time` instead of the system clock.
     pub fn start_at(
         dir: &Path,
         name: &str,
@@ -159,10 +158,10 @@ impl Recorder {
             state: Mutex::new(State { clock: LocalClock::new(host), buffer: Vec::new(), identity }),
         }));
         recorder.0.append_identity("start", &mut recorder.0.state.lock());
-        // Write now, so that a full disk is an error of the start.
+        // Write now, so that a full disk makes the start fail.
         if let Err(why) = recorder.0.try_flush() {
             recorder.0.stopped.store(true, Ordering::Relaxed);
-            // `why` names the file.
+            // `why` already includes the file name.
             return Err(TraceError::Unwritable { path: dir.to_owned(), why });
         }
         Ok(recorder)
@@ -216,7 +215,7 @@ impl Recorder {
         }
     }
 
-    /// Records a step of the process itself, if its level is recorded.
+    /// Records a local event, if its level is enabled.
     pub fn local_event(&self, level: Level, kind: &str, describe: impl FnOnce(&mut Fields<'_>)) {
         if self.records(level) {
             self.0.record(level, kind, None, false, describe);
@@ -349,7 +348,8 @@ impl Shared {
         for (name, file) in
             [("machine", "/proc/sys/kernel/hostname"), ("boot", "/proc/sys/kernel/random/boot_id")]
         {
-            // Tells readers which processes share a clock. Without it, they assume that none do.
+            // These fields tell readers which processes share a system clock. Without them, readers assume that none
+            // do.
             if let Ok(text) = std::fs::read_to_string(file) {
                 out.field(name, text.trim());
             }
@@ -379,7 +379,7 @@ impl Shared {
         }
         // Creating the next file and removing the oldest can be slow: do it before locking `state`.
         let next = files.parts.rotate()?;
-        // Events recorded meanwhile go into the old file, because the new one begins with the identity.
+        // Events recorded in the meantime go into the old file, because the new file must start with the identity.
         let mut state = self.state.lock();
         let rest = std::mem::take(&mut state.buffer);
         files.write(&rest)?;

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use crate::clock::Host;
 
-/// Why a trace cannot be started.
+/// The reason why a trace cannot be started.
 #[derive(Debug, thiserror::Error)]
 pub enum TraceError {
     /// The directory or the file cannot be created or written.
@@ -33,9 +33,9 @@ pub enum TraceError {
 /// Limits the files of one process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Bounds {
-    /// Once a file has this size, the next one is begun.
+    /// The size at which a file is full, and the next file is started.
     pub part_bytes: u64,
-    /// How many files are kept. At least 1.
+    /// The number of files to keep. At least 1.
     pub parts: u32,
 }
 
@@ -45,8 +45,8 @@ impl Default for Bounds {
     }
 }
 
-/// Claims a name that no process has had in `dir`: `NAME.1`, or the next number. Creating the file
-/// makes the claim, so two processes cannot get the same name.
+/// Claims a name that no process has used in `dir`: `NAME.1`, or the next number. Creating the file makes the claim, so
+/// two processes cannot get the same name.
 pub(crate) fn claim(dir: &Path, name: &str, extension: &str) -> Result<(Host, File), TraceError> {
     let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b"._-@:[]%".contains(&b);
     if name.is_empty() || name.starts_with('.') || !name.bytes().all(is_allowed) {
@@ -70,7 +70,7 @@ pub(crate) fn claim(dir: &Path, name: &str, extension: &str) -> Result<(Host, Fi
     }
 }
 
-/// The highest run that has any file left. Its first part may have been removed.
+/// Returns the highest run number for which any file remains. That run's first file may have been removed.
 fn last_run(dir: &Path, name: &str) -> io::Result<u64> {
     let mut last = 0;
     for entry in fs::read_dir(dir)? {
@@ -117,7 +117,7 @@ impl RotatedFiles {
         bytes >= self.bounds.part_bytes
     }
 
-    /// Begins the next file, and removes the oldest if there are too many.
+    /// Starts the next file, and removes the oldest if there are too many.
     pub(crate) fn rotate(&mut self) -> io::Result<File> {
         let path = self.path_of(self.part + 1);
         let file = File::options().append(true).create_new(true).mode(0o600).open(path)?;
@@ -140,7 +140,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let claim = || claim(dir.path(), "node-1", "govec").unwrap().0;
         assert_eq!((claim().as_str(), claim().as_str()), ("node-1.1", "node-1.2"));
-        // The first part of the seventh has been removed; a chrome trace of the ninth is left.
+        // The first file of run 7 has been removed, and only a Chrome trace remains of run 9.
         fs::write(dir.path().join("node-1.7.0004.govec"), "").unwrap();
         assert_eq!(claim().as_str(), "node-1.8");
         fs::write(dir.path().join("node-1.9.trace.json"), "").unwrap();

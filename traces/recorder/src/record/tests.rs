@@ -10,7 +10,7 @@ fn start(dir: &Path, name: &str, options: Options) -> Recorder {
     Recorder::start(dir, name, identity, options).unwrap()
 }
 
-/// The own count, the clock and the details of each event, in the order of the file.
+/// Returns the host's own count, the clock and the details of each event, in file order.
 fn events(file: &Path, host: &str) -> Vec<(u64, VectorClock, String)> {
     let text = std::fs::read_to_string(file).unwrap();
     let lines: Vec<_> = text.lines().collect();
@@ -116,7 +116,7 @@ fn every_file_begins_with_the_identity_and_no_count_is_lost() {
             next = Some(count + 1);
         }
     }
-    // start, named, the steps, stop, and one more for each file but the first.
+    // The events are `start`, `named`, the steps, `stop`, and one more for each file after the first.
     assert!(next.unwrap() > 203);
 }
 
@@ -228,7 +228,7 @@ fn step() -> impl Strategy<Value = RecorderStep> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
-    /// At every log level, with messages that are delayed, lost and reordered.
+    /// Checks every log level, with messages that are delayed, lost and reordered.
     #[test]
     fn no_clock_has_a_gap_and_every_receipt_follows_its_send(
         level in prop::sample::select(Level::ALL.to_vec()),

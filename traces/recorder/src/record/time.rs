@@ -1,11 +1,11 @@
-//! The wall clock of a process. It never runs backwards. Events and spans share it.
+//! The wall clock of a process, shared by events and spans. It never runs backwards.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-/// Tells the time in nanoseconds since 1970. It reads the system's clock once, and counts on with a
-/// monotonic clock, so that setting the system's clock does not disorder a trace.
+/// A source of time in nanoseconds since 1970. It reads the system clock once and then advances with a monotonic clock,
+/// so that setting the system clock does not reorder a trace.
 #[derive(Clone, Debug)]
 pub struct Time {
     unix_ns: u64,
@@ -13,7 +13,7 @@ pub struct Time {
     simulated: Option<Arc<AtomicU64>>,
 }
 
-/// How often both clocks are read at the start. The fastest attempt is the most precise.
+/// The number of times that both clocks are read at startup. The fastest attempt is the most precise.
 const READS: usize = 5;
 
 impl Time {

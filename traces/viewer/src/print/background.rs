@@ -4,13 +4,14 @@ use quorate_traces::level::Level;
 
 use crate::read::{EventRef, NO_EVENT, Trace};
 
-/// Calls that only poll, besides those of the level `trace`, such as heartbeats.
+/// The polling RPCs. Events of level `trace`, such as heartbeats, also count as polls.
 const POLLS: &[&str] = &["check_in", "metrics", "progress", "register", "status"];
 
-/// A server refuses at once. So the request is among this many events before its refusal.
+/// The number of events before a refusal that are searched for its request. A server refuses immediately, so the
+/// request is close by.
 const REQUEST_SEARCH_MAX: u32 = 64;
 
-/// For each event, by its index: whether it is background traffic.
+/// Returns whether each event, by index, is background traffic.
 pub(super) fn background(trace: &Trace) -> Vec<bool> {
     let indexes = || (0..).take(trace.events.len());
     let mut all: Vec<_> = indexes().map(|index| is_poll(trace.event(index))).collect();
@@ -50,7 +51,8 @@ fn is_poll(event: EventRef<'_>) -> bool {
         || POLLS.contains(&event.kind())
 }
 
-/// Whether it is the answer of a server that does not lead. Callers ask all servers, so most answers are.
+/// Returns whether the event is a refusal by a server that is not the leader. Callers ask all servers, so most
+/// responses are such refusals.
 fn is_redirect(event: EventRef<'_>) -> bool {
     event.text().contains("refused=\"this server does not lead")
 }

@@ -1,18 +1,18 @@
-//! Computes the clocks of all events anew from their order: without gaps, and only for processes that
-//! have a log.
+//! Recomputes the vector clocks of all events from their causal order, without gaps, and only for processes that have a
+//! log.
 
 use std::collections::HashMap;
 use std::io;
 
 use crate::read::Trace;
 
-/// The clock of an event: how many events of each process it follows, itself included. The first event that
-/// is still in the log of a process has count 1.
+/// The clock of an event: the number of events of each process that it follows, including itself. The first event that
+/// remains in a process's log has count 1.
 pub(crate) type Counts = Vec<u32>;
 
 /// Calls `each` for all events in order, with their clocks.
 ///
-/// Memory: a clock for each process, and one for each message in flight.
+/// Memory use is one clock for each process, and one for each message in flight.
 pub(crate) fn with_clocks(
     trace: &Trace,
     each: impl FnMut(u32, &Counts) -> io::Result<()>,
@@ -33,7 +33,7 @@ pub(crate) fn with_lane_clocks(
         let lane = lane_of[index as usize];
         trace.learned_of(index).filter(move |&cause| lane_of[cause as usize] != lane)
     };
-    // How many events still need the clock of each cause.
+    // For each cause, the number of events that still need its clock.
     let mut readers: HashMap<u32, u32> = HashMap::new();
     for &index in &trace.order {
         for cause in remote_causes(index) {

@@ -1,19 +1,20 @@
 //! Finds the events that concern a request after it was ordered.
 //!
-//! Until then, events name the request itself. Once ordered, it is an entry of the replicated log, and events
-//! concern a whole range of entries, which are appended, synced, applied or committed together. The fields
-//! of an event give its range: `prev` and `version`, or `prev` and the number of `entries`. With `held` or
-//! `version` alone, the range is everything up to that entry. Versions are written `EPOCH.INDEX`.
+//! Before a request is ordered, events mention the request itself. Once ordered, it is an entry of the replicated log,
+//! and events concern a whole range of entries that are appended, synced, applied or committed together. The fields of
+//! an event give its range: `prev` and `version`, or `prev` and the number of `entries`. With `held` or `version`
+//! alone, the range is everything up to that entry. Versions are written `EPOCH.INDEX`.
 //!
-//! An index alone does not identify an entry: entries that only the old coordinator had are lost with it,
-//! and the next coordinator reuses their indexes. The first append of the new epoch shows where its entries
-//! begin: `prev` is the last entry that it took over. Each shard has a log of its own, with the same versions.
+//! An index alone does not identify an entry: entries that only the old coordinator had are lost with it, and the next
+//! coordinator reuses their indexes. The first append of the new epoch shows where that epoch's entries start: `prev`
+//! is the last entry that the new coordinator took over. Each shard has its own log, so the same version can occur in
+//! several shards.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use crate::read::{EventRef, Trace};
 
-/// The kind of event that makes a request an entry. Its field `version` names the entry.
+/// The kind of event that turns a request into an entry. Its field `version` identifies the entry.
 const ORDERED: &str = "order";
 
 type EntryId = (u64, u64);
@@ -32,7 +33,8 @@ pub(super) fn events_of_entries(trace: &Trace, chosen: &BTreeSet<u32>) -> Vec<u3
     of_clusters.iter().flat_map(|(cluster, entries)| events_in(trace, *cluster, entries)).collect()
 }
 
-/// The same for the entries of one cluster. They are sorted by index: pairs of index and epoch.
+/// Returns the events that concern the given entries of one cluster. `entries` holds (index, epoch) pairs, so it is
+/// sorted by index.
 fn events_in(trace: &Trace, cluster: Option<&str>, entries: &BTreeSet<(u64, u64)>) -> Vec<u32> {
     let is_other = |event: &EventRef<'_>| {
         event.process().cluster.as_deref().zip(cluster).is_some_and(|(its, ours)| its != ours)
@@ -116,14 +118,14 @@ fn range(event: EventRef<'_>) -> Option<Range> {
     }
 }
 
-/// For each epoch the last entry that it took over from earlier ones, as far as its appends show.
+/// Returns, for each epoch, the last entry that it took over from earlier epochs, as far as its appends show.
 fn begins<'a>(ranges: impl Iterator<Item = &'a Range>) -> BTreeMap<u64, u64> {
     let mut begins = BTreeMap::new();
     for range in ranges {
         if let Some(after) = range.after
             && range.after_epoch < range.epoch
         {
-            // A member that lacked more was sent older entries first, so the highest one counts.
+            // A member that was further behind was sent older entries first, so use the highest index.
             let begin = begins.entry(range.epoch).or_insert(after);
             *begin = after.max(*begin);
         }
@@ -141,7 +143,7 @@ fn survives(begins: &BTreeMap<u64, u64>, (of, index): EntryId, epoch: u64) -> bo
         && begins.range(of + 1..=epoch).all(|(_, &last)| index <= last)
 }
 
-/// `EPOCH.INDEX`.
+/// Parses `EPOCH.INDEX`.
 fn version(version: &str) -> Option<EntryId> {
     let (epoch, index) = version.split_once('.')?;
     Some((epoch.parse().ok()?, index.parse().ok()?))

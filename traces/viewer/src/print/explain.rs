@@ -10,13 +10,13 @@ use super::question::{Question, select_events};
 use super::timeline::incidents;
 use crate::read::{EventRef, Finding, FindingKind, Trace, duration, plural};
 
-/// The most events that are listed. Later ones are only counted.
+/// The maximum number of events listed. Later events are only counted.
 const EVENTS_LISTED_MAX: usize = 2000;
 
-/// The most events that are listed as concurrent with one.
+/// The maximum number of events listed as concurrent with one event.
 const CONCURRENT_MAX: usize = 3;
 
-/// Each event is compared with this many before it, to find concurrent ones.
+/// The number of preceding events that each event is compared with to find concurrent ones.
 const CONCURRENT_SEARCH_MAX: usize = 16;
 
 impl Question {
@@ -29,11 +29,11 @@ impl Question {
     }
 }
 
-/// Lists the events in causal order, and marks those that are concurrent. Returns how many there are.
-/// Background traffic, such as calls to servers that do not lead, is only counted in a line of its own.
+/// Lists the events in causal order, and marks those that are concurrent. Returns the number of events. Background
+/// traffic, such as calls to servers that are not the leader, is only counted on a separate line.
 ///
 /// # Errors
-/// When `out` cannot be written.
+/// Fails if `out` cannot be written.
 pub fn explain(trace: &Trace, question: &Question, out: impl Write) -> io::Result<usize> {
     let mut chosen = select_events(trace, question);
     let all = chosen.len();
@@ -45,7 +45,7 @@ pub fn explain(trace: &Trace, question: &Question, out: impl Write) -> io::Resul
 /// Like [`explain`], but lists background traffic too.
 ///
 /// # Errors
-/// When `out` cannot be written.
+/// Fails if `out` cannot be written.
 pub fn explain_with_background(
     trace: &Trace,
     question: &Question,
@@ -146,7 +146,8 @@ fn write_incidents(trace: &Trace, zero: i64, mut out: impl Write) -> io::Result<
     writeln!(out)
 }
 
-/// `+1.20 ms`, or `+12345.6 ms`: in seconds with three digits, events of a takeover would have the same time.
+/// Formats a time offset as `+1.20 ms` or `+12345.6 ms`. In seconds with three digits, the events of a takeover would
+/// all show the same time.
 fn offset(ns: i64) -> String {
     match ns {
         // Incidents may be earlier than the first event of the list.

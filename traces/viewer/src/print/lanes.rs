@@ -1,7 +1,7 @@
-//! Tells the server of a machine from its node.
+//! Distinguishes the events of a machine's server from those of its node.
 //!
-//! `quorate serve` runs both in one process, with one log and one clock. They talk to each other only through
-//! calls, so the service of a call shows which of them sent or received it.
+//! `quorate serve` runs both in one process, with one log and one clock. The server and the node communicate only
+//! through calls, so the service of a call shows which of them sent or received it.
 
 use crate::read::{EventRef, Process};
 
@@ -26,7 +26,7 @@ pub(super) fn is_of_server(event: EventRef<'_>) -> bool {
     }
     let Some(rpc) = event.field("rpc") else { return SERVER_KINDS.contains(&event.kind()) };
     let is_reply = event.text().contains("dir=reply");
-    // Messages of an untraced peer are local events. That peer is a client, so this is the side that answers.
+    // Messages from an untraced peer are local events. Such a peer is a client, so this process is the responder.
     let is_caller = if is_reply { event.receives() } else { event.sends() };
     match rpc.split_once('.').map(|(service, _)| service) {
         Some("seat") => true,
@@ -44,7 +44,7 @@ pub(super) fn server_name(machine: &str) -> String {
     }
 }
 
-/// Who an event happened in: `node-2` or `server-2`.
+/// Returns the name of the node or server in which an event happened: `node-2` or `server-2`.
 pub(super) fn lane_name(event: EventRef<'_>) -> String {
     name_in(event, |process| &process.name)
 }

@@ -1,8 +1,8 @@
 //! One trace of all processes, for Chrome and Perfetto.
 //!
-//! Each process has a track `events` with a short slice for every event of its log. A server that shares
-//! its process with a node has a second track, `server`. Arrows lead from the slice of a send to that of
-//! its receipt: viewers draw arrows between slices only. Every span has a unique id, so viewers keep them apart.
+//! Each process has a track `events`, with a short slice for every event in its log. A server that shares its process
+//! with a node has a second track, `server`. Arrows lead from the slice of a send to the slice of its receipt, because
+//! viewers draw arrows only between slices. Every span has a unique id, so that viewers keep spans apart.
 
 use std::collections::HashMap;
 use std::io::{self, Write};
@@ -13,7 +13,7 @@ use super::lanes::is_of_server;
 use super::page::Micros;
 use crate::read::{EventRef, Finding, NO_EVENT, SpanEvent, Trace};
 
-/// The longest slice of an event.
+/// The maximum duration of an event's slice.
 const SLICE_NS_MAX: i64 = 20_000;
 
 /// The track of a process's events.
@@ -25,27 +25,27 @@ const SERVER_TRACK: u64 = 2;
 /// The track of a process's first thread.
 const THREADS_FROM: u64 = 10;
 
-/// How much a merged trace contains.
+/// A summary of a merged trace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Merged {
-    /// Processes. Every run counts.
+    /// The number of processes. Each run of a process counts separately.
     pub processes: usize,
-    /// Events of their logs.
+    /// The number of events in the logs.
     pub events: usize,
-    /// Arrows from a send to its receipt.
+    /// The number of arrows from a send to its receipt.
     pub arrows: usize,
-    /// Spans.
+    /// The number of spans.
     pub spans: usize,
-    /// Spans that had not ended when their process did.
+    /// The number of spans that were still open when their process ended.
     pub unfinished: usize,
-    /// What was wrong with the span files.
+    /// The problems found in the span files.
     pub findings: Vec<Finding>,
 }
 
 /// Writes the trace in the format of Chrome's trace events.
 ///
 /// # Errors
-/// When `out` cannot be written.
+/// Fails if `out` cannot be written.
 pub fn merge(trace: &Trace, out: impl Write) -> io::Result<Merged> {
     let mut writer = MergeWriter { out, first: true, merged: Merged::default(), next_id: 1 };
     write!(writer.out, "{{\"displayTimeUnit\":\"ns\",\"traceEvents\":[")?;
@@ -76,7 +76,7 @@ struct MergeWriter<W> {
     next_id: u64,
 }
 
-/// A span that has begun: its id in the merged trace, and what its end has to repeat.
+/// An open span: its id in the merged trace, and the fields that its end entry must repeat.
 struct Open {
     id: u64,
     name: String,
@@ -85,7 +85,7 @@ struct Open {
 }
 
 impl<W: Write> MergeWriter<W> {
-    /// Begins an entry with the fields that all have. The caller adds the rest, and the closing `}`.
+    /// Starts an entry with the fields that all entries share. The caller adds the other fields and the closing `}`.
     fn entry(&mut self, phase: char, process: usize, track: u64, at_ns: i64) -> io::Result<()> {
         let comma = if self.first { "" } else { "," };
         self.first = false;
@@ -139,7 +139,7 @@ impl<W: Write> MergeWriter<W> {
         Ok(())
     }
 
-    /// Writes one end of an arrow. Its name is that of the send, its id that of the receipt.
+    /// Writes one end of an arrow. The arrow takes its name from the send, and its id from the receipt.
     fn arrow(
         &mut self,
         phase: char,
@@ -200,7 +200,7 @@ impl<W: Write> MergeWriter<W> {
                 Ok(())
             }
             b'e' => {
-                // If the file with the beginning was removed, there is nothing to end.
+                // If the file with the start of the span was removed, there is no span to end.
                 let Some(span) = open.get_mut(&event.id).and_then(Vec::pop) else { return Ok(()) };
                 let at = event.at_ns.max(span.at_ns);
                 self.async_event('e', process, at, &span, &Map::new())
@@ -209,8 +209,8 @@ impl<W: Write> MergeWriter<W> {
         }
     }
 
-    /// Writes one end of a span. Its id is marked as local to the process: otherwise, Perfetto shows the span
-    /// outside of it. The number is still unique in the whole trace, because other viewers ignore that mark.
+    /// Writes the start or end of a span. The span's id is marked as local to the process, or Perfetto would show the
+    /// span outside the process. The id is still unique in the whole trace, because other viewers ignore that mark.
     fn async_event(
         &mut self,
         phase: char,
@@ -249,7 +249,7 @@ impl<W: Write> MergeWriter<W> {
     }
 }
 
-/// What viewers show of a selected event.
+/// Returns the arguments that viewers show for a selected event.
 fn args(event: EventRef<'_>) -> Value {
     let mut args = Map::new();
     args.insert("count".to_owned(), json!(event.count()));

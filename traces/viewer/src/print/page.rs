@@ -34,7 +34,7 @@ impl<'a> Strings<'a> {
 /// Writes the document.
 ///
 /// # Errors
-/// When `out` cannot be written.
+/// Fails if `out` cannot be written.
 pub fn page(trace: &Trace, title: &str, mut out: impl Write) -> io::Result<()> {
     let (spans, of_spans) = trace.read_spans();
     let mut strings = Strings::default();
@@ -105,7 +105,7 @@ struct Lanes {
     described: Vec<Value>,
     /// The lane of each event, by its index.
     of_event: Vec<usize>,
-    /// For a process of the trace, the lane of its server.
+    /// The lane of each process's server, by process index.
     servers: HashMap<usize, usize>,
 }
 

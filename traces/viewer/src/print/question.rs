@@ -1,4 +1,4 @@
-//! What can be asked of a trace, and which events belong to the answer.
+//! The questions that a trace can answer, and the events that belong to each answer.
 
 use std::collections::BTreeSet;
 
@@ -23,18 +23,18 @@ const ELECTION_KINDS: &[&str] = &[
     "vote",
 ];
 
-/// What to explain.
+/// The subject to explain.
 ///
-/// For a key or a request, this includes events about a range of log entries, if its own entry is in the range.
-/// Such events have the fields `prev`, `version`, `entries` or `held`. It also includes the other steps of a transaction
-/// across shards.
+/// For a key or a request, the answer includes the events about a range of log entries that contains the request's
+/// entry. Such events have the fields `prev`, `version`, `entries` or `held`. The answer also includes the other steps
+/// of a transaction across shards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Question {
-    /// What happened to a key: every event that names it, and the events of their requests.
+    /// The history of a key: every event that mentions it, and the events of those events' requests.
     Key(String),
-    /// What happened to a request.
+    /// The history of a request.
     Request(String),
-    /// How coordinators were elected.
+    /// The elections of coordinators.
     Elections,
 }
 
@@ -48,14 +48,15 @@ pub(super) fn select_events(trace: &Trace, question: &Question) -> BTreeSet<u32>
     with_both_ends(trace, chosen)
 }
 
-/// The same for one request, without the other steps of its transaction.
+/// Returns the indexes of the events of one request, without the other steps of its transaction.
 pub(super) fn events_of_request(trace: &Trace, request: &str) -> BTreeSet<u32> {
     let mut chosen = name_events(trace, &Question::Request(request.to_owned()));
     chosen.extend(events_of_entries(trace, &chosen));
     with_both_ends(trace, chosen)
 }
 
-/// Each step of a transaction across shards is a request of its own. All have the same field `attempt`.
+/// Returns the events of the other steps of a transaction across shards. Each step is a separate request, and all steps
+/// have the same `attempt` field.
 fn events_of_attempts(trace: &Trace, chosen: &BTreeSet<u32>) -> Vec<u32> {
     let attempt = |index: u32| {
         let event = trace.event(index);
@@ -71,7 +72,7 @@ fn events_of_attempts(trace: &Trace, chosen: &BTreeSet<u32>) -> Vec<u32> {
     all().filter(|(_, request)| requests.contains(request)).map(|(index, _)| index).collect()
 }
 
-/// The events that name what is asked for.
+/// Returns the events that directly mention the subject of the question.
 fn name_events(trace: &Trace, question: &Question) -> BTreeSet<u32> {
     let mut chosen = BTreeSet::new();
     let all = || (0u32..).zip(&trace.events);
@@ -100,7 +101,7 @@ fn name_events(trace: &Trace, question: &Question) -> BTreeSet<u32> {
             let of_election = || {
                 all().filter(|(index, it)| is_one_of(it, ELECTION_KINDS) && !is_of_shard(*index))
             };
-            // Clients start and stop, too.
+            // Clients also start and stop, so include only the processes that took part in an election.
             let voters: BTreeSet<_> = of_election().map(|(_, event)| event.process).collect();
             let ends = all().filter(|(_, event)| {
                 voters.contains(&event.process) && is_one_of(event, &["start", "stop"])
@@ -111,7 +112,7 @@ fn name_events(trace: &Trace, question: &Question) -> BTreeSet<u32> {
     chosen
 }
 
-/// If one end of a message is chosen, so is the other.
+/// Adds the other end of every message of which one end is chosen.
 fn with_both_ends(trace: &Trace, mut chosen: BTreeSet<u32>) -> BTreeSet<u32> {
     let mut ends = Vec::new();
     for (index, event) in (0u32..).zip(&trace.events).filter(|(_, event)| event.from != NO_EVENT) {

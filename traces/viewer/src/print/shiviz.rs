@@ -7,18 +7,18 @@ use super::clocks::with_lane_clocks;
 use super::lanes::{is_of_server, server_name};
 use crate::read::Trace;
 
-/// The first line of the file: the expression with which both viewers parse the events. TSViz needs the
-/// time, ShiViz shows it as a field.
+/// The first line of the file: the regular expression with which both viewers parse the events. TSViz needs the time,
+/// and ShiViz shows it as a field.
 const SHIVIZ_PARSER: &str = r"(?<timestamp>\d+) (?<host>\S+) (?<clock>\{.*\})\n(?<event>.*)";
 
 /// Writes the trace for ShiViz and TSViz: the expression, an empty line instead of a delimiter between
 /// several executions, and the events.
 ///
-/// Both viewers refuse clocks with gaps, so these are computed anew: only processes with a log are in
-/// them, and all counts begin at 1. Causality that passed through missing events is kept.
+/// Both viewers refuse clocks with gaps, so the clocks are recomputed: they include only processes with a log, and all
+/// counts start at 1. Causality that passed through missing events is preserved.
 ///
 /// # Errors
-/// When `out` cannot be written.
+/// Fails if `out` cannot be written.
 pub fn shiviz(trace: &Trace, mut out: impl Write) -> io::Result<()> {
     write!(out, "{SHIVIZ_PARSER}\n\n")?;
     let (hosts, host_of) = hosts(trace);

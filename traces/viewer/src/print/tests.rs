@@ -13,7 +13,7 @@ use crate::read::fixture::{BEGIN_NS, Scene, corrupt, scene_of, step};
 
 mod cluster;
 
-/// Compares with a file of `golden/`; `UPDATE_GOLDENFILES=1` writes it anew.
+/// Compares `text` with a file in `golden/`. `UPDATE_GOLDENFILES=1` rewrites the file.
 fn golden(name: &str, text: &str) {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src/print/golden").join(name);
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
@@ -48,8 +48,8 @@ fn explained(trace: &Trace, question: &Question) -> String {
     String::from_utf8(out).unwrap()
 }
 
-/// Spans of `node-1` as tracing-chrome writes them: one is complete, one lacks its end, one its
-/// beginning, and the last line is torn.
+/// Writes spans of `node-1` as tracing-chrome would: one is complete, one has no end, one has no start, and the last
+/// line is torn.
 fn write_spans(scene: &Scene) {
     let spans = format!(
         r#"[
@@ -187,7 +187,7 @@ fn an_impossible_time_does_not_stretch_the_trace() {
         found[0].starts_with("node-3.1: 1 event has an impossible time (the first at count 2)")
     );
 
-    // A machine whose clock says 1970, with messages both ways, and one with none.
+    // Test two machines whose clocks say 1970: one with messages in both directions, and one without.
     for name in ["node-2", "node-3"] {
         let scene = Scene::write();
         scene.edit(name, |lines| {
@@ -231,7 +231,7 @@ fn spans_that_were_recorded_are_merged() {
     assert_eq!(findings, []);
     for span in spans {
         assert_eq!((span.name.as_str(), span.request.as_deref()), ("append", Some("c1..0.1")));
-        // Both are on the clock of the log.
+        // The span's start and end are both on the log's clock.
         assert!((0..=trace.last_at(0)).contains(&span.start_ns) && span.start_ns <= span.end_ns);
     }
 }
@@ -277,7 +277,7 @@ proptest! {
     }
 }
 
-/// After a request is ordered, events name a range of entries instead of the request.
+/// After a request is ordered, events mention a range of entries instead of the request.
 #[test]
 fn an_explanation_includes_the_entry_that_a_request_became() {
     let mut scene = Scene::new();

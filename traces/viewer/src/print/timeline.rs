@@ -1,4 +1,4 @@
-//! The timeline of a trace, and where the time of its requests went.
+//! The timeline of a trace, and the latency breakdown of its requests.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -14,19 +14,20 @@ const LISTED_MAX: usize = 100;
 /// Steps that took less than one twentieth of the request are left out.
 const SHOWN_DIVISOR: i64 = 20;
 
-/// The longest pause between two calls that look for the coordinator. After a longer one, the client was idle.
+/// The maximum pause between two calls that look up the coordinator. A longer pause means that the client was idle.
 const LOOKUP_PAUSE_NS_MAX: i64 = 1_000_000_000;
 
-/// The longest time from finding the coordinator to the first call there. After a longer one, the client was idle.
+/// The maximum time between finding the coordinator and the first call to it. A longer time means that the client was
+/// idle.
 const CONNECT_NS_MAX: i64 = 50_000_000;
 
 /// One line of a timeline.
 pub(super) struct TimelineEntry {
-    /// The index of its first event.
+    /// The index of the entry's first event.
     pub(super) index: u32,
     pub(super) took_ns: Option<i64>,
     pub(super) text: String,
-    /// For a request: the index of its answer.
+    /// For a request, the index of its response event.
     pub(super) answer: Option<u32>,
 }
 
@@ -66,11 +67,11 @@ pub(super) fn incidents(trace: &Trace) -> Vec<TimelineEntry> {
     all
 }
 
-/// Writes one line for each of the slowest requests, of one key or of all: where its time went.
-/// Returns the number of lines.
+/// Writes a one-line latency breakdown for each of the slowest requests, either for one key or for all keys. Returns
+/// the number of lines.
 ///
 /// # Errors
-/// When `out` cannot be written.
+/// Fails if `out` cannot be written.
 pub fn slowest_requests(
     trace: &Trace,
     key: Option<&str>,
@@ -94,9 +95,9 @@ pub fn slowest_requests(
 
 /// A client's request about a key, from its first attempt to the answer.
 struct Request {
-    /// The first of the calls that looked for the coordinator, or else `first`.
+    /// The first call that looked up the coordinator, or `first` if there was none.
     begin: u32,
-    /// The first message that names the key.
+    /// The first message that mentions the key.
     first: u32,
     last: u32,
     took_ns: i64,
@@ -129,8 +130,8 @@ fn requests(trace: &Trace) -> Vec<Request> {
     all
 }
 
-/// Where a request began. Right before its message `first`, a client may have asked who the coordinator is, and
-/// how far that has committed.
+/// Returns the event at which a request started. Just before the message `first`, the client may have looked up the
+/// coordinator and its commit position.
 fn first_attempt(trace: &Trace, first: u32) -> u32 {
     let start = trace.event(first).process().events.start as u32;
     let mut begin = first;
@@ -155,7 +156,7 @@ fn first_attempt(trace: &Trace, first: u32) -> u32 {
 }
 
 impl Request {
-    /// `write lamp`.
+    /// Returns a label such as `write lamp`.
     fn name(&self, trace: &Trace) -> String {
         let event = &trace.events[self.first as usize];
         let key = event.key.map_or("", |key| trace.symbols.get(key));
@@ -191,8 +192,8 @@ impl Request {
         events
     }
 
-    /// The steps of the critical path, the longest first. The path begins at the answer. Each event leads back
-    /// to the latest one that it had to wait for.
+    /// Returns the steps of the critical path, longest first. The path is traced backwards from the response: each
+    /// event leads to the latest event that it had to wait for.
     fn steps(&self, trace: &Trace) -> Vec<(String, i64)> {
         let events = self.events(trace);
         let name = |index: u32| {
@@ -236,7 +237,7 @@ impl Request {
     }
 }
 
-/// When servers and nodes started and stopped.
+/// Returns the starts and stops of servers and nodes.
 fn lifetimes(trace: &Trace) -> Vec<TimelineEntry> {
     let mut all = Vec::new();
     let processes = trace.processes.iter().zip(killed(trace));
@@ -258,8 +259,8 @@ fn lifetimes(trace: &Trace) -> Vec<TimelineEntry> {
     all
 }
 
-/// For each process: whether it was killed. The log of a running process has no `stop` either, so it takes more:
-/// the process was started again, or the cluster went on without its node.
+/// Returns whether each process was killed. A missing `stop` is not enough, because the log of a running process has
+/// none either. The process must also have been restarted, or the cluster must have continued without its node.
 pub(super) fn killed(trace: &Trace) -> Vec<bool> {
     let views = trace.events().filter(|event| event.kind() == "view_active");
     let views: Vec<_> = views.filter_map(|event| Some((event, event.field("view")?))).collect();
@@ -276,7 +277,7 @@ pub(super) fn killed(trace: &Trace) -> Vec<bool> {
     trace.processes.iter().map(was_killed).collect()
 }
 
-/// Who voted for whom, and whom the server appointed. Both are repeated until they succeed, and listed once.
+/// Returns the votes and the server's appointments. Both are repeated until they succeed, but each is listed only once.
 fn elections(trace: &Trace) -> Vec<TimelineEntry> {
     let mut listed = BTreeSet::new();
     let mut all = Vec::new();
@@ -308,7 +309,7 @@ fn elections(trace: &Trace) -> Vec<TimelineEntry> {
     all
 }
 
-/// When another process became the coordinator, and how long the previous one had been silent.
+/// Returns the changes of coordinator, each with the time for which the previous coordinator had been silent.
 fn takeovers(trace: &Trace) -> Vec<TimelineEntry> {
     let mut all = Vec::new();
     let mut serving = BTreeMap::new();

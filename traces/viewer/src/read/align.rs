@@ -1,17 +1,17 @@
 //! Aligns the clocks of the machines.
 //!
-//! The *offset* of a clock is what must be added to it to match the reference clock. Messages limit it,
-//! because each is received after it was sent. If A's clock showed `s` when A sent a message, and B's
-//! clock showed `r` when B received it, then A's offset is at most `r - s` more than B's. All messages
-//! together give one such bound for each pair of machines and each direction: a system of difference
-//! constraints, solved by shortest paths. The range that remains is the uncertainty. Its middle is taken,
-//! because the middles satisfy every bound if that is possible at all.
+//! The *offset* of a clock is the amount that must be added to it to match the reference clock. Messages bound the
+//! offset, because each message is received after it was sent. If A's clock showed `s` when A sent a message, and B's
+//! clock showed `r` when B received it, then A's offset is at most `r - s` more than B's. All messages together give
+//! one such bound for each pair of machines and each direction. These bounds form a system of difference constraints,
+//! which is solved with shortest paths. The remaining range of each offset is its uncertainty. The midpoint of the
+//! range is chosen, because the midpoints satisfy every bound if any choice does.
 //!
-//! Bounds contradict each other if clocks drift, or were set during the trace. Then they are loosened
-//! until they agree, and that is reported.
+//! Bounds can contradict each other if clocks drift, or were set during the trace. In that case, the bounds are
+//! loosened until they agree, and a finding reports this.
 //!
-//! Processes on one machine share its clock: the log names the boot of the machine. If messages
-//! between them contradict that, each process gets a clock of its own.
+//! Processes on one machine share its clock, and the log identifies the machine's boot. If the messages between such
+//! processes contradict a shared clock, each process gets its own clock.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,35 +19,36 @@ use std::fmt;
 use super::finding::{Finding, FindingKind, duration, plural};
 use super::{NO_EVENT, TRACE_NS_MAX, Trace};
 
-/// How far apart two processes may read a clock that they share.
+/// The maximum apparent skew between two processes that share a clock.
 const SHARED_CLOCK_NS: i64 = 100_000;
 
-/// How often bounds are loosened. The remaining contradictions are resolved when events are sorted.
+/// The maximum number of times that bounds are loosened. Any remaining contradictions are resolved when the events are
+/// sorted.
 const LOOSENED_MAX: usize = 200;
 
-/// The clocks of a trace, and how far they are apart.
+/// The clocks of a trace, and their offsets from each other.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Alignment {
-    /// One for each machine, the reference first.
+    /// One clock for each machine, with the reference clock first.
     pub clocks: Vec<Clock>,
 }
 
 /// The clock of one machine, or of one process whose machine is not known.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Clock {
-    /// The machine, or the process.
+    /// The name of the machine, or of the process.
     pub name: String,
-    /// The names of the processes that use it.
+    /// The names of the processes that use this clock.
     pub hosts: Vec<String>,
-    /// The clock that it is measured against.
+    /// The clock that this clock is measured against.
     pub reference: String,
-    /// What must be added to it to match the reference.
+    /// The amount to add to this clock to match the reference.
     pub offset_ns: i64,
-    /// The least offset that the messages allow, if they limit it.
+    /// The lowest offset that the messages allow, if they give a lower bound.
     pub least_ns: Option<i64>,
-    /// The greatest offset that the messages allow, if they limit it.
+    /// The highest offset that the messages allow, if they give an upper bound.
     pub most_ns: Option<i64>,
-    /// How many messages between it and other clocks there are.
+    /// The number of messages between this clock and other clocks.
     pub messages: usize,
 }
 
@@ -90,8 +91,8 @@ impl fmt::Display for Alignment {
     }
 }
 
-/// What the messages from one clock to another show: the first one's offset is at most `most` more
-/// than the second one's.
+/// The bound that the messages from one clock to another imply: the sender's offset is at most `most` more than the
+/// receiver's.
 #[derive(Clone, Copy)]
 struct Bound {
     most: i64,
@@ -279,7 +280,7 @@ fn negative_cycle(edges: &[Edge], clocks: usize) -> Option<Vec<Edge>> {
         }
         changed?;
     }
-    // This clock is reached from a negative cycle. As many steps back as there are clocks lead into it.
+    // This clock is reachable from a negative cycle. Walking back one step for each clock ends inside the cycle.
     let mut at = changed?;
     for _ in 0..clocks {
         at = by[at]?.from;
@@ -318,7 +319,7 @@ fn shortest(edges: &[Edge], mut distance: Vec<Option<i64>>, against: bool) -> Ve
     distance
 }
 
-/// The range that the bounds leave to each offset, given those that are fixed.
+/// Returns the range that the bounds allow for each offset, given the offsets that are already fixed.
 fn offset_ranges(edges: &[Edge], fixed: &[Option<i64>]) -> Vec<(Option<i64>, Option<i64>)> {
     let most = shortest(edges, fixed.to_vec(), false);
     let minus = fixed.iter().map(|offset| offset.map(i64::saturating_neg)).collect();
@@ -326,12 +327,12 @@ fn offset_ranges(edges: &[Edge], fixed: &[Option<i64>]) -> Vec<(Option<i64>, Opt
     least.iter().map(|far| far.map(i64::saturating_neg)).zip(most).collect()
 }
 
-/// Measures every clock against the one with the most messages. Clocks that no message connects
-/// with it get a reference of their own.
+/// Measures every clock against the clock with the most messages. Clocks that no message connects to that clock get
+/// their own reference.
 ///
-/// Clocks with bounds on both sides get the middle of their range, all at once: these middles satisfy
-/// every bound between them. The others follow one by one, each with an offset as close to zero as the
-/// bounds and the offsets fixed before allow. So a valid offset always remains for the next clock.
+/// Clocks with bounds on both sides get the midpoints of their ranges, all at once, because these midpoints satisfy
+/// every bound between them. The other clocks follow one by one, each with an offset as close to zero as the bounds and
+/// the already fixed offsets allow. A valid offset therefore always remains for the next clock.
 fn solve(trace: &Trace, clock_of: &[usize], bounds: &Bounds, names: &[String]) -> Alignment {
     let edges = edges(bounds);
     let mut messages = vec![0; names.len()];

@@ -1,4 +1,4 @@
-//! The problems of a trace. They never stop it from loading: everything intact is used.
+//! The problems found in a trace. They never prevent it from loading: all intact data is used.
 
 use std::path::Path;
 use std::{fmt, io};
@@ -8,21 +8,22 @@ use std::{fmt, io};
 pub enum FindingKind {
     /// A file or directory cannot be read.
     Unreadable,
-    /// There is more than the limits allow.
+    /// Some data was omitted because it exceeds the limits.
     LeftOut,
     /// The last event of a file is incomplete.
     Torn,
     /// Lines that do not belong to an event, events out of order, missing events.
     Edited,
-    /// The first events of a process are gone.
+    /// The first events of a process are missing.
     LostHead,
-    /// The last events of a process may be gone: it did not record its stop, or others know of later events.
+    /// The last events of a process may be missing: it did not record its stop, or other processes know of later
+    /// events.
     LostTail,
-    /// There is no log of a process whose messages others received.
+    /// A process has no log, although other processes received its messages.
     MissingProcess,
     /// Processes of several clusters, several processes of one name, or an event that was read twice.
     Mixed,
-    /// Clocks that cannot all be right.
+    /// Clocks that contradict each other.
     Contradiction,
     /// Clocks of machines that cannot be aligned.
     Alignment,
@@ -31,7 +32,7 @@ pub enum FindingKind {
 /// One problem of a trace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// Its kind.
+    /// The kind of problem.
     pub kind: FindingKind,
     /// The problem, as one sentence.
     pub text: String,
@@ -58,7 +59,7 @@ impl fmt::Display for Finding {
     }
 }
 
-/// How many events or lines have a problem, and the number of the first.
+/// The number of events or lines that have a problem, and the number of the first one.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct FindingCount {
     pub(crate) total: usize,
@@ -88,7 +89,7 @@ pub(crate) fn plural_are(count: usize, thing: &str) -> String {
 /// Formats a time with three digits and a unit.
 pub(crate) fn duration(ns: i64) -> String {
     let size = ns.unsigned_abs() as f64;
-    // The limits are what would be rounded up to four digits.
+    // Each limit is the value that would be rounded up to four digits.
     let (value, unit) = match size {
         ..1e3 => return format!("{ns} ns"),
         ..999.5e3 => (size / 1e3, "µs"),

@@ -29,8 +29,8 @@ impl Scene {
         self.dir.path()
     }
 
-    /// Adds a process whose clock is `ahead` nanoseconds ahead. If that is not 0, name the process in
-    /// [`Scene::end`] to give it its own machine.
+    /// Adds a process whose clock is `ahead` nanoseconds ahead. If `ahead` is not 0, list the process in [`Scene::end`]
+    /// to give it its own machine.
     pub(crate) fn add(&mut self, name: &'static str, role: &str, ahead: i64) -> &mut Self {
         let time = Arc::new(AtomicU64::new(self.now_ns.saturating_add_signed(ahead)));
         let identity = ProcessIdentity {
@@ -92,8 +92,8 @@ impl Scene {
         self.receive(to, &stamp, kind, key);
     }
 
-    /// Stops all processes, and replaces the machines in their logs: each process named here has its own,
-    /// the others share one.
+    /// Stops all processes, and replaces the machine names in their logs. Each process listed in `machines` gets its
+    /// own machine, and the others share one.
     pub(crate) fn end(&mut self, machines: &[&str]) -> &mut Self {
         let names: Vec<_> = self.hosts.keys().copied().collect();
         self.hosts.clear();

@@ -44,9 +44,9 @@ pub(crate) fn join(segments: Vec<Segment>, data: LogData, limits: &Limits) -> Tr
     trace
 }
 
-/// Groups the segments of one name by process. A name is unique within a directory. Segments from several
-/// directories are taken for copies of one log, unless they have different times for an event. Duplicate events
-/// are dropped later.
+/// Groups the segments with one name by process. A name is unique within a directory. Segments from several directories
+/// are treated as copies of one log, unless they have different times for the same event. Duplicate events are dropped
+/// later.
 fn group_by_process(segments: Vec<Segment>) -> Vec<Vec<Segment>> {
     let mut by_directory: BTreeMap<usize, Vec<Segment>> = BTreeMap::new();
     for segment in segments {
@@ -63,7 +63,8 @@ fn group_by_process(segments: Vec<Segment>) -> Vec<Vec<Segment>> {
     processes
 }
 
-/// Whether two lists of segments can be of one process. Compares only the first and last event of each segment.
+/// Returns whether two lists of segments can belong to the same process. Compares only the first and last event of each
+/// segment.
 fn may_be_one(one: &[Segment], other: &[Segment]) -> bool {
     let end_times = |segments: &[Segment]| -> BTreeMap<u64, u64> {
         let ends = segments
@@ -156,7 +157,7 @@ impl Trace {
         self.processes.push(described);
     }
 
-    /// Replaces impossible times with the time of the previous event. A single one would stretch the trace
+    /// Replaces impossible times with the time of the previous event. A single impossible time would stretch the trace
     /// so far that all other events coincide.
     fn repair_times(&mut self, start: usize, host: &str) {
         let mut times: Vec<u64> = self.events[start..].iter().map(|event| event.unix_ns).collect();
@@ -189,7 +190,7 @@ impl Trace {
         }
     }
 
-    /// Describes a process by what its log says.
+    /// Builds the description of a process from its log.
     fn describe(
         &mut self,
         host: String,
@@ -250,7 +251,7 @@ impl Trace {
             self.findings.push(Finding::of(FindingKind::LostHead, &process.host, text));
         }
         if !stopped {
-            // Not a finding, because it is so for every process of a running cluster.
+            // This is not a finding, because it applies to every process of a running cluster.
             process.add_note("its log ends without a stop event: it still runs, or was killed");
         }
         process
@@ -310,8 +311,8 @@ impl Trace {
         }
     }
 
-    /// The process that the log of `own` calls `host`. Processes of two clusters may have the same name:
-    /// prefers one from the same directory.
+    /// Returns the process that the log of `own` calls `host`. Processes of two clusters may have the same name, so a
+    /// process from the same directory is preferred.
     fn nearest(
         &self,
         by_host: &BTreeMap<Symbol, Vec<usize>>,
@@ -323,7 +324,8 @@ impl Trace {
         named.min_by_key(|&at| self.processes[at].directory != directory)
     }
 
-    /// The causes of a receipt whose send is in no log: the latest events that its clock learned of.
+    /// Infers the causes of a receipt whose send is in no log: they are the latest events that the receipt's clock
+    /// learned of.
     fn infer_causes(&mut self, index: usize, by_host: &BTreeMap<Symbol, Vec<usize>>) {
         let event = &self.events[index];
         let own = event.process as usize;

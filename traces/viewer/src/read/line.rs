@@ -1,4 +1,4 @@
-//! Parses the two lines of an event. They may contain anything.
+//! Parses the two lines of an event. The input is untrusted, and may contain anything.
 
 use std::borrow::Cow;
 
@@ -49,8 +49,8 @@ pub(crate) struct Details<'a> {
     pub(crate) rest: &'a str,
 }
 
-/// Parses `LEVEL kind name=value … words`. A line without a level is of another GoVector program, and
-/// becomes free text.
+/// Parses `LEVEL kind name=value … words`. A line without a level comes from another GoVector program, and becomes free
+/// text.
 pub(crate) fn parse_details(line: &str) -> Details<'_> {
     let split = |text: &str| text.find(' ').unwrap_or(text.len());
     let (level, rest) = line.split_at(split(line));
@@ -115,7 +115,7 @@ fn quoted_end(text: &str) -> Option<usize> {
     None
 }
 
-/// Parses the name of a send event, as its receipt has it: `HOST:COUNT`.
+/// Parses the name of a send event as it appears in the receipt: `HOST:COUNT`.
 pub(crate) fn parse_sender(value: &str) -> Option<(&str, u64)> {
     let (host, count) = value.rsplit_once(':')?;
     Some((host, number(count).filter(|&count| count > 0)?)).filter(|(host, _)| !host.is_empty())

@@ -11,13 +11,13 @@ use super::{Event, Limits, NO_EVENT};
 use quorate_traces::chrome::SPANS_EXTENSION;
 use quorate_traces::record::LOG_EXTENSION;
 
-/// The longest line of an event. The recorder writes much shorter ones.
+/// The maximum length of an event's line. The recorder writes much shorter lines.
 const LINE_BYTES_MAX: usize = 64 * 1024;
 
-/// How deep subdirectories are searched.
+/// The maximum depth to which subdirectories are searched.
 const DEPTH_MAX: usize = 4;
 
-/// The most files that are read.
+/// The maximum number of files that are read.
 const FILES_MAX: usize = 10_000;
 
 /// The events of one process in one file.
@@ -25,19 +25,19 @@ pub(crate) struct Segment {
     /// The index of the directory that the file was found in, among those to load.
     pub(crate) directory: usize,
     pub(crate) host: Symbol,
-    /// In the order of the file.
+    /// The events, in file order.
     pub(crate) events: Vec<Event>,
-    /// The file ends within an event.
+    /// Whether the file ends in the middle of an event.
     pub(crate) torn: bool,
 }
 
-/// Collects what all segments share.
+/// The data shared by all segments.
 #[derive(Default)]
 pub(crate) struct LogData {
     pub(crate) symbols: Interner,
-    /// The details of the events, one after the other.
+    /// The concatenated details of all events.
     pub(crate) texts: String,
-    /// For one event after the other: which counts of other processes changed since the previous event.
+    /// For each event in turn, the counts of other processes that changed since the previous event.
     pub(crate) changes: Vec<(Symbol, u64)>,
     pub(crate) findings: Vec<Finding>,
 }
@@ -46,11 +46,11 @@ pub(crate) struct LogData {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LogFile {
     path: PathBuf,
-    /// The index of its directory among those to load.
+    /// The index of the file's directory among the directories to load.
     directory: usize,
-    /// Its size when it was found. Its process may still append to it.
+    /// The size of the file when it was found. Its process may still be appending to it.
     bytes: u64,
-    /// How many bytes at its start are not read, because of the limit.
+    /// The number of bytes skipped at the start of the file because of the size limit.
     skipped_bytes: u64,
 }
 
@@ -60,7 +60,7 @@ pub(crate) struct Files {
     pub(crate) logs: Vec<LogFile>,
     /// The path of each file, and the index of its directory.
     pub(crate) spans: Vec<(PathBuf, usize)>,
-    /// How many files were found beyond [`FILES_MAX`].
+    /// The number of files found beyond [`FILES_MAX`].
     left_out: usize,
 }
 
@@ -97,7 +97,7 @@ pub(crate) fn find_files(dirs: &[PathBuf], limits: &Limits, findings: &mut Vec<F
 }
 
 impl Files {
-    /// Adds a file, or those in and below a directory. Reports what cannot be read and adds the rest:
+    /// Adds a file, or all files in and below a directory. Reports the unreadable ones and adds the others, because
     /// running processes may remove their oldest files at any time.
     fn add(&mut self, path: &Path, directory: usize, depth: usize, findings: &mut Vec<Finding>) {
         let outcome = match path.is_dir() {
@@ -134,7 +134,8 @@ impl Files {
     }
 }
 
-/// Keeps the files that were written last. Of the oldest one kept, only the end may be read.
+/// Keeps the most recently written files, up to `bytes_max`. The oldest of the kept files may be read only in part,
+/// from its end.
 fn keep_newest(logs: &mut Vec<LogFile>, bytes_max: u64) {
     let written = |path: &Path| fs::metadata(path).and_then(|of| of.modified()).ok();
     logs.sort_by_cached_key(|log| (std::cmp::Reverse(written(&log.path)), log.path.clone()));
@@ -190,7 +191,7 @@ struct LogReader<'a> {
     /// The number of the current line.
     line: u64,
     bad_lines: FindingCount,
-    /// How many events have only their first line.
+    /// The number of events that have only their first line.
     clock_only: usize,
     torn: bool,
 }
@@ -209,7 +210,8 @@ impl<'a> LogReader<'a> {
         }
     }
 
-    /// `truncated`: the input begins in the middle of the file, probably within an event.
+    /// Reads the events in `input`. `truncated` means that the input starts in the middle of the file, probably within
+    /// an event.
     fn read(&mut self, mut input: impl BufRead, truncated: bool) -> io::Result<()> {
         let mut bytes = Vec::new();
         // The segment and index of an event whose second line comes next.
@@ -257,7 +259,7 @@ impl<'a> LogReader<'a> {
         Ok(())
     }
 
-    /// Adds an event from its first line. `None` if its clock does not count it.
+    /// Adds an event from its first line. Returns `None` if the event's clock has no count for its own host.
     fn read_header(&mut self, header: &Header<'_>) -> Option<(usize, usize)> {
         let count = header.counts.iter().find(|(host, _)| *host == header.host)?.1;
         if count == 0 {
@@ -335,11 +337,11 @@ impl<'a> LogReader<'a> {
     }
 }
 
-/// How a line was read.
+/// The result of reading a line.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Line {
     Whole,
-    /// Too long for an event: only its beginning was kept.
+    /// The line is too long for an event, and only its start was kept.
     Long,
     /// The file ends before the line does.
     End,

@@ -1,16 +1,15 @@
-//! Reads what processes recorded: merges their logs, aligns their clocks, and sorts all events into
-//! causal order.
+//! Reads recorded traces: merges the logs of the processes, aligns their clocks, and sorts all events into causal
+//! order.
 //!
-//! [`Trace::load`] reads directories. It reports torn, edited or missing logs as [`Finding`]s and uses
-//! the rest. It fails only if no log has an event. The steps:
+//! [`Trace::load`] reads directories. It reports torn, edited or missing logs as [`Finding`]s, and uses the remaining
+//! data. It fails only if no log has an event. Loading has these steps:
 //!
 //! 1. `load` reads the files, within [`Limits`];
 //! 2. `join` joins the files of each process, and pairs every receipt with its send;
 //! 3. `align` aligns the clocks of the machines, as far as their messages determine them;
 //! 4. `order` sorts all events, each after its causes.
 //!
-//! The logs stay in memory, at most [`Limits::log_bytes_max`] of them. The spans do not: each printer
-//! reads them again.
+//! The logs stay in memory, up to [`Limits::log_bytes_max`]. The spans do not: each output format reads them again.
 
 mod load;
 mod line;
@@ -33,12 +32,12 @@ use interner::{Interner, Symbol};
 use quorate_traces::level::Level;
 pub(crate) use spans::{SpanEvent, SpanFile};
 
-/// How much is read at most.
+/// The limits on the amount of data that is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// The size of all logs together. The oldest are left out.
+    /// The maximum total size of all logs. The oldest logs are omitted.
     pub log_bytes_max: u64,
-    /// The number of spans that are in memory at once, for the web page. The last are left out.
+    /// The maximum number of spans in memory at once, for the web page. The last spans are omitted.
     pub spans_max: usize,
 }
 
@@ -48,7 +47,7 @@ impl Default for Limits {
     }
 }
 
-/// Why there is no trace.
+/// The reason why a trace could not be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
     /// No directory holds a log with an event.
@@ -59,7 +58,7 @@ pub enum LoadError {
     Nothing {
         /// The directories.
         dirs: String,
-        /// What is wrong with the files there.
+        /// The problems with the files in those directories.
         reasons: String,
     },
 }
@@ -67,7 +66,7 @@ pub enum LoadError {
 /// The merged logs of several processes.
 pub struct Trace {
     pub(crate) processes: Vec<Process>,
-    /// Sorted by process, then by its clock.
+    /// The events, sorted by process and then by that process's clock.
     pub(crate) events: Vec<Event>,
     /// The indexes of all events in causal order, as close to their aligned times as possible.
     pub(crate) order: Vec<u32>,
@@ -83,7 +82,7 @@ pub struct Trace {
     pub(crate) alignment: Alignment,
     /// The time of the first event on the reference clock.
     pub(crate) start_unix_ns: i64,
-    /// Sorted by process, then by time.
+    /// The span files, sorted by process and then by time.
     pub(crate) spans: Vec<SpanFile>,
     pub(crate) limits: Limits,
 }
@@ -91,42 +90,42 @@ pub struct Trace {
 /// One process of a trace.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Process {
-    /// Its name in all clocks, `node-1.2`. A second process of that name, from another directory, gets the
-    /// suffix `~2`.
+    /// The name of the process in all clocks, such as `node-1.2`. A second process with that name, from another
+    /// directory, gets the suffix `~2`.
     pub host: String,
     /// The name without the number of its run: `node-1`.
     pub name: String,
-    /// Counts the starts under this name: 2.
+    /// The number of this run among the starts under this name: 2 for `node-1.2`.
     pub run: u32,
-    /// Its role: `node`, `server`, `client`.
+    /// The role of the process: `node`, `server` or `client`.
     pub role: String,
-    /// Where others reached it.
+    /// The address at which other processes reached this one.
     pub address: Option<String>,
-    /// The cluster it belonged to.
+    /// The cluster that the process belonged to.
     pub cluster: Option<String>,
-    /// Its name in the cluster.
+    /// The name of the process in the cluster.
     pub node: Option<String>,
-    /// The machine it ran on.
+    /// The machine that the process ran on.
     pub machine: Option<String>,
-    /// How many of its first events are gone.
+    /// The number of events missing from the start of the log.
     pub lost_head: u64,
-    /// The end of its log may be gone: it lacks the event `stop`, or others know of later events.
+    /// Whether the end of the log may be missing: it has no `stop` event, or other processes know of later events.
     pub lost_tail: bool,
-    /// What is wrong with its log, in words. Empty if nothing is.
+    /// A description of the log's problems. Empty if there are none.
     pub note: String,
     pub(crate) events: Range<usize>,
-    /// Its host name in the logs, without the suffix.
+    /// The host name in the logs, without the `~` suffix.
     pub(crate) symbol: Symbol,
     pub(crate) directory: usize,
     pub(crate) boot: Option<String>,
     pub(crate) offset_ns: i64,
 }
 
-/// The longest trace: fifty days. Times and clock offsets beyond that are treated as errors. Viewers
+/// The maximum duration of a trace: fifty days. Times and clock offsets beyond that are treated as errors. Viewers
 /// store microseconds as floating-point numbers, which are exact to a nanosecond for a hundred days.
 pub(crate) const TRACE_NS_MAX: u64 = 50 * 24 * 3600 * 1_000_000_000;
 
-/// Stands for no event where an index is expected.
+/// The index that means "no event".
 pub(crate) const NO_EVENT: u32 = u32::MAX;
 
 #[derive(Clone, Debug)]
@@ -138,26 +137,26 @@ pub(crate) struct Event {
     pub(crate) at: i64,
     pub(crate) level: Level,
     pub(crate) kind: Symbol,
-    /// Its details in [`Trace::texts`].
+    /// The event's details in [`Trace::texts`].
     pub(crate) text: Range<usize>,
-    /// If it received a message: the sender, as named in the log, and the count of the send event.
+    /// For a receipt, the sender as named in the log, and the count of the send event.
     pub(crate) from_host: Option<Symbol>,
     pub(crate) from_count: u64,
     /// The index of the send event, or [`NO_EVENT`].
     pub(crate) from: u32,
     pub(crate) key: Option<Symbol>,
     pub(crate) request: Option<Symbol>,
-    /// It sent a message.
+    /// Whether the event sent a message.
     pub(crate) sends: bool,
-    /// The changes of its clock in [`Trace::changes`].
+    /// The changes of the event's clock in [`Trace::changes`].
     pub(crate) changes: Range<usize>,
 }
 
 impl Trace {
-    /// Reads all logs and span files in and below some directories. Single files may be named, too.
+    /// Reads all logs and span files in and below the given directories. `dirs` may also include individual files.
     ///
     /// # Errors
-    /// When no log has an event.
+    /// Fails if no log has an event.
     pub fn load(dirs: &[PathBuf], limits: &Limits) -> Result<Self, LoadError> {
         let mut data = load::LogData::default();
         let files = load::find_files(dirs, limits, &mut data.findings);
@@ -180,13 +179,13 @@ impl Trace {
         &self.processes
     }
 
-    /// The problems of the trace. It was loaded in spite of them.
+    /// Returns the problems found in the trace. The trace was loaded despite them.
     #[must_use]
     pub fn findings(&self) -> &[Finding] {
         &self.findings
     }
 
-    /// How far the clocks of the machines are apart.
+    /// Returns the offsets between the machines' clocks.
     #[must_use]
     pub fn alignment(&self) -> &Alignment {
         &self.alignment
@@ -201,7 +200,8 @@ impl Trace {
         EventRef { trace: self, index }
     }
 
-    /// The direct causes of an event: the one before it in its process, and those it learned of.
+    /// Returns the direct causes of an event: the previous event in its process, and the events that it learned of
+    /// through messages.
     pub(crate) fn causes(&self, index: u32) -> impl Iterator<Item = u32> + '_ {
         let event = &self.events[index as usize];
         let first = self.processes[event.process as usize].events.start == index as usize;
@@ -233,13 +233,13 @@ impl<'a> EventRef<'a> {
         self.index
     }
 
-    /// The process that it happened in.
+    /// Returns the process in which the event happened.
     #[must_use]
     pub fn process(&self) -> &'a Process {
         &self.trace.processes[self.event().process as usize]
     }
 
-    /// Its number among the events of its process, from 1.
+    /// Returns the event's number within its process, starting at 1.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.event().count
@@ -251,25 +251,25 @@ impl<'a> EventRef<'a> {
         self.event().at
     }
 
-    /// Its severity.
+    /// Returns the event's severity.
     #[must_use]
     pub fn level(&self) -> Level {
         self.event().level
     }
 
-    /// What happened, in one word.
+    /// Returns the event's kind, a single word that says what happened.
     #[must_use]
     pub fn kind(&self) -> &'a str {
         self.trace.symbols.get(self.event().kind)
     }
 
-    /// Its details: fields, then free text.
+    /// Returns the event's details: its fields, then free text.
     #[must_use]
     pub fn text(&self) -> &'a str {
         &self.trace.texts[self.event().text.clone()]
     }
 
-    /// Its fields.
+    /// Returns the event's fields.
     #[must_use]
     pub fn fields(&self) -> FieldIter<'a> {
         FieldIter::new(self.text())
@@ -281,25 +281,25 @@ impl<'a> EventRef<'a> {
         self.fields().find(|field| field.0 == name).map(|field| field.1.into_owned())
     }
 
-    /// The event that sent the message, if this one received one and the sender's log is there.
+    /// Returns the send event, if this event is a receipt and the sender's log exists.
     #[must_use]
     pub fn from(&self) -> Option<Self> {
         let from = self.event().from;
         (from != NO_EVENT).then_some(Self { trace: self.trace, index: from })
     }
 
-    /// Whether it received a message. The sender may have no log.
+    /// Returns whether the event received a message. The sender may have no log.
     #[must_use]
     pub fn receives(&self) -> bool {
         self.event().from_host.is_some()
     }
 
-    /// Whether it received a reply.
+    /// Returns whether the event received a reply.
     pub(crate) fn receives_reply(&self) -> bool {
         self.receives() && self.text().contains("dir=reply")
     }
 
-    /// Whether it sent a message.
+    /// Returns whether the event sent a message.
     #[must_use]
     pub fn sends(&self) -> bool {
         self.event().sends

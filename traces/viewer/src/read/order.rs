@@ -14,7 +14,7 @@ const AFTER_NS: i64 = 1;
 /// Events that are moved farther than this are reported. Clocks always drift a little.
 const MOVED_NS: i64 = 1_000_000;
 
-/// How many messages in flight are checked at once. Each needs a copy of a clock.
+/// The maximum number of in-flight messages that are checked at once. Each needs a copy of a clock.
 const IN_FLIGHT_MAX: usize = 200_000;
 
 /// Sorts the events by aligned time. An event that would come before one of its causes is moved right
@@ -60,7 +60,7 @@ fn aligned(trace: &Trace, event: &super::Event) -> i64 {
     i64::try_from(event.unix_ns).unwrap_or(i64::MAX).saturating_add(offset)
 }
 
-/// How many events of a process were moved, and by how much at most.
+/// The number of a process's events that were moved, and the largest move.
 #[derive(Default)]
 struct Moved {
     events: usize,
@@ -116,7 +116,7 @@ impl<'a> Sorter<'a> {
     /// Appends the next event of a process to the order.
     fn append(&mut self, process: u32, at: i64) {
         let index = self.next[process as usize];
-        // After a broken cycle, its events may be earlier than what is already in the order.
+        // After a cycle was broken, this event may be earlier than the events already in the order.
         let latest = self.order.last().map_or(at, |&last| self.trace.events[last as usize].at);
         self.trace.events[index].at = at.max(latest);
         self.done[index] = true;
@@ -182,7 +182,7 @@ fn verify(trace: &mut Trace) {
     for event in trace.events.iter().filter(|event| event.from != NO_EVENT) {
         *receipts.entry(event.from).or_default() += 1;
     }
-    // For each send: how many receipts are left, and its clock.
+    // For each send, the number of remaining receipts, and the send's clock.
     let mut in_flight: BTreeMap<u32, (u32, BTreeMap<Symbol, u64>)> = BTreeMap::new();
     let mut backwards: BTreeMap<u32, FindingCount> = BTreeMap::new();
     let mut incomplete: BTreeMap<u32, FindingCount> = BTreeMap::new();

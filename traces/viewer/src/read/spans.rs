@@ -1,5 +1,5 @@
-//! Reads span files, which have one entry per line. Spans are not kept in memory: every printer reads
-//! the files again.
+//! Reads span files, which have one entry per line. Spans are not kept in memory: each output format reads the files
+//! again.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -11,10 +11,10 @@ use serde_json::{Map, Value};
 use super::Trace;
 use super::finding::{Finding, FindingKind, plural_are};
 
-/// Longer lines are not read as entries.
+/// The maximum length of a line. Longer lines are not read as entries.
 const LINE_BYTES_MAX: u64 = 256 * 1024;
 
-/// How many lines are searched for the name of the process and the start time.
+/// The maximum number of lines searched for the process name and the start time.
 const HEADER_LINES_MAX: usize = 64;
 
 /// One file of spans.
@@ -50,7 +50,7 @@ pub(crate) struct Span {
     pub(crate) text: String,
 }
 
-/// Assigns the files, each with the index of its directory, to their processes.
+/// Assigns the span files to their processes. Each path comes with the index of its directory.
 pub(crate) fn open(paths: &[(PathBuf, usize)], trace: &mut Trace) -> Vec<SpanFile> {
     let Trace { processes, symbols, findings, .. } = trace;
     let mut files = Vec::new();
@@ -117,7 +117,7 @@ impl Lines {
 }
 
 impl SpanFile {
-    /// Calls `each` for every entry. Returns what is wrong with the file.
+    /// Calls `each` for every entry. Returns the file's problem, if it has one.
     pub(crate) fn read(&self, trace: &Trace, each: impl FnMut(SpanEvent)) -> Option<Finding> {
         match self.read_entries(trace, each) {
             Ok(0) => None,
@@ -134,7 +134,7 @@ impl SpanFile {
         }
     }
 
-    /// Returns how many lines are not entries.
+    /// Calls `each` for every entry. Returns the number of lines that are not entries.
     fn read_entries(&self, trace: &Trace, mut each: impl FnMut(SpanEvent)) -> io::Result<usize> {
         let offset = trace.processes[self.process].offset_ns;
         let start = self.start_unix_ns.saturating_add(offset).saturating_sub(trace.start_unix_ns);
@@ -167,7 +167,7 @@ fn parse_event(mut entry: Value, start: i64) -> Option<SpanEvent> {
     };
     Some(SpanEvent {
         phase,
-        // Entries before the first event are moved to it: viewers accept no times below zero.
+        // Entries before the trace's first event are moved to that event, because viewers do not accept negative times.
         at_ns: start.saturating_add(after as i64).max(0),
         name: text(&entry["name"]),
         category: text(&entry["cat"]),
@@ -204,7 +204,7 @@ impl Span {
 }
 
 impl Trace {
-    /// All spans, sorted by their beginnings, and the problems of their files.
+    /// Returns all spans, sorted by start time, and the problems found in their files.
     pub(crate) fn read_spans(&self) -> (Vec<Span>, Vec<Finding>) {
         let mut all = Vec::new();
         let mut findings = Vec::new();

@@ -32,7 +32,7 @@ fn clocks_are_aligned_within_the_bounds_of_messages() {
     let trace = Scene::write().load();
     let [reference, other] = &trace.alignment().clocks[..] else { panic!("two machines") };
     assert_eq!((reference.name.as_str(), reference.offset_ns), ("alpha", 0));
-    // 5 ms ahead; messages took 64 µs there and 70 µs back.
+    // The clock is 5 ms ahead; messages took 64 µs one way and 70 µs the other.
     assert_eq!((other.least_ns, other.most_ns), (Some(-5_064_000), Some(-4_930_000)));
     assert_eq!(other.offset_ns, -4_997_000);
     for event in trace.events() {
@@ -235,7 +235,7 @@ fn an_impossible_clock_is_reported() {
 #[test]
 fn a_receipt_before_its_send_loses_it() {
     let scene = Scene::write();
-    // The client's write claims to be the answer to one of its own effects.
+    // Edit the client's write so that it claims to be the response to one of its own effects.
     scene.edit("client-1", |lines| {
         lines
             .into_iter()
@@ -258,7 +258,7 @@ fn a_broken_cycle_does_not_disorder_the_times_of_other_processes() {
     scene.message("b", "a", 50, "answer", "");
     scene.after(1000).step("c", "late", |_| ());
     scene.end(&[]);
-    // The question claims to be the effect of its answer.
+    // Edit the request so that it claims to be caused by its own response.
     scene.edit("a", |lines| {
         let edit = |line: String| line.replace("ask to=b.1", "ask from=b.1:3 to=b.1");
         lines.into_iter().map(edit).collect()
@@ -303,12 +303,12 @@ fn traces_of_two_clusters_are_kept_apart() {
         let send = event.from();
         assert!(send.is_none_or(|send| send.process().cluster == event.process().cluster));
     }
-    // So do spans.
+    // Spans also stay within their cluster.
     let cluster = |file: &SpanFile| trace.processes[file.process].cluster.as_deref();
     let mut clusters: Vec<_> = trace.spans.iter().map(cluster).collect();
     clusters.sort_unstable();
     assert_eq!(clusters, [Some("c0ffee"), Some("decaf")]);
-    // And so do causes that are inferred from the clocks.
+    // Causes that are inferred from the clocks also stay within their cluster.
     for scene in [&one, &other] {
         std::fs::remove_file(scene.dir().join("node-1.1.govec")).unwrap();
     }

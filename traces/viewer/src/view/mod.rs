@@ -1,18 +1,19 @@
 //! The page of `quorate trace view`: a space-time diagram in one HTML file.
 //!
-//! The file is complete: it opens without a server, makes no network requests (its content security
-//! policy forbids them), and contains the trace as one JSON document. The parts:
+//! The file is self-contained: it opens without a server, makes no network requests (its content security policy
+//! forbids them), and contains the trace as one JSON document. It is built from these parts:
 //!
-//! * `page.html`, `page.css`: the frame, in light and dark.
-//! * `model.js`: the document in typed arrays, causality, and filters. It does not touch the page.
-//! * `draw.js`, `shapes.js`: draw a window of time on a canvas. The cost depends on the pixels, not on the events:
-//!   where events would touch, a bar shows their density.
-//! * `overview.js`, `panel.js`, `menus.js`: the overview below the diagram, the details beside it, the filters above.
+//! * `page.html`, `page.css`: the page layout, in light and dark themes.
+//! * `model.js`: the document in typed arrays, causality, and filters. It does not touch the DOM.
+//! * `draw.js`, `shapes.js`: draw a time window on a canvas. The cost depends on the number of pixels, not of events:
+//!   where events would overlap, a bar shows their density.
+//! * `overview.js`, `panel.js`, `menus.js`: the overview below the diagram, the details beside it, and the filters
+//!   above it.
 //! * `request.js`: finds what each node did for a request.
-//! * `input.js`: pointer, wheel and keys.
-//! * `page.js`: connects the parts, and has `window.quorate`, through which tests drive the page.
+//! * `input.js`: pointer, wheel and keyboard input.
+//! * `page.js`: connects the parts, and defines `window.quorate`, through which tests drive the page.
 //!
-//! The document has columns. Events are sorted by `at`, and those of one process also by its clock:
+//! The document is stored in columns. Events are sorted by `at`, and the events of one process also by its clock:
 //!
 //! ```json
 //! {"title": "…", "start_unix_ns": "1700000000000000000",
@@ -26,17 +27,22 @@
 //!  "timeline": [[0, 3900.0, "write lamp", 0]], "findings": ["…"]}
 //! ```
 //!
-//! `timeline` is the list that the page begins with: an event, how long it took or `null`, a text, and for a
-//! request the event of its answer. A server that shares its process with a node is a process of its own here.
-//! `background` is 1 for events that are hidden at first, and may be left out. Times are
-//! microseconds since the start. `level` is 0 (error) to 4 (trace). `from` is the send event of a receipt. `first` is
-//! the count of a process's first event in its clock, 1 if left out. All other numbers are indexes, and -1 means none.
+//! The fields have these meanings:
+//! * `timeline` is the list that the page opens with. Each entry has an event, a duration or `null`, a text, and for a
+//!   request the event of its response.
+//! * `processes` lists a server that shares its process with a node as a separate process.
+//! * `background` is 1 for events that are initially hidden. The column is optional.
+//! * `level` ranges from 0 (error) to 4 (trace).
+//! * `from` is the send event of a receipt.
+//! * `first` is the count of a process's first event in its clock, and defaults to 1.
+//!
+//! Times are microseconds since the start. All other numbers are indexes, and -1 means none.
 
 use std::borrow::Cow;
 
 const HTML: &str = include_str!("page.html");
 const CSS: &str = include_str!("page.css");
-/// The scripts share one scope, and each uses those before it.
+/// The scripts share one scope, and each script uses the ones before it.
 const SCRIPTS: &str = concat!(
     include_str!("model.js"),
     include_str!("request.js"),
@@ -49,16 +55,16 @@ const SCRIPTS: &str = concat!(
     include_str!("page.js"),
 );
 
-/// The page of a trace, from its document (see the module) and the title of the window.
+/// Builds the page for a trace from its JSON document (see the module documentation) and the window title.
 ///
-/// The document may contain any text: whatever could end its script element is escaped.
+/// The document may contain any text. Anything that could end its script element is escaped.
 #[must_use]
 pub fn page(data_json: &str, title: &str) -> String {
     let data = in_script(data_json);
     let title = in_html(title);
     let parts = HTML.len() + 2 * title.len() + CSS.len() + SCRIPTS.len();
     let mut page = String::with_capacity(parts + data.len());
-    // One pass over the frame, so that braces in the inserted text are left alone.
+    // Make one pass over the template, so that braces in the inserted text are left alone.
     for (number, piece) in HTML.split("{{").enumerate() {
         let (name, text) = match number {
             0 => ("", piece),
@@ -77,8 +83,8 @@ pub fn page(data_json: &str, title: &str) -> String {
     page
 }
 
-/// JSON that can stand in a script element. In JSON, `<` occurs in strings only, where it may be
-/// written as an escape; without it nothing ends the element or opens a comment in it.
+/// Escapes JSON for use in a script element. In JSON, `<` occurs only in strings, where it can be written as an escape.
+/// Without `<`, nothing can end the element or open a comment in it.
 fn in_script(json: &str) -> Cow<'_, str> {
     if json.contains('<') { json.replace('<', "\\u003c").into() } else { json.into() }
 }
@@ -101,7 +107,7 @@ fn in_html(text: &str) -> String {
 mod tests {
     use super::*;
 
-    /// The document as the page's script element holds it.
+    /// Returns the document from the page's script element.
     fn data(page: &str) -> &str {
         let (_, rest) = page.split_once("id=\"data\">").unwrap();
         rest.split_once("</script>").unwrap().0

@@ -7,16 +7,16 @@ use std::collections::{BTreeMap, BinaryHeap};
 use serde_json::{Value, json};
 
 /// The size of the cluster and of its trace.
-pub(crate) struct EpochIndex {
+pub(crate) struct ClusterShape {
     pub(crate) nodes: usize,
     pub(crate) clients: usize,
     pub(crate) events: usize,
-    /// How long a client waits between an answer and its next request.
+    /// The time that a client waits between a response and its next request.
     pub(crate) think_us: u64,
 }
 
 /// The document of the page.
-pub(crate) fn document(shape: &EpochIndex) -> Value {
+pub(crate) fn document(shape: &ClusterShape) -> Value {
     let mut cluster = Cluster::new(shape);
     cluster.run(shape.events);
     cluster.document(shape.events)
@@ -82,7 +82,7 @@ impl Call {
         }
     }
 
-    /// The kind of its events: the last part of the name, as in a real trace.
+    /// Returns the kind of this call's events: the last part of the RPC name, as in a real trace.
     fn kind(self) -> &'static str {
         self.rpc().rsplit_once('.').expect("a name has two parts").1
     }
@@ -127,7 +127,7 @@ struct Cluster {
 const SERVER: usize = 0;
 
 impl Cluster {
-    fn new(shape: &EpochIndex) -> Self {
+    fn new(shape: &ClusterShape) -> Self {
         let mut names = vec!["server".to_owned()];
         names.extend((1..=shape.nodes).map(|n| format!("node-{n}")));
         names.extend((1..=shape.clients).map(|n| format!("client-{:08x}", n * 0x0913_7a5b)));

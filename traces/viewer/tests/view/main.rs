@@ -1,7 +1,7 @@
-//! The page of a trace, in a real browser.
+//! Tests the trace page in a real browser.
 //!
-//! Without a Chromium the tests are skipped, except in the gate: see [`quorate_harness::skip`].
-//! `QUORATE_BROWSER_PATH` names another browser. The pictures are left in `target/tmp/view/`.
+//! Without Chromium, the tests are skipped, except in the gate: see [`quorate_harness::skip`]. `QUORATE_BROWSER_PATH`
+//! selects another browser. The screenshots are saved in `target/tmp/view/`.
 
 #![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
 
@@ -11,9 +11,9 @@ use quorate_harness::traces::expected::{Expected, strings_of};
 use quorate_harness::traces::stage::Stage;
 use serde_json::json;
 
-use cluster::EpochIndex;
+use cluster::ClusterShape;
 
-const SMALL: EpochIndex = EpochIndex { nodes: 3, clients: 2, events: 3000, think_us: 15_000 };
+const SMALL: ClusterShape = ClusterShape { nodes: 3, clients: 2, events: 3000, think_us: 15_000 };
 
 #[test]
 fn a_selected_event_shades_its_past_and_future() {
@@ -69,7 +69,7 @@ fn the_pointer_selects_and_the_panel_follows_messages() {
     stage.run("document.querySelector('#led [data-goto]').click()");
     assert_eq!(stage.state()["selected"], event);
 
-    // The wheel zooms about the pointer, a drag moves.
+    // The wheel zooms around the pointer, and dragging pans.
     stage.run(&format!("quorate.window({}, {})", at - 3000.0, at + 3000.0));
     let wheel = json!({ "deltaX": 0, "deltaY": -400 });
     stage.browser.mouse("mouseWheel", x, y, &wheel);
@@ -199,13 +199,13 @@ fn damaged_documents_are_shown_as_far_as_possible() {
     stage.show("{\"events\": {\"process\": [0", "");
     assert!(stage.run(notice).as_str().unwrap().contains("cannot be read"));
 
-    let one = cluster::document(&EpochIndex { events: 1, ..SMALL });
+    let one = cluster::document(&ClusterShape { events: 1, ..SMALL });
     assert_eq!(stage.show(&one.to_string(), "#select=0")["events"], 1);
     let state = stage.state();
     assert_eq!((&state["past"], &state["concurrent"]), (&json!(0), &json!(0)));
 
     // Missing sends, a message that arrives before it was sent, a cycle, hostile text.
-    let mut odd = cluster::document(&EpochIndex { events: 100, ..SMALL });
+    let mut odd = cluster::document(&ClusterShape { events: 100, ..SMALL });
     let hostile = "</script><img src=x onerror=alert(1)> \u{2028} key=\"a b\"";
     let text = odd["events"]["text"][50].as_u64().unwrap() as usize;
     odd["strings"][text] = hostile.into();
@@ -230,7 +230,7 @@ fn damaged_documents_are_shown_as_far_as_possible() {
 #[test]
 fn pictures() {
     let Some(mut stage) = Stage::new() else { return };
-    let document = cluster::document(&EpochIndex { events: 6000, ..SMALL }).to_string();
+    let document = cluster::document(&ClusterShape { events: 6000, ..SMALL }).to_string();
     for theme in ["light", "dark"] {
         stage.show(&document, &format!("#theme={theme}"));
         stage.picture(&format!("whole-{theme}"));
@@ -244,19 +244,19 @@ fn pictures() {
     stage.show(&document, "#select=1510&theme=light&t=650000,665000");
     stage.picture("phone");
     stage.browser.size(1440, 900, false);
-    let many = EpochIndex { nodes: 20, clients: 38, events: 20_000, think_us: 15_000 };
+    let many = ClusterShape { nodes: 20, clients: 38, events: 20_000, think_us: 15_000 };
     stage.show(&cluster::document(&many).to_string(), "#theme=dark&select=9000");
     stage.picture("many");
 }
 
-/// Not part of `.ci/run`: the figures depend on the machine. `cargo test -p quorate-trace-viewer --test view -- --ignored
-/// --nocapture`
+/// Not part of `.ci/run`, because the results depend on the machine. Run it with `cargo test -p quorate-trace-viewer
+/// --test view -- --ignored --nocapture`.
 #[test]
 #[ignore = "takes minutes, and prints figures instead of judging them"]
 fn a_million_events_without_stutter() {
     let Some(mut stage) = Stage::new() else { return };
     for (nodes, clients) in [(3, 2), (20, 38)] {
-        let shape = EpochIndex { nodes, clients, events: 1_000_000, think_us: 2_000 };
+        let shape = ClusterShape { nodes, clients, events: 1_000_000, think_us: 2_000 };
         let document = cluster::document(&shape).to_string();
         let began = std::time::Instant::now();
         stage.show(&document, "");
@@ -291,7 +291,7 @@ fn a_million_events_without_stutter() {
     }
 }
 
-/// Runs an action for 60 frames. Gives the milliseconds between frames, and those spent drawing.
+/// Runs an action for 60 frames. Returns the milliseconds between frames, and the milliseconds spent drawing.
 const MEASURE: &str = "new Promise((resolve) => {
   const whole = (quorate.fit(), quorate.state().window);
   const length = whole[1] - whole[0];

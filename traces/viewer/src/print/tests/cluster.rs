@@ -1,4 +1,4 @@
-//! What the printers make of the events of a cluster: servers, votes, background traffic, first attempts.
+//! Tests how the output formats present the events of a cluster: servers, votes, background traffic and first attempts.
 
 use quorate_traces::Level;
 use serde_json::Value;
