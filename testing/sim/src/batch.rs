@@ -9,16 +9,16 @@ use crate::check::Violation;
 use crate::figures::Figures;
 use crate::{ledger, mqtt, shards, world};
 
-/// What is simulated.
+/// The system to simulate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Subject {
     /// Servers, nodes and clients.
     Cluster,
     /// MQTT brokers and devices, over one store.
     Mqtt,
-    /// Shards, their stewards and their clients.
+    /// Shards, their recovery tasks and their clients.
     Shards,
-    /// A ledger with its liars and its clients.
+    /// A ledger with its Byzantine machines and its clients.
     Ledger,
 }
 
@@ -39,9 +39,9 @@ impl Subject {
 /// A seed with a violation.
 #[derive(Clone, Debug)]
 pub struct Failed {
-    /// The seed.
+    /// The seed that reproduces the failure.
     pub seed: u64,
-    /// What it violated.
+    /// The property that the run violated.
     pub violation: Violation,
 }
 

@@ -1,4 +1,4 @@
-//! Simulated applications: they read, write, watch and lock, and tell the checkers the outcomes.
+//! Simulated applications, which read, write, watch and lock, and report the outcomes to the checkers.
 //!
 //! Discovery, tokens, retries and deadlines belong to the client library's real state machine. `world::clients` is its
 //! shell.
@@ -31,13 +31,13 @@ use crate::plan::Plan;
 use crate::rng::RngExt;
 use crate::users::Actor;
 
-/// The time to live of the lease keeper's lease. It is short, so that it ends while a partition lasts.
+/// The time to live of the lease keeper's lease. It is short, so that the lease expires during a partition.
 const KEEPER_TTL: Millis = Millis(400);
 /// The lease keeper's pause between two requests.
 const KEEPER_PAUSE_MS: u64 = 100;
 /// The administrator's longest pause between two changes.
 const ADMINISTRATOR_PAUSE_MS: u64 = 120;
-/// How long one node may take for a read or a watch. A watch waits for up to a second.
+/// The timeout of a read or a watch at one node. A watch waits for up to a second.
 const NODE_TIMEOUT: Millis = Millis(1_500);
 
 #[derive(Clone, Debug)]
@@ -69,9 +69,9 @@ struct Pending {
 pub(crate) struct Client {
     number: usize,
     pub(crate) actor: Actor,
-    /// How many of its addresses belong to observers.
+    /// The percentage of the client's addresses that belong to observers.
     observer_percent: u64,
-    /// How many of its changes have a token that it has asked for.
+    /// The percentage of changes for which the application requests a token explicitly.
     own_token_percent: u64,
     /// Each lane runs one operation at a time. Only the first one watches and uses the lease.
     lanes: Vec<Option<Pending>>,
@@ -81,21 +81,21 @@ pub(crate) struct Client {
     revision: Revision,
     /// The items of the last read.
     seen: Vec<Item>,
-    /// Where the next watch continues.
+    /// The position from which the next watch continues.
     watched: WatchPosition,
-    /// The last operation of the first lane was a watch.
+    /// Whether the last operation of the first lane was a watch.
     has_watched: bool,
     lease: Option<LeaseId>,
-    /// The client finishes its operations, reads everything once, and stops.
+    /// When set, the client finishes its operations, reads everything once, and stops.
     is_finishing: bool,
-    /// The final read has not succeeded yet.
+    /// Set until the final read has succeeded.
     reads_everything: bool,
 }
 
 /// The parts of the world that a client uses.
 pub(crate) struct Env<'a> {
     pub(crate) now: Moment,
-    /// Orders the begins and ends of all operations.
+    /// A logical timestamp that orders the starts and ends of all operations.
     pub(crate) stamp: u64,
     pub(crate) keys: u64,
     pub(crate) hosts: u32,
@@ -169,8 +169,9 @@ impl Client {
         self.lanes.iter().all(Option::is_none) && !self.reads_everything
     }
 
-    /// The first client does nothing but keep a lease alive. Any other request would fail at a coordinator that is
-    /// cut off, and lead the client to the new one. This one stays for as long as its keepalives are confirmed.
+    /// Returns whether this is the first client, which only keeps a lease alive. Any other request would fail at a
+    /// partitioned coordinator and lead the client to the new one. The lease keeper stays with its coordinator for as
+    /// long as its keepalives are confirmed.
     fn is_lease_keeper(&self) -> bool {
         self.number == 0
     }
@@ -179,12 +180,12 @@ impl Client {
         matches!(self.actor, Actor::Administrator(_))
     }
 
-    /// How long a lane waits after an outcome.
+    /// Returns how long a lane waits after an outcome.
     pub(crate) fn pause_ms(&self, lane: usize, think_ms: u64, rng: &mut SeededRng) -> u64 {
         match &self.lanes[lane] {
             None if self.is_lease_keeper() && self.lease.is_some() => KEEPER_PAUSE_MS,
             None if self.is_administrator() => rng.below(ADMINISTRATOR_PAUSE_MS + 1),
-            // Other requests get ahead of a change that is repeated.
+            // Pause, so that other requests overtake a change that is retried.
             Some(Pending { token: Some(_), .. }) => rng.below(100),
             _ => rng.below(think_ms * self.lanes.len() as u64 + 1),
         }
@@ -196,7 +197,8 @@ impl Client {
         self.reads_everything = true;
     }
 
-    /// The next request of a lane: it continues a change, or begins an operation. `None` if there is nothing to do.
+    /// Returns the next request of a lane, which either continues a change or starts an operation. Returns `None` if
+    /// there is nothing to do.
     pub(crate) fn act(&mut self, lane: usize, env: &mut Env<'_>) -> Option<Begin> {
         let mut pending = match self.lanes[lane].take() {
             Some(pending) => pending,
@@ -214,7 +216,7 @@ impl Client {
         };
         let request = self.request_for(pending.task.clone(), env);
         let timeouts_ms: &[u64] = match &request {
-            // That node may be down.
+            // Use short timeouts, because the chosen node may be down.
             Request::Read { route: Route::OneNode { .. }, .. }
             | Request::Call { route: Route::OneNode { .. }, .. } => &[40, 150],
             _ => &[30, 400, 400, 3_000, 9_000],
@@ -224,7 +226,7 @@ impl Client {
         let deadline = env.now + Millis(env.rng.one_of(timeouts_ms));
         pending.request = Some(id);
         pending.deadline = deadline;
-        // A change is repeated with the newest login, but not as the machine that does the final read.
+        // Retry a change with the newest login, but not with the machine identity that is used for the final read.
         if !self.is_finishing {
             pending.author = self.actor.author();
         }
@@ -256,7 +258,8 @@ impl Client {
         }
     }
 
-    /// The library stays with a node that works. Some requests name a random one, to reach those that lag too.
+    /// Chooses the route of a request. The library stays with a working node, so some requests specify a random node in
+    /// order to reach lagging ones too.
     fn route_to_a_node(&self, random_percent: u64, env: &mut Env<'_>) -> Route {
         let rng = &mut *env.rng;
         let max_age = rng.percent(10).then_some(Millis(200));
@@ -272,7 +275,7 @@ impl Client {
 
     fn next_task(&mut self, is_first_lane: bool, env: &mut Env<'_>) -> Option<Task> {
         if self.is_finishing {
-            // No user may read everything.
+            // Read as a machine, because no user may read everything.
             self.actor = Actor::Machine;
             let is_due = is_first_lane && self.reads_everything;
             return is_due.then(|| Task::Read(Read::majority(everything())));
@@ -285,7 +288,8 @@ impl Client {
             return Some(Task::KeepAlive(lease));
         }
         let reads = !is_keeper && !self.is_administrator();
-        // Only a watch that follows another one is likely to wait, so that its right can end meanwhile.
+        // Only a watch that directly follows another is likely to wait, which gives its permission a chance to be
+        // revoked in the meantime.
         let watches_on = has_watched && matches!(self.actor, Actor::User { .. }) && rng.percent(50);
         if reads && !watches_on && rng.percent(40) {
             return Some(Task::Read(self.random_read(env.keys, rng)));
@@ -389,7 +393,7 @@ impl Client {
         self.lanes.iter_mut().flatten().find(|pending| pending.request == Some(id))
     }
 
-    /// The library makes a call for a request. Returns who sends it.
+    /// Records that the library makes a call for a request. Returns the author of the call.
     pub(crate) fn note_call(
         &mut self,
         id: RequestId,
@@ -413,7 +417,7 @@ impl Client {
         }
     }
 
-    /// The application stops waiting for a request, which must end now.
+    /// Cancels a request, which must then end immediately.
     pub(crate) fn cancel(&mut self, id: RequestId, env: &mut Env<'_>) {
         if let Some(pending) = self.pending(id) {
             pending.is_cancelled = true;
@@ -568,7 +572,7 @@ impl Client {
     }
 }
 
-/// How a change continues after this outcome, if it does.
+/// Returns how to deliver a change next after this outcome, or `None` if the change is finished.
 fn next_delivery(
     pending: &Pending,
     outcome: &Result<Outcome, Error>,

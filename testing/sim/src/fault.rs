@@ -5,7 +5,7 @@
 pub(crate) enum Fault {
     /// A node is killed and restarts later.
     Kill,
-    /// A follower is killed, the next one each time, and is away for long enough to be evicted.
+    /// Followers are killed in rotation, one per fault, and stay down long enough to be evicted.
     KillInTurn,
     /// The machine of a node loses power.
     Power,
@@ -19,7 +19,7 @@ pub(crate) enum Fault {
     ClockJump,
     /// No message arrives from one node at another.
     CutOneWay,
-    /// The same, in both directions.
+    /// No message passes between two nodes in either direction.
     CutTwoWay,
     /// A node is cut off from all other nodes and the servers. Clients still reach it.
     Isolate,
@@ -49,7 +49,7 @@ pub(crate) enum Fault {
     ServerOutage,
     /// A server is paused.
     ServerPause,
-    /// A server's disk is replaced by an empty one or by its previous one.
+    /// A server's disk is replaced by an empty one, or by the disk that it had before.
     ServerWipe,
     /// The disks of all servers are lost, and the operator rebuilds the registry.
     RegistryLoss,
@@ -57,9 +57,9 @@ pub(crate) enum Fault {
     ServerCut,
     /// A new node joins.
     Join,
-    /// The operator removes a running node. It ends, and comes back empty.
+    /// The operator removes a running node. The node exits, and restarts with an empty disk.
     RemoveNode,
-    /// The operator removes a seat, and adds it again later.
+    /// The operator removes a registry member, and adds it again later.
     RemoveSeat,
     /// A bit flips in the log of a stopped node, or the whole log is lost.
     FlipLog,
@@ -121,7 +121,7 @@ impl Fault {
         Self::Heal,
     ];
 
-    /// The faults that lose data of a node.
+    /// The faults that make a node lose data.
     pub(crate) const DAMAGE: &'static [Self] = &[
         Self::RemoveNode,
         Self::FlipLog,
@@ -179,7 +179,7 @@ impl Fault {
     }
 }
 
-/// A kind of fault of an observer. Partitions and the loss of all power hit it too.
+/// A kind of fault that affects an observer. Partitions and cluster-wide power failures also affect observers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ObserverFault {
     Kill,
@@ -191,9 +191,9 @@ pub(crate) enum ObserverFault {
     FullDisk,
     /// A bit flips in a value in memory.
     DamageRecord,
-    /// Its disk is replaced by an empty one.
+    /// The observer's disk is replaced by an empty one.
     Wipe,
-    /// Its link to one node fails in one direction.
+    /// The observer's link to one node fails in one direction.
     Cut,
     Clog,
     Reset,

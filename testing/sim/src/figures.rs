@@ -6,7 +6,7 @@ use std::fmt;
 /// Statistics of one run, or the sum of several.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Figures {
-    /// Runs.
+    /// The number of runs.
     pub seeds: u64,
     /// Steps of the scheduler.
     pub steps: u64,

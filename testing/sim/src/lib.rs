@@ -1,9 +1,8 @@
 //! Deterministic simulation of whole Quorate clusters.
 //!
-//! The cores of server, coordinator and node are pure, and the log runs over a trait for files. So a
-//! whole cluster fits into one thread, with simulated time, network, disks and clients, and can meet
-//! thousands of faults a minute. The seed determines the whole run, so its number is enough to replay
-//! a failure.
+//! The cores of the server, coordinator and node are pure state machines, and the log accesses files through a trait. A
+//! whole cluster therefore runs on one thread, with simulated time, network, disks and clients, and can be exposed to
+//! thousands of faults a minute. The seed determines the whole run, so it is enough to replay a failure.
 //!
 //! ```text
 //!  plan ──▶ world ──▶ server:  a seat of the registry with its core, a disk of its own
@@ -16,20 +15,20 @@
 //! ```
 //!
 //! * `quotas`: checks quotas, for single clusters and for shards.
-//! * `scheduler`, `network`: the clock with its event queue, and the fate of a message. All four simulations use them.
+//! * `scheduler`, `network`: the clock with its event queue, and message delay and loss. All four simulations use them.
 //! * `plan`: the parameters of a run, drawn from the seed: sizes, rates, kinds of faults.
 //! * `world`: the event loop; calls between processes; machines and clients; faults and their repair.
 //! * `host`, `server`, `observer`, `client`: the processes, with shells as thin as the real ones.
-//! * `users`: who the clients are, and the administrator who changes their rights.
+//! * `users`: the identities of the clients, and the administrator who changes their permissions.
 //! * `fault`: the kinds of faults.
-//! * `check`: what must hold.
-//! * `mqtt`: a simulation of its own, of MQTT brokers and devices over one store.
-//! * `shards`: another one, of shards and their clients.
-//! * `ledger`: another one, of a ledger with its liars.
+//! * `check`: the invariant checkers.
+//! * `mqtt`: a separate simulation of MQTT brokers and devices over one store.
+//! * `shards`: a separate simulation of shards and their clients.
+//! * `ledger`: a separate simulation of a ledger with Byzantine machines.
 //! * `trace`, `figures`: the trace and the statistics of a run.
 //!
-//! Not simulated: threads, sockets and real files, which the tests with real processes cover; malicious nodes of a
-//! cluster.
+//! The simulator does not model threads, sockets or real files, which the tests with real processes cover. Malicious
+//! nodes are modelled only for the ledger.
 
 mod address;
 mod batch;

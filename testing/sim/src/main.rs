@@ -19,13 +19,13 @@ struct Args {
     /// Simulate two to four shards and their clients instead of a cluster.
     #[arg(long, conflicts_with = "mqtt")]
     shards: bool,
-    /// Simulate a ledger with machines that lie instead of a cluster.
+    /// Simulate a ledger with Byzantine machines instead of a cluster.
     #[arg(long, conflicts_with_all = ["mqtt", "shards"])]
     ledger: bool,
-    /// With --shards: run so many shards once, and count the messages and bytes of common work.
+    /// With --shards: run this number of shards once, and count the messages and bytes of common operations.
     #[arg(long, value_name = "SHARDS", num_args = 1.., requires = "shards", value_parser = clap::value_parser!(u32).range(3..=256))]
     costs: Vec<u32>,
-    /// How many seeds to run.
+    /// The number of seeds to run.
     #[arg(long, default_value_t = 1_000)]
     seeds: u64,
     /// The first seed.
@@ -37,7 +37,7 @@ struct Args {
     /// Write a trace of that seed to this file; `-` is standard output.
     #[arg(long, value_name = "FILE", requires = "seed")]
     trace: Option<PathBuf>,
-    /// How many seeds run at once [default: the number of cores].
+    /// The number of seeds to run in parallel [default: the number of cores].
     #[arg(long)]
     jobs: Option<usize>,
     /// Continue after the first violation.
@@ -76,7 +76,8 @@ impl Args {
     }
 }
 
-/// Panics become violations, which are printed at the end. Their own messages would come from all threads at once.
+/// Silences panic messages, which would come from all threads at once. Panics become violations, and are printed at the
+/// end.
 fn silence_panics() {
     std::panic::set_hook(Box::new(|_| {}));
 }

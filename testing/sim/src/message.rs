@@ -1,4 +1,4 @@
-//! Calls between processes: their ends, purposes, requests and responses.
+//! Calls between simulated processes: their endpoints, purposes, requests and responses.
 
 use quorate_client::connection::core as connection;
 use quorate_node::{driver, observer};
@@ -12,7 +12,7 @@ use quorate_server::seat::message::{PeerRequest, PeerResponse};
 /// A machine, as one end of a network link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Endpoint {
-    /// A server, with one seat of the registry.
+    /// A server, which is one member of the registry.
     Seat(u32),
     /// The host of a node.
     Host(u32),
@@ -36,7 +36,7 @@ pub(crate) enum Request {
     Node(Box<driver::Request>),
     Beat(Box<Beat>),
     Registry(Box<RegistryRequest>),
-    /// From one seat to another, which must have this disk.
+    /// A request from one registry member to another, which must have this disk id.
     Seat(DiskId, Box<PeerRequest>),
 }
 
@@ -59,7 +59,7 @@ pub(crate) enum CommandError {
     TimedOut,
 }
 
-/// What a call was made for, and so what the caller does with the answer.
+/// The purpose of a call, which determines what the caller does with the response.
 #[derive(Clone, Debug)]
 pub(crate) enum Purpose {
     Nothing,
@@ -67,9 +67,9 @@ pub(crate) enum Purpose {
     Driver(driver::CallPurpose),
     Beat(NodeId),
     Register,
-    /// What the driver asked the server, and how many retries are left.
+    /// The driver's request to the server, and the number of retries left.
     Server(Box<RegistryRequest>, u32),
-    // Calls by a seat.
+    // Calls by a registry member.
     Asked(AskId),
     Surveyed(SurveyId, NodeId),
     Appointed(Epoch),

@@ -40,7 +40,7 @@ impl Chance {
 pub(crate) enum Delay {
     Micros(u64, u64),
     Millis(u64, u64),
-    /// At least a microsecond, and at most a randomly chosen one of these limits.
+    /// A duration between one microsecond and a limit chosen randomly from this list.
     UpToOneOf(&'static [Millis]),
 }
 
@@ -57,13 +57,13 @@ impl Delay {
     }
 }
 
-/// The conditions that a message meets.
+/// The current network conditions.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Network {
     pub(crate) latency: Delay,
-    /// Some messages have this latency instead.
+    /// The chance that a message is slow, and the latency that it then has instead of `latency`.
     pub(crate) slow: Option<(Chance, Delay)>,
-    /// Some messages are held up for this long, in addition to their latency.
+    /// The chance that a message is held up, and the delay that is then added to its latency.
     pub(crate) late: Option<(Chance, Delay)>,
     pub(crate) loss: Chance,
     pub(crate) duplication: Chance,
@@ -75,7 +75,7 @@ impl Network {
         Self { latency, slow: None, late: None, loss: Chance::Never, duplication: Chance::Never }
     }
 
-    /// When a message sent now arrives. A lost one has no arrival, a duplicated one has two.
+    /// Returns the arrival times of a message sent now: none if it is lost, and two if it is duplicated.
     pub(crate) fn arrivals(&self, now: Moment, rng: &mut SeededRng) -> Vec<Moment> {
         if self.draw_loss(rng) {
             return Vec::new();
@@ -84,7 +84,7 @@ impl Network {
         (0..copies).map(|_| self.arrival(now, rng)).collect()
     }
 
-    /// When a message sent now arrives, if it is not lost.
+    /// Returns the arrival time of a message that is sent now and not lost.
     pub(crate) fn arrival(&self, now: Moment, rng: &mut SeededRng) -> Moment {
         let latency_us = self.draw_latency_us(rng);
         Moment(now.0 + latency_us + self.draw_lateness_us(rng).unwrap_or(0))
@@ -101,7 +101,7 @@ impl Network {
         }
     }
 
-    /// `None` if the message is not held up.
+    /// Draws the additional delay of a message. Returns `None` if the message is not held up.
     pub(crate) fn draw_lateness_us(&self, rng: &mut SeededRng) -> Option<u64> {
         let (chance, delay) = self.late?;
         chance.draw(rng).then(|| delay.draw_us(rng))

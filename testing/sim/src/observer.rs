@@ -22,11 +22,11 @@ pub(crate) struct Observer {
     pub(crate) driver: Option<Driver>,
     /// Counts the processes that ran on this machine. Events for an earlier one are dropped.
     pub(crate) life: u64,
-    /// The machine has no power: it does not even refuse connections.
+    /// Whether the machine has no power. It then does not even refuse connections.
     pub(crate) is_off: bool,
-    /// The process is paused until then.
+    /// The time until which the process is paused.
     pub(crate) paused_until: Moment,
-    /// Every step of a checkpoint fails until then.
+    /// The time until which the disk is full, so that every checkpoint step fails.
     pub(crate) full_until: Moment,
     pub(crate) saver: Saver,
     pub(crate) disk: Disk,
@@ -86,7 +86,7 @@ impl Observer {
         self.paused_until = Moment(0);
     }
 
-    /// Gives the process one input, and returns what it wants done.
+    /// Passes one input to the process, and returns the resulting outputs.
     pub(crate) fn take(&mut self, input: Input, checks: &mut Checks) -> Vec<Output> {
         let Some(driver) = &mut self.driver else { return Vec::new() };
         let name = self.name;

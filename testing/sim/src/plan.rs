@@ -15,30 +15,31 @@ use crate::rng::RngExt;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
-    /// Nodes at the start.
+    /// The initial number of nodes.
     pub(crate) nodes: u32,
-    /// Nodes after all joins.
+    /// The number of nodes after all joins.
     pub(crate) nodes_max: u32,
-    /// Servers of the registry.
+    /// The number of registry members.
     pub(crate) seats: u32,
-    /// How many of the first nodes are beside a server, so that they count from the first start.
+    /// The number of initial nodes that share a machine with a server, and so count towards the cluster's size from the
+    /// first start.
     pub(crate) founders: u32,
     pub(crate) observers: u32,
     /// The longest time between two faults of observers.
     pub(crate) observer_fault_gap_ms: u64,
-    /// Clients, with the one that only keeps a lease alive, and the administrator.
+    /// The number of clients, including the lease keeper and the administrator.
     pub(crate) clients: usize,
-    /// Clients are users, whose rights and passwords change.
+    /// Whether clients are users, whose permissions and passwords change during the run.
     pub(crate) has_users: bool,
     pub(crate) keys: u64,
     /// The state machine version that the coordinators know.
     pub(crate) rules_known: u32,
     /// The size of a snapshot part.
     pub(crate) part_bytes: usize,
-    /// How many client sessions and answers the store keeps.
+    /// The limits on the client sessions and responses that the store keeps.
     pub(crate) session_limits: SessionLimits,
     pub(crate) settings: Settings,
-    /// How the network behaves while faults are injected.
+    /// The network conditions while faults are injected.
     pub(crate) network: Network,
     /// Each link delivers messages in the order sent.
     pub(crate) delivers_in_order: bool,
@@ -47,7 +48,7 @@ pub(crate) struct Plan {
     pub(crate) clocks_drift: bool,
     /// Every process learns the true time of day when it starts.
     pub(crate) knows_time_of_day: bool,
-    /// How long faults are injected.
+    /// The duration of the fault injection phase.
     pub(crate) faults_ms: u64,
     /// The longest time between two faults.
     pub(crate) fault_gap_ms: u64,
@@ -59,7 +60,7 @@ pub(crate) struct Plan {
     pub(crate) think_ms: u64,
 }
 
-/// How disks behave while faults are injected.
+/// The behaviour of disks while faults are injected.
 #[derive(Clone, Debug)]
 pub(crate) struct Disk {
     pub(crate) sync_us: (u64, u64),
@@ -118,7 +119,7 @@ impl Plan {
             faults: if loses_data { damage_faults(rng) } else { faults(rng) },
             think_ms: rng.one_of(&[6, 30, 80]),
         };
-        // The checker of rights knows only one history.
+        // The permissions checker supports only a single history.
         if !has_users && rng.percent(if plan.observers > 0 { 40 } else { 10 }) {
             let weight = plan.faults.len().div_ceil(4);
             plan.faults.extend(std::iter::repeat_n(Fault::AbandonData, weight));
@@ -148,8 +149,8 @@ fn settings(rng: &mut SeededRng, segment_bytes: u64) -> Settings {
     }
 }
 
-/// Faults for a run about data loss. Other faults are few, because `World::may_damage` allows a loss only
-/// while the cluster is whole.
+/// Chooses the faults for a run that focuses on data loss. It has few other faults, because `World::may_damage` allows
+/// a loss only while the cluster is fully healthy.
 fn damage_faults(rng: &mut SeededRng) -> Vec<Fault> {
     let mut faults = Fault::DAMAGE.to_vec();
     // These make it likely that one node recovers lost data while another lags and a third is down.

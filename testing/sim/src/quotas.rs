@@ -6,10 +6,11 @@ use quorate_protocol::command::{
 use quorate_protocol::metrics::QuotaUsage;
 use quorate_store::{ApplyResult, Store};
 
-/// What a key counts, beside its name, its value and its headers.
+/// The fixed quota overhead of a key, in addition to its name, value and headers.
 const KEY_BYTES: usize = 200;
 
-/// The usage equals a count of the keys. No request raises it above its quota, and no promised step is refused.
+/// Checks that the recorded usage matches a recount of the keys, that no request raises usage above its quota, and that
+/// no step which a shard has already promised is rejected.
 pub(crate) fn check(
     before: &[QuotaUsage],
     (command, result): (&Command, &ApplyResult),
@@ -36,7 +37,7 @@ pub(crate) fn is_over_a_limit(result: &ApplyResult) -> bool {
     matches!(result, ApplyResult::Answer(it) if matches!(it.answer, Answer::Failed(CommandError::Limit(_))))
 }
 
-/// `None` if the keys cannot be read, because the shard is suspended.
+/// Recounts the usage of a prefix. Returns `None` if the keys cannot be read because the shard is suspended.
 fn count(store: &Store, prefix: &str) -> Option<u64> {
     let owned = match store.shard_status() {
         Some(shard) if shard.is_suspended => return None,

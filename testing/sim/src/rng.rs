@@ -10,7 +10,7 @@ pub(crate) trait RngExt {
     fn permille(&mut self, permille: u64) -> bool;
     /// A number from `low` to `high`, inclusive.
     fn between(&mut self, low: u64, high: u64) -> u64;
-    /// One of a list that is not empty.
+    /// Returns a random element of `choices`, which must not be empty.
     fn one_of<T: Clone>(&mut self, choices: &[T]) -> T;
 }
 

@@ -1,4 +1,4 @@
-//! The machine of a server: one seat of the registry, and a disk that holds its record.
+//! The machine of a server: one registry member, and a disk that holds its record.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,8 @@ use crate::rng::RngExt;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(7);
 
-/// The port before that of the node with the same number. The two fail independently all the same.
+/// Returns a server's address: one port below that of the node with the same number. The two nevertheless fail
+/// independently.
 pub(crate) fn address(seat: u32) -> String {
     format!("h{seat}:1")
 }
@@ -34,11 +35,11 @@ pub(crate) fn seat_of(address: &str) -> Option<u32> {
 pub(crate) struct Server {
     /// Counts the processes that ran on this machine.
     pub(crate) life: u64,
-    /// The process is paused until then.
+    /// The time until which the process is paused.
     pub(crate) paused_until: Option<Moment>,
     seat: Option<Seat>,
     start: Start,
-    /// What the disk held before it was last replaced.
+    /// The contents of the disk before it was last replaced.
     old_disk: Option<Record>,
     /// The write in flight.
     writing: Option<(Ticket, Box<Record>)>,
@@ -48,7 +49,7 @@ pub(crate) struct Server {
     next_call: u64,
 }
 
-/// An effect of a seat, for the world to carry out.
+/// An effect of a registry member, for the world to execute.
 #[derive(Debug)]
 pub(crate) enum ServerOut {
     Effect(CoreEffect),
@@ -61,17 +62,17 @@ pub(crate) enum ServerOut {
     Stopped(String),
 }
 
-/// Finds out which states of the registry are on the disks of a majority of its seats.
+/// Tracks which registry states are on the disks of a majority of the registry members.
 #[derive(Debug, Default)]
 pub(crate) struct Written {
-    /// The seats that wrote each step newer than `decided`.
+    /// The registry members that wrote each step newer than `decided`.
     holders: BTreeMap<Step, BTreeSet<DiskId>>,
     /// The newest step that a majority wrote.
     decided: Step,
 }
 
 impl Written {
-    /// A seat wrote this record.
+    /// Notes that a registry member wrote this record.
     fn saved(&mut self, record: &Record, checks: &mut Checks) {
         let Some(accepted) = &record.accepted else { return };
         if accepted.step <= self.decided {
@@ -173,7 +174,7 @@ impl Server {
         Some(ticket)
     }
 
-    /// A node, client or operator calls.
+    /// Handles a call from a node, a client or the operator.
     pub(crate) fn call(
         &mut self,
         now: Moment,
@@ -184,7 +185,7 @@ impl Server {
         self.step(now, Event::Call(call, request))
     }
 
-    /// Another seat calls.
+    /// Handles a call from another registry member.
     pub(crate) fn asked(
         &mut self,
         now: Moment,
@@ -203,7 +204,7 @@ impl Server {
         name
     }
 
-    /// The write in flight is done.
+    /// Completes the write in flight, and returns the resulting effects.
     pub(crate) fn disk_done(
         &mut self,
         now: Moment,
@@ -260,7 +261,7 @@ impl Server {
         self.start.record.step()
     }
 
-    /// The seat, while its process runs.
+    /// Returns the registry member, or `None` while its process is down.
     pub(crate) fn seat(&self) -> Option<&Seat> {
         self.seat.as_ref()
     }

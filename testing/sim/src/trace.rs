@@ -1,6 +1,6 @@
 //! The trace of a run, one event a line.
 
-/// Records nothing unless the run is traced.
+/// The trace of a run. It records nothing unless tracing is enabled.
 #[derive(Debug, Default)]
 pub(crate) struct Trace {
     lines: Option<String>,

@@ -1,4 +1,5 @@
-//! Who the clients are. In a run with users, an administrator keeps taking rights away and giving them back.
+//! The identities of the clients. In a run with users, an administrator repeatedly revokes and restores their
+//! permissions.
 
 use quorate_protocol::access::{
     AccessChange, Author, Grant, Name, Password, PasswordHash, Principal, Proof, Via,
@@ -13,14 +14,14 @@ use crate::plan::Plan;
 use crate::rng::RngExt;
 use crate::server::CLUSTER;
 
-/// Nobody checks it here. A login is only the revision that set it.
+/// A dummy password, which the simulation never verifies. A login consists only of the revision that set the password.
 const PASSWORD: Option<Password> = Some(Password { salt: CLUSTER, hash: PasswordHash([0; 32]) });
 
 /// The person or process behind a client.
 pub(crate) enum Actor {
     /// A client without a user, in a run without access control.
     Anybody,
-    /// It has every right.
+    /// A machine of the cluster, which has every permission.
     Machine,
     Administrator(Administrator),
     User {
@@ -47,12 +48,12 @@ impl Actor {
         }
     }
 
-    /// Whether its requests have the same session through an observer as without one.
+    /// Returns whether the actor's requests use the same session through an observer as they do without one.
     pub(crate) fn is_same_through_observer(&self) -> bool {
         matches!(self, Self::Anybody | Self::User { via_gateway: false, .. })
     }
 
-    /// A user who is not logged in tries without a login.
+    /// Returns the author of the actor's requests. A user who is not logged in sends them without a login.
     pub(crate) fn author(&self) -> Author {
         match self {
             Self::Anybody => Author::default(),
@@ -85,12 +86,13 @@ impl Actor {
     }
 }
 
-/// Takes one thing away at a time, and then gives it back, so that users have their rights most of the time.
+/// Revokes one permission or login at a time and then restores it, so that users have their permissions most of the
+/// time.
 pub(crate) struct Administrator {
     users: Vec<Name>,
-    /// The changes that give everybody all rights again. They are repeated until they are answered.
+    /// The changes that restore all permissions. They are retried until they get a response.
     owed: Vec<AccessChange>,
-    /// It has seen state machine version 2.
+    /// Whether the administrator has seen state machine version 2, which supports quotas.
     has_quotas: bool,
 }
 

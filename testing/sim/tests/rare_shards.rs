@@ -1,4 +1,4 @@
-//! Cases that random runs of shards hardly reach.
+//! Cases that random runs of the shard simulation rarely reach.
 
 use quorate_client::shards::core::{Cut, Interrupted, Watcher};
 use quorate_protocol::command::{Command, Range, ShardCommand, Txn};
@@ -40,7 +40,8 @@ fn a_watch_that_has_missed_a_move_and_a_compaction_is_told_so() {
     give(&mut store, "b");
     let oldest = store.revision();
     apply(&mut store, Command::Compact { revision: oldest });
-    // This joins the tenures of `a` and `b`. Together they seem to have left before the watch began.
+    // This merges the ownership periods (tenures) of `a` and `b`. The merged tenure appears to have ended before the
+    // watch started.
     give(&mut store, "x");
 
     let after = watcher.polls()[&ShardId(1)].after;
@@ -63,7 +64,7 @@ fn a_range_that_arrives_is_not_moved_on_to_the_position_of_its_neighbour() {
     let [old, new] = ["a", "b"].map(|prefix| Range::prefix(&prefix.into()));
     let cut = Cut(vec![(old, shard, Revision(15)), (new.clone(), shard, Revision(13))]);
     let mut watcher = Watcher::after_cut(&cut);
-    // A node that lags has not taken the range yet. The next one has.
+    // The first node asked lags and has not taken over the range yet. The second has.
     let from = Revision(14);
     let taken = Tenure { after: Revision(13), from, end: TenureEnd::Open, changed: from };
     for tenure in [Tenure { changed: Revision(2), ..Tenure::default() }, taken] {

@@ -1,4 +1,4 @@
-//! The simulator is deterministic, and a few seeds run with the ordinary tests.
+//! Checks that the simulator is deterministic, and runs a few seeds as part of the ordinary tests.
 
 use quorate_sim::{Subject, count_costs, run_one, run_seeds};
 
@@ -14,7 +14,8 @@ fn the_same_seed_gives_the_same_trace_to_the_last_byte() {
     }
 }
 
-/// Few runs lose data under good clocks. If the workload changes, choose other seeds that print this event.
+/// Few runs combine data loss with accurate clocks. If the workload changes, choose other seeds that report the event
+/// "jump of revisions checked".
 #[test]
 fn revisions_rise_across_a_loss_of_data() {
     let batch = run_seeds(Subject::Cluster, 231..245, 2, false);
@@ -24,7 +25,8 @@ fn revisions_rise_across_a_loss_of_data() {
     assert!(checked.is_some(), "{}", batch.figures);
 }
 
-/// It tried to keep a checkpoint that did not exist, and never got past that error.
+/// Regression test: an empty observer tried to keep a checkpoint that did not exist, and never recovered from that
+/// error.
 #[test]
 fn an_empty_observer_copies_a_new_history() {
     let batch = run_seeds(Subject::Cluster, 1_798_517_369..1_798_517_370, 1, false);

@@ -1,9 +1,14 @@
-//! All nodes and observers apply the same entries, with the same answers and resulting states. No change of an
-//! application runs twice, whatever its tokens are. A change that was reported as not applied never runs. Applications get
-//! the answers that the nodes computed, and the cluster is not told to drop an answer that one still waits for.
+//! Checks the applied entries:
 //!
-//! The applied entries form one chain. Each time the operator abandons data, it may fork once. A *history* is the path
-//! from the first entry to the end of a branch. The revisions of a history are above those of all earlier ones.
+//! * All nodes and observers apply the same entries, with the same results and the same resulting states.
+//! * No change of an application is executed twice, whichever tokens it is sent with.
+//! * A change that was reported as not applied is never executed.
+//! * Applications receive the results that the nodes computed, and the cluster is never told to drop a result that an
+//!   application is still waiting for.
+//!
+//! The applied entries form one chain, which may fork once each time the operator abandons data. A *history* is the
+//! path from the first entry to the end of a branch. The revisions of a history are higher than those of all earlier
+//! histories.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,11 +28,11 @@ pub(crate) struct ChangeId {
     pub(crate) number: u64,
 }
 
-/// What any node applied.
+/// The entries that any node has applied, and their results.
 #[derive(Debug, Default)]
 pub(crate) struct Applied {
     pub(super) wrong: FirstViolation,
-    /// How often the chain may still fork.
+    /// The number of times that the chain may still fork.
     pub(super) forks_left: u32,
     /// Each entry with the one before it.
     entries: BTreeMap<EntryId, (EntryId, Entry)>,
@@ -42,7 +47,7 @@ pub(crate) struct Applied {
     executed: BTreeMap<ChangeId, Vec<EntryId>>,
     refused: BTreeSet<ChangeId>,
     answers: BTreeMap<ChangeId, (Option<EntryId>, Answer)>,
-    /// How many copies of changes were ordered after their change had run.
+    /// The number of duplicates that entered the log after their change had been executed.
     late_copies: u64,
     /// Whether the clocks are good enough to keep revisions from repeating.
     pub(crate) checks_revisions: bool,
@@ -51,7 +56,7 @@ pub(crate) struct Applied {
 }
 
 impl Applied {
-    /// A process begins to apply an entry, after `prev`. Returns whether it is the first one.
+    /// Records that a process starts to apply `entry` after `prev`. Returns whether it is the first process to do so.
     pub(crate) fn begins(&mut self, prev: EntryId, entry: &Entry) -> bool {
         if let Some(before) = self.entries.get(&entry.id) {
             self.wrong.unless(before.0 == prev && before.1 == *entry, || {
@@ -70,7 +75,7 @@ impl Applied {
         true
     }
 
-    /// The process has applied the entry.
+    /// Records that a process has finished applying an entry, and checks the result.
     pub(crate) fn ends(&mut self, store: &Store, result: &ApplyResult) {
         let entry_id = store.applied();
         let seen = (result.clone(), store.fingerprint_at(entry_id.index));
@@ -99,7 +104,7 @@ impl Applied {
             *lowest = revision.min(*lowest);
             *highest = revision.max(*highest);
         }
-        // If its first run was abandoned, a change may run again.
+        // A change may be executed again if its first execution was abandoned.
         let is_first =
             earlier.is_empty() || self.back_from(entry_id).all(|it| !earlier.contains(&it.id));
         self.wrong.unless(is_first, || {
@@ -116,20 +121,20 @@ impl Applied {
         Some(*self.changes.get(&token.id()).expect("only clients have tokens"))
     }
 
-    /// This entry, and all before it.
+    /// Iterates backwards over this entry and all its predecessors.
     fn back_from(&self, entry_id: EntryId) -> impl Iterator<Item = &Entry> {
         let last = self.entries.get(&entry_id);
         std::iter::successors(last, |(prev, _)| self.entries.get(prev)).map(|(_, entry)| entry)
     }
 
-    /// A client sends a change with this token.
+    /// Records that a client sends a change with this token.
     pub(crate) fn sent(&mut self, change: ChangeId, token: TokenId) {
         self.awaited.insert(change);
         let first = *self.changes.entry(token).or_insert(change);
         self.wrong.unless(first == change, || format!("{first:?} and {change:?} share {token:?}"));
     }
 
-    /// An application was told that its change was not applied, so it must never run.
+    /// Records that an application was told that its change was not applied. The change must then never be executed.
     pub(crate) fn refused(&mut self, change: ChangeId) {
         self.awaited.remove(&change);
         self.refused.insert(change);
@@ -139,12 +144,12 @@ impl Applied {
         });
     }
 
-    /// An application accepts that the outcome is unknown.
+    /// Records that an application has given up on a change whose outcome is unknown.
     pub(crate) fn given_up(&mut self, change: ChangeId) {
         self.awaited.remove(&change);
     }
 
-    /// An application got this answer. A failure comes without its entry.
+    /// Records the result that an application received. `entry_id` is `None` for a failure.
     pub(crate) fn answered(&mut self, change: ChangeId, entry_id: Option<EntryId>, answer: Answer) {
         self.awaited.remove(&change);
         self.answers.insert(change, (entry_id, answer));
@@ -160,7 +165,7 @@ impl Applied {
         self.ends.iter().map(history).collect()
     }
 
-    /// Each entry with what it gave.
+    /// Returns each applied entry with its result.
     pub(super) fn results(&self) -> impl Iterator<Item = (&Entry, &ApplyResult)> {
         self.results.iter().map(|(entry_id, (result, _))| (&self.entries[entry_id].1, result))
     }

@@ -1,7 +1,7 @@
-//! Whatever was acknowledged or applied is on the disks of at least half of the cluster's machines.
+//! Checks that every acknowledged or applied entry is on the disks of at least half of the cluster's machines.
 //!
-//! This counts machines, not members, and counts them itself: a machine belongs to the cluster if it founded it or has
-//! been a member, until the operator removes it.
+//! The checker counts machines rather than members, and tracks them independently of the code under test. A machine
+//! belongs to the cluster if it is a founder or has ever been a member, until the operator removes it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,26 +16,26 @@ use crate::address::host_of;
 #[derive(Debug, Default)]
 pub(crate) struct Copies {
     pub(super) wrong: FirstViolation,
-    /// The setting `one_copy` gives up this promise.
+    /// Whether to check. The setting `one_copy` waives this guarantee.
     pub(crate) is_enabled: bool,
-    /// The next incarnation has only the machines that take part in it.
+    /// Set when the operator abandons data. The next incarnation then contains only the machines that take part in it.
     pub(super) is_abandoning: bool,
     /// The machines of the cluster.
     pub(crate) machines: BTreeSet<u32>,
     /// The machine of each node that ever ran.
     pub(crate) hosts: BTreeMap<NodeId, u32>,
-    /// The newest state of the registry that a majority of its seats has; `None` while it is lost.
+    /// The newest registry state that a majority of the registry members has stored; `None` while the registry is lost.
     pub(crate) registry: Option<State>,
 }
 
 impl Copies {
-    /// The next registry has the machines that take part in the rebuild.
+    /// Forgets the machines, because the next registry contains only those that take part in the rebuild.
     pub(super) fn registry_lost(&mut self) {
         self.machines.clear();
         self.registry = None;
     }
 
-    /// A majority of the seats has this state on disk.
+    /// Records that a majority of the registry members has this state on disk.
     pub(crate) fn persisted(&mut self, state: &State) {
         let is_new = self.registry.as_ref().is_some_and(|it| it.incarnation < state.incarnation);
         if is_new && std::mem::take(&mut self.is_abandoning) {
@@ -57,7 +57,7 @@ impl Copies {
         self.registry = Some(state.clone());
     }
 
-    /// A client may learn of this entry now.
+    /// Checks that an entry, which clients may now see, is on enough disks.
     pub(crate) fn shown(&mut self, entry_id: EntryId, durable: &Durable) {
         let holders = self.hosts.iter().filter(|(node, _)| durable.held(**node, entry_id));
         let holders: BTreeSet<u32> = holders.map(|(_, host)| *host).collect();

@@ -1,4 +1,5 @@
-//! No entry id has two contents, and every acknowledged change is on the disks of a write quorum.
+//! Checks that an entry id always identifies the same contents, and that every acknowledged change is on the disks of a
+//! write quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +11,7 @@ use quorate_protocol::view::View;
 
 use super::FirstViolation;
 
-/// What each node has on disk.
+/// Tracks the entries and checkpoints that each node has on disk.
 #[derive(Debug, Default)]
 pub(crate) struct Durable {
     pub(super) wrong: FirstViolation,
@@ -22,7 +23,7 @@ pub(crate) struct Durable {
 }
 
 impl Durable {
-    /// A node wrote these operations to its log.
+    /// Records that a node wrote these operations to its log.
     pub(crate) fn written(&mut self, node: NodeId, ops: &[LogOp]) {
         for op in ops {
             let LogOp::Append { prev, batch, .. } = op else { continue };
@@ -37,14 +38,14 @@ impl Durable {
         }
     }
 
-    /// These entries are in a node's log.
+    /// Records that these entries are in a node's log.
     pub(crate) fn found(&mut self, node: NodeId, entry_ids: &[EntryId]) {
         for entry_id in entry_ids {
             self.written.entry(*entry_id).or_default().insert(node);
         }
     }
 
-    /// A node has a checkpoint of this id.
+    /// Records that a node has a checkpoint as of entry `at`.
     pub(crate) fn saved(&mut self, node: NodeId, at: EntryId) {
         let saved = self.saved.entry(node).or_default();
         *saved = at.index.max(*saved);
@@ -66,8 +67,8 @@ impl Durable {
         self.written.keys().next_back().copied().unwrap_or_default()
     }
 
-    /// A coordinator acknowledges a change. It must be committed in one of these views: its own, or a later one if the
-    /// coordinator was replaced and learned of the commit from its successor.
+    /// Checks a change that a coordinator acknowledges. The change must be committed in one of `views`: the
+    /// coordinator's own, or a later one if the coordinator was replaced and learned of the commit from its successor.
     pub(crate) fn acknowledged<'a>(
         &mut self,
         views: impl Iterator<Item = &'a View>,

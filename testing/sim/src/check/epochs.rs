@@ -1,5 +1,5 @@
-//! Epochs never go back. One node serves in an epoch, and only in a view that the server activated. An elected view
-//! contains a takeover quorum of the previous members.
+//! Checks that epochs never decrease, that at most one coordinator is active in an epoch and only in a view that the
+//! server activated, and that an elected view contains a takeover quorum of the previous members.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,12 +22,12 @@ pub(crate) struct Epochs {
 }
 
 impl Epochs {
-    /// The new registry has other seats. Its epochs must still rise.
+    /// Forgets the registry members, because the new registry has different ones. Its epochs must still increase.
     pub(super) fn registry_lost(&mut self) {
         self.seats.clear();
     }
 
-    /// A majority of the seats has this state on disk.
+    /// Checks a state that a majority of the registry members has on disk.
     pub(crate) fn persisted(&mut self, state: &State) {
         let newest = state.newest.epoch;
         let before = self.newest;
@@ -58,8 +58,8 @@ impl Epochs {
         }
     }
 
-    /// The server appoints a coordinator. A majority of the seats must have the epoch on disk. They may lack the view
-    /// itself, if it was withdrawn before they wrote it.
+    /// Checks the server's appointment of a coordinator. A majority of the registry members must have the epoch on
+    /// disk. They may lack the view itself, if it was withdrawn before they wrote it.
     pub(crate) fn appointed(&mut self, view: &View) {
         let same = self.issued.get(&view.epoch).is_none_or(|issued| issued == view);
         self.wrong.unless(same && self.newest >= view.epoch, || {

@@ -1,4 +1,5 @@
-//! The server's floors never exceed what the node had on disk, and never go back except for marked nodes.
+//! Checks the floors that the server records. A floor is the last entry that a node durably acknowledged. It never
+//! exceeds what the node had on disk, and never decreases unless the node is marked as having lost data.
 
 use std::collections::BTreeMap;
 
@@ -23,9 +24,9 @@ impl Floors {
         self.floors.clear();
     }
 
-    /// A majority of the seats has this state on disk.
+    /// Checks a state that a majority of the registry members has on disk.
     pub(crate) fn persisted(&mut self, state: &State, durable: &Durable) {
-        // Floors may go back in a new incarnation, and while there is no view.
+        // Floors may decrease in a new incarnation, and while there is no view.
         let same = state.incarnation == self.incarnation && self.has_view;
         for (node, known) in state.directory.iter() {
             let before = self.floors.get(node).copied().unwrap_or_default();

@@ -1,5 +1,5 @@
-//! No lease ends early, and a lock has one holder. This needs clocks that run at about the same rate, so other runs
-//! are not checked.
+//! Checks that no lease expires early, and that a lock has at most one holder. This requires clocks that run at about
+//! the same rate, so other runs are not checked.
 
 use std::collections::BTreeMap;
 
@@ -12,23 +12,23 @@ use super::FirstViolation;
 pub(crate) struct Leases {
     pub(super) wrong: FirstViolation,
     pub(crate) is_enabled: bool,
-    /// The earliest time at which each lease may end, as far as its client knows.
+    /// The earliest time at which each lease may expire, as far as its client knows.
     alive: BTreeMap<LeaseId, Moment>,
-    /// When each lease ended.
+    /// The time at which each lease was revoked on expiry.
     ended: BTreeMap<LeaseId, Moment>,
     /// The lease of the current holder of the lock.
     holder: Option<LeaseId>,
 }
 
 impl Leases {
-    /// A client learned that its lease lives at least until then.
+    /// Records that a client learned that its lease is valid at least until `until`.
     pub(crate) fn alive(&mut self, lease: LeaseId, until: Moment) {
         let alive = self.alive.entry(lease).or_default();
         *alive = until.max(*alive);
         self.check(lease);
     }
 
-    /// A client revokes its lease, so it may end at any time.
+    /// Records that a client revokes its lease, which may then end at any time.
     pub(crate) fn released(&mut self, lease: LeaseId) {
         self.alive.remove(&lease);
         if self.holder == Some(lease) {
@@ -36,7 +36,7 @@ impl Leases {
         }
     }
 
-    /// The first node applies the end of a lease.
+    /// Records when the first node applied the expiry of a lease.
     pub(crate) fn ended(&mut self, lease: LeaseId, now: Moment) {
         self.ended.insert(lease, now);
         self.check(lease);
@@ -52,7 +52,7 @@ impl Leases {
         }
     }
 
-    /// A client learned that it holds the lock. That is valid while its lease lives.
+    /// Records that a client learned that it holds the lock. The claim is valid only while the client's lease is.
     pub(crate) fn locked(&mut self, lease: LeaseId, now: Moment) {
         if self.alive.get(&lease).is_none_or(|until| *until <= now) {
             return;

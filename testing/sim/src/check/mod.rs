@@ -1,15 +1,15 @@
-//! What must hold, one property a file. Each checker keeps the first violation that it finds.
+//! The invariant checkers, one property per file. Each checker keeps the first violation that it finds.
 //!
-//! * [`applied`]: all nodes apply the same entries, with the same results; no change runs twice, whatever its tokens.
+//! * [`applied`]: all nodes apply the same entries with the same results, and no change is executed twice.
 //! * [`durable`]: every acknowledged change is on the disks of a write quorum.
-//! * [`copies`]: and on those of half of the machines.
+//! * [`copies`]: every acknowledged change is on the disks of at least half of the machines.
 //! * [`order`]: transactions are strictly serializable, and watches miss nothing.
-//! * [`leases`]: no lease ends early, and a lock has one holder.
-//! * [`permissions`]: nobody writes or sees anything after their right to it has ended.
-//! * [`promises`]: a node's promises never go back, even over restarts.
-//! * [`floors`]: the server's floors never go back, and never exceed what the node had on disk.
-//! * [`epochs`]: one node serves in an epoch, and only in a view that the server activated.
-//! * [`observers`]: an observer takes only what is committed, never goes back, and knows its age.
+//! * [`leases`]: no lease expires early, and a lock has at most one holder.
+//! * [`permissions`]: no user writes or sees anything after losing the permission to do so.
+//! * [`promises`]: a node's promised epoch never decreases, even across restarts.
+//! * [`floors`]: the server's floors never decrease, and never exceed what the node had on disk.
+//! * [`epochs`]: at most one coordinator is active in an epoch, and only in a view that the server activated.
+//! * [`observers`]: an observer applies only committed entries, never regresses, and reports its staleness correctly.
 
 pub(crate) mod applied;
 pub(crate) mod copies;
@@ -46,7 +46,7 @@ use crate::trace::Trace;
 pub struct Violation {
     /// The name of the checker.
     pub checker: &'static str,
-    /// What it found.
+    /// A description of the violation.
     pub what: String,
 }
 
@@ -85,10 +85,11 @@ pub(crate) struct Checks {
     pub(crate) floors: floors::Floors,
     pub(crate) epochs: epochs::Epochs,
     pub(crate) observers: observers::Observers,
-    /// A bit was flipped in the memory of a node. Only then may a node replace a state that differs from the others.
+    /// Whether a bit was flipped in the memory of a node. Only then may a node replace a state that differs from those
+    /// of the others.
     pub(crate) may_differ: bool,
     pub(crate) fingerprints: FirstViolation,
-    /// Each request of a client ends by its deadline, or at once if it is cancelled.
+    /// Checks that each client request ends by its deadline, or immediately if it is cancelled.
     pub(crate) deadlines: FirstViolation,
 }
 
@@ -114,21 +115,22 @@ impl Checks {
             .find_map(|(checker, wrong)| Some(Violation { checker, what: wrong.0.clone()? }))
     }
 
-    /// The disks of all servers are lost. What follows is a new registry.
+    /// Records that the disks of all servers are lost, so later states belong to a new registry.
     pub(crate) fn registry_lost(&mut self) {
         self.copies.registry_lost();
         self.floors.registry_lost();
         self.epochs.registry_lost();
     }
 
-    /// A majority of the nodes is lost, and the operator will continue without it. A lock may be lost with it.
+    /// Records that a majority of the nodes is lost, and that the operator will continue without them. Locks may be
+    /// lost too.
     pub(crate) fn data_lost(&mut self) {
         self.applied.forks_left += 1;
         self.copies.is_abandoning = true;
         self.leases.is_enabled = false;
     }
 
-    /// Checks what can only be checked after the run. `empty` gives the initial state of a store.
+    /// Runs the checks that need the complete run. `empty` returns the initial state of a store.
     pub(crate) fn end(&mut self, empty: impl Fn() -> Store, figures: &mut Figures) {
         self.applied.end(figures);
         let histories = self.applied.histories();
@@ -215,7 +217,7 @@ impl Probe for NodeProbe<'_> {
     }
 
     fn applied(&mut self, store: &Store, result: &ApplyResult) {
-        // A store that found itself damaged answers no client, and is replaced.
+        // A store that has detected its own corruption responds to no client and is replaced, so it is not checked.
         if !store.is_damaged() {
             self.checks.applied.ends(store, result);
         }

@@ -1,9 +1,11 @@
-//! What only observers promise. Their answers go to the same checkers as those of nodes.
+//! Checks the guarantees that are specific to observers. Their responses also go to the same checkers as those of
+//! nodes.
 //!
-//! * An observer applies only what a node has applied before, and so only committed entries (INV-15).
-//! * Neither the state of a process nor the checkpoint on its disk goes back.
-//! * Before it copies a newer history, the last state of the older one is kept.
-//! * A weak read claims no younger state than a source has claimed. This needs clocks that run at the same rate.
+//! * An observer applies only entries that a node has already applied, and therefore only committed entries (INV-15).
+//! * Neither the state of an observer process nor the checkpoint on its disk regresses.
+//! * Before an observer copies a newer history, it keeps the last state of the older one.
+//! * A weak read never reports a fresher state than a source has reported. This check requires clocks that run at the
+//!   same rate.
 
 use std::collections::BTreeMap;
 
@@ -23,24 +25,26 @@ const ROUNDING: Millis = Millis(2);
 pub(crate) struct Observers {
     pub(super) wrong: FirstViolation,
     pub(crate) checks_ages: bool,
-    /// The latest time at which the state after an entry was complete, as any source has said.
+    /// For each entry, the latest time at which the state after it was up to date, according to any source.
     complete_at: BTreeMap<EntryId, Moment>,
     pub(super) seen: Figures,
 }
 
 impl Observers {
-    /// An observer begins to apply an entry.
+    /// Checks an entry that an observer starts to apply.
     pub(super) fn applies(&mut self, entry_id: EntryId, is_first: bool) {
         self.seen.count("applied by an observer");
         self.wrong.unless(!is_first, || format!("an observer applies {entry_id} before any node"));
     }
 
-    /// An observer has handled an input. Epochs rise from one history to the next, so entry ids do.
+    /// Checks that an observer did not regress while handling an input. Entry ids increase even from one history to the
+    /// next, because epochs do.
     pub(crate) fn moved(&mut self, observer: u32, from: EntryId, to: EntryId) {
         self.wrong.unless(to >= from, || format!("o{observer} goes back from {from} to {to}"));
     }
 
-    /// An observer replaces its checkpoint by one that should end with `at`. `loaded` is what it does end with.
+    /// Checks an observer's new checkpoint, which should end with entry `at`. `loaded` is the entry that it actually
+    /// ends with.
     pub(crate) fn saved(
         &mut self,
         observer: u32,
@@ -53,7 +57,7 @@ impl Observers {
         });
     }
 
-    /// An observer that has answered clients replaces its state by a copy.
+    /// Checks a snapshot transfer that replaces the state of an observer which has already responded to clients.
     pub(crate) fn copied(
         &mut self,
         observer: u32,
@@ -71,7 +75,7 @@ impl Observers {
         }
     }
 
-    /// A source answers an observer.
+    /// Records a source's response to an observer.
     pub(crate) fn offered(&mut self, followed: &Followed, now: Moment) {
         if let Some(age) = followed.age {
             let at = self.complete_at.entry(followed.source.applied).or_default();
@@ -79,7 +83,7 @@ impl Observers {
         }
     }
 
-    /// An observer answers a weak read, from the state after this entry.
+    /// Checks the age that an observer reports for a weak read from the state after entry `applied`.
     pub(crate) fn read_weakly(&mut self, applied: EntryId, age: Option<Millis>, now: Moment) {
         if !self.checks_ages || age == Some(AGE_UNKNOWN) {
             return;

@@ -1,14 +1,15 @@
-//! Strict serializability: the order of the log must explain every answer.
+//! Checks strict serializability: the order of the log must explain every result.
 //!
-//! A change takes the place of its entry, and a read comes right after the last entry that its node had applied. So
-//! the order is known, and no search is needed. Four things are checked:
+//! A change is ordered at its entry, and a read directly after the last entry that its node had applied. The order is
+//! therefore known, and no search is needed. Four things are checked:
 //!
 //! * An operation that began after another had ended comes after it.
 //! * A store that applies the log entry by entry gives every read the same answer at its place.
 //! * Quotas hold after each entry.
 //! * Each watch got exactly the changes of its range between two positions, in order.
 //!
-//! If the operator has abandoned data, this holds for each history, and nothing current comes from an older one.
+//! If the operator has abandoned data, these properties hold for each history, and no up-to-date result may come from
+//! an older history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,14 +23,14 @@ use quorate_store::Store;
 use super::FirstViolation;
 use crate::quotas;
 
-/// When an operation began and ended, on a clock shared by all clients.
+/// The start and end times of an operation, on a clock shared by all clients.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Span {
     pub(crate) begun: u64,
     pub(crate) ended: u64,
 }
 
-/// The answer to a watch request.
+/// A watch request and its response.
 #[derive(Debug)]
 pub(crate) struct Watched {
     pub(crate) watch: Watch,
@@ -37,35 +38,36 @@ pub(crate) struct Watched {
     pub(crate) up_to: WatchPosition,
 }
 
-/// The answers that clients got.
+/// The results that clients received.
 #[derive(Debug, Default)]
 pub(crate) struct Order {
     pub(super) wrong: FirstViolation,
-    /// The place of each operation: an entry, and whether it comes right after that entry.
+    /// The position of each operation in the order: an entry, and whether the operation comes directly after it (a
+    /// read) instead of at it (a change).
     places: Vec<(Span, (EntryId, bool))>,
     reads: BTreeMap<EntryId, Vec<(Txn, Answer)>>,
     watched: Vec<Watched>,
-    /// How many changes a quota has refused.
+    /// The number of changes that a quota has rejected.
     pub(super) over_quota: u64,
 }
 
 impl Order {
-    /// A change was acknowledged as this entry.
+    /// Records that a change was acknowledged as this entry.
     pub(crate) fn changed_at(&mut self, span: Span, entry_id: EntryId) {
         self.places.push((span, (entry_id, false)));
     }
 
-    /// A read that must be current was answered right after this entry.
+    /// Records that a linearizable read was served directly after this entry.
     pub(crate) fn read_at(&mut self, span: Span, applied: EntryId) {
         self.places.push((span, (applied, true)));
     }
 
-    /// A read got this answer, right after this entry.
+    /// Records the result of a read that was served directly after this entry.
     pub(crate) fn read(&mut self, applied: EntryId, txn: Txn, answer: Answer) {
         self.reads.entry(applied).or_default().push((txn, answer));
     }
 
-    /// A read asked for a minimal revision.
+    /// Checks that a read got at least the minimum revision that it asked for.
     pub(crate) fn check_revision(&mut self, asked: Revision, got: Revision) {
         self.wrong.unless(got >= asked, || format!("revision {asked} was asked for, {got} given"));
     }
@@ -92,7 +94,8 @@ impl Order {
         });
     }
 
-    /// Takes out the reads and watches that a history explains. Returns what the first other watch would get from it.
+    /// Replays a history, and removes the reads and watches that it explains. Returns the changes that the first
+    /// remaining watch would get from this history.
     fn replay(&mut self, history: &[&Entry], mut store: Store) -> Vec<KeyChange> {
         self.check_reads(&store);
         let mut changes: BTreeMap<Revision, Vec<KeyChange>> = BTreeMap::new();

@@ -1,7 +1,7 @@
-//! Nothing is written after the right to it has ended, and nobody sees what was written after that. No entry is
-//! denied while its author has the right.
+//! Checks access control. After losing a permission, a user can neither write nor see what is written later. No entry
+//! is denied while its author has the permission.
 //!
-//! This works out the rights itself, from the administrator's commands in the log. It never asks the store for them.
+//! The checker derives the permissions from the administrator's commands in the log. It never asks the store for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,16 +14,16 @@ use quorate_store::ApplyResult;
 use super::FirstViolation;
 use crate::figures::Figures;
 
-/// A right that a request needs.
+/// A permission that a request needs.
 #[derive(Clone, Debug)]
 enum Need {
     Read(Range),
     Write(Range),
-    /// The right to write any key at all.
+    /// The permission to write at least one key.
     Lease,
 }
 
-/// Who may do what, from one entry on.
+/// The permissions in effect from one entry onwards.
 #[derive(Clone, Debug, Default)]
 struct AccessModel {
     index: Index,
@@ -68,7 +68,7 @@ impl AccessModel {
         };
         let roles = self.held.iter().filter(|(holder, _)| *holder == user.name);
         let grants: Vec<_> = roles.filter_map(|(_, role)| self.grants.get(role)).collect();
-        // No range of a client reaches beyond the grant in which it begins.
+        // No client uses a range that extends beyond the grant in which it starts, so checking the first key is enough.
         let is_met = |need: &Need| {
             grants.iter().any(|grant| match need {
                 Need::Read(range) => grant.read && grant.keys.contains(range.first()),
@@ -81,7 +81,7 @@ impl AccessModel {
     }
 }
 
-/// What a client was shown.
+/// The data that a client received.
 #[derive(Debug)]
 enum Shown {
     /// The state right after this entry.
@@ -97,12 +97,12 @@ pub(crate) struct Permissions {
 }
 
 impl Permissions {
-    /// A read was answered right after this entry.
+    /// Records a read that was served directly after this entry.
     pub(crate) fn read(&mut self, who: Principal, txn: &Txn, applied: Index) {
         self.shown.push((who, needs_of(txn), Shown::State(applied)));
     }
 
-    /// A watch delivered changes up to `last`. No node has applied more than `newest`.
+    /// Records that a watch delivered changes up to revision `last`, when no node had applied beyond index `newest`.
     pub(crate) fn watched(&mut self, who: Principal, range: Range, last: Revision, newest: Index) {
         self.shown.push((who, vec![Need::Read(range)], Shown::Changes(last, newest)));
     }
@@ -129,7 +129,7 @@ impl Permissions {
         for (who, needs, shown) in &self.shown {
             let (first, last) = match *shown {
                 Shown::State(applied) => (at(applied), at(applied)),
-                // Whoever gets a right back may see what was written meanwhile.
+                // A user who regains a permission may see what was written in the meantime.
                 Shown::Changes(revision, newest) => {
                     (history.partition_point(|rules| rules.revision < revision) - 1, at(newest))
                 }

@@ -1,5 +1,5 @@
-//! A node's promises never go back, not even over a crash. A node may only lose one to damage that its log noticed,
-//! and is marked then.
+//! Checks that a node's promised epoch never decreases, even across a crash. A node may lose a promise only through
+//! corruption that its log detected, and is then marked as having lost data.
 
 use quorate_node::log::Meta;
 use quorate_protocol::entry_id::Promise;
@@ -13,13 +13,13 @@ pub(crate) struct Promises {
 }
 
 impl Promises {
-    /// A node wrote its log: compares the promise before and after.
+    /// Compares a node's promise before and after it wrote to its log.
     pub(crate) fn kept(&mut self, node: NodeId, before: Promise, now: Promise) {
         let kept = now == before || now.epoch > before.epoch;
         self.wrong.unless(kept, || format!("{node} promised {before}, and then {now}"));
     }
 
-    /// A node restarted: compares the log that its last process left with the one it found.
+    /// Compares the promise that a node's previous process left in the log with the one found after the restart.
     pub(crate) fn found(&mut self, host: &str, left: &Meta, found: &Meta) {
         let kept = found.promised.epoch >= left.promised.epoch || found.lost_data;
         self.wrong.unless(kept, || {

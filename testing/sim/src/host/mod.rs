@@ -21,7 +21,7 @@ use crate::plan::Plan;
 use crate::rng::RngExt;
 use process::Process;
 
-/// One in this many faults that damage a log deletes all of it.
+/// One in every `LOG_LOST_ONE_IN` log corruption faults deletes the whole log.
 const LOG_LOST_ONE_IN: usize = 16;
 
 /// The true time of day at which a run begins.
@@ -56,35 +56,35 @@ pub(crate) struct Host {
     pub(crate) process: Option<Process>,
     /// Counts the processes that ran on this machine. Events for an earlier one are dropped.
     pub(crate) life: u64,
-    /// The machine has no power: it does not even refuse connections.
+    /// Whether the machine has no power. It then does not even refuse connections.
     pub(crate) is_off: bool,
-    /// The process is paused until then.
+    /// The time until which the process is paused.
     pub(crate) paused_until: Option<Moment>,
     /// Multiplies the duration of syncs.
     pub(crate) slowness: u64,
-    /// No sync ends before then.
+    /// The time before which no sync completes.
     pub(crate) stalled_until: Moment,
     disk: TornDisk,
     checkpoint: Option<Vec<u8>>,
-    /// The checkpoint before, which a fault may bring back.
+    /// The previous checkpoint, which a fault may restore.
     old_checkpoint: Option<Vec<u8>>,
     disk_id: DiskId,
     identity: Option<(ClusterId, NodeId)>,
-    /// A sync will fail, or the disk is full.
+    /// Set if a sync will fail, or the disk is full.
     disk_fails: bool,
     /// The metadata of the log when the last process ended. The next start checks the log against it.
     last_meta: Option<Meta>,
 }
 
-/// What a process found on disk when it started.
+/// The state that a process found on disk when it started.
 pub(crate) struct Started {
-    /// The log is damaged.
+    /// Whether the log is corrupted.
     pub(crate) rot: bool,
     /// The metadata of the log when the last process ended, and now.
     pub(crate) metas: Option<(Meta, Meta)>,
     /// The entries of the log.
     pub(crate) entries: Vec<EntryId>,
-    /// The version of the checkpoint.
+    /// The last entry included in the checkpoint.
     pub(crate) applied: EntryId,
 }
 
@@ -143,7 +143,7 @@ impl Host {
         self.disk.fail_sync_after(syncs);
     }
 
-    /// No file can be created any more.
+    /// Fills the disk, so that no more files can be created.
     pub(crate) fn fill_disk(&mut self) {
         self.disk_fails = true;
         self.disk.set_room(Some(0));
@@ -162,7 +162,7 @@ impl Host {
     /// Starts a process on the data of this machine.
     ///
     /// # Errors
-    /// When the log does not open. Only a disk fault may cause that.
+    /// Fails if the log cannot be opened, which only a disk fault may cause.
     pub(crate) fn start(&mut self, now: Moment, plan: &Plan) -> Result<Started, String> {
         self.life += 1;
         let options = DiskOptions { segment_bytes: plan.disk.segment_bytes, ..self.log_options() };
@@ -199,7 +199,7 @@ impl Host {
         };
         let name = ProcessId(u128::from(self.name) << 64 | u128::from(self.life));
         let local = self.clock.now(now);
-        // Otherwise each machine has its own time of day, so the times of entries step back and forth.
+        // Without synchronized clocks, each machine has its own time of day, so entry timestamps jump back and forth.
         let time = if plan.knows_time_of_day { BEGIN_MS + now.0 / 1_000 } else { local.0 / 1_000 };
         self.process = Some(Process::new((local, Timestamp(time)), name, found, log));
         Ok(started)
@@ -233,7 +233,7 @@ impl Host {
         }
     }
 
-    /// The process exited by itself, as planned or because of an error.
+    /// Records that the process exited by itself, as planned or because of an error.
     pub(crate) fn exited(&mut self) {
         if let Some(process) = self.process.take() {
             self.last_meta = Some(*process.log.meta());
@@ -252,7 +252,7 @@ impl Host {
         self.last_meta = None;
     }
 
-    /// Flips a bit of the checkpoint. False if there is none.
+    /// Flips a bit of the checkpoint. Returns `false` if there is no checkpoint.
     pub(crate) fn corrupt_checkpoint(&mut self) -> bool {
         let Some(checkpoint) = &mut self.checkpoint else { return false };
         let middle = checkpoint.len() / 2;
@@ -260,7 +260,7 @@ impl Host {
         true
     }
 
-    /// Puts the previous checkpoint in place of the newest. False if there is none.
+    /// Replaces the newest checkpoint with the previous one. Returns `false` if there is no previous checkpoint.
     pub(crate) fn revert_checkpoint(&mut self) -> bool {
         let old = self.old_checkpoint.take();
         let exists = old.is_some();
@@ -305,7 +305,7 @@ impl Host {
         noticed
     }
 
-    /// The last version and the metadata of the log, and whether it is found damaged.
+    /// Returns the log's last entry id and metadata, and whether opening the log detects corruption.
     fn look_at_log(&self) -> Option<((EntryId, Meta), bool)> {
         // Opening a log repairs its files, so open a copy.
         let copy = TornDisk::default();

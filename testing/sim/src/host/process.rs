@@ -32,7 +32,7 @@ pub(crate) const REQUEST_MS: u64 = 1_000;
 const CALL_MS: u64 = 2_000;
 const RESIGN_RETRIES_MAX: u32 = 20;
 
-/// [`Out::Exit`] begins with this if the server refused the registration, which is a violation.
+/// The prefix of the [`Out::Exit`] message if the server rejected the registration, which is a violation.
 pub(crate) const REFUSED: &str = "the server refused this node";
 
 /// An effect of a process, for the world to carry out.
@@ -67,7 +67,7 @@ pub(crate) enum Out {
     ApplyMore,
     /// The process exits because of an error.
     Exit(String),
-    /// The node found an invariant broken, which no fault may cause.
+    /// The node detected a broken invariant. No fault may cause this.
     Broken(String),
     /// Count an event for the figures.
     Count(&'static str),
@@ -79,7 +79,7 @@ pub(crate) struct Process {
     pub(super) log: DiskLog<TornFiles>,
     pub(crate) driver: Driver,
     log_work: VecDeque<LogJob>,
-    /// How many jobs of `log_work` are in progress.
+    /// The number of jobs in `log_work` that are in progress.
     log_busy: usize,
     log_base: EntryId,
     saver: Saver,
@@ -154,12 +154,12 @@ impl Process {
                 self.out.extend(own.map(|beat| Out::Answer(call, beat)));
                 self.take(now, Input::Heard(Event::Heard(beat)), checks);
             }
-            // Only servers get these.
+            // Only servers receive these requests.
             Request::Registry(_) | Request::Seat(..) => {}
         }
     }
 
-    /// Another node answered, or the call failed.
+    /// Handles another node's response, or the failure of the call.
     pub(crate) fn answered(
         &mut self,
         now: Moment,
@@ -178,7 +178,7 @@ impl Process {
         self.take(now, input, checks);
     }
 
-    /// The server answered, or the call failed.
+    /// Handles the server's response, or the failure of the call.
     pub(crate) fn server_answered(
         &mut self,
         now: Moment,
@@ -364,7 +364,7 @@ impl Process {
         self.out.push(Out::LogBusy);
     }
 
-    /// The disk has finished the current jobs.
+    /// Completes the log jobs in progress, once the simulated disk has finished them.
     pub(crate) fn log_done(&mut self, now: Moment, checks: &mut Checks, rng: &mut SeededRng) {
         let busy = std::mem::take(&mut self.log_busy);
         let mut group = Vec::new();
@@ -375,7 +375,8 @@ impl Process {
                     group.extend(ops);
                     last = Some(ticket);
                 }
-                // As if the log was shortened first. Few short runs get that far, so observers would rarely copy.
+                // Pretend that the log was already truncated. Few short runs get that far, so observers would otherwise
+                // rarely need a snapshot transfer.
                 LogJob::Read { then: then @ ReadPurpose::Follow { .. }, .. } if rng.percent(2) => {
                     self.take(now, Input::LogRead { then, batch: None }, checks);
                 }
@@ -420,7 +421,7 @@ impl Process {
         self.take(now, Input::LogChanged { persisted, dropped, bytes }, checks);
     }
 
-    /// The process is being killed: writes some of the queued groups.
+    /// Writes some of the queued groups, as a process that is being killed might.
     pub(super) fn write_some(&mut self, rng: &mut SeededRng) {
         let done = rng.between(0, self.log_work.len() as u64);
         let mut group = Vec::new();
@@ -430,7 +431,7 @@ impl Process {
             }
         }
         if !group.is_empty() {
-            // The write fails when the power does.
+            // This write fails if the power fails.
             let _ = self.log.write(&group);
         }
     }
@@ -438,7 +439,7 @@ impl Process {
 
 // The checkpoint thread.
 impl Process {
-    /// A step of a checkpoint is done.
+    /// Completes the next step of a checkpoint.
     pub(crate) fn save_done(&mut self, now: Moment, checks: &mut Checks) {
         let Some((number, stepped)) = self.saver.step(false) else { return };
         let result = match stepped {

@@ -1,4 +1,4 @@
-//! The checkpoint thread of a node or an observer. Its owner has the disk.
+//! The simulated checkpoint thread of a node or an observer. The node or observer itself manages the disk.
 
 use std::collections::VecDeque;
 
@@ -6,7 +6,7 @@ use quorate_node::driver::{CheckpointReply, CheckpointStep};
 use quorate_protocol::entry_id::EntryId;
 use quorate_store::{Loading, Store};
 
-/// The steps that wait, and the unfinished checkpoint.
+/// The queued steps, and the unfinished checkpoint.
 #[derive(Default)]
 pub(crate) struct Saver {
     pub(crate) steps: VecDeque<(u64, CheckpointStep)>,
@@ -19,7 +19,7 @@ struct Partial {
     copied: Option<Loading>,
 }
 
-/// What a step leaves for the owner to do.
+/// The action that the node or observer must take after a step.
 pub(crate) enum Stepped {
     Nothing,
     Reply(CheckpointReply),
@@ -34,7 +34,7 @@ pub(crate) enum Stepped {
 }
 
 impl Saver {
-    /// Does the next step, if there is one. With `fails`, the disk refuses it.
+    /// Runs the next step, if there is one. If `fails` is set, the step fails with a disk error.
     pub(crate) fn step(&mut self, fails: bool) -> Option<(u64, Stepped)> {
         let (number, step) = self.steps.pop_front()?;
         let stepped = match step {
@@ -71,7 +71,7 @@ impl Saver {
             }
             (CheckpointStep::Keep, _) => return Ok(Stepped::Keep),
             (CheckpointStep::Discard, _) => return Ok(Stepped::Discard),
-            // The checkpoint has failed, and this part was on its way.
+            // The checkpoint has already failed, and this part was still in flight.
             _ => {}
         }
         Ok(Stepped::Reply(CheckpointReply::More))

@@ -1,4 +1,4 @@
-//! A client, and what it asks for.
+//! A simulated ledger client and its workload.
 
 use quorate_ledger::caller::{Call, LedgerSession, Strength, Task};
 use quorate_ledger::format::{Action, Receipt, Rights, Seat, SecretKey, WatchQuery};
@@ -14,10 +14,10 @@ use crate::rng::RngExt;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
-    /// Allows the writers first. Then it writes, changes their rights, and replaces a machine.
+    /// First authorizes the writers. Then writes, changes their permissions, and replaces a machine.
     Administrator,
     Writer,
-    /// It has no key.
+    /// A read-only client without a signing key.
     Reader,
 }
 
@@ -27,12 +27,12 @@ pub(super) struct Caller {
     pub(super) session: LedgerSession,
     pub(super) side: u8,
     pub(super) pending: Option<Pending>,
-    /// When its next wake-up is queued for.
+    /// The time of the client's next scheduled wake-up.
     pub(super) wake_at: Option<Moment>,
-    /// The newest revision in its answers.
+    /// The newest revision in the responses that the client has received.
     pub(super) seen: Revision,
     pub(super) watched: WatchPosition,
-    /// How many more calls it makes; `None` until the faults are over.
+    /// The number of calls that the client still makes; `None` until the faults are over.
     pub(super) calls_left: Option<u32>,
     pub(super) last_receipt: Option<Receipt>,
     pub(super) has_allowed: bool,
@@ -44,9 +44,10 @@ pub(super) struct Pending {
     pub(super) id: u128,
     pub(super) call: Call,
     pub(super) task: Task,
-    /// The newest strong answer, and this client's newest, when it began.
+    /// The revisions of the newest strong response to any client, and of this client's newest response, when the call
+    /// started.
     pub(super) floors: (Revision, Revision),
-    /// It is given up then, unless the faults are over.
+    /// The time at which the call is abandoned, unless the faults are over.
     pub(super) deadline: Moment,
 }
 

@@ -1,7 +1,7 @@
-//! What must hold while at most `f` lie.
+//! The invariants that must hold while at most `f` machines are Byzantine.
 //!
-//! The blocks give the order. So linearizability takes no search: each answer must be the model's at its revision, and no
-//! strong answer may be older than one that was complete when its call began.
+//! The blocks define the order, so checking linearizability needs no search. Each response must match the model at its
+//! revision, and no strong response may be older than one that completed before its call started.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,27 +17,28 @@ use quorate_protocol::ids::Revision;
 use super::model::{Model, Seen};
 use crate::check::Violation;
 
-/// Who has signed, what kind of vote (`None` is a proposal), and for which block.
+/// A signed statement: the signer, the kind of vote (`None` for a proposal), and the block.
 type Said = (PublicKey, Option<VoteKind>, Option<Hash>);
 
 #[derive(Debug)]
 pub(super) struct Checks {
     pub(super) violation: Option<Violation>,
-    /// Off in a run that must fork.
+    /// Whether to check. Checks are disabled in a run that is expected to fork.
     is_on: bool,
     honest: BTreeSet<PublicKey>,
-    /// The file after the last block.
+    /// The ledger's file as of the last block.
     pub(super) file: LedgerFile,
     pub(super) blocks: Vec<Decided>,
     model: Model,
     /// The call of each request that a client has signed.
     signed: BTreeMap<Hash, u128>,
-    /// What each call that is in a block must get. `None` if it is not a transaction that passes.
+    /// The height and expected result of each call that is in a block. The result is `None` unless the call is a
+    /// permitted transaction.
     applied: BTreeMap<u128, (Height, Option<Seen>)>,
-    /// Calls that were told that they were certainly not applied.
+    /// The calls that were reported as definitely not applied.
     refused: BTreeSet<u128>,
     writers: BTreeSet<PublicKey>,
-    /// All that machines have sent under their own keys, by height and round.
+    /// All statements that machines have sent under their own keys, by height and round.
     said: BTreeMap<(Height, u32), BTreeSet<Said>>,
     /// The newest revision of a strong answer.
     pub(super) strong_revision: Revision,
@@ -84,7 +85,7 @@ impl Checks {
         });
     }
 
-    /// An effect that a machine has carried out.
+    /// Checks an effect that a machine has executed.
     pub(super) fn effect(&mut self, key: &PublicKey, effect: &Effect) {
         let is_honest = self.honest.contains(key);
         match effect {
@@ -131,7 +132,7 @@ impl Checks {
         }
     }
 
-    /// Notes a statement. Returns whether it is a new one of an honest machine.
+    /// Records a statement. Returns whether it is new and comes from an honest machine.
     fn says(
         &mut self,
         key: &PublicKey,
@@ -150,7 +151,8 @@ impl Checks {
         true
     }
 
-    /// After a precommit, a prevote for another block needs a polka for that block since.
+    /// Checks the locking rule: after precommitting a block, a machine may prevote for another block only if that block
+    /// has since received a polka (`2f + 1` prevotes).
     fn lock(&mut self, key: &PublicKey, height: Height, vote: &Vote) {
         let Some(block) = vote.block.filter(|_| vote.kind == VoteKind::Prevote) else { return };
         let mut is_free = true;
@@ -162,7 +164,7 @@ impl Checks {
             }
             let prevotes =
                 said.iter().filter(|it| (it.1, it.2) == (Some(VoteKind::Prevote), Some(block)));
-            // A liar may have sent its prevote only inside a polka.
+            // A Byzantine machine may have sent its prevote only inside a polka.
             is_free |= prevotes.filter(|it| self.honest.contains(&it.0)).count()
                 >= self.file.weak_quorum();
         }
@@ -215,7 +217,8 @@ impl Checks {
         None
     }
 
-    /// A call that has ended well. `floors` are the revisions that it must have: if it is strong, and in any case.
+    /// Checks a call that succeeded. `floors` holds the minimum revision of a strong response, and the minimum revision
+    /// of any response.
     pub(super) fn answer(
         &mut self,
         call: u128,

@@ -1,4 +1,4 @@
-//! What goes wrong, besides the liars.
+//! Injects the faults of a ledger run, other than Byzantine behaviour.
 
 use quorate_ledger::format::VoteKind;
 
@@ -54,7 +54,7 @@ impl World {
         self.figures.fault(name);
     }
 
-    /// Two sides. Twins are on both.
+    /// Partitions the network into two sides. The two machines of a twin pair end up on opposite sides.
     fn partition(&mut self) {
         for at in 0..self.hosts.len() {
             let is_second_twin =
@@ -65,7 +65,8 @@ impl World {
         self.callers.iter_mut().for_each(|caller| caller.side = self.rng.below(2) as u8);
     }
 
-    /// Two sides that each have one of all twins, half of the honest machines, and a client.
+    /// Partitions the network so that each side has one machine of each twin pair, half of the honest machines, and a
+    /// client.
     pub(super) fn split_evenly(&mut self) {
         for conduct in [Conduct::Twins, Conduct::Honest] {
             let hosts = self.hosts.iter_mut().filter(|host| host.conduct == conduct);

@@ -1,4 +1,4 @@
-//! A machine, the liar around it, and its disk.
+//! A simulated ledger machine, with its disk and its optional Byzantine wrapper (the liar).
 
 use std::collections::BTreeMap;
 
@@ -10,10 +10,10 @@ use quorate_protocol::time::Moment;
 
 use super::plan::{Conduct, Plan};
 
-/// Who waits for the reply to a call.
+/// The party that waits for the reply to a call.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Asker {
-    /// A client's call, and the question of it.
+    /// A client, with the id of its call and the number of the question within that call.
     Caller { caller: usize, call: u128, question: u32 },
     /// A machine that fetches blocks, and the number of that fetch.
     Host { host: usize, fetch: u64 },
@@ -23,19 +23,19 @@ pub(super) enum Asker {
 pub(super) struct Host {
     pub(super) key: SecretKey,
     pub(super) conduct: Conduct,
-    /// `None` while it is down.
+    /// The running machine, or `None` while the host is down.
     pub(super) machine: Option<Machine>,
     pub(super) liar: Option<Liar>,
-    /// Only those on the same side of a partition reach it.
+    /// The host's side of a partition. Only hosts and clients on the same side can reach it.
     pub(super) side: u8,
     pub(super) calls: BTreeMap<CallId, Asker>,
-    /// Its fetches under way.
+    /// The host's block fetches in progress.
     pub(super) fetches: BTreeMap<u64, PublicKey>,
-    /// When its next wake-up is queued for.
+    /// The time of the host's next scheduled wake-up.
     pub(super) wake_at: Option<Moment>,
     pub(super) blocks: Vec<Decided>,
     log: Vec<(Height, Input)>,
-    /// How much of the log is durable.
+    /// The number of log records that are durable.
     synced: usize,
     evidence: Vec<Evidence>,
     pub(super) checkpoint: Option<Vec<u8>>,
@@ -75,7 +75,7 @@ impl Host {
         self.machine = Some(Machine::new(now, config, recovered));
     }
 
-    /// Ends the process. With a power cut, only a part of what was not synced stays.
+    /// Stops the process. Only the given percentage of the unsynced log survives, which simulates a power cut.
     pub(super) fn stop(&mut self, unsynced_percent_kept: u64) {
         let unsynced = (self.log.len() - self.synced) as u64;
         self.log.truncate(self.synced + (unsynced * unsynced_percent_kept / 100) as usize);
@@ -85,7 +85,8 @@ impl Host {
         self.fetches.clear();
     }
 
-    /// Does the writes of a batch in the shell's order, but at most so many steps. Returns whether that was all.
+    /// Performs the writes of a batch in the same order as the real shell, but stops after `steps` steps. Returns
+    /// whether all writes completed.
     pub(super) fn write(&mut self, effects: &[Effect], steps: usize) -> bool {
         let rank = |effect: &Effect| match effect {
             Effect::Keep(_) | Effect::Accuse(_) => Some(0),

@@ -1,13 +1,14 @@
-//! Simulation of a ledger: the real machines, liars, client and audit, on a simulated network and simulated disks.
+//! Simulation of a ledger: the real machines, client and audit, together with Byzantine machines (liars), on a
+//! simulated network and simulated disks.
 //!
-//! A run has faults for some seconds. Then the network is good and all machines run, the liars go on or fall silent, and
-//! every request must be answered. Every twentieth run has one liar too many, and must fork.
+//! A run injects faults for a few seconds. Then the network heals, all machines run, the liars either continue or fall
+//! silent, and every request must get a response. One run in twenty has one liar too many, and must fork.
 //!
 //! * `plan`: the parameters of a run.
-//! * `check`: what must hold; `model`: a plain map to compare answers with.
+//! * `check`: the invariants; `model`: a plain map to compare results with.
 //! * `host`: a machine with its disk.
-//! * `caller`: a client and its work.
-//! * `world`: the network and the clock; `faults`: what goes wrong.
+//! * `caller`: a client and its workload.
+//! * `world`: the network and the clock; `faults`: fault injection.
 //! * `run`: the phases of a run.
 
 mod plan;

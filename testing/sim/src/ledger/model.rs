@@ -1,4 +1,5 @@
-//! A plain map with all its revisions. It knows only the transactions that the simulated clients make.
+//! The reference model: a plain map with all its revisions. It supports only the transactions that the simulated
+//! clients send.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +34,7 @@ impl Seen {
 
 #[derive(Debug)]
 pub(super) struct Model {
-    /// From revision 1 on.
+    /// The keys at each revision, starting with revision 1.
     revisions: Vec<Keys>,
     changes: Vec<Change>,
 }
@@ -47,7 +48,7 @@ impl Model {
         Revision(self.revisions.len() as u64)
     }
 
-    /// What a read returns at a revision. `None` if there has been no such revision.
+    /// Returns the result of a read at a revision, or `None` if that revision does not exist.
     pub(super) fn read(&self, txn: &Txn, revision: Revision) -> Option<Seen> {
         let keys = self.revisions.get(usize::try_from(revision.0).ok()?.checked_sub(1)?)?;
         let is_read = |key: &Key| txn.footprints().any(|it| it.reads && it.range.contains(key));
@@ -80,7 +81,7 @@ impl Model {
         Seen { succeeded, ..self.read(txn, self.revision()).expect("it is the newest") }
     }
 
-    /// `None` if there has been no such revision.
+    /// Returns the changes in `range` after revision `after` and up to `up_to`, or `None` if `up_to` does not exist.
     pub(super) fn changes(
         &self,
         range: &Range,

@@ -7,12 +7,12 @@ use quorate_protocol::seeded::SeededRng;
 
 use crate::rng::RngExt;
 
-/// What the owner of a machine's key does.
+/// The behaviour of the owner of a machine's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Conduct {
     Honest,
     Lies(Lie),
-    /// Runs two honest machines with the one key, on both sides of every partition.
+    /// Runs two honest machines with the same key, one on each side of every partition.
     Twins,
 }
 
@@ -24,10 +24,10 @@ pub(super) struct Plan {
     pub(super) machines: Vec<(SecretKey, Conduct)>,
     pub(super) limits: Limits,
     pub(super) writers: Vec<SecretKey>,
-    /// It has `f + 1` pairs of twins, and one partition for good.
+    /// Whether the run must fork. It then has `f + 1` pairs of twins, and one permanent partition.
     pub(super) forks: bool,
     pub(super) replaces: bool,
-    /// The liars stop when the network becomes good, so the honest machines have to do it alone.
+    /// Whether the liars stop when the network heals, so that the honest machines must make progress alone.
     pub(super) liars_leave: bool,
     pub(super) faults_ms: u64,
     /// The longest pause of a client between two requests.

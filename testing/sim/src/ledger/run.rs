@@ -12,10 +12,11 @@ use super::world::World;
 use crate::rng::RngExt;
 use crate::world::Outcome;
 
-/// One seed in so many has real signatures.
+/// One in every `REAL_SIGNATURES_EVERY` seeds uses real signatures.
 const REAL_SIGNATURES_EVERY: u64 = 100;
 
-/// Once the network is good, all must be answered within this time. Timeouts have grown by then.
+/// After the network heals, all requests must get a response within this time. It is long because the protocol's
+/// timeouts have grown during the faults.
 const CALM_MS_MAX: u64 = 90_000;
 const STEP_MS: u64 = 250;
 
@@ -54,7 +55,8 @@ fn storm(world: &mut World) {
     }
 }
 
-/// Every honest request is answered, and all honest machines end with the same blocks.
+/// Heals the network, and checks that every honest request gets a response and that all honest machines end with the
+/// same blocks.
 fn calm(world: &mut World) {
     world.heal();
     for host in world.hosts.iter_mut().filter(|it| it.conduct != Conduct::Honest) {
@@ -103,9 +105,11 @@ fn audit(world: &mut World) {
     }
 }
 
-/// With `f + 1` liars, both sides give strong receipts, and the audit names exactly the liars.
+/// Checks that, with `f + 1` liars, both sides of a partition issue strong receipts, and that the audit identifies
+/// exactly the liars.
 fn fork(world: &mut World) {
-    // Until the split the second twins are away: an earlier fork could leave one side too small.
+    // Keep the second twin of each pair unreachable until the split, because an earlier fork could leave one side too
+    // small.
     let twins = world.hosts.iter_mut().filter(|host| host.conduct == Conduct::Twins);
     twins.skip(1).step_by(2).for_each(|host| host.side = u8::MAX);
     world.run_for(Millis(world.plan.faults_ms / 10));

@@ -17,7 +17,7 @@ use crate::rng::RngExt;
 use crate::scheduler::Scheduler;
 use crate::trace::Trace;
 
-/// After this, a fetch without a reply has failed.
+/// The timeout of a block fetch.
 const FETCH_TIMEOUT: Millis = Millis(1_500);
 
 #[derive(Debug)]
@@ -30,17 +30,17 @@ pub(super) enum Happening {
     Start(usize),
 }
 
-/// What is wrong with the network now.
+/// The current network and crash fault rates.
 #[derive(Debug, Default)]
 pub(super) struct Weather {
     pub(super) loss_percent: u64,
-    /// So many messages take up to 800 ms.
+    /// The percentage of messages that are delayed by up to 800 ms.
     pub(super) slow_percent: u64,
-    /// So many more are lost of those that have votes of this kind.
+    /// A kind of vote, and the additional loss percentage for messages that carry it.
     pub(super) lost_votes: Option<(VoteKind, u64)>,
-    /// So many batches that precommit a block are followed by a restart.
+    /// The percentage of batches that are followed by a restart, among those that precommit a block.
     pub(super) restart_after_lock_percent: u64,
-    /// So many batches with writes end in a power cut.
+    /// The rate per thousand at which batches with writes end in a power cut.
     pub(super) torn_permille: u64,
 }
 
@@ -91,7 +91,7 @@ impl World {
         world
     }
 
-    /// Runs for so long, or until a violation.
+    /// Runs for the given time, or until a violation occurs.
     pub(super) fn run_for(&mut self, time: Millis) {
         let end = self.scheduler.now() + time;
         while self.scheduler.has_event_by(end) {
@@ -162,7 +162,7 @@ impl World {
         }
     }
 
-    /// Puts something on the network between two sides.
+    /// Sends a message over the simulated network, between the given sides of a partition.
     fn transmit(&mut self, sides: (u8, u8), happening: Happening) {
         let mut loss_percent = self.weather.loss_percent;
         if let (Happening::Message { message, .. }, Some((kind, percent))) =
@@ -205,13 +205,13 @@ impl World {
         self.transmit((self.hosts[host].side, side), Happening::Reply { asker, from, reply });
     }
 
-    /// The machine's shell.
+    /// Acts as the shell of a machine: passes it an event, and executes the resulting effects.
     fn step(&mut self, at: usize, event: Option<Event>) {
         let host = &mut self.hosts[at];
         let Some(machine) = &mut host.machine else { return };
         if let Some(event) = event {
             machine.handle(self.scheduler.now(), event);
-            // So that some batches have several events.
+            // Sometimes defer the batch, so that some batches contain several events.
             if self.rng.percent(10) {
                 return self.wake_host(at, Moment(self.scheduler.now().0 + 2_000));
             }
@@ -289,7 +289,7 @@ impl World {
         }
     }
 
-    /// Stops a host, and starts it again within so many milliseconds.
+    /// Stops a host, and restarts it within `down_ms_max` milliseconds.
     pub(super) fn crash(&mut self, host: usize, unsynced_percent_kept: u64, down_ms_max: u64) {
         self.trace.log(|| format!("{} host {host} crashes", self.scheduler.now()));
         self.hosts[host].stop(unsynced_percent_kept);
@@ -310,7 +310,7 @@ impl World {
         }
     }
 
-    /// The client's shell.
+    /// Acts as the shell of a client: starts its next call if it is idle, and executes its effects.
     fn drive(&mut self, at: usize) {
         let now = self.scheduler.now();
         let caller = &mut self.callers[at];

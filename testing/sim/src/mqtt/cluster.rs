@@ -1,4 +1,4 @@
-//! The store, and how it answers a broker.
+//! The store that stands in for the cluster, and its responses to a broker.
 
 use quorate_mqtt::core::{Failure, Reply, Request, records};
 use quorate_protocol::access::{
@@ -18,11 +18,11 @@ use quorate_store::{ApplyResult, Store};
 use super::plan::{PREFIX, PUBLIC};
 use crate::server::CLUSTER;
 
-/// Nobody checks it here. A login is only the revision that set it.
+/// A dummy password, which the simulation never verifies. A login consists only of the revision that set the password.
 pub(super) const PASSWORD: Option<Password> =
     Some(Password { salt: CLUSTER, hash: PasswordHash([0; 32]) });
 
-/// The roles that come and go. They cover all topics.
+/// The roles that faults revoke and grant again. They cover all topics.
 pub(super) const READERS: &str = "readers";
 pub(super) const WRITERS: &str = "writers";
 
@@ -34,7 +34,7 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// Access control is on, and each device is a user with all roles.
+    /// Creates a store with access control enabled, in which each device is a user with all roles.
     pub(super) fn new(devices: usize) -> Self {
         let mut changes = vec![AccessChange::AddUser { user: Name::root(), password: PASSWORD }];
         let roles = [("public", PUBLIC, true), (READERS, "", true), (WRITERS, "", false)];
@@ -128,7 +128,8 @@ impl Cluster {
         page.items
     }
 
-    /// The next part of a gateway's feed, or the oldest revision.
+    /// Returns the next part of a gateway's feed. If the position was compacted, fails with the oldest available
+    /// revision.
     pub(super) fn feed(
         &self,
         after: WatchPosition,
@@ -143,7 +144,7 @@ fn name(text: &str) -> Name {
     text.parse().expect("it is a valid name")
 }
 
-/// The user of a device. That is its client id, too.
+/// Returns the user name of a device, which is also its client id.
 pub(super) fn user(device: usize) -> Name {
     name(&format!("d{device}"))
 }

@@ -1,4 +1,5 @@
-//! A client that follows the standard: it resends what is not acknowledged, and remembers the ids of QoS 2.
+//! A simulated MQTT client that follows the standard: it resends unacknowledged packets, and remembers the packet ids
+//! of QoS 2 messages.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::num::NonZeroU16;
@@ -20,34 +21,34 @@ use crate::rng::RngExt;
 
 pub(super) const KEEP_ALIVE_S: u16 = 4;
 
-/// It uses few packet ids, so each is soon used again.
+/// The number of packet ids that a device uses. It is small, so that ids are soon reused.
 const IDS: u16 = 8;
 
 pub(super) struct Device {
     number: usize,
     pub(super) traits: Traits,
     pub(super) socket: Option<u64>,
-    /// It has had its CONNACK.
+    /// Whether the device has received its CONNACK.
     pub(super) is_accepted: bool,
     pub(super) heard_ms: u64,
     pub(super) pinged_ms: u64,
     /// The packets to write.
     pub(super) output: Vec<Packet>,
-    /// It has dropped its session, and says so until a broker confirms that.
+    /// Whether the device has discarded its session. It requests a clean start until a broker confirms one.
     is_clean: bool,
     owes_status: bool,
     messages: u64,
-    /// What it has published and is not done with, in order.
+    /// The published messages whose acknowledgement flow is incomplete, in order.
     unfinished: VecDeque<Outgoing>,
-    /// The messages of QoS 2 that it has got, and that are not released.
+    /// The ids of received QoS 2 messages that have not been released yet.
     unreleased: BTreeSet<NonZeroU16>,
-    /// The filter of the SUBSCRIBE or UNSUBSCRIBE under way, and the store's revision when that was sent.
+    /// The filter of the pending SUBSCRIBE or UNSUBSCRIBE, and the store's revision when it was sent.
     changing: Option<(&'static str, Revision)>,
 }
 
 struct Outgoing {
     publish: Publish,
-    /// It has had its PUBREC.
+    /// Whether the PUBREC for this message has arrived.
     is_received: bool,
 }
 
@@ -108,7 +109,7 @@ impl Device {
         format!("status/d{}", self.number)
     }
 
-    /// What it has not finished, if anything.
+    /// Describes the device's unfinished work, if it has any.
     pub(super) fn open_work(&self) -> Option<String> {
         let unfinished = self.unfinished.len();
         let unreleased = &self.unreleased;
@@ -170,7 +171,7 @@ impl Device {
         (1..=IDS).filter_map(NonZeroU16::new).find(is_free)
     }
 
-    /// Drops the message if no id is free.
+    /// Publishes a message, or drops it if no packet id is free.
     fn publish(&mut self, topic: String, payload: Bytes, qos: QoS, retain: bool) {
         let Some(id) = self.free_id() else { return };
         let packet_id = (qos != QoS::AtMostOnce).then_some(id);
@@ -183,7 +184,7 @@ impl Device {
         }
     }
 
-    /// Takes a packet from its gateway.
+    /// Handles a packet from the device's gateway.
     pub(super) fn take(&mut self, packet: Packet, checks: &mut Checks) {
         match packet {
             Packet::ConnectAck(ack) if ack.reason_code as u8 == 0 => self.accepted(&ack, checks),
@@ -208,12 +209,12 @@ impl Device {
         }
     }
 
-    /// Takes a SUBACK, while the store is at `revision`.
+    /// Handles a SUBACK that arrives while the store is at `revision`.
     pub(super) fn subscribed(&mut self, is_granted: bool, revision: Revision, checks: &mut Checks) {
         let (filter, sent_at) = self.changing.take().expect("a SUBACK answers a SUBSCRIBE");
         let socket = self.socket.expect("the packet came through it");
         let seen = &mut checks.history.devices[self.number];
-        // If its rights have changed meanwhile, it may have missed the retained messages.
+        // If the device's permissions have changed in the meantime, it may have missed the retained messages.
         if is_granted && seen.user_changed <= sent_at {
             seen.subscriptions.entry(filter).or_insert(Subscribed { at: revision, socket });
         }
@@ -232,7 +233,8 @@ impl Device {
             self.unfinished.clear();
             self.unreleased.clear();
         }
-        // A late CONNECT may have replaced the session. Then QoS 2 promises nothing, so it does not send those again.
+        // A delayed CONNECT may have replaced the session. QoS 2 guarantees nothing in that case, so do not resend
+        // those messages.
         if self.traits.kind == Kind::Fickle {
             self.unfinished.retain(|it| it.publish.qos != QoS::ExactlyOnce || it.is_received);
         }
@@ -273,7 +275,7 @@ impl Device {
         if !is_refused && !may_seem_repeated {
             checks.acknowledged(self.number, &name_of(&outgoing.publish.payload));
         }
-        // Version 3 does not hear of a refusal, and releases the id.
+        // An MQTT 3 client is not told about a rejection, and releases the id.
         let hears_refusal = is_refused && self.traits.version == Version::V5;
         if is_qos_2 && !hears_refusal {
             outgoing.is_received = true;

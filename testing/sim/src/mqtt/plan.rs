@@ -10,13 +10,13 @@ use crate::rng::RngExt;
 /// The prefix of the topics' keys.
 pub(super) const PREFIX: &str = "mqtt/";
 
-/// Every user may always read the topics that begin with this.
+/// The prefix of the topics that every user may always read.
 pub(super) const PUBLIC: &str = "a/";
 
 /// The topics of messages that are not retained.
 pub(super) const TOPICS: [&str; 3] = ["a/x", "a/y/z", "b/x"];
 
-/// The topics of retained messages. Each has one QoS, because MQTT orders only messages of the same one.
+/// The topics of retained messages. Each has a fixed QoS, because MQTT orders only messages with the same QoS.
 pub(super) const RETAINED: [(&str, QoS); 5] = [
     ("a/r0", QoS::AtMostOnce),
     ("a/r1", QoS::AtLeastOnce),
@@ -41,7 +41,7 @@ pub(super) enum Fault {
 }
 
 impl Fault {
-    /// Each with its name, and the percentage of runs that have it.
+    /// All faults, each with its name and the percentage of runs that include it.
     const ALL: [(Self, &str, u64); 8] = [
         (Self::BreakSocket, "broken socket", 90),
         (Self::KillGateway, "killed gateway", 60),
@@ -54,30 +54,30 @@ impl Fault {
     ];
 }
 
-/// How a device uses its session.
+/// The way in which a device uses its session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// It has one session for ever.
+    /// The device keeps one session permanently.
     Stored,
-    /// Its session ends with each connection.
+    /// The device's session ends with each connection.
     Passing,
-    /// It sometimes starts clean, and its session may expire.
+    /// The device sometimes requests a clean start, and its session may expire.
     Fickle,
 }
 
-/// What never changes about a device.
+/// The fixed properties of a device.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Traits {
     pub(super) kind: Kind,
     pub(super) version: Version,
-    /// That of all its subscriptions.
+    /// The QoS of all of the device's subscriptions.
     pub(super) qos: QoS,
-    /// That of its will, and of the message that says it is online. `None`: it has neither.
+    /// The QoS of the device's will and of its "online" status message. With `None`, the device has neither.
     pub(super) status_qos: Option<QoS>,
     pub(super) will_delay_s: u32,
-    /// Zero for no limit.
+    /// The MQTT Receive Maximum, or zero for no limit.
     pub(super) receive_max: u16,
-    /// It is gone for good when the faults end.
+    /// Whether the device disconnects permanently when the faults end.
     pub(super) dies: bool,
 }
 
@@ -85,16 +85,16 @@ pub(super) struct Traits {
 pub(super) struct Plan {
     pub(super) devices: Vec<Traits>,
     pub(super) faults: Vec<(Fault, &'static str)>,
-    /// For how long there are faults and new messages.
+    /// The duration of the phase with faults and new messages.
     pub(super) busy_ms: u64,
     pub(super) fault_pause_ms: u64,
     /// The longest usual delay of a packet, a call or the feed.
     pub(super) delay_ms: u64,
-    /// How many of them take much longer.
+    /// The rate per thousand at which packets, calls and feed updates take much longer than usual.
     pub(super) slow_permille: u64,
     pub(super) failed_calls_permille: u64,
     pub(super) cuts_revisions: bool,
-    /// How far a gateway's clock may be off.
+    /// The maximum skew of a gateway's clock.
     pub(super) skew_ms: u64,
     /// Long payloads fill sockets and pages.
     pub(super) padding_bytes: usize,
@@ -135,7 +135,7 @@ impl Traits {
         let kind = rng.one_of(&[Kind::Stored, Kind::Stored, Kind::Passing, Kind::Fickle]);
         let is_v5 = kind == Kind::Fickle || rng.percent(60);
         let reliable = [QoS::AtLeastOnce, QoS::ExactlyOnce];
-        // A fickle device may reuse an id of QoS 2 that its session still has, and so lose the message.
+        // A fickle device may reuse a QoS 2 packet id that its session still holds, and so lose the message.
         let status_qos = if kind == Kind::Fickle { reliable[0] } else { rng.one_of(&reliable) };
         Self {
             kind,

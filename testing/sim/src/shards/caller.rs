@@ -1,4 +1,5 @@
-//! A client's map and connections, as the library's router has them. The real routing runs over this.
+//! A client's shard map and connections, mirroring those of the library's router. The real routing code runs on top of
+//! this module.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -26,7 +27,7 @@ const MAP_AGE_MAX: Millis = Millis(1_000);
 
 const ABORT_TIMEOUT: Millis = Millis(500);
 
-/// How long one node may take for a weak read.
+/// The timeout of a weak read at one node.
 const NODE_TIMEOUT: Millis = Millis(500);
 
 pub(super) struct Caller {
@@ -34,7 +35,7 @@ pub(super) struct Caller {
     who: Principal,
     pub(super) local: ShardId,
     map: RefCell<Arc<ShardMap>>,
-    /// When the map was last asked for, and at which shard.
+    /// The time of the last request for the shard map, and the shard that was asked.
     asked: Cell<(Moment, ShardId)>,
     connections: RefCell<BTreeMap<ShardId, Rc<Connection>>>,
 }
@@ -89,7 +90,7 @@ impl Caller {
         }
     }
 
-    /// The shards for one request. Fetches the map first, if that is due.
+    /// Returns the route for one request. Refreshes the shard map first if it is too old.
     pub(super) async fn route(&self, change: Option<ChangeId>) -> Route<'_> {
         let (at, last) = self.asked.get();
         if self.world.now() > at + MAP_AGE_MAX {
@@ -120,7 +121,7 @@ impl Caller {
     }
 }
 
-/// The shards, for one request.
+/// Provides access to the shards for one request.
 pub(super) struct Route<'a> {
     caller: &'a Caller,
     deadline: Moment,

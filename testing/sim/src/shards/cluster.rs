@@ -13,10 +13,10 @@ use quorate_store::{ApplyResult, Loading, SessionLimits, Store};
 
 use crate::quotas;
 
-/// As in the node's driver.
+/// After a pause, a shard must run this many times as long before it may pause again, as in the node's driver.
 const RUN_FACTOR: u64 = 9;
 
-/// Which node answers.
+/// The node that responds to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Node {
     Coordinator,
@@ -29,11 +29,11 @@ pub(super) struct Cluster {
     /// Each entry, with its result and fingerprint at the coordinator.
     log: Vec<(Entry, ApplyResult, Fingerprint)>,
     pub(super) epoch: Epoch,
-    /// It answers nothing before this.
+    /// The time before which the shard responds to nothing.
     pub(super) down_until: Moment,
-    /// When each lease ends. The index tells two leases with one id apart.
+    /// The expiry time of each lease. The index distinguishes two leases with the same id.
     pub(super) deadlines: BTreeMap<(LeaseId, Index), Moment>,
-    /// When the last pause began, and when it ends.
+    /// The start and end times of the last pause.
     pause: (Moment, Moment),
     /// The tasks that wait for the next entry.
     waiting: Vec<oneshot::Sender<()>>,
@@ -62,7 +62,7 @@ impl Cluster {
     }
 
     /// # Panics
-    /// If the entry breaks a quota.
+    /// Panics if the entry violates a quota.
     pub(super) fn append(
         &mut self,
         who: Principal,
@@ -81,7 +81,7 @@ impl Cluster {
         result
     }
 
-    /// Ends when the next entry is applied.
+    /// Returns a future that completes when the next entry is applied.
     pub(super) fn next_entry(&mut self) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
         self.waiting.push(sender);
@@ -95,15 +95,15 @@ impl Cluster {
         }
     }
 
-    /// How many entries the member lacks.
+    /// Returns the number of entries by which the member lags.
     pub(super) fn lag(&self) -> u64 {
         self.store.applied().index.0 - self.member.applied().index.0
     }
 
-    /// The member applies some entries.
+    /// Applies up to `count` more entries at the member.
     ///
     /// # Panics
-    /// If it comes to another result than the coordinator.
+    /// Panics if the member computes a different result than the coordinator.
     pub(super) fn replicate(&mut self, count: u64) {
         let applied = self.member.applied().index.0 as usize;
         for (entry, result, expected) in self.log.iter().skip(applied).take(count as usize) {
@@ -112,7 +112,7 @@ impl Cluster {
         }
     }
 
-    /// The member starts again, from a snapshot of its state.
+    /// Restarts the member from a snapshot of its state.
     pub(super) fn restart_member(&mut self) {
         let snapshot = self.member.snapshot().expect("no entry is under way");
         let mut frames = Vec::new();
@@ -124,14 +124,14 @@ impl Cluster {
         self.member = loading.finish().expect("a snapshot matches its fingerprint");
     }
 
-    /// The member takes over.
+    /// Promotes the member to coordinator.
     pub(super) fn fail_over(&mut self) {
         self.replicate(self.lag());
         std::mem::swap(&mut self.store, &mut self.member);
         self.open_epoch(1);
     }
 
-    /// A new history begins, with only the first entries of the log.
+    /// Starts a new history that keeps only the first `entries` entries of the log.
     pub(super) fn lose_all_but(&mut self, entries: usize) {
         self.log.truncate(entries);
         self.member = Store::with_limits(self.limits);

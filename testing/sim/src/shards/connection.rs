@@ -1,6 +1,7 @@
 //! The shell around the client library's real state machine, for one caller and one shard.
 //!
-//! A shard has one address, also across failovers. The simulation of clusters tests the search for a coordinator.
+//! A shard has a single address, even across failovers. Coordinator discovery is tested by the cluster simulation
+//! instead.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,7 +44,7 @@ pub(super) struct Connection {
 
 struct Waiter {
     change: Option<ChangeId>,
-    /// The outcome is due by then.
+    /// The deadline for the outcome.
     latest: Moment,
     outcome: oneshot::Sender<Result<Outcome, Error>>,
 }
@@ -83,7 +84,7 @@ impl Connection {
         self.core.borrow().newest_entry()
     }
 
-    /// `change`: the change of an application that the request belongs to.
+    /// Runs a request to completion. `change` identifies the application's change that the request belongs to.
     pub(super) async fn run(
         self: Rc<Self>,
         request: Request,
@@ -173,7 +174,8 @@ impl Connection {
         Ok(FindAnswer { cluster: ClusterId(self.shard.0.into()), is_node: true, info })
     }
 
-    /// Most calls without a quick answer lose their connection. The others stall. Either way the request travels on.
+    /// Sends a call. Most calls without a quick response lose their connection, and the others stall. In both cases the
+    /// request may still arrive.
     fn call(self: &Rc<Self>, call: CallId, request: KvRequest, deadline: Moment) {
         let world = Rc::clone(&self.world);
         let shard = self.shard;
@@ -225,7 +227,7 @@ async fn serve(
     }
 }
 
-/// A pause holds back the same commands as in the node's driver.
+/// Handles a change. While the shard is paused, it holds back the same commands as the node's driver does.
 async fn serve_change(world: &World, shard: ShardId, request: world::Request) -> ChangeReply {
     let begins = match &request.command {
         Command::Shard(it) => matches!(**it, ShardCommand::Prepare { .. } | ShardCommand::Give(_)),

@@ -1,4 +1,4 @@
-//! What runs beside the log for one epoch: the real steward, and the timer of the leases.
+//! The background tasks of a shard's coordinator for one epoch: the real shard recovery task, and the lease timer.
 
 use std::pin::pin;
 use std::rc::Rc;
@@ -20,7 +20,7 @@ use super::cluster::Cluster;
 use super::plan::DELAY_MAX;
 use super::world::World;
 
-/// As in the node's driver.
+/// The wait time of the shard recovery task, as in the node's driver.
 const RECOVERY_POLL_WAIT: Millis = Millis(250);
 
 const LEASE_TICK: Millis = Millis(100);
@@ -30,7 +30,8 @@ struct Coordinator {
     epoch: Epoch,
 }
 
-/// Starts the coordinator of a shard's current epoch. Its steward works on for a while after it is deposed.
+/// Starts the coordinator of a shard's current epoch. Its recovery task keeps running for a while after the coordinator
+/// is deposed.
 pub(super) fn start(world: &Rc<World>, shard: ShardId) {
     let caller = Caller::new(world, Principal::Machine, shard, Arc::default());
     let coordinator = Rc::new(Coordinator { caller, epoch: world.at(shard, |it| it.epoch) });
@@ -51,7 +52,7 @@ impl Coordinator {
         self.caller.world.at(self.caller.local, |cluster| cluster.epoch == self.epoch)
     }
 
-    /// Revokes the leases whose time is up, again if that meets a lock. Returns when the epoch is over.
+    /// Revokes expired leases, and retries if a revocation runs into a lock. Returns when the epoch is over.
     async fn end_leases(&self) {
         let world = &self.caller.world;
         let shard = self.caller.local;
@@ -101,7 +102,7 @@ impl Host for Coordinator {
             }
         });
         let reply = reply.filter(|_| self.is_coordinator() && world.serves(shard));
-        // The steward's thread may hang, and then acts on what is long past.
+        // The recovery task's thread may hang, and then act on stale information.
         world.stall().await;
         reply.ok_or(Error::Refused(Refused::NotServing))
     }

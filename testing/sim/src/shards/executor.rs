@@ -53,7 +53,7 @@ impl Executor {
     /// Polls one task, or advances the time to the next timer.
     ///
     /// # Panics
-    /// If every task waits, and none for a timer.
+    /// Panics on deadlock: every task is waiting, and no timer is set.
     pub(super) fn step(&self) {
         let next = self.ready.queue().pop_front();
         let Some(id) = next else {
@@ -84,7 +84,7 @@ impl Executor {
         self.sleep_until(self.now() + time)
     }
 
-    /// Drops `work` at the deadline, wherever it is.
+    /// Runs `work` until the deadline. If it has not finished by then, drops it and returns `None`.
     pub(super) async fn until<T>(
         &self,
         deadline: Moment,

@@ -1,4 +1,4 @@
-//! What happens to whole shards. The faults of the network are in `world`.
+//! Faults that affect whole shards. Network faults are in `world`.
 
 use std::rc::Rc;
 
@@ -49,7 +49,7 @@ pub(super) async fn compact(world: Rc<World>) {
     }
 }
 
-/// A shard loses some of the entries after its first `kept`.
+/// Makes a shard lose a random suffix of its log, keeping at least the first `kept` entries.
 pub(super) fn lose_data(world: &Rc<World>, shard: ShardId, kept: usize) {
     world.state().has_lost_data = true;
     world.at(shard, |cluster| {

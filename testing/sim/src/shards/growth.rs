@@ -1,4 +1,5 @@
-//! Counts what some common work costs with a given number of shards. Then the same shards go through the faults.
+//! Measures the network traffic of common operations for a given number of shards, and then runs the same shards under
+//! faults.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -19,13 +20,13 @@ use super::workload::Client;
 use super::world::{Traffic, World};
 use crate::check::Violation;
 
-/// The traffic of each kind of work, with all that follows from it.
+/// The traffic of each kind of operation, including all follow-up messages.
 pub type Costs = Vec<(&'static str, Traffic)>;
 
-/// Runs so many shards, three at least, each with one range.
+/// Runs `shards` shards (at least three), each with one range, and returns the traffic of each kind of operation.
 ///
 /// # Errors
-/// If a check fails.
+/// Fails if a check finds a violation.
 pub fn count_costs(shards: u32, seed: u64) -> Result<Costs, Violation> {
     let mut rng = SeededRng::new(seed);
     let plan = Plan {

@@ -1,5 +1,5 @@
-//! A user deletes more keys than one request may, in one shard and across shards. The keys are too many for the model,
-//! so this comes after the rest of a run.
+//! Tests a user who deletes more keys than one request may, within one shard and across shards. The model cannot handle
+//! so many keys, so this test comes at the end of a run.
 
 use std::rc::Rc;
 use std::sync::Arc;

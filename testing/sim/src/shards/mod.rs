@@ -1,17 +1,18 @@
-//! Simulation of shards: real stores, and the client library's real state machine, routing and watcher, and the real
-//! recovery task.
+//! Simulation of shards. It runs real stores, the real shard recovery task, and the client library's real state
+//! machine, routing and watcher.
 //!
-//! Each shard's replication is a model, as the rest of this crate simulates that. Its log is linearizable, but the way to
-//! it is bad: requests and answers are lost or late, so retries arrive twice and out of order.
+//! Replication within a shard is only modelled, because the rest of this crate simulates it. Each shard's log is
+//! linearizable, but the network to it is unreliable: requests and responses are lost or delayed, so retries arrive
+//! twice and out of order.
 //!
 //! * `executor`: tasks and timers, on the shared scheduler.
 //! * `plan`: the parameters of a run.
 //! * `cluster`: one shard's log and stores.
-//! * `check`: what must hold.
-//! * `world`: the network, and what all tasks share.
+//! * `check`: the invariant checkers.
+//! * `world`: the network, and the state that all tasks share.
 //! * `connection`, `caller`, `coordinator`: the shells around the client's real state machine, the real routing and the
-//!   real steward.
-//! * `workload`, `watch`, `operator`, `faults`: who does what.
+//!   real recovery task.
+//! * `workload`, `watch`, `operator`, `faults`: the tasks that drive a run.
 //! * `limit`: a request that deletes too many keys.
 //! * `run`: the phases of a run.
 //! * `growth`: counts messages and bytes.

@@ -1,4 +1,4 @@
-//! The operator: adds and removes shards, moves ranges there and back, and changes rights.
+//! The simulated operator, who adds and removes shards, moves ranges back and forth, and changes permissions.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use super::plan::DELAY_MAX;
 use super::world::World;
 use crate::rng::RngExt;
 
-/// The wait before it looks again, or repeats a command.
+/// The delay before the operator polls again or repeats a command.
 const RETRY_PAUSE: Millis = Millis(100);
 
 pub(super) struct Operator(Caller);
@@ -32,7 +32,7 @@ fn set_role(has: bool) -> AccessChange {
     AccessChange::SetRole { user: name("app"), role: name("all"), has }
 }
 
-/// Three machines, with addresses of a usual length.
+/// Returns the site of a shard: three machines, with addresses of a realistic length.
 fn site(shard: ShardId) -> Site {
     let addresses = (1..=3).map(|machine| format!("10.20.{}.{machine}:7400", shard.0));
     Site { cluster: ClusterId(u128::MAX - u128::from(shard.0)), addresses: addresses.collect() }
@@ -58,7 +58,7 @@ impl Operator {
         }
     }
 
-    /// Turns access control on, if the plan says so. Returns who the clients are.
+    /// Enables access control if the plan asks for it. Returns the principal that the clients use.
     pub(super) fn add_users(&self) -> Principal {
         let world = &self.0.world;
         if !world.plan.has_users {
@@ -85,7 +85,7 @@ impl Operator {
         self.insist(ShardId::FIRST, add).await;
     }
 
-    /// Moves a range, and waits for that.
+    /// Moves a range, and waits until the move has finished.
     pub(super) async fn move_range(&self, from: ShardId, range: Range, to: ShardId) {
         self.insist(from, ShardCommand::Order { range, to }).await;
         while self.status(from).is_some_and(|it| it.order.is_some() || it.outgoing.is_some()) {
@@ -93,7 +93,7 @@ impl Operator {
         }
     }
 
-    /// Works while the faults last. Many of its commands make no sense, and must be refused.
+    /// Issues random commands while faults are injected. Many of them are invalid, and must be rejected.
     pub(super) async fn meddle(&self) {
         let world = &self.0.world;
         let mut back = None;
@@ -131,7 +131,7 @@ impl Operator {
         }
     }
 
-    /// Limits all keys of each shard.
+    /// Sets a quota that covers all keys of each shard.
     fn set_quota(&self, bytes_max: u64) {
         let change = AccessChange::SetQuota { prefix: String::new(), bytes_max: Some(bytes_max) };
         self.0.world.command(ShardId::FIRST, Command::Access(vec![change]));
@@ -151,12 +151,12 @@ impl Operator {
         }
     }
 
-    /// Once no slice is under way, gives a shard that has lost data all keys that no other one owns.
+    /// Waits until no slice is being moved, then gives a shard that has lost data all keys that no other shard owns.
     pub(super) async fn resume(&self, shard: ShardId) {
         let world = &self.0.world;
         let statuses = || world.plan.all_shards().filter_map(|shard| self.status(shard));
         loop {
-            // A move may wait for a part whose home is this shard.
+            // A move may be waiting for a transaction that this shard has to decide.
             for source in statuses().filter(|it| it.order.is_some()).map(|it| it.id) {
                 self.insist(source, ShardCommand::Cancel { number: None, why: None }).await;
             }

@@ -15,13 +15,13 @@ pub(super) const DELAY_MAX: Millis = Millis(1_500);
 #[derive(Clone, Debug)]
 pub(super) struct Plan {
     pub(super) shards: u32,
-    /// The last shard is added under faults, not before them.
+    /// Whether the last shard is added while faults are injected, rather than before.
     pub(super) adds_late: bool,
     /// The last shard is emptied and removed.
     pub(super) removes: bool,
-    /// One shard goes back to an earlier state when the faults end.
+    /// Whether one shard reverts to an earlier state when the faults end.
     pub(super) loses_data: bool,
-    /// Access control is on, and the clients' rights come and go.
+    /// Whether access control is on, with the clients' permissions repeatedly revoked and granted.
     pub(super) has_users: bool,
     /// All shards have state machine version 2, and the operator sets quotas.
     pub(super) has_quotas: bool,
@@ -29,21 +29,21 @@ pub(super) struct Plan {
     pub(super) keys: Vec<Key>,
     pub(super) clients: u64,
     pub(super) watchers: u64,
-    /// How long the faults last.
+    /// The duration of the fault injection phase.
     pub(super) duration: Millis,
-    /// The longest pauses between two operations of a client, two of the operator, and two faults.
+    /// The maximum pauses between two client operations, two operator commands, and two faults.
     pub(super) client_pause: Millis,
     pub(super) operator_pause: Millis,
     pub(super) fault_pause: Millis,
-    /// The longest life of a client.
+    /// The maximum lifetime of a client.
     pub(super) lifetime: Millis,
-    /// The timeout of a request, with all its tries.
+    /// The timeout of a request, including all its retries.
     pub(super) timeout: Millis,
     pub(super) latency_us_max: u64,
     pub(super) lost_permille: u64,
     pub(super) delayed_permille: u64,
     pub(super) slice_bytes: u64,
-    /// The size of an answer to a watch.
+    /// The size limit of a watch response.
     pub(super) watch_bytes: usize,
     pub(super) sessions: SessionLimits,
 }
@@ -86,7 +86,8 @@ impl Plan {
         ShardId(rng.between(1, self.shards.into()) as u32)
     }
 
-    /// The keys from one place up to another. The first and the last place stand for the ends of the key space.
+    /// Returns the range between two indexes into `keys`. The first and the last index stand for the ends of the key
+    /// space.
     pub(super) fn span(&self, from: usize, to: usize) -> Range {
         let first = if from == 0 { Key::default() } else { self.keys[from].clone() };
         Range::Span(first, self.keys.get(to).cloned())

@@ -1,4 +1,4 @@
-//! One run: the shards are set up, work under faults, and must then come to rest.
+//! The phases of a run: the shards are set up, work under faults, and must then become idle.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -25,10 +25,11 @@ use crate::world::Outcome;
 
 const REST: &str = "comes to rest";
 
-/// The time for each thing that must end once the faults have. The map reaches a shard that has lost it after 30 s.
+/// The timeout for each activity that must finish after the faults have ended. A shard that has lost the map receives
+/// it again after 30 s.
 const SETTLE_TIMEOUT: Millis = Millis(60_000);
 
-/// More steps than this, for each shard, mean that a task spins.
+/// The maximum number of steps per shard. Exceeding it means that a task is spinning.
 const STEPS_MAX: u64 = 1_000_000;
 
 pub(crate) fn run(seed: u64, is_traced: bool) -> Outcome {
@@ -90,11 +91,11 @@ fn spawn<T: 'static>(world: &World, task: impl Future<Output = T> + 'static) -> 
     handle
 }
 
-/// Clients, watchers and the operator work under faults. Then everything must come to rest.
+/// Runs clients, watchers and the operator under faults. Afterwards, all activity must finish.
 pub(super) async fn storm(world: &Rc<World>, who: &Principal) {
     let plan = &world.plan;
-    // A client knows only the addresses of its own shard, so that one must stay. A shard that loses data keeps its
-    // membership.
+    // A client knows only the addresses of its own shard, so that shard must not be removed. A shard that loses data
+    // keeps its membership.
     let lasting = || ShardId(world.draw(|rng| rng.between(1, (plan.shards - 1).into())) as u32);
     let victim = lasting();
     let kept = world.at(victim, |cluster| cluster.entries());
@@ -117,7 +118,8 @@ pub(super) async fn storm(world: &Rc<World>, who: &Principal) {
     let resizing = spawn(world, resize(Rc::clone(world)));
     world.sleep(plan.duration).await;
     world.state().is_stormy = false;
-    // The first shard would lose its list of shards, and a removal must not outlive the state that it was checked in.
+    // Skip the data loss if the first shard would lose its list of shards, or if a shard is removed: a removal must not
+    // outlive the state against which it was validated.
     if plan.loses_data && !plan.removes && !(plan.adds_late && victim == ShardId::FIRST) {
         faults::lose_data(world, victim, kept);
         in_time(world, "the shard does not resume", Operator::new(world).resume(victim)).await;
@@ -142,7 +144,7 @@ async fn resize(world: Rc<World>) {
     if world.plan.removes {
         world.sleep_up_to(world.plan.duration).await;
         if world.plan.adds_late {
-            // A late copy of `Add` would add it again.
+            // Wait, because a delayed duplicate of `Add` would add the shard again.
             world.sleep(DELAY_MAX).await;
         }
         operator.remove(last).await;
@@ -171,7 +173,8 @@ pub(super) async fn settle(world: &World) {
     }
 }
 
-/// With the map that the faults have left it, a client reads and writes all keys at once.
+/// Checks that a client can read and write all keys at once, starting from the possibly stale map that it had after the
+/// faults.
 async fn probe(world: &Rc<World>, local: ShardId, map: Arc<ShardMap>) {
     let mut client = Client::new(world, Principal::Machine, local, map);
     while client.caller.map().shards.is_empty() {

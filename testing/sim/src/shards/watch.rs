@@ -21,10 +21,10 @@ use super::cluster::{Cluster, Node};
 use super::world::{TRY_TIMEOUT, World};
 use crate::rng::RngExt as _;
 
-/// How long a poll waits at a node.
+/// The maximum time that a poll waits at a node.
 const WAIT: Millis = Millis(800);
 
-/// Watches a range until the run ends. Begins again whenever it is interrupted.
+/// Watches a range until the run ends, restarting the watch whenever it is interrupted.
 pub(super) async fn run(world: Rc<World>, local: ShardId) {
     let caller = Caller::new(&world, Principal::Machine, local, Arc::default());
     loop {
@@ -113,7 +113,7 @@ async fn ask(caller: &Caller, shard: ShardId, poll: Poll) -> WatchReply {
                 return reply;
             }
         } else if shard <= caller.map().last {
-            // It was removed, and its history with it.
+            // The shard was removed, and its history with it.
             return WatchReply::Compacted { oldest: poll.after.revision };
         }
         caller.refresh_map(caller.local).await;

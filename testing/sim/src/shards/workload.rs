@@ -1,4 +1,4 @@
-//! What clients do. Each operation goes through the real routing, and its outcome to the checks.
+//! The clients' workload. Each operation goes through the real routing, and its outcome is passed to the checkers.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -24,7 +24,7 @@ use crate::rng::RngExt as _;
 
 pub(super) struct Client {
     pub(super) caller: Caller,
-    /// The values that it has written last. It makes conditions of them.
+    /// The values that the client wrote last, which it uses in conditions.
     written: BTreeMap<Key, Value>,
     lease: Option<(LeaseId, Key)>,
 }
@@ -38,7 +38,8 @@ pub(super) async fn run(world: Rc<World>, who: Principal, local: ShardId) -> Arc
         if world.executor.until(world.now() + life, client.work()).await.is_none() {
             world.state().figures.fault("client dies");
         }
-        // Most take over the map, so that it collects hints as that of a long-lived client does.
+        // Most clients inherit the previous client's map, so that it accumulates hints like the map of a long-lived
+        // client.
         let is_new = world.is_stormy() && world.percent(20);
         map = if is_new { Arc::default() } else { client.caller.map() };
     }
@@ -110,13 +111,13 @@ impl Client {
         Txn::of(self.some((1, 3), || self.any_get()))
     }
 
-    /// No value is written twice.
+    /// Builds a put with a value that is unique in the run.
     pub(super) fn put(&self, key: Key, lease: LeaseId) -> Operation {
         let value = format!("v{}", self.caller.world.number()).into();
         Operation::Put(Put { lease: Some(lease), previous: true, ..Put::of(key, value) })
     }
 
-    /// Writes that do not overlap.
+    /// Returns random writes that do not overlap.
     fn any_writes(&self) -> Vec<Operation> {
         let world = &self.caller.world;
         let deleted = if world.percent(20) { self.any_range() } else { Range::none() };
@@ -182,7 +183,8 @@ impl Client {
         figures.reads += 1;
     }
 
-    /// A weak read may show each shard at another moment, so only the way to its answer is tested.
+    /// Runs a read, and checks its result. A weak read may see each shard at a different moment, so its result is not
+    /// checked.
     pub(super) async fn read(&self, txn: Txn, level: Level) -> Result<(), Error> {
         let began = self.moment();
         let (found, _) = read(&self.caller.route(None).await, &txn, level).await?;
@@ -279,7 +281,7 @@ fn renew(world: &World, shard: ShardId, lease: LeaseId, key: &Key) -> Result<(),
             world.check(|checks| checks.serial.lease_is_gone(lease));
             return Err(CommandError::NoLease { lease });
         };
-        // One whose time is up is being revoked.
+        // A lease that has already expired is being revoked, so it is not renewed.
         let deadline = cluster.deadlines.get_mut(&(lease, found.granted_at));
         if let Some(deadline) = deadline.filter(|it| world.now() < **it) {
             *deadline = world.now() + found.ttl;

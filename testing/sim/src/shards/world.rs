@@ -1,4 +1,4 @@
-//! What all tasks share: the shards, the network between them, and the checks.
+//! The state that all tasks share: the shards, the network between them, and the checkers.
 
 use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
@@ -25,10 +25,10 @@ use crate::network::{Chance, Delay, Network};
 use crate::rng::RngExt as _;
 use crate::trace::Trace;
 
-/// How long a caller waits for an answer before it sends the request again.
+/// The time that a caller waits for a response before it resends the request.
 pub(super) const TRY_TIMEOUT: Millis = Millis(60);
 
-/// No borrow of a cell lasts across an `await`.
+/// The state that all tasks share. No `RefCell` borrow is held across an `await`.
 pub(super) struct World {
     pub(super) executor: Executor,
     pub(super) plan: Plan,
@@ -40,16 +40,16 @@ pub(super) struct World {
 
 #[derive(Default)]
 pub(super) struct State {
-    /// Faults happen, and clients begin new operations.
+    /// Whether faults are being injected and clients start new operations.
     pub(super) is_stormy: bool,
-    /// From now on, the model says nothing about the keys.
+    /// Whether a shard has lost data. The model no longer predicts the keys after that.
     pub(super) has_lost_data: bool,
     pub(super) violation: Option<Violation>,
     pub(super) figures: Figures,
     pub(super) trace: Trace,
-    /// `None` unless it is measured.
+    /// The traffic counters, or `None` while traffic is not measured.
     pub(super) traffic: Option<Traffic>,
-    /// The last number of a client, an attempt, a lease or a value.
+    /// The last unique number given to a client, an attempt, a lease or a value.
     last: u64,
 }
 
@@ -60,7 +60,7 @@ pub struct Traffic {
     pub bytes: u64,
 }
 
-/// A request for an entry.
+/// A request to append an entry to a shard's log.
 #[derive(Clone)]
 pub(super) struct Request {
     pub(super) who: Principal,
@@ -167,7 +167,7 @@ impl World {
         self.at(shard, |cluster| self.now() >= cluster.down_until)
     }
 
-    /// Any node of a shard. The member catches up a little.
+    /// Returns a random node of a shard, after letting the lagging member catch up a little.
     pub(super) fn any_node(&self, shard: ShardId) -> Node {
         self.replicate(shard);
         if self.percent(60) { Node::Member } else { Node::Coordinator }
@@ -181,7 +181,7 @@ impl World {
         });
     }
 
-    /// The network as it is now. A storm may begin or end while a message travels.
+    /// Returns the current network conditions. Faults may start or stop while a message is in flight.
     fn network(&self) -> Network {
         let chance = |permille| Chance::permille_if(self.is_stormy(), permille);
         let lateness = Delay::UpToOneOf(&[Millis(100), Millis(400), DELAY_MAX]);
@@ -192,7 +192,7 @@ impl World {
         }
     }
 
-    /// Now and then, waits for a long time.
+    /// Occasionally sleeps for a long time, to simulate a delay.
     pub(super) async fn stall(&self) {
         if let Some(time_us) = self.draw(|rng| self.network().draw_lateness_us(rng)) {
             self.state().figures.fault("delayed");
@@ -200,7 +200,7 @@ impl World {
         }
     }
 
-    /// The way of one message. `None` if it is lost.
+    /// Simulates the transit of one message. Returns `None` if it is lost.
     async fn travel(&self) -> Option<()> {
         self.sleep_us(self.draw(|rng| self.network().draw_latency_us(rng))).await;
         self.stall().await;
@@ -211,7 +211,7 @@ impl World {
         Some(())
     }
 
-    /// Runs `serve` at a shard. The request travels on if its caller gives up or dies.
+    /// Runs `serve` at a shard. The request stays in flight even if its caller gives up or dies.
     pub(super) async fn call<T: 'static>(
         self: &Rc<Self>,
         shard: ShardId,
@@ -237,7 +237,7 @@ impl World {
         self.executor.until(deadline, answer).await
     }
 
-    /// Orders a command of the coordinator itself.
+    /// Appends a command that the coordinator itself issues.
     pub(super) fn command(&self, shard: ShardId, command: Command) {
         self.order(shard, Request { who: Principal::Machine, token: None, command, change: None });
     }

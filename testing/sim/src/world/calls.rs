@@ -107,7 +107,7 @@ impl World {
             let failure = CommandError::TimedOut;
             self.scheduler.schedule(deadline, Due::Fails { context: context.clone(), to, failure });
         }
-        // A connection between peers names the disk that it is for (INV-9).
+        // A connection between peers specifies the disk id that it expects (INV-9).
         let disk_id = self.disk_of(&context.caller, node).filter(|_| !is_for_any_disk(&request));
         let life = self.life(to);
         let generation = self.net.generation(caller.end, to);
@@ -213,7 +213,7 @@ impl World {
         }
     }
 
-    /// Notifies the caller of a failed call, if the network delivers that.
+    /// Notifies the caller of a failed call, unless the network drops the notification.
     fn send_failure(&mut self, context: Context, to: Endpoint, failure: CommandError) {
         let caller = context.caller.end;
         if self.net.is_cut(to, caller) {
@@ -278,7 +278,8 @@ impl World {
         self.finish_call(context, to, Err(failure));
     }
 
-    /// A process ended: its callers see their connections close, if the network delivers that.
+    /// Closes the connections of a process that has exited. Its callers notice unless the network drops the
+    /// notification.
     pub(super) fn connections_close(&mut self, end: Endpoint) {
         let waiting: Vec<Context> = self
             .open
@@ -408,12 +409,12 @@ impl World {
     }
 }
 
-/// Whether no other server needs to be asked.
+/// Returns whether the response is final, so that no other server needs to be asked.
 fn is_final(response: &Response) -> bool {
     !matches!(response, Response::Registry(answer) if answer.is_not_leading())
 }
 
-/// The answer of a node to a server.
+/// Extracts a node's response to a server.
 fn appointee_response(response: Response) -> Option<AppointeeResponse> {
     match response {
         Response::Node(response) => match *response {

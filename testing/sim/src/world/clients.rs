@@ -1,7 +1,7 @@
 //! The shell around each client's real state machine: it carries out the effects on the simulated network.
 //!
-//! Connections are not simulated, but their failures are. A call may seem broken or stalled while its request is still
-//! on its way. So the copies that the state machine sends arrive late and out of order.
+//! Connections are not simulated, but their failures are. A call may appear broken or stalled while its request is
+//! still in flight, so the state machine's retries arrive late and out of order.
 
 use std::collections::BTreeMap;
 
@@ -42,7 +42,7 @@ pub(super) struct Connection {
     /// The earliest timer that is scheduled.
     timer_at: Option<Moment>,
     calls: BTreeMap<CallId, Call>,
-    /// How many calls lose their connection while faults are injected.
+    /// The percentage of calls that lose their connection while faults are injected.
     break_percent: u64,
 }
 
@@ -50,7 +50,7 @@ pub(super) struct Connection {
 struct Call {
     to: Address,
     deadline: Moment,
-    /// From then on, a check finds its connection dead. `None` once that was reported.
+    /// The time from which a liveness check finds the call's connection dead. `None` once that has been reported.
     stalls_at: Option<Moment>,
 }
 
@@ -131,7 +131,7 @@ impl World {
     fn client_acts(&mut self, client: usize, lane: usize) {
         self.log_in(client);
         let begin = self.with_client(client, |client, env| client.act(lane, env));
-        // It has finished.
+        // The client has nothing left to do.
         let Some(Begin { id, request, deadline }) = begin else { return };
         if self.rng.percent(3) {
             let after_ms = self.rng.one_of(&[0, 5, 200]);
@@ -222,7 +222,8 @@ impl World {
         self.call_until(caller, (end, NodeId(0)), request, Purpose::Discovery(to), deadline);
     }
 
-    /// A call to a server that runs but does not lead ends up at a leader which that server can reach.
+    /// Returns the server that handles a call to `asked`. A running server that is not the leader forwards the call to
+    /// a leader that it can reach.
     fn seat_that_answers(&self, asked: u32) -> u32 {
         let server = &self.servers[&asked];
         if !server.is_up() || server.state().is_some() {
@@ -254,7 +255,7 @@ impl World {
         }
     }
 
-    /// A call of a client was answered, or failed.
+    /// Handles the response to a client's call, or the call's failure.
     pub(super) fn client_receives(
         &mut self,
         client: usize,
@@ -313,8 +314,8 @@ impl World {
         }
     }
 
-    /// Does what a gateway does with an acknowledged change. It is harsher than a real one: the word may be late, and
-    /// even reach a later process of the machine.
+    /// Notifies a node that an entry is committed, as a gateway does after an acknowledged change. This is harsher than
+    /// a real gateway: the notification may be late, and may even reach a later process on the machine.
     pub(super) fn tell_committed(&mut self, host: u32, entry_id: EntryId) {
         let applied = |world: &Self| {
             let process = world.hosts.get(&host)?.process.as_ref()?;
@@ -342,7 +343,8 @@ fn kv_response(response: Response) -> KvResponse {
     unreachable!("a node answers a client in kind")
 }
 
-/// Only a call that found no listener was certainly not executed.
+/// Converts a network error to the client's failure type. Only a call that found no listener was certainly not
+/// executed.
 fn failure(error: CommandError, is_late: bool) -> Failure {
     match error {
         CommandError::Refused => Failure::NotSent("refused".to_owned()),

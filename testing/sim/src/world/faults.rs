@@ -42,8 +42,8 @@ impl World {
         u32::try_from(self.rng.between(1, seats)).unwrap_or(1)
     }
 
-    /// Replaces a server's disk if all others have the newest state: like the nodes, the registry survives the loss of
-    /// a minority's data only.
+    /// Replaces a server's disk, provided that all other servers have the newest state. Like the nodes, the registry
+    /// tolerates data loss only on a minority.
     fn wipe_server(&mut self) -> bool {
         if self.plan.seats < 3 || !self.may_wipe_server() {
             return false;
@@ -86,7 +86,7 @@ impl World {
         settled && whole && view.members.len() >= 3 && self.hosts.contains_key(&host)
     }
 
-    /// Injects a fault. False if it has no effect now.
+    /// Injects a fault. Returns `false` if the fault has no effect in the current state.
     fn inject(&mut self, fault: Fault, host: u32) -> bool {
         let end = Endpoint::Host(host);
         match fault {
@@ -169,7 +169,7 @@ impl World {
             Fault::Amnesia => {
                 self.isolate(end);
                 let after = self.rng.between(30, 400);
-                // `fault` counts this damage right after.
+                // Add one, because `fault` counts this damage right after this function returns.
                 let damages = self.damages + 1;
                 self.after_ms(after, Due::Amnesia { lags: host, damages });
                 true

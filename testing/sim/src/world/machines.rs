@@ -55,7 +55,8 @@ impl World {
         }
     }
 
-    /// A node may only fail to start while its disk is faulty. It is then repaired and started again.
+    /// Handles a failed start, which is allowed only while the node's disk is faulty. The disk is then repaired, and
+    /// the node started again.
     pub(super) fn start_failed(&mut self, host: u32, why: &str) {
         let it = self.host(host);
         if it.disk_is_healthy() {
@@ -73,7 +74,7 @@ impl World {
         self.kill_for(host, power, away_ms)
     }
 
-    /// The same, with a given time until it restarts.
+    /// Like `kill`, but restarts the process after `away_ms` milliseconds.
     pub(crate) fn kill_for(&mut self, host: u32, power: bool, away_ms: u64) -> bool {
         let Self { hosts, rng, .. } = self;
         let it = hosts.get_mut(&host).expect("hosts are never removed");
@@ -102,7 +103,7 @@ impl World {
         runs
     }
 
-    /// A process exited by itself.
+    /// Handles a process that exited by itself, and schedules its restart.
     pub(super) fn exited(&mut self, host: u32, why: &str) {
         let now = self.scheduler.now();
         self.checks.trace.log(|| format!("{now} h{host} ends: {why}"));
@@ -114,7 +115,7 @@ impl World {
         self.connections_close(Endpoint::Host(host));
     }
 
-    /// A node has learned that it was removed. Its machine comes back empty, as a new one.
+    /// Handles a node that has learned of its removal. Its machine restarts with an empty disk, as a new node.
     fn was_removed(&mut self, host: u32, why: &str) {
         if !self.removed.remove(&host) {
             return self.report_failure(format!("h{host} was not removed, but ends: {why}"));
@@ -155,7 +156,7 @@ impl World {
         true
     }
 
-    /// The same as `when_awake`, for a server.
+    /// Like `when_awake`, but for a server.
     pub(super) fn when_server_awake(
         &mut self,
         seat: u32,

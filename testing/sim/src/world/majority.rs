@@ -1,7 +1,7 @@
-//! The second phase of a run: the cluster must serve with a bare majority, whatever happened before.
+//! The second phase of a run: the cluster must become available with a bare majority, whatever happened before.
 //!
-//! All faults end, but as many nodes and servers as the README allows stay down or cut off. Nodes that lost data and
-//! have not recovered count among them.
+//! All faults end, but the largest number of nodes and servers that the cluster promises to tolerate stay down or cut
+//! off. Nodes that lost data and have not recovered count among them.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,8 @@ use crate::check::Violation;
 use crate::message::Endpoint;
 use crate::rng::RngExt;
 
-/// How long a majority may take to serve again. After many failed proposals, one activation timeout takes up to 96 s.
+/// The time allowed for a majority to become available again. After many failed proposals, a single activation timeout
+/// takes up to 96 s.
 const RECOVERY_MS: u64 = 120_000;
 
 impl World {
@@ -59,11 +60,12 @@ impl World {
         }
     }
 
-    /// Random machines, so that the nodes of the others are a bare majority.
+    /// Chooses random machines to take down, so that the remaining nodes are a bare majority.
     fn spare_hosts(&mut self) -> Vec<Endpoint> {
         let copies = &self.checks.copies;
         let Some(state) = copies.registry.as_ref() else { return Vec::new() };
-        // With `one_copy` the promise is about members. A first view needs the node with the most data.
+        // With `one_copy`, the guarantee covers members rather than machines. A first view needs the node with the most
+        // data.
         if !copies.is_enabled || state.active.is_none() || !self.removed.is_empty() {
             return Vec::new();
         }
@@ -86,7 +88,8 @@ impl World {
         self.some_of(sound.into_iter().map(Endpoint::Host).collect(), spare)
     }
 
-    /// Random servers, so that the others are a bare majority. None while the seats change.
+    /// Chooses random servers to take down, so that the others are a bare majority. Chooses none while the registry
+    /// membership is changing.
     fn spare_seats(&mut self) -> Vec<Endpoint> {
         let stores: BTreeSet<_> = self.servers.values().map(|it| it.disk().disk_id).collect();
         let is_settled = self.servers.values().all(|server| {

@@ -1,9 +1,12 @@
 //! The event loop of a run: its events, machines and phases.
 //!
-//! A run has three phases. First, faults are injected while clients work. Then a bare majority must serve. At last all
-//! faults end, and within a time limit the cluster must be whole again: every node is a member, one serves, and all
-//! states are equal, also those of the observers.
-//! Each client reads every key once more, so that the checkers see any change that was lost.
+//! A run has three phases:
+//!
+//! 1. Faults are injected while clients work.
+//! 2. The cluster must become available with a bare majority.
+//! 3. All faults end, and the cluster must recover fully within a time limit: every node is a member, a coordinator is
+//!    active, and all nodes and observers have the same state. Each client then reads every key once more, so that the
+//!    checkers see any lost change.
 
 mod calls;
 mod clients;
@@ -46,8 +49,8 @@ pub(crate) use net::Net;
 
 const TICK_MS: u64 = 20;
 const SERVER_TICK_MS: u64 = 40;
-/// How long the cluster may take to recover after the last fault. A node that was evicted repeatedly waits up to
-/// 30 s before it is admitted again.
+/// The time allowed for the cluster to recover after the last fault. A node that was evicted repeatedly waits up to 30
+/// s before it is admitted again.
 const HEALING_MS: u64 = 90_000;
 
 /// A scheduled event.
@@ -139,7 +142,7 @@ pub(crate) enum Due {
     ObserverFault,
 }
 
-/// What is known of a call beside its request.
+/// The metadata of a call.
 #[derive(Clone, Debug)]
 pub(crate) struct Context {
     pub(crate) call: CallId,
@@ -159,17 +162,17 @@ pub(crate) struct World {
     pub(crate) servers: BTreeMap<u32, Server>,
     pub(crate) observers: BTreeMap<u32, Observer>,
     pub(crate) written: Written,
-    /// Which server each process asks first.
+    /// The server that each process asks first.
     pub(super) preferred_server: BTreeMap<Endpoint, u32>,
     /// Calls to a server in flight, and how many other servers may still be tried.
     pub(super) server_calls: BTreeMap<CallId, (RegistryRequest, usize)>,
     pub(crate) checks: Checks,
     pub(crate) figures: Figures,
-    /// All faults have ended.
+    /// Whether all faults have ended.
     pub(crate) healed: bool,
     /// The newest applied entry when a node's data was last damaged.
     pub(crate) damaged: Option<EntryId>,
-    /// How often a node's data was damaged.
+    /// The number of times that a node's data was damaged.
     pub(crate) damages: u64,
     /// The registry is lost, and the operator is rebuilding it.
     pub(crate) rebuilding: Option<Rebuilding>,
@@ -177,17 +180,17 @@ pub(crate) struct World {
     pub(crate) abandoning: Option<Incarnation>,
     /// The machines that the operator removed, until their nodes have ended.
     pub(crate) removed: BTreeSet<u32>,
-    /// How often the operator removed a seat.
+    /// The number of times that the operator removed a registry member.
     pub(crate) removed_seats: u64,
     /// The machines that must not start again yet.
     kept_down: BTreeSet<Endpoint>,
-    /// When each node sends its next heartbeat.
+    /// The time of each node's next heartbeat.
     next_beat: BTreeMap<u32, Moment>,
     clients: Vec<Client>,
-    /// One for each client.
+    /// The connection state of each client.
     connections: Vec<Connection>,
     next_call: u64,
-    /// Orders what clients did.
+    /// A logical clock that orders the clients' operations.
     stamp: u64,
     /// Awaited calls in flight, and the machine called.
     open: BTreeMap<CallId, (Context, Endpoint)>,
@@ -449,7 +452,7 @@ impl World {
         leading.max_by_key(newest)?.state()
     }
 
-    /// Whether every server has a seat and the newest state on disk.
+    /// Returns whether every server is a registry member and has the newest state on disk.
     pub(crate) fn may_wipe_server(&self) -> bool {
         self.seats_are_whole() && self.up_to_date_servers() == self.servers.len()
     }
@@ -464,7 +467,7 @@ impl World {
         self.servers.values().filter(|it| Some(it.on_disk()) == newest).count()
     }
 
-    /// Whether every server has a seat.
+    /// Returns whether every server is a registry member.
     fn seats_are_whole(&self) -> bool {
         self.registry().is_some_and(|state| {
             let has = |server: &Server| {
@@ -474,7 +477,8 @@ impl World {
         })
     }
 
-    /// Whether every node is a member, one serves, and all nodes and observers have applied the whole log.
+    /// Returns whether every node is a member, a coordinator is active, and all nodes and observers have applied the
+    /// whole log.
     fn is_whole(&self) -> bool {
         let Some(view) = self.registry().and_then(|state| state.active.as_ref()) else {
             return false;
@@ -499,7 +503,7 @@ impl World {
             })
     }
 
-    /// All nodes and observers must have the same keys, history and leases.
+    /// Checks that all nodes and observers have the same keys, history and leases.
     fn compare_states(&mut self) {
         let state = |store: &Store| {
             let all = Range::all();

@@ -17,12 +17,12 @@ pub(crate) struct Net {
     /// Each link delivers messages in the order sent.
     in_order: bool,
     cuts: BTreeSet<(Endpoint, Endpoint)>,
-    /// No message arrives before this time.
+    /// For each clogged link, the time before which no message arrives.
     clogs: BTreeMap<(Endpoint, Endpoint), Moment>,
     /// Additional latency of everything that a machine sends or receives.
     slow_ms: BTreeMap<Endpoint, u64>,
     last_arrival: BTreeMap<(Endpoint, Endpoint), Moment>,
-    /// How often the connections between two machines were reset.
+    /// The number of times that the connections between two machines were reset.
     resets: BTreeMap<(Endpoint, Endpoint), u64>,
 }
 
@@ -59,7 +59,7 @@ impl Net {
         self.slow_ms.clear();
     }
 
-    /// From now on, no message is lost, duplicated or late.
+    /// Stops message loss, duplication and delay from now on.
     pub(crate) fn stop_losses(&mut self) {
         self.network = Network::reliable(HEALTHY_LATENCY);
         self.in_order = true;
@@ -74,12 +74,12 @@ impl Net {
         *self.resets.entry((a.min(b), a.max(b))).or_default() += 1;
     }
 
-    /// Changes whenever the connections between two machines are reset.
+    /// Returns a number that changes whenever the connections between two machines are reset.
     pub(crate) fn generation(&self, a: Endpoint, b: Endpoint) -> u64 {
         self.resets.get(&(a.min(b), a.max(b))).copied().unwrap_or_default()
     }
 
-    /// When a message sent now arrives. A lost one has no arrival, a duplicated one has two.
+    /// Returns the arrival times of a message sent now: none if it is lost, and two if it is duplicated.
     pub(crate) fn arrivals(
         &mut self,
         now: Moment,

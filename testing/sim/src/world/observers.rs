@@ -1,6 +1,6 @@
 //! Starts, runs and ends the observers, carries out their effects, and injects their faults.
 //!
-//! The cluster does not count on an observer, so these faults may strike at any time, and have a timer of their own.
+//! The cluster does not depend on observers, so their faults may occur at any time and use a separate timer.
 
 use quorate_node::driver;
 use quorate_node::observer::{self, CallFailed, Input, Output};
@@ -16,7 +16,7 @@ use crate::message::{CallId, Caller, CommandError, Endpoint, Purpose, Request, R
 use crate::observer::{Disk, Observer};
 use crate::rng::RngExt;
 
-/// As in the real shell.
+/// The tick interval of an observer, as in the real shell.
 const TICK_MS: u64 = 50;
 
 /// A scheduled event of an observer's process.
@@ -90,7 +90,7 @@ impl World {
         }
     }
 
-    /// A client's call arrives.
+    /// Delivers a client's call to an observer.
     pub(super) fn observer_is_called(&mut self, observer: u32, call: CallId, request: Request) {
         let Request::Node(request) = request else { return };
         let driver::Request::Kv(author, request) = *request else { return };
@@ -100,7 +100,7 @@ impl World {
         self.observer_takes(observer, Input::Request { call, author, request, deadline });
     }
 
-    /// A call of an observer was answered, or failed.
+    /// Handles the response to an observer's call, or the call's failure.
     pub(super) fn observer_receives(
         &mut self,
         observer: u32,

@@ -15,9 +15,9 @@ use crate::message::Endpoint;
 use crate::rng::RngExt;
 use crate::server::{self, CLUSTER, Server, Written};
 
-/// The time between two questions to nodes.
+/// The interval between two status requests to nodes.
 const ASK_MS: u64 = 20;
-/// How long the servers may take to start from the rebuilt state. Then the operator begins again.
+/// The time allowed for the servers to start from the rebuilt state, after which the operator starts over.
 const RETRY_MS: u64 = 2_000;
 
 /// The progress of a rebuild.
@@ -41,8 +41,8 @@ impl World {
         true
     }
 
-    /// Removes a seat, if all that have one are up to date: a registry does not survive the loss of a disk while it has
-    /// only two seats. The server is added again later.
+    /// Removes a registry member, provided that all members are up to date, because a registry with only two members
+    /// does not tolerate the loss of a disk. The server is added again later.
     pub(crate) fn remove_seat(&mut self, seat: u32) -> bool {
         let Some(state) = self.registry() else { return false };
         let newest = self.servers.values().filter_map(|it| Some(it.seat()?.record().step())).max();
@@ -62,7 +62,7 @@ impl World {
         true
     }
 
-    /// Adds every server, until all have a seat and the faults have ended.
+    /// Adds missing servers to the registry, and repeats until all are members and the faults have ended.
     pub(crate) fn add_seats(&mut self) {
         for seat in 1..=self.plan.seats {
             let address = server::address(seat);
@@ -88,7 +88,8 @@ impl World {
         }
     }
 
-    /// The first part of [`Fault::AbandonData`](crate::fault::Fault::AbandonData): the node that will survive lags.
+    /// The first part of [`Fault::AbandonData`](crate::fault::Fault::AbandonData): isolates the node that will survive,
+    /// so that it lags.
     pub(super) fn isolate_survivor(&mut self, host: u32) -> bool {
         if self.hosts.len() < 3 || self.abandoning.is_some() {
             return false;
@@ -99,7 +100,8 @@ impl World {
         true
     }
 
-    /// The other nodes get empty disks, if that ends the history. The operator must not abandon one that can continue.
+    /// Gives all nodes except `survivor` empty disks, but only if that ends the history. The operator must not abandon
+    /// a history that can continue.
     pub(super) fn lose_majority(&mut self, survivor: u32) {
         let is_busy = self.rebuilding.is_some() || self.abandoning.is_some();
         let Some(state) = self.registry().filter(|it| it.active.is_some()) else { return };
@@ -128,7 +130,7 @@ impl World {
         self.after_ms(after_ms, Due::Abandon);
     }
 
-    /// Repeats the command until a majority of the seats has the new incarnation.
+    /// Repeats the `AbandonData` command until a majority of the registry members has the new incarnation.
     pub(super) fn abandon(&mut self) {
         let Some(incarnation) = self.abandoning else { return };
         if self.checks.copies.registry.as_ref().is_some_and(|it| it.incarnation > incarnation) {
@@ -139,7 +141,7 @@ impl World {
         self.after_ms(10 * ASK_MS, Due::Abandon);
     }
 
-    /// Every server gets an empty disk. The coordinator does not notice.
+    /// Gives every server an empty disk. The coordinator does not notice.
     pub(crate) fn lose_registry(&mut self) -> bool {
         let is_busy = self.rebuilding.is_some() || self.abandoning.is_some();
         if is_busy || self.registry().is_none_or(|it| it.active.is_none()) {
@@ -158,7 +160,8 @@ impl World {
         true
     }
 
-    /// Asks one more node. One that has run since before the loss is restarted instead.
+    /// Runs one step of a rebuild by querying one more node. A node that has been running since before the loss is
+    /// restarted instead.
     pub(crate) fn rebuild(&mut self) {
         let Some(mut rebuilding) = self.rebuilding.take() else { return };
         if self.servers.values().any(Server::has_state) {

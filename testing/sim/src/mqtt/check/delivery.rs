@@ -1,5 +1,6 @@
-//! An acknowledged message is in the store, and a message in the store reaches each subscriber. If the log loses one for its
-//! size or age, or the router misses history, the head says so.
+//! Checks that every acknowledged message is in the store, and that every message in the store reaches each subscriber.
+//! If the message log drops a message because of its size or age limit, or the router misses history, the log's head
+//! record must report the loss.
 
 use quorate_mqtt::core::records::Head;
 

@@ -1,4 +1,4 @@
-//! What has happened in a run, as far as the checkers need it.
+//! The record of a run that the checkers work from.
 
 use std::collections::BTreeMap;
 
@@ -20,10 +20,10 @@ pub(crate) struct History {
     pub(super) by_name: BTreeMap<String, Vec<usize>>,
     /// The index of the last retained message of each topic.
     pub(super) retained: BTreeMap<String, usize>,
-    /// The device that has sent each name.
+    /// The device that sent each message, by message name.
     pub(crate) authors: BTreeMap<String, usize>,
     pub(crate) devices: Vec<Seen>,
-    /// By socket.
+    /// The connections, by socket id.
     pub(crate) connections: BTreeMap<u64, Connection>,
     pub(super) skew_ms: u64,
     pub(super) may_be_full: bool,
@@ -38,27 +38,27 @@ pub(super) struct Commit {
     pub(super) qos: QoS,
 }
 
-/// One device.
+/// The checkers' record of one device.
 pub(crate) struct Seen {
     pub(super) traits: Traits,
-    /// Its socket, once that has had a CONNACK.
+    /// The device's socket, once it has received a CONNACK on it.
     pub(crate) socket: Option<u64>,
-    /// The store's revision when it opened its last socket.
+    /// The store's revision when the device opened its last socket.
     pub(crate) dialed_at: Revision,
-    /// The subscriptions that it is sure to have.
+    /// The subscriptions that the device is certain to have.
     pub(crate) subscriptions: BTreeMap<&'static str, Subscribed>,
-    /// The revision that last changed its user.
+    /// The revision that last changed the device's user.
     pub(crate) user_changed: Revision,
-    /// The revisions that took these roles away, while it lacks them.
+    /// The revisions that revoked the device's read and write roles. Each is `None` while the device has the role.
     pub(crate) unable_to_read: Option<Revision>,
     pub(crate) unable_to_write: Option<Revision>,
-    /// How often it got each name, not counting the retained messages of a SUBSCRIBE.
+    /// The number of times that the device received each message, not counting retained messages sent for a SUBSCRIBE.
     pub(super) received: BTreeMap<String, usize>,
-    /// The last name that it got on each topic.
+    /// The name of the last message that the device received on each topic.
     pub(super) last_values: BTreeMap<String, String>,
-    /// The next first arrival must have at least this index: for QoS 0, and for the others.
+    /// The minimum commit index of the next message that arrives for the first time: one for QoS 0, one for higher QoS.
     pub(super) next_index: [usize; 2],
-    /// Its last CONNECT that the store has applied.
+    /// The socket of the device's last CONNECT that the store has applied.
     pub(super) newest: Option<u64>,
 }
 
@@ -74,9 +74,9 @@ pub(crate) struct Connection {
     pub(super) device: usize,
     pub(super) generation: Revision,
     pub(super) ended: Option<Timestamp>,
-    /// Its own gateway has noted the end.
+    /// Whether the connection's own gateway recorded its end.
     pub(super) has_ended_in_order: bool,
-    /// Its gateway has taken a normal DISCONNECT.
+    /// Whether the connection's gateway has received a normal DISCONNECT.
     pub(crate) has_said_goodbye: bool,
 }
 
@@ -109,7 +109,7 @@ impl History {
         }
     }
 
-    /// Returns the name of the message, if the change is one that has a name.
+    /// Records a change in the store. Returns the message's name if the change is a named message.
     pub(super) fn note_change(&mut self, change: &KeyChange, by_lease: bool) -> Option<String> {
         if let Some(ParsedKey::Session(id, SessionPart::Online)) = ParsedKey::of(&change.key) {
             let device = id.client_id()[1..].parse().expect("a client id is a letter and a number");
@@ -164,7 +164,8 @@ impl History {
 }
 
 impl Seen {
-    /// Its subscriptions through which a message cannot get lost: it has a QoS, or the connection has lasted since.
+    /// Returns the device's subscriptions through which `commit` cannot be lost, because either the QoS is above 0 or
+    /// the connection has stayed up since the subscription.
     pub(super) fn sure_of<'a>(
         &'a self,
         commit: &'a Commit,
@@ -180,7 +181,7 @@ pub(crate) fn name_of(payload: &[u8]) -> String {
     String::from_utf8_lossy(name).into_owned()
 }
 
-/// Each connection has a will of its own.
+/// Returns the name of a connection's will, which is unique to that connection.
 pub(crate) fn will_name(socket: u64) -> String {
     format!("will-{socket}")
 }

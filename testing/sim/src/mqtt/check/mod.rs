@@ -1,9 +1,10 @@
-//! The promises of the broker. The checkers see what the store commits and what the devices get, and nothing inside a broker.
+//! Checks the guarantees of the MQTT broker. The checkers see what the store commits and what the devices receive, but
+//! nothing inside a broker.
 //!
-//! Each payload begins with a name that is unique in the run, unless it is empty.
+//! Each non-empty payload starts with a message name that is unique in the run.
 //!
-//! * `history`: what has happened.
-//! * `delivery`, `order`, `once`, `retained`, `wills`, `permissions`, `rest`: one promise each.
+//! * `history`: the record of the run.
+//! * `delivery`, `order`, `once`, `retained`, `wills`, `permissions`, `rest`: one guarantee each.
 
 mod history;
 mod delivery;
@@ -23,12 +24,12 @@ use super::cluster::Cluster;
 use super::plan::{PREFIX, Plan};
 use crate::check::Violation;
 
-/// `Err` says what is wrong.
+/// The result of a check. `Err` describes the violation.
 type Verdict = Result<(), String>;
 
 pub(super) struct Checks {
     pub(super) history: History,
-    /// The first one.
+    /// The first violation found.
     pub(super) violation: Option<Violation>,
 }
 
@@ -43,7 +44,8 @@ impl Checks {
         }
     }
 
-    /// The store has made a change. `by_lease`: because a lease has ended.
+    /// Checks a change that the store has committed. `by_lease` is set if the change was caused by a lease that expired
+    /// or was revoked.
     pub(super) fn committed(&mut self, change: &KeyChange, by_lease: bool) {
         let Some(name) = self.history.note_change(change, by_lease) else { return };
         self.judge("wills", wills::published(&self.history, &name, change));
@@ -51,12 +53,12 @@ impl Checks {
         self.judge("rights", permissions::published(&self.history, &name));
     }
 
-    /// A device was told that its message is accepted.
+    /// Checks a message that was acknowledged to a device.
     pub(super) fn acknowledged(&mut self, device: usize, name: &str) {
         self.judge("delivery", delivery::acknowledged(&self.history, device, name));
     }
 
-    /// A device has handed a message to its application.
+    /// Checks a message that a device has handed to its application.
     pub(super) fn delivered(&mut self, device: usize, publish: &Publish) {
         let name = name_of(&publish.payload);
         self.judge("rights", permissions::delivered(&self.history, device, &name, &publish.topic));
@@ -69,7 +71,8 @@ impl Checks {
         self.history.devices[device].last_values.insert(publish.topic.to_string(), name);
     }
 
-    /// The faults have ended long ago, and nobody publishes. Returns whether the broker admits that it has lost messages.
+    /// Checks the final state, long after the faults and all publishing have stopped. Returns whether the broker
+    /// reports that it has lost messages.
     pub(super) fn at_rest(&mut self, cluster: &Cluster) -> bool {
         let items = cluster.records();
         let state = Mirror::load(PREFIX.to_owned(), &items, cluster.store.revision());

@@ -1,4 +1,4 @@
-//! A message of QoS 2 enters the store once, and reaches a subscriber of QoS 2 once.
+//! Checks that a QoS 2 message enters the store only once, and reaches a QoS 2 subscriber only once.
 
 use rmqtt_codec::types::QoS;
 

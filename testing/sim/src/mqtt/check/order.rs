@@ -1,4 +1,5 @@
-//! Every device gets its messages for the first time in the order of the store. Only QoS 0 may overtake the others.
+//! Checks that the first deliveries of messages to each device follow the order of the store. Only QoS 0 messages may
+//! overtake others.
 
 use quorate_protocol::ids::Revision;
 use rmqtt_codec::types::QoS;
@@ -8,12 +9,14 @@ use super::history::History;
 
 pub(super) fn delivered(history: &mut History, device: usize, name: &str, qos: QoS) -> Verdict {
     let seen = &history.devices[device];
-    // A message that was skipped for lack of the right may come after a resume, if the right is back by then.
+    // A message that was skipped for lack of permission may arrive after the session resumes, if the permission has
+    // been restored by then.
     if seen.received.contains_key(name) || seen.user_changed > Revision(0) {
         return Ok(());
     }
     let class = usize::from(qos != QoS::AtMostOnce);
-    // A message of QoS 1 may be in the store several times. The earliest copy that fits leaves most room.
+    // A QoS 1 message may be in the store several times. Choosing the earliest matching copy constrains later messages
+    // the least.
     match history.indexes(name).iter().find(|index| **index >= seen.next_index[class]).copied() {
         Some(index) => {
             history.devices[device].next_index[class] = index + 1;

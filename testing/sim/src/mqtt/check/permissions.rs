@@ -1,5 +1,5 @@
-//! Nothing is published without the right. Once a device has lost the right to read, it gets nothing that was published
-//! later, and nothing at all on a later connection.
+//! Checks that nothing is published without write permission. Once a device has lost read permission, it must receive
+//! nothing that was published later, and nothing at all on a later connection.
 
 use super::Verdict;
 use super::history::History;

@@ -1,4 +1,5 @@
-//! At rest the log is empty, and the store has the sessions of the connected devices and no others.
+//! Checks that, once the system is idle, the message log is empty and the store holds exactly the sessions of the
+//! connected devices.
 
 use quorate_mqtt::core::Mirror;
 
@@ -17,7 +18,7 @@ pub(super) fn nothing_is_left(history: &History, state: &Mirror) -> Verdict {
             return Err(format!("{id:?} is not connected, and has keys: {session:?}"));
         };
         let Some(progress) = &session.progress else { continue };
-        // A device that starts clean may forget ids that a late CONNECT brings back.
+        // A device that starts a clean session may forget packet ids that a delayed CONNECT restores.
         let has_open_ids = !progress.sent.is_empty() || !progress.received.is_empty();
         if seen.traits.kind == Kind::Stored && has_open_ids {
             return Err(format!("{id:?} has open ids: {progress:?}"));

@@ -1,4 +1,4 @@
-//! The last value that a subscriber gets on a retained topic is the one in the store.
+//! Checks that the last value that a subscriber receives on a retained topic is the one in the store.
 
 use super::Verdict;
 use super::history::History;
@@ -7,7 +7,7 @@ pub(super) fn current(history: &History) -> Verdict {
     for (device, seen) in history.online() {
         for (topic, index) in &history.retained {
             let commit = &history.commits[*index];
-            // Nobody is told of a removal that came before the subscription.
+            // A subscriber is not notified of a removal that preceded its subscription.
             let is_due = seen.sure_of(commit).any(|it| {
                 it.at > seen.user_changed && (!commit.name.is_empty() || it.at < commit.revision)
             });

@@ -1,4 +1,5 @@
-//! A connection that dies gets its will published exactly once: after its delay, and never after the device is back.
+//! Checks that the will of a dead connection is published exactly once: after the will delay, and never after the
+//! device has reconnected.
 
 use quorate_protocol::command::KeyChange;
 

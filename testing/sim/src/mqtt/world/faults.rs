@@ -1,4 +1,4 @@
-//! The faults that strike from outside, and their repair. Calls and packets have their own.
+//! Injects and repairs external faults. The faults of individual calls and packets are injected where those are sent.
 
 use quorate_protocol::access::AccessChange;
 use quorate_protocol::command::{Command, Txn};
@@ -35,7 +35,7 @@ impl World {
                 self.gateways[run.gateway].paused_until_ms =
                     self.scheduler.now_ms() + self.rng.below(3_000);
             }
-            // The gateway goes on for a while, as if it had its lease.
+            // The gateway continues for a while, as if it still held its lease.
             Fault::EndLease => {
                 self.after(0, Event::Revoke(run.lease));
                 self.within(2_000, Event::Stop(run));
@@ -47,7 +47,7 @@ impl World {
         }
     }
 
-    /// A client that is no device changes the key of a topic.
+    /// Changes the key of a topic directly, as a non-MQTT client would.
     fn write_plain_key(&mut self) {
         let key = format!("{PREFIX}{}", self.rng.one_of(&["a/r1", "b/r1"]));
         let name = format!("plain-{}", self.scheduler.next_serial());

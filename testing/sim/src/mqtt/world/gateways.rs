@@ -14,10 +14,10 @@ use crate::mqtt::check::name_of;
 use crate::mqtt::plan::PREFIX;
 use crate::rng::RngExt;
 
-/// How long a call may be applied after its caller has given up.
+/// The maximum delay with which a call may be applied after its caller has given up.
 const LATE_MS: u64 = 4_000;
 
-/// As in the real shell: the delay of a failure that may pass.
+/// The delay before a retryable error is reported, as in the real shell.
 const PAUSE_MS: u64 = 100;
 
 #[derive(Default)]
@@ -29,10 +29,10 @@ pub(super) struct Gateway {
 pub(super) struct Running {
     pub(super) run: Run,
     pub(super) broker: Broker,
-    /// Its time of day when the run began.
+    /// The gateway's time of day when the run started.
     begin_ms: u64,
     position: WatchPosition,
-    /// Its watch waits for a new revision.
+    /// Whether the gateway's watch is waiting for a new revision.
     is_watching: bool,
     advance_at_ms: Option<u64>,
 }
@@ -50,7 +50,7 @@ impl Running {
 }
 
 impl World {
-    /// `None` if that broker is gone.
+    /// Returns the running broker, or `None` if it has stopped.
     pub(super) fn running(&mut self, run: Run) -> Option<&mut Running> {
         self.gateways[run.gateway].running.as_mut().filter(|it| it.run == run)
     }
@@ -78,7 +78,7 @@ impl World {
         self.travel(Event::Poll(run));
     }
 
-    /// The broker is gone, with its sockets. Its calls are still on their way, and its lease lives on for a while.
+    /// Stops a broker and breaks its sockets. Its calls remain in flight, and its lease stays valid for a while.
     pub(super) fn stop(&mut self, run: Run) {
         if self.gateways[run.gateway].running.take_if(|it| it.run == run).is_none() {
             return;
@@ -220,7 +220,7 @@ impl World {
     }
 }
 
-/// A change, for the trace.
+/// Describes a change for the trace.
 pub(super) fn describe(change: &KeyChange) -> String {
     let meaning = ParsedKey::of(&change.key);
     let value = change.item.as_ref().map(|item| item.value.as_bytes());

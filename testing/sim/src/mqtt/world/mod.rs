@@ -1,9 +1,9 @@
-//! The events, and the course of a run: a busy time with faults, a time to settle, and a time in which nothing may be
-//! written.
+//! The events and phases of a run: a busy phase with faults, a settling phase, and an idle phase in which nothing may
+//! be written.
 //!
 //! * `gateways`: the shell of a broker, with its calls and its feed.
 //! * `sockets`: connections, and the devices at their other end.
-//! * `faults`: what goes wrong.
+//! * `faults`: fault injection.
 
 mod gateways;
 mod sockets;
@@ -35,16 +35,17 @@ const GATEWAYS: usize = 3;
 /// The time of day at which a run begins.
 const BEGIN_MS: u64 = 1_000_000;
 
-/// Long enough for late calls, silent sockets, will delays and expiry, one after the other.
+/// The duration of the settling phase: long enough for late calls, silent sockets, will delays and session expiry to
+/// play out in sequence.
 const SETTLE_MS: u64 = 60_000;
 
-/// Longer than any timer of a broker.
+/// The duration of the idle phase, which exceeds every timer of a broker.
 const REST_MS: u64 = 12_000;
 
-/// A run that takes more is caught in a loop.
+/// The maximum number of steps. A run that needs more is stuck in a loop.
 const STEPS_MAX: u64 = 1_000_000;
 
-/// One broker of a gateway. Its lease is its name.
+/// One lifetime of a gateway's broker, identified by its lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Run {
     gateway: usize,
@@ -60,7 +61,7 @@ enum Event {
     Input(Run, Input),
     /// The gateway's node answers its watch.
     Poll(Run),
-    /// A call reaches the store. Without a caller, nobody hears the answer.
+    /// A call reaches the store. If there is no caller, the response is discarded.
     Call(Run, Option<Caller>, Request),
     /// The next packet of a socket arrives.
     AtGateway(u64),
@@ -75,10 +76,10 @@ enum Event {
 struct World {
     plan: Plan,
     rng: SeededRng,
-    /// All its times are whole milliseconds.
+    /// The scheduler. All times in this simulation are whole milliseconds.
     scheduler: Scheduler<Event>,
     cluster: Cluster,
-    /// The checkers have seen the changes up to here.
+    /// The revision up to which the checkers have seen the changes.
     checked: Revision,
     gateways: [Gateway; GATEWAYS],
     devices: Vec<Device>,
@@ -229,7 +230,7 @@ impl World {
         self.after(delay_ms, event);
     }
 
-    /// Plans the arrival of something that travels.
+    /// Schedules an event after a random network delay.
     fn travel(&mut self, event: Event) {
         let slow = Chance::permille_if(self.is_busy(), self.plan.slow_permille);
         let network = Network {

@@ -19,12 +19,12 @@ pub(super) struct Socket {
     to_gateway: VecDeque<Input>,
     /// `None` is the end of the stream.
     to_device: VecDeque<Option<Packet>>,
-    /// It takes no more packets.
+    /// Whether the socket is broken, and so accepts no more packets.
     is_broken: bool,
 }
 
 impl World {
-    /// A device does whatever it does next.
+    /// Runs the next action of a device.
     pub(super) fn tick(&mut self, number: usize) {
         let is_busy = self.is_busy();
         let now_ms = self.scheduler.now_ms();
@@ -91,7 +91,7 @@ impl World {
         self.write_to_gateway(id, Input::Connected(ConnectionId(id), Box::new(hello)));
     }
 
-    /// The device closes its socket. What it has written may still arrive.
+    /// Closes the device's socket. Packets that the device has already written may still arrive.
     fn hang_up(&mut self, number: usize) {
         let device = &mut self.devices[number];
         let Some(id) = device.socket.take() else { return };
@@ -101,7 +101,7 @@ impl World {
         self.write_to_gateway(id, Input::Closed(ConnectionId(id), None));
     }
 
-    /// Each direction loses its packets from some point on. Either end may or may not be told.
+    /// Breaks a socket: each direction loses its packets from a random point on. Either end may or may not be notified.
     pub(super) fn break_socket(&mut self, id: u64) {
         let socket = self.sockets.get_mut(&id).expect("no socket is forgotten");
         if socket.is_broken {
@@ -195,7 +195,7 @@ impl World {
     }
 }
 
-/// A packet, for the trace.
+/// Describes a packet for the trace.
 fn describe(packet: &Packet) -> String {
     match packet {
         Packet::Publish(it) => {

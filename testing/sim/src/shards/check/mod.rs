@@ -1,4 +1,4 @@
-//! What must hold.
+//! The invariant checkers of the shard simulation.
 //!
 //! * `model`: one store without shards.
 //! * `serial`: strict serializability, at most once, and leases.
@@ -37,10 +37,10 @@ pub(super) struct Checks {
 pub(super) struct Executed<'a> {
     pub(super) shard: ShardId,
     pub(super) command: &'a Command,
-    /// The change of a client that it belongs to.
+    /// The client change that the entry belongs to.
     pub(super) change: Option<ChangeId>,
     pub(super) answer: &'a Answer,
-    /// The shard's revision before it.
+    /// The shard's revision before the entry.
     pub(super) before: Revision,
 }
 
@@ -85,7 +85,7 @@ impl Checks {
         self.serial.commit(change.expect("only clients send transactions"))
     }
 
-    /// The stores make the changes that the model has made, in the same order for each key.
+    /// Records the store's new changes, and checks that they match the model's, in the same order for each key.
     fn record_changes(&mut self, store: &Store, after: Revision) -> Verdict {
         let after = WatchPosition { revision: after, changes: 0 };
         let all = (&Range::all(), WatchScope::Changes);
@@ -107,12 +107,12 @@ impl Checks {
         keys.try_for_each(|key| owners::check_key(stores, key, self.serial.model()))
     }
 
-    /// What holds at rest even if data was lost.
+    /// Checks the final invariants that hold even if data was lost.
     pub(super) fn rest(&self, stores: &Stores<'_>) -> Verdict {
         owners::check_rest(stores, &self.keys)
     }
 
-    /// What holds at rest otherwise.
+    /// Checks the final invariants that hold only if no data was lost.
     pub(super) fn nothing_lost(&self, stores: &Stores<'_>) -> Verdict {
         owners::check_reservations(stores)?;
         self.owners(stores, &Range::all())?;

@@ -1,4 +1,4 @@
-//! What one store without shards would do.
+//! The reference model: a single store without shards.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use quorate_protocol::command::{Item, Operation, OperationResult, Range, Target,
 use quorate_protocol::ids::LeaseId;
 use quorate_protocol::record::{Key, Value};
 
-/// What one operation returns: the keys that it has read, replaced or deleted.
+/// The result of one operation: the keys that it has read, replaced or deleted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Shown {
     items: Vec<(Key, Value, LeaseId)>,
@@ -36,7 +36,7 @@ impl Shown {
 pub(super) struct Model(pub(super) BTreeMap<Key, (Value, LeaseId)>);
 
 impl Model {
-    /// It knows no revisions, so `Unchanged` always holds.
+    /// Evaluates the conditions of a transaction. The model has no revisions, so `Unchanged` always holds.
     pub(super) fn meets_conditions(&self, txn: &Txn) -> bool {
         txn.compares.iter().all(|compare| {
             let mut found = self.0.range::<Key, _>(compare.range.bounds());
@@ -57,7 +57,7 @@ impl Model {
         Shown { items: items.collect(), more: false }
     }
 
-    /// What an operation returns.
+    /// Returns the result that an operation would have.
     pub(super) fn show(&self, operation: &Operation) -> Shown {
         match operation {
             Operation::Get(get) => {
@@ -76,7 +76,7 @@ impl Model {
         }
     }
 
-    /// Whether a transaction that only reads would return this.
+    /// Returns whether a read-only transaction would return `shown`.
     pub(super) fn shows(&self, txn: &Txn, shown: &[Shown]) -> bool {
         self.meets_conditions(txn)
             && txn.then.iter().map(|it| self.show(it)).collect::<Vec<_>>() == shown

@@ -1,4 +1,5 @@
-//! Each key has one owner, or is on its way to one. At rest nothing is under way, and all maps are right.
+//! Checks that each key has exactly one owner, or is being moved to one. Once the system is idle, nothing may be in
+//! progress and all shard maps must be correct.
 
 use std::collections::BTreeMap;
 
@@ -23,7 +24,7 @@ fn owners_of(stores: &Stores<'_>, key: &Key) -> Vec<ShardId> {
     stores.iter().filter(|(_, store)| owns(store)).map(|(shard, _)| *shard).collect()
 }
 
-/// The owner holds what the model does, unless the key is locked.
+/// Checks that a key has one owner, and that the owner's value matches the model unless the key is locked.
 pub(super) fn check_key(stores: &Stores<'_>, key: &Key, model: &Model) -> Verdict {
     let owners = owners_of(stores, key);
     let [owner] = owners[..] else {
@@ -62,7 +63,7 @@ pub(super) fn check_rest(stores: &Stores<'_>, keys: &[Key]) -> Verdict {
         require(owners == [mapped], OWNERS, || {
             format!("{key} belongs to {owners:?}, and the map says {mapped}")
         })?;
-        // Otherwise a client may prefer an old hint for ever.
+        // Otherwise a client might prefer an outdated hint forever.
         let taken = stores[&mapped].tenures(&Range::Key(key.clone()))[0].1.from;
         require(map.owners.get(key).revision >= taken, REST, || {
             format!("the claim for {key} is older than its last move")

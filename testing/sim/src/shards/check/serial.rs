@@ -1,8 +1,8 @@
-//! Strict serializability over all shards, and at most once.
+//! Checks strict serializability across all shards, and at-most-once execution.
 //!
-//! A change takes effect in the model when the entry that decides it is applied: its only one, or the home's `Commit`.
-//! That gives one order, which agrees with real time. Each change must return what the model returns at its place, and
-//! each read what the model held at one moment while the read ran.
+//! A change takes effect in the model when the entry that decides it is applied: either its only entry, or the deciding
+//! shard's `Commit`. This gives one order that agrees with real time. Each change must return what the model returns at
+//! that position, and each read must return what the model held at some moment during the read.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,7 +18,7 @@ const SERIAL: &str = "serializable";
 const ONCE: &str = "at most once";
 const LEASES: &str = "leases";
 
-/// Identifies a client's change through all its tries.
+/// Identifies a client's change across all its retries.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ChangeId(usize);
 
@@ -27,7 +27,7 @@ pub(crate) type Reading = (Txn, Vec<Shown>);
 
 struct Change {
     txn: Txn,
-    /// What its closure has read. That must still be so when it commits.
+    /// The reads of the transaction's closure. Their results must still be valid when it commits.
     premises: Vec<Reading>,
     began: usize,
     fate: Fate,
@@ -37,7 +37,7 @@ struct Change {
 enum Fate {
     Open,
     Applied(Vec<Shown>),
-    /// Its client was told that it was not applied.
+    /// The client was told that the change was not applied.
     Denied,
 }
 
@@ -46,7 +46,7 @@ pub(crate) struct Serial {
     moments: Vec<Model>,
     changes: Vec<Change>,
     leases: BTreeSet<LeaseId>,
-    /// All that each key has held.
+    /// All values that each key has held.
     pub(super) written: BTreeMap<Key, Vec<Option<Value>>>,
 }
 
@@ -104,7 +104,7 @@ impl Serial {
         Ok(())
     }
 
-    /// The client of a change has its outcome.
+    /// Checks the outcome that the client of a change received.
     pub(crate) fn end(&mut self, id: ChangeId, outcome: Result<&TxnResult, &Error>) -> Verdict {
         let Change { txn, began, fate, .. } = &mut self.changes[id.0];
         let mismatch = || format!("{id:?} is {fate:?}, but has returned {outcome:?}");
@@ -121,7 +121,7 @@ impl Serial {
         Ok(())
     }
 
-    /// Some reads claim to show one moment between these two.
+    /// Checks that the readings all match the model at a single moment between `began` and `ended`.
     pub(crate) fn read(&self, (began, ended): (usize, usize), readings: &[Reading]) -> Verdict {
         let fits = |model: &Model| readings.iter().all(|(txn, shown)| model.shows(txn, shown));
         let moments = &self.moments[began..=ended];
@@ -142,7 +142,7 @@ impl Serial {
         require(self.leases.remove(&lease), LEASES, || format!("{lease} ends twice"))
     }
 
-    /// The owner of its key says that a lease does not exist.
+    /// Checks a report, by the shard that owns the lease's key, that a lease does not exist.
     pub(crate) fn lease_is_gone(&self, lease: LeaseId) -> Verdict {
         require(!self.leases.contains(&lease), LEASES, || {
             format!("{lease} lives, but is not found")

@@ -1,4 +1,5 @@
-//! The revisions of a key only rise. A watch gets each change once and in order, or a `Compacted` that has a reason.
+//! Checks that the revisions of a key only increase, and that a watch receives each change once and in order, or else a
+//! justified `Compacted` error.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,7 @@ pub(crate) const FILLER_PREFIX: &str = "~/";
 
 const WATCHES: &str = "watches";
 
-/// What may interrupt a watch at a shard.
+/// An event that may interrupt a watch at a shard.
 #[derive(Debug)]
 pub(super) enum Event {
     Compacted,
@@ -27,7 +28,7 @@ pub(crate) struct Watches {
     /// The changes of each key, as the stores have made them.
     pub(super) changes: BTreeMap<Key, Vec<(Revision, Option<Value>)>>,
     pub(super) events: Vec<(ShardId, Event)>,
-    /// For each watcher and each of its keys, the place of the next change.
+    /// For each watcher and each of its keys, the index of the next expected change.
     open: BTreeMap<u64, BTreeMap<Key, usize>>,
 }
 
@@ -36,7 +37,7 @@ fn content(change: &KeyChange) -> (Revision, Option<Value>) {
 }
 
 impl Watches {
-    /// A store has made a change.
+    /// Records a change that a store has made, and checks that its revision increases.
     pub(super) fn record(&mut self, change: &KeyChange) -> Verdict {
         let changes = self.changes.entry(change.key.clone()).or_default();
         let last = changes.last().map_or(Revision(0), |(revision, _)| *revision);
@@ -82,7 +83,8 @@ impl Watches {
         })
     }
 
-    /// Since the watch began, the shard must have compacted, or got a part of the range back: it keeps only its last tenure.
+    /// Checks that a `Compacted` error is justified. Since the watch started, the shard must have compacted or regained
+    /// a part of the range, because it keeps history only for its latest period of ownership (tenure).
     pub(crate) fn compacted(&self, began: usize, shard: ShardId, watched: &Range) -> Verdict {
         let mut given = Vec::new();
         for (_, event) in self.events[began..].iter().filter(|(at, _)| *at == shard) {
