@@ -1,4 +1,4 @@
-//! The attacks. Each goes on until it is dropped, and ignores what it is told.
+//! The attacks. Each continues until it is dropped, and ignores the responses.
 
 use std::future::pending;
 use std::time::Duration;
@@ -23,14 +23,14 @@ use tokio::net::TcpStream;
 /// Bob's lease. All keys below app/many/ are attached to it.
 pub(crate) const LARGE_LEASE: LeaseId = LeaseId(7);
 
-/// The addresses of a machine, and what the attackers hold.
+/// The addresses of the attacked machine, and the attackers' credentials.
 pub(crate) struct AttackTarget {
     pub(crate) server: String,
     pub(crate) node: String,
     pub(crate) http: String,
     pub(crate) etcd: String,
     pub(crate) alice: Credentials,
-    /// Her token for the etcd port.
+    /// Carol's token for the etcd port.
     pub(crate) carol: String,
 }
 
@@ -51,7 +51,7 @@ pub(crate) const ATTACKS: [(&str, Attack); 12] = [
     ("expiring-leases", |it| expiring_leases(it).boxed_local()),
 ];
 
-/// Runs `step` again and again, so many times at once. It gets a number that no other step gets.
+/// Runs `step` in an endless loop, `at_once` times concurrently. Each call receives a unique number.
 async fn flood(at_once: u64, step: impl AsyncFn(u64)) {
     let lane = async |first: u64| {
         for round in 0.. {
@@ -91,7 +91,7 @@ async fn wrong_logins(target: AttackTarget) {
     flood(1_500, guess).await;
 }
 
-/// Large bodies without a login, while idle connections fill both ports.
+/// Sends large request bodies without a login, while idle connections fill the HTTP and etcd ports.
 async fn unauthenticated_bodies(target: AttackTarget) {
     let mut idle = Vec::new();
     for (address, count) in [(&target.http, 300), (&target.etcd, 2_100)] {
@@ -125,7 +125,8 @@ async fn unread_responses(target: AttackTarget) {
     flood(800, ask).await;
 }
 
-/// Each under a new client id, so that none confirms an answer.
+/// Makes the store keep many responses. Each request uses a new client id, so that no response is ever confirmed and
+/// freed.
 async fn stored_answers(target: AttackTarget) {
     let alice = target.alice().await;
     let token = alice.router().token(SHORT_TIMEOUT).await.unwrap();
@@ -147,7 +148,7 @@ fn conditions(range: Range, count: usize) -> Txn {
     Txn { compares: vec![compare; count], ..Txn::default() }
 }
 
-/// As changes and as reads.
+/// Sends transactions with many range conditions, both as changes and as reads.
 async fn range_conditions(target: AttackTarget) {
     let alice = target.alice().await;
     let txn = conditions(Range::prefix(&"app/many/".into()), 500);
@@ -158,7 +159,7 @@ async fn range_conditions(target: AttackTarget) {
     flood(128, ask).await;
 }
 
-/// Conditions on a value that is still small when they are ordered.
+/// Sends conditions on a value that is still small when they enter the log, but large when they are applied.
 async fn large_conditions(target: AttackTarget) {
     let alice = target.alice().await;
     let txn = conditions(Range::Key("app/grows".into()), 60);
@@ -178,7 +179,7 @@ async fn denied_revokes(target: AttackTarget) {
     .await;
 }
 
-/// Makes as many as she may, and lists them.
+/// Grants as many leases as Alice may have, and lists them.
 async fn leases(target: AttackTarget) {
     let alice = target.alice().await;
     let ask = async |number: u64| match number % 8 {
@@ -204,7 +205,8 @@ pub(crate) async fn fill(client: &Client, prefix: &str, keys: u32, lease: LeaseI
     }
 }
 
-/// Deletes that fail at their end, and are undone: of as many keys as a user may delete, and of 100,000.
+/// Sends large deletes whose transaction fails at its end and is rolled back. They alternate between the most keys that
+/// a user may delete and 100,000 keys.
 async fn failing_deletes(target: AttackTarget) {
     let alice = target.alice().await;
     fill(&alice, "app/own/", USER_KEYS_MAX as u32, LeaseId::NONE).await;
@@ -217,7 +219,7 @@ async fn failing_deletes(target: AttackTarget) {
     flood(16, delete).await;
 }
 
-/// Fifty leases, each with as many keys as a user may attach. They expire together.
+/// Creates fifty leases that expire together, each with as many keys as a user may attach.
 async fn expiring_leases(target: AttackTarget) {
     let alice = target.alice().await;
     let leases = (1_000_000_000..1_000_000_050).map(LeaseId);

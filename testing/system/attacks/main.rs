@@ -1,12 +1,12 @@
-//! A benchmark: what does an attack cost an honest neighbour?
+//! A benchmark that measures how much an attack slows down a well-behaved user of the same cluster.
 //!
 //! ```text
 //! cargo bench --bench attacks [-- NAME...]
 //! ```
 //!
-//! Three machines run on loopback, with TLS and users. Bob writes a small value every 10 ms, while alice, carol or a
-//! stranger attacks the coordinator's machine. The table has bob's errors and latencies, and the most that any machine
-//! grew. The last row is no attack: root deletes a million keys.
+//! Three machines run on loopback, with TLS and users. Bob writes a small value every 10 ms, while Alice, Carol or an
+//! unauthenticated client attacks the coordinator's machine. The table shows Bob's errors and latencies, and the
+//! largest memory growth of any machine. The last row is not an attack: root deletes a million keys.
 
 #![allow(clippy::unwrap_used, reason = "it stops at the first surprise")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "its figures are for people")]
@@ -64,7 +64,7 @@ async fn run(is_chosen: impl Fn(&str) -> bool) {
         });
         measure(name, &machines, &bob, || attacker.is_finished()).await;
         attacker.join().unwrap();
-        // Nobody repairs anything, and the attacker is served again too.
+        // The cluster must recover without intervention, and serve the attacker again too.
         machines[0].client("alice").await.write("app/after", name).await.unwrap();
     }
     if is_chosen("delete") {
@@ -98,7 +98,7 @@ async fn start() -> [Machine; 3] {
     machines
 }
 
-/// The coordinator's machine.
+/// Returns the coordinator's machine as the attack target.
 async fn target(machines: &[Machine], root: &Client) -> AttackTarget {
     for machine in machines {
         if Operator::new(root.router()).status_of(&machine.node, SHORT_TIMEOUT).await.unwrap().role
@@ -117,7 +117,8 @@ async fn target(machines: &[Machine], root: &Client) -> AttackTarget {
     panic!("no machine coordinates");
 }
 
-/// Lets bob write until the attack is over, and prints a row. A write that is late counts from when it was due.
+/// Lets Bob write until the attack is over, and prints a table row. The latency of a late write counts from when it was
+/// due.
 async fn measure(name: &str, machines: &[Machine], bob: &Client, is_over: impl Fn() -> bool) {
     let memory = || machines.iter().map(|machine| rss_anon_bytes(machine.pid()));
     let before: Vec<_> = memory().collect();

@@ -1,5 +1,5 @@
-//! Data loss that an operator accepts: two of three nodes are lost for good, and `quorate abandon-data` continues with
-//! the data of the third.
+//! Data loss that an operator accepts: two of three nodes are lost permanently, and `quorate abandon-data` continues
+//! with the data of the third.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::cluster::Cluster;
 use crate::contents::all_have;
 use crate::load::Load;
 
-/// How many changes are made first.
+/// The number of changes made before the loss.
 const SOME: usize = 100;
 
 #[test]
@@ -59,7 +59,7 @@ async fn two_of_three_are_lost(survivor: NodeId, restarts: bool) {
     assert_exit(&exit, 2, &words);
     assert_eq!(incarnation().await, Incarnation(0), "no data was abandoned");
 
-    // With --yes, the survivor's data begins a new incarnation.
+    // With `--yes`, a new incarnation starts from the survivor's data.
     if restarts {
         cluster.kill(survivor);
     }

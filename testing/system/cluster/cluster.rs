@@ -216,7 +216,7 @@ impl Cluster {
         read_log(&self.nodes[&node].log)
     }
 
-    /// A client that is only given the address of the server.
+    /// Connects a client that knows only the address of the server.
     pub(crate) async fn client(&self) -> Client {
         Client::connect([&self.server_address]).await.unwrap()
     }
@@ -307,8 +307,8 @@ impl Cluster {
         Ok(view)
     }
 
-    /// Waits until the cluster has recovered from the loss of `lost`: they are evicted, clients are served, and a new
-    /// node can join.
+    /// Waits until the cluster has recovered from the loss of the nodes in `lost`: they are evicted, the cluster is
+    /// available, and a new node can join.
     pub(crate) async fn recovered(&mut self, lost: &[NodeId]) {
         let left = self.up();
         assert!(lost.iter().all(|node| !left.contains(node)));

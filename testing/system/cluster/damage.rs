@@ -15,11 +15,11 @@ use crate::cluster::Cluster;
 use crate::contents::{all_have, node_has};
 use crate::load::Load;
 
-/// How many changes are made before each damage.
+/// The number of changes made before each corruption.
 const SOME: usize = 60;
 
-/// How many large values are written. They exceed the part of the log in memory (32 MiB), so a peer that lags makes the
-/// node read its files. They fit into the log that it keeps for such peers (64 MiB).
+/// The number of large values to write. Together they exceed the in-memory part of the log (32 MiB), so a lagging peer
+/// makes the node read its files. They fit into the log that the node retains for such peers (64 MiB).
 const LARGE: usize = 48;
 
 const LARGE_BYTES: usize = 1 << 20;
@@ -32,7 +32,7 @@ struct Kind {
     name: &'static str,
     /// Finds such a file in a node's directory, and the offset to damage.
     find: fn(&Path) -> (PathBuf, u64),
-    /// What the node logs about the damage.
+    /// The message that the node logs about the damage.
     says: &'static str,
 }
 
@@ -104,7 +104,7 @@ fn a_flipped_byte_in_any_file_of_a_node_is_noticed_and_heals() {
             cluster.settled(&members).await;
             let said = cluster.log(victim).split_off(before);
             assert!(said.contains(says), "{name}, byte {at} of {}: {said}", path.display());
-            // It has everything again, including changes made while it was down.
+            // The node has all data again, including changes made while it was down.
             node_has(&cluster, victim, &load.sample()).await;
         }
         load.check_all_keys().await;
@@ -140,7 +140,7 @@ fn a_log_that_is_damaged_under_a_running_node_is_noticed_once_a_peer_needs_it() 
             }
         })
         .await;
-        // It returns with a copy of the data from the others.
+        // The node rejoins with a copy of the data from the others.
         cluster.settled(&members).await;
         let contents = (0..LARGE).map(|n| (key(n), Some(value(n)))).collect();
         all_have(&cluster, &contents).await;

@@ -1,4 +1,5 @@
-//! Data directories that a process cannot use. It exits with an error that says what to do, and changes no file.
+//! Tests data directories that a process cannot use. The process must exit with an error that says what to do, and must
+//! change no file.
 //!
 //! The directories come from processes killed under load, so a normal start would repair and change files in them.
 
@@ -18,7 +19,7 @@ use crate::alone;
 use crate::cluster::Cluster;
 use crate::load::{Load, SOME};
 
-/// Room for a node's directory.
+/// Enough space for a node's directory.
 const DISK_MIB: u32 = 80;
 
 /// Every file and directory below `dir`, with the length and hash of each file.
@@ -132,7 +133,7 @@ fn a_node_leaves_a_directory_that_it_cannot_use_as_it_is() {
         let killed: Vec<_> = cluster.up().into_iter().filter(|node| *node != running).collect();
         let node = |dir: &Path| cluster.node_args(dir, "127.0.0.1:0");
 
-        // In use. The owner is paused, so it cannot change anything itself.
+        // The directory is in use. Its owner is paused, so that it cannot change anything itself.
         let dir = cluster.nodes[&running].dir.clone();
         cluster.process(running).pause().await;
         leaves_alone(&dir, node(&dir), 2, &["in use", "stop that process", "its own directory"])
@@ -152,17 +153,17 @@ fn a_node_leaves_a_directory_that_it_cannot_use_as_it_is() {
             leaves_alone(&dir, node(&dir), 2, says).await;
         }
 
-        // It belongs to another cluster.
+        // The directory belongs to another cluster.
         let args = other.node_args(&dirs[0], "127.0.0.1:0");
         leaves_alone(&dirs[0], args, 3, &["belongs to cluster", "use the address"]).await;
-        // It belongs to a server.
+        // The directory belongs to a server.
         let server = cluster.path("server");
         cluster.server().pause().await;
         leaves_alone(&server, node(&server), 2, &["do not belong to a node", "empty directory"])
             .await;
         cluster.server().signal(Signal::CONT);
 
-        // On a read-only disk: with data, empty, and missing.
+        // The disk is read-only, and the directory has data, is empty, or is missing.
         if let Some(disk) = SmallDisk::mount(DISK_MIB) {
             let dir = disk.path().join("protected");
             let empty = disk.path().join("empty");

@@ -28,7 +28,7 @@ fn a_cluster_recovers_from_the_kill_of_a_node() {
         cluster.recovered(&[node]).await;
         load.progress(SOME).await;
         eprintln!("a node was killed: longest gap {:?}", load.longest_gap(from));
-        // It restarts with its old id.
+        // The node restarts with its old id.
         cluster.restart(node).await;
         cluster.settled(&cluster.up()).await;
         let contents = load.finish_without_error().await;
@@ -104,7 +104,7 @@ fn a_coordinator_that_is_stopped_hands_over_without_an_error() {
         cluster.stop(coordinator).await;
         load.progress(SOME).await;
         eprintln!("the coordinator was stopped: longest gap {:?}", load.longest_gap(from));
-        // After a planned stop, it stays a member.
+        // After a planned stop, the old coordinator stays a member.
         assert_ne!(cluster.coordinator().await, coordinator);
         cluster.restart(coordinator).await;
         cluster.settled(&members).await;
@@ -128,7 +128,8 @@ fn a_coordinator_that_wakes_up_deposed_serves_nothing() {
         let address = cluster.address(deposed).to_owned();
         cluster.signal(deposed, Signal::STOP);
 
-        // Requests that arrive while it is paused. It handles them before it learns that it is deposed.
+        // These requests arrive while the coordinator is paused. It handles them before it learns that it has been
+        // deposed.
         let change = Change {
             token: (&token(&client).await).into(),
             command: Command::Txn(Txn::put("late", "late")),
@@ -163,7 +164,7 @@ fn a_coordinator_that_wakes_up_deposed_serves_nothing() {
             _ => Ok(()),
         })
         .await;
-        // Its answer to the change must be true.
+        // The old coordinator's response to the change must be correct.
         let read = client.read("late").await.unwrap();
         match answer {
             Ok(ChangeReply::Applied { .. }) => assert_eq!(read, Some("late".into())),

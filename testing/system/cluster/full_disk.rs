@@ -1,5 +1,5 @@
-//! Full disks: a node that cannot write exits with an error. Everything acknowledged is still there once the disk has
-//! room.
+//! Full disks: a node that cannot write exits with an error. All acknowledged data still exists once the disk has free
+//! space again.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,10 +16,10 @@ use crate::cluster::Cluster;
 use crate::contents::node_has;
 use crate::load::{Load, SOME};
 
-/// Room for the first file of a log, but not for a second.
+/// Enough space for the first file of a log, but not for a second.
 const SMALL_MIB: u32 = 28;
 
-/// Room for all values.
+/// Enough space for all values.
 const LARGE_MIB: u32 = 400;
 
 const VALUE_BYTES: usize = 256 << 10;
@@ -178,7 +178,7 @@ async fn one_on_a_full_disk(small: NodeId) {
         assert!(held == *value, "{key} was acknowledged and is lost");
     }
 
-    // With room on its disk, it returns with its old id and catches up.
+    // Once its disk has free space, the node rejoins with its old id and catches up.
     disk.resize(LARGE_MIB);
     cluster.restart(small).await;
     cluster.settled(&members).await;

@@ -33,27 +33,27 @@ use crate::cluster::Cluster;
 use crate::load::{Load, SOME};
 use crate::refusals::{expect_close, hello};
 
-/// How much the memory of a process may grow during the attack. This has room for a large frame on each connection that
-/// begins one, for answers that are not fetched, and for normal operation.
+/// The maximum growth of a process's memory during the attack. It allows for a large frame on each connection that
+/// starts one, for unread responses, and for normal operation.
 const GROWTH_BYTES_MAX: u64 = 256 << 20;
 
-/// How many connections to each process, for each of two services, only send a hello. Fewer than the connection limit,
-/// since the cluster needs connections too.
+/// The number of connections that send only a hello, per process and for each of two services. It is below the
+/// connection limit, since the cluster needs connections too.
 const IDLE: usize = 100;
 
-/// How many connections to each process send nothing at all.
+/// The number of connections to each process that send nothing at all.
 const SILENT: usize = 150;
 
-/// The size of the value whose reads are not fetched.
+/// The size of the value that attackers request without reading the responses.
 const VALUE_BYTES: usize = 1 << 20;
 
-/// How many answers are requested but not fetched.
+/// The number of responses that are requested but never read.
 const ANSWERS: u64 = 4_000;
 
-/// How many requests have the largest possible deadline.
+/// The number of requests with the largest possible deadline.
 const ENDLESS: u64 = 500;
 
-/// A slow sender sends one byte this often. `DRIPS` bytes take longer than the timeout of a hello.
+/// The interval between two bytes of a slow sender. Sending `DRIPS` bytes takes longer than the timeout of a hello.
 const DRIP_EVERY: Duration = Duration::from_secs(1);
 const DRIPS: usize = 5;
 
@@ -98,8 +98,8 @@ fn framed(payload: &[u8]) -> Vec<u8> {
     [&length.to_le_bytes()[..], &[0], payload].concat()
 }
 
-/// A connection with an accepted hello. Services for peers require the ids of cluster and disk, which an attacker can
-/// read from the first refusal.
+/// Opens a connection with an accepted hello. Peer services require the cluster id and the disk id, which an attacker
+/// can read from the first rejection.
 async fn welcome(address: &str, service: Service) -> TcpStream {
     let mut said = hello(PROTOCOL_VERSION, service as u8);
     for _ in 0..2 {
@@ -119,7 +119,7 @@ async fn welcome(address: &str, service: Service) -> TcpStream {
 #[derive(Default)]
 struct Attack {
     held: RefCell<Vec<TcpStream>>,
-    /// How many requests with the largest deadline were answered.
+    /// The number of requests with the largest deadline that got a response.
     answered: Cell<u64>,
 }
 
@@ -152,7 +152,7 @@ impl Attack {
         }
     }
 
-    /// Requests large answers and reads none of them.
+    /// Requests large responses and reads none of them.
     async fn never_reads(&self, address: &str, service: Service, body: &impl Serialize) {
         let mut stream = welcome(address, service).await;
         let frames: Vec<u8> = (1..=ANSWERS).flat_map(|id| request(id, 60_000, body)).collect();
@@ -184,7 +184,7 @@ async fn sends_slowly(address: &str, service: Service) {
     let frame = framed(&[0; 1_000]);
     for (of_hello, of_frame) in said.iter().zip(&frame).take(DRIPS) {
         drip.tick().await;
-        // The server closes this one before the end.
+        // The server closes this connection before the hello is complete.
         let _ = at_hello.write_all(&[*of_hello]).await;
         within_frame.write_all(&[*of_frame]).await.unwrap();
     }
@@ -279,7 +279,7 @@ fn hostile_peers_kill_nobody_fill_no_memory_and_disturb_no_client() {
 
 #[test]
 fn answers_beyond_the_queue_of_a_connection_all_arrive() {
-    /// How many reads run in parallel: their answers exceed the queue of a connection several times.
+    /// The number of parallel reads. Their responses total several times the size of a connection's queue.
     const READS: usize = 4 * QUEUED_ANSWER_BYTES_MAX / VALUE_BYTES;
     const KEYS: usize = 8;
     alone(async {
@@ -313,7 +313,7 @@ fn answers_beyond_the_queue_of_a_connection_all_arrive() {
     });
 }
 
-/// Conditions that hold, and for which a node hashes every record this many times.
+/// Returns conditions that are true, and that make a node hash every record `times` times.
 fn hashes_everything(times: usize) -> Vec<Compare> {
     let range = Range::all();
     let relation = Relation::Greater;
@@ -321,7 +321,7 @@ fn hashes_everything(times: usize) -> Vec<Compare> {
     vec![Compare { range, relation, target }; times]
 }
 
-/// Each of these requests is short, but takes a node much work. Without a limit, each kind would block it for seconds.
+/// Each of these requests is short but expensive. Without a limit, each kind would block a node for seconds.
 #[test]
 fn costly_requests_stop_no_heartbeat() {
     const KEYS: usize = 80;
@@ -334,7 +334,7 @@ fn costly_requests_stop_no_heartbeat() {
         }
         let view = cluster.settled(&cluster.up()).await;
 
-        // One transaction that is too much fails, on every node alike.
+        // A single transaction that is too expensive fails, in the same way on every node.
         let compares = hashes_everything(OPERATIONS_MAX - 1);
         let failed = client.router().txn(Txn { compares, ..Txn::put("small", "1") }).await;
         assert!(matches!(failed, Err(Error::Failed(CommandError::TooLarge))), "{failed:?}");
@@ -344,13 +344,13 @@ fn costly_requests_stop_no_heartbeat() {
         let failed = client.router().query(gets, ReadOptions::default()).await;
         assert!(matches!(failed, Err(Error::Failed(CommandError::TooLarge))), "{failed:?}");
 
-        // A list of them is not too much, because its pages end early.
+        // Listing the same keys succeeds, because the pages are cut short.
         let mut listing = Listing::new(client.router(), keys_only, ReadOptions::default());
         let first = listing.next().await.unwrap().unwrap_or_default().len();
         assert!(first < KEYS, "the first page has all keys");
         assert_eq!(first + listing.all().await.unwrap().len(), KEYS);
 
-        // Many reads are answered as far as time permits.
+        // Many concurrent reads are served as far as their timeout permits.
         for level in [Level::Majority, Level::Nearby, Level::Weak] {
             let mut reads = JoinSet::new();
             for _ in 0..500 {
@@ -363,8 +363,8 @@ fn costly_requests_stop_no_heartbeat() {
         }
         assert_eq!(cluster.settled(&cluster.up()).await, view, "no node was evicted");
 
-        // Many changes are all applied. Each alone is shorter than a slice. The nodes share the processors here, so one
-        // may fall seconds behind.
+        // Many concurrent changes are all applied. Each takes less than one time slice. The nodes share the processors
+        // here, so one may fall seconds behind.
         let mut changes = JoinSet::new();
         for _ in 0..100 {
             let client = client.clone();

@@ -221,7 +221,7 @@ fn a_transaction_over_a_limit_is_refused() {
             relation: Relation::Equal,
             target: Target::Value(large()),
         };
-        // The puts have the largest allowed size, and the conditions as much again.
+        // The puts have the largest allowed size, and the conditions are just as large.
         let long = Txn {
             compares: (0..13).map(compare).collect(),
             then: (0..13).map(|n| Operation::Put(Put::of(key(n), large()))).collect(),

@@ -1,9 +1,9 @@
-//! Clients that check every answer against a journal.
+//! Clients that check every response against a journal.
 //!
-//! Each key has one writer. It retries a change under the same token until the outcome is known, and only then makes
-//! the next one. So the changes of a key are totally ordered, and the journal knows what a read may return: the last
-//! change completed before the read began, or any later one that began before the read ended, but nothing older than an
-//! earlier read returned. For one key with one writer, this is linearizability.
+//! Each key has one writer, which retries a change with the same token until the outcome is known, and only then makes
+//! the next change. The changes of a key are therefore totally ordered, and the journal knows what a read may return:
+//! the last change that completed before the read started, or any later one that started before the read ended, but
+//! nothing older than an earlier read returned. For one key with one writer, this is linearizability.
 //!
 //! Half of the changes overwrite and delete a few keys. The others write each key once, so that no later write can hide
 //! a loss.
@@ -20,14 +20,14 @@ use quorate_harness::SHORT_TIMEOUT;
 use quorate_protocol::record::Value;
 use tokio::task::JoinHandle;
 
-/// How many acknowledged changes count as progress.
+/// The number of acknowledged changes that counts as progress.
 pub(crate) const SOME: usize = 40;
 
 const WRITERS: usize = 4;
 const READERS: usize = 2;
-/// How many keys each writer overwrites.
+/// The number of keys that each writer overwrites.
 const KEYS_EACH: usize = 6;
-/// How many reads run in parallel when all keys are checked.
+/// The number of parallel reads when all keys are checked.
 const CHECKS_AT_ONCE: usize = 32;
 /// The approximate number of keys in a sample.
 const SAMPLE: usize = 60;
@@ -49,7 +49,8 @@ enum Outcome {
     Never,
 }
 
-/// The changes of one key. A *place* is one more than an index in `ops`; place 0 is before the first change.
+/// The changes of one key. A *place* is a position in this history: place 0 is before the first change, and place `n`
+/// is after `ops[n - 1]`.
 #[derive(Clone, Debug, Default)]
 struct History {
     ops: Vec<Op>,
@@ -58,13 +59,13 @@ struct History {
 }
 
 impl History {
-    /// The oldest place that a read may see if it begins now.
+    /// Returns the oldest place that a read starting now may see.
     fn floor(&self) -> usize {
         let applied = self.ops.iter().rposition(|op| matches!(op.outcome, Outcome::Applied(_)));
         applied.map_or(0, |at| at + 1).max(self.seen)
     }
 
-    /// The place that a read saw. It began when `floor` was the floor, and ends now.
+    /// Returns the place that a just-finished read saw. `floor` is the oldest place that it could see when it started.
     fn place(&self, floor: usize, reading: &Reading) -> Option<usize> {
         let fits = |place: usize| {
             let Some(at) = place.checked_sub(1) else { return reading.value.is_none() };
@@ -87,17 +88,17 @@ impl History {
     }
 }
 
-/// What all clients did, and the answers they got.
+/// The requests of all clients, and their responses.
 #[derive(Debug, Default)]
 struct Journal {
     keys: BTreeMap<String, History>,
-    /// When each change was acknowledged.
+    /// The time at which each change was acknowledged.
     acknowledged: Vec<Instant>,
     /// The errors of all requests.
     errors: Vec<String>,
 }
 
-/// Runs until [`finish`](Self::finish) is called.
+/// A workload that runs until [`finish`](Self::finish) is called.
 pub(crate) struct Load {
     journal: Rc<RefCell<Journal>>,
     client: Client,
@@ -202,7 +203,7 @@ impl Load {
         journal.keys.iter().map(|(key, history)| (key.clone(), history.holds().cloned())).collect()
     }
 
-    /// The same, if no request has failed.
+    /// Asserts that no request has failed, and then calls `finish`.
     pub(crate) async fn finish_without_error(self) -> BTreeMap<String, Option<Value>> {
         assert_eq!(self.errors(), [""; 0], "no request may fail");
         self.finish().await

@@ -3,10 +3,10 @@
 //! Each test starts `quorate server` and `quorate node` in a directory of its own, and breaks something: it kills,
 //! pauses, starves or damages processes. Most tests do so under a load that checks every answer ([`load`]).
 //!
-//! * [`cluster`]: a server and its nodes, and when they count as settled.
-//! * [`load`]: clients that check every answer against a journal.
+//! * [`cluster`]: a server and its nodes, and the conditions under which they count as settled.
+//! * [`load`]: clients that check every response against a journal.
 //! * [`status_monitor`]: polls `status` during a test, and checks it for contradictions.
-//! * [`attacks`]: what strangers and users may try, and how access ends.
+//! * [`attacks`]: attacks by unauthenticated clients and by users, and the revocation of access.
 //! * The other modules: the tests, by theme.
 //!
 //! Tests run one at a time, since failure detection needs timely answers and machines may have few cores. They wait for

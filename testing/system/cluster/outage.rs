@@ -115,7 +115,7 @@ fn a_cluster_whose_servers_disk_is_lost_serves_on_and_follows_no_other_server() 
         load.progress(SOME).await;
         cluster.kill_server();
         std::fs::remove_dir_all(cluster.path("server")).unwrap();
-        // With an empty disk, the server begins a new cluster.
+        // With an empty disk, the server starts a new cluster.
         cluster.start_server().await;
         load.progress(10 * SOME).await;
         for node in &members {

@@ -26,7 +26,7 @@ pub(crate) fn hello(version: u16, service: u8) -> Vec<u8> {
 /// Sends these bytes and waits until the other end closes the connection.
 pub(crate) async fn expect_close(address: &str, what: &str, bytes: &[u8]) {
     let mut stream = TcpStream::connect(address).await.unwrap();
-    // The other end may close it before everything is sent.
+    // The peer may close the connection before everything is sent.
     let _ = stream.write_all(bytes).await;
     let mut answer = Vec::new();
     let end = timeout(SHORT_TIMEOUT, stream.read_to_end(&mut answer)).await;
@@ -78,7 +78,7 @@ fn a_node_of_another_cluster_is_refused_and_unharmed() {
         cluster.stop(node).await;
         let args = other.node_args(&dir, "127.0.0.1:0");
         assert_exit(&exit_of(args).await, 3, &["belongs to cluster", "address"]);
-        // The address of a node in place of the server does no harm either.
+        // Passing a node's address as the server address does no harm either.
         let mut args = cluster.node_args(&dir, "127.0.0.1:0");
         args.iter_mut().filter(|arg| **arg == *cluster.server_address).for_each(|arg| {
             *arg = other.address(other.up()[0]).into();

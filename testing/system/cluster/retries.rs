@@ -8,7 +8,7 @@ use crate::alone;
 use crate::cluster::Cluster;
 use crate::load::{Load, token};
 
-/// How many requests are retried.
+/// The number of requests that are retried.
 const REQUESTS: usize = 20;
 
 #[test]

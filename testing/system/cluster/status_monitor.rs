@@ -17,14 +17,14 @@ const STATUS_TIMEOUT: Duration = Duration::from_millis(200);
 
 const POLL_EVERY: Duration = Duration::from_millis(50);
 
-/// Runs until [`finish`](Self::finish) is called.
+/// A background task that polls `status` until [`finish`](Self::finish) is called.
 pub(crate) struct StatusMonitor {
     stop: Rc<Cell<bool>>,
     task: JoinHandle<()>,
     seen: Rc<RefCell<Seen>>,
 }
 
-/// What the answers said so far.
+/// The facts reported by all responses so far.
 #[derive(Debug, Default)]
 struct Seen {
     /// The view of each epoch.
@@ -37,7 +37,7 @@ struct Seen {
 }
 
 impl Seen {
-    /// An epoch must have the same view in every answer.
+    /// Checks that an epoch has the same view in every response.
     fn check_view(&mut self, view: &View) {
         let first = self.views.entry(view.epoch).or_insert_with(|| view.clone());
         assert_eq!(first, view, "two views of one epoch");

@@ -20,7 +20,7 @@ fn flip(path: &Path, percent: usize) {
 #[test]
 fn any_one_machine_may_be_killed_stopped_rolled_back_or_edited() {
     let mut parties = Parties::start();
-    // Enough for a checkpoint.
+    // Write enough data to trigger a checkpoint.
     fs::write(parties.dir().join("large"), vec![b'x'; 1 << 20]).unwrap();
     (0..9).for_each(|_| drop(parties.ok("write large @large")));
     wait_until("there are checkpoints", || {
@@ -34,7 +34,7 @@ fn any_one_machine_may_be_killed_stopped_rolled_back_or_edited() {
         &|data| flip(&data.join("checkpoint"), 50),
         &|data| flip(&data.join("votes"), 99),
         &|data| fs::write(data.join("blocks"), "").unwrap(),
-        // Before the checkpoint. The machine finds it when the audit asks for that block.
+        // Corrupt a block that precedes the checkpoint. The machine detects this when the audit requests that block.
         &|data| flip(&data.join("blocks"), 20),
     ];
     for (number, fault) in [1, 1, 2, 3, 4, 1].into_iter().zip(faults) {
@@ -58,7 +58,7 @@ fn any_one_machine_may_be_killed_stopped_rolled_back_or_edited() {
     });
     parties.wait_until_well();
     assert!(parties.log(2).contains("the checkpoint is damaged"));
-    // The repaired machine is needed now.
+    // With machine 3 down, the quorum needs the repaired machine.
     parties.kill(3);
     parties.ok("write a 1");
 }
@@ -99,7 +99,7 @@ fn a_machine_is_replaced_under_load() {
     parties.exits(0, &replace, "is now version 2");
     parties.exits(0, &replace, "is now version 2");
     parties.wait_until_well();
-    // The new machine is needed now.
+    // With machine 1 down, the quorum needs the new machine.
     parties.kill(1);
     load.finish();
 

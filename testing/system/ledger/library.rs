@@ -1,4 +1,4 @@
-//! The client of the library.
+//! Tests of the ledger's client library.
 
 use std::time::Duration;
 
@@ -81,7 +81,7 @@ fn batches_refusals_pages_and_histories() {
         let mut keys = Vec::new();
         while let Some(page) = listing.next().await.unwrap() {
             keys.extend(page.iter().map(|item| item.key.to_string()));
-            // Later pages are of the revision of the first.
+            // Later pages are read at the same revision as the first.
             ledger.write("c", "3", STRONG).await.unwrap();
         }
         assert_eq!(keys, ["a", "b"]);

@@ -1,4 +1,4 @@
-//! A client that counts up, and one that checks every answer against what the first was told.
+//! A workload in which one client increments a counter, and others check every result against the acknowledged writes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
@@ -23,7 +23,7 @@ struct Counter {
     stops: AtomicBool,
 }
 
-/// No request may fail.
+/// A running workload in which no request may fail.
 pub(crate) struct Load {
     counter: Arc<Counter>,
     thread: JoinHandle<()>,
@@ -70,7 +70,7 @@ fn number(value: Option<&Value>) -> u64 {
     value.map_or(0, |value| value.as_str().unwrap().parse().unwrap())
 }
 
-/// Its last write is `end`, and lets the watcher stop.
+/// Increments the counter until stopped. A final write to `counter-end` tells the watcher to stop.
 async fn write(client: Ledger, counter: &Counter) {
     while !counter.stops.load(SeqCst) {
         let next = counter.sent.fetch_add(1, SeqCst) + 1;

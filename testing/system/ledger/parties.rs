@@ -10,9 +10,9 @@ use quorate_ledger::{Ledger, LedgerFile, SecretKey};
 use rustix::process::Signal;
 use serde_json::Value as Json;
 
-/// Machines are numbered from 1. Those after the fourth are replacements.
+/// The machines of a ledger, numbered from 1. Machines after the fourth are replacements.
 pub(crate) struct Parties {
-    /// The port after each is for its metrics.
+    /// The port of each machine. The next higher port serves its metrics.
     ports: BTreeMap<u8, u16>,
     machines: BTreeMap<u8, Daemon>,
     /// The last field, so that it is dropped after the processes.
@@ -42,7 +42,7 @@ impl Parties {
         self.dir().join(format!("machine-{number}"))
     }
 
-    /// Returns `KEY@ADDRESS`.
+    /// Generates the key of a machine, and returns `KEY@ADDRESS`.
     pub(crate) fn keygen(&mut self, number: u8) -> String {
         let key = run_ok(self.dir(), &["ledger", "keygen", "--data", &format!("machine-{number}")]);
         format!("{}@127.0.0.1:{}", key.trim(), self.ports.entry(number).or_insert_with(free_pair))
@@ -92,7 +92,7 @@ impl Parties {
         self.machines[&number].process().signal(signal);
     }
 
-    /// A page of a machine's `--http`.
+    /// Fetches a page from a machine's `--http` port.
     pub(crate) fn http(&self, number: u8, path: &str) -> String {
         use std::io::{Read, Write};
         let mut page = String::new();
@@ -104,7 +104,7 @@ impl Parties {
         page
     }
 
-    /// A command of `quorate ledger` as the administrator, unless it names another key.
+    /// Builds a `quorate ledger` command that runs as the administrator, unless `line` specifies another key.
     pub(crate) fn command(&self, line: &str) -> Command {
         let mut command = quorate(self.dir(), &["ledger"]);
         command.args(line.split(' '));
@@ -121,7 +121,7 @@ impl Parties {
         self.exits(0, line, "")
     }
 
-    /// Checks the exit code, and that it has printed these words. Returns its standard output.
+    /// Runs a command, and checks its exit code and that its output contains `words`. Returns its standard output.
     #[track_caller]
     pub(crate) fn exits(&self, code: i32, line: &str, words: &str) -> String {
         let output = self.run(line);
@@ -138,7 +138,7 @@ impl Parties {
         serde_json::from_slice(&self.run("status --json").stdout).unwrap()
     }
 
-    /// All four vote, and are at the same block or close to it.
+    /// Waits until all four machines vote, and are at or close to the same block.
     #[track_caller]
     pub(crate) fn wait_until_well(&self) {
         wait_until("all machines are well", || {

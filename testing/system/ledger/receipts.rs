@@ -8,7 +8,7 @@ use quorate_harness::{skip, stderr, stdout, wait_until};
 
 use crate::parties::{Parties, copy_dir};
 
-/// Where Debian has Go's libraries.
+/// The location of Go libraries on Debian.
 const GO_PATH: &str = "/usr/share/gocode";
 
 #[test]
@@ -70,7 +70,7 @@ fn a_verifier_of_go_accepts_receipts_and_no_changed_one() {
             .unwrap()
     };
 
-    // Under load, so that the leaves are at all places of their blocks.
+    // Run under load, so that the receipts cover different positions within their blocks.
     let mut bench = parties.command("bench --duration 3s --warmup 0 --clients 8").spawn().unwrap();
     for number in 0..20 {
         parties.ok(&format!("write a {number} --receipt receipt"));

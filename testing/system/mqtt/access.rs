@@ -1,4 +1,4 @@
-//! Who gets in, and what each user may do.
+//! Tests of MQTT authentication and permissions.
 
 use std::sync::Arc;
 
@@ -35,7 +35,8 @@ impl Secured {
         run_ok(fleet.dir(), &["certs", "issue", "machine"]);
         run_ok(fleet.dir(), &["certs", "issue", "--client", "root", "alice", "bob"]);
         let [tls_port, plain_port] = free_pairs();
-        // A port at 127.0.0.1 uses no TLS. In this form the address counts as any other.
+        // A port on 127.0.0.1 does not use TLS. In its IPv4-mapped form, the address is treated like any non-loopback
+        // address.
         let tls = format!("[::ffff:127.0.0.1]:{tls_port}");
         let plain = format!("127.0.0.1:{plain_port}");
         fleet.start(0, 1, &[&MACHINE[..], &["--mqtt", &tls, "--mqtt-plain", &plain]].concat());
@@ -63,8 +64,8 @@ impl Secured {
         assert!(output.status.success(), "{}", stderr(&output));
     }
 
-    /// Opens a TLS connection, with the certificate of a user or without any. Version 3 stands for an old device: it has
-    /// only TLS 1.2, and names its protocol.
+    /// Opens a TLS connection, with a user's certificate or without one. MQTT version 3 stands for an old device, which
+    /// supports only TLS 1.2 and announces its protocol with ALPN.
     async fn dial(&self, user: Option<&str>, version: Version) -> Client {
         let certs = self.fleet.dir().join("quorate-certs");
         let mut authority = RootCertStore::empty();
@@ -131,7 +132,7 @@ async fn only_a_password_or_a_certificate_lets_a_device_in() {
         let greeting = secured.dial(None, version).await.greet(connect).await.unwrap();
         assert_eq!(greeting.reason_code, expected);
     }
-    // A name without a password does not change who the owner of a certificate is.
+    // A user name without a password does not override the identity in the certificate.
     let mut alice =
         secured.connect("alice", V5, v5::Connect { password: None, ..login("root", "") }).await;
     assert_eq!(alice.publish("bob/x", "", false).await, PublishAckReason::NotAuthorized);
@@ -158,7 +159,7 @@ async fn a_user_publishes_and_gets_only_the_topics_of_its_prefix() {
     root.subscribe("+/in", QoS::AtLeastOnce).await;
     assert_eq!(alice.publish("bob/in", "forged", false).await, PublishAckReason::NotAuthorized);
     assert_eq!(alice.publish("bob/secret", "", true).await, PublishAckReason::NotAuthorized);
-    // Version 3.1.1 cannot be told.
+    // MQTT 3.1.1 has no way to report a denied publish.
     let mut old = secured.connect("alice", V3, clean("old")).await;
     old.publish("bob/secret", "forged", true).await;
     old.publish("bob/in", "forged", false).await;
@@ -173,7 +174,7 @@ async fn a_will_has_the_rights_of_its_user() {
     let mut root = secured.connect("root", V5, clean("root")).await;
     root.subscribe("+/state", QoS::AtLeastOnce).await;
     let with_will = |id, topic| v5::Connect { last_will: Some(will(topic, "gone")), ..clean(id) };
-    // One is due at a takeover, and one after a broken connection.
+    // One forbidden will becomes due at a session takeover, and the other after a broken connection.
     let _first = secured.connect("alice", V5, with_will("one", "bob/state")).await;
     let mut second = secured.connect("alice", V5, with_will("one", "bob/state")).await;
     second.send_bytes(&[0, 0]).await.unwrap();

@@ -1,4 +1,4 @@
-//! Each bound, and what happens there.
+//! Tests each limit of the broker, and the behaviour when it is reached.
 
 use quorate_harness::mqtt_client::{Client, clean, message, persistent, subscribe, will};
 use quorate_mqtt::core::PACKET_BYTES_MAX;
@@ -28,7 +28,8 @@ async fn a_malformed_or_oversized_packet_ends_only_its_own_connection() {
         (&long_topic, Reason::TopicNameInvalid),
         (b"\xd0\x00", Reason::ProtocolError),
         (b"\x10\x0e\0\x04MQTT\x05\x02\0\0\0\0\x01c", Reason::ProtocolError),
-        // The header is enough: 1.5 MiB for a PUBLISH, and 128 KiB for any other packet.
+        // The header alone triggers the rejection. The limits are 1.5 MiB for a PUBLISH, and 128 KiB for any other
+        // packet.
         (b"\x30\x80\x80\x60", Reason::PacketTooLarge),
         (b"\x82\x80\x80\x08", Reason::PacketTooLarge),
     ];
@@ -43,13 +44,13 @@ async fn a_malformed_or_oversized_packet_ends_only_its_own_connection() {
             assert_eq!(bystander.message().await.topic, "will");
         }
     }
-    // Before CONNECT there is no answer. The last is a CONNECT of 16 KiB.
+    // Before CONNECT, the broker closes the connection without a response. The last case is a CONNECT of 16 KiB.
     for bytes in [&b"\xc0\x00"[..], b"\x10\x00", b"\x10\x07\0\x04MQTT\x05", b"\x10\x80\x80\x01"] {
         let mut unauthenticated = Client::dial(address, V3).await.unwrap();
         unauthenticated.send_bytes(bytes).await.unwrap();
         assert_eq!(unauthenticated.next().await, None, "{bytes:?}");
     }
-    // The longest packet passes. All but its payload takes 9 bytes.
+    // A packet of the maximum size is accepted. Its header and topic take 9 bytes.
     let payload = vec![b'x'; PACKET_BYTES_MAX - 9];
     Client::connect(address, V3, clean("polite")).await.publish("t", &payload, false).await;
     assert_eq!(bystander.message().await.payload.len(), payload.len());
@@ -84,11 +85,11 @@ async fn a_session_has_a_bounded_number_of_subscriptions() {
     let address = &brokers.addresses[0];
     let mut stored = Client::connect(address, V5, persistent("stored")).await;
     assert_eq!(subscribe_until_refused(&mut stored, 4).await, 4_000);
-    // Those that it has still work, and can be replaced.
+    // The existing subscriptions still work, and can be replaced.
     assert_eq!(stored.subscribe("3999", QoS::AtLeastOnce).await, SubscribeAckReason::GrantedQos1);
     brokers.fleet.run_ok(&["write", "mqtt/0000", "!"]);
     assert_eq!(stored.message().await.topic, "0000");
-    // Any session has 16 MiB for them. This CONNECT also removes the 4,000.
+    // Every session has 16 MiB for its subscriptions. This CONNECT also removes the 4,000 earlier ones.
     let mut other = Client::connect(address, V5, clean("stored")).await;
     assert!((10_000..16_000).contains(&subscribe_until_refused(&mut other, 1_000).await));
 }
@@ -117,7 +118,7 @@ async fn a_subscriber_that_never_reads_loses_its_qos_0_or_its_connection_and_hol
         count += 1;
     }
     assert!(count < COUNT);
-    // It has no gap before its end.
+    // The subscriber receives its messages without a gap until it is disconnected.
     let mut next = 0;
     while let Some(Packet::Publish(message)) = stuck.next().await {
         assert_eq!(message.payload[0], next);
@@ -172,12 +173,12 @@ async fn a_full_store_refuses_what_needs_room_and_acknowledges_none_of_it() {
     assert_eq!(old.subscribe("more", QoS::AtLeastOnce).await, SubscribeAckReason::QuotaExceeded);
     let greeting = Client::dial(address, V5).await.unwrap().greet(persistent("new")).await.unwrap();
     assert_eq!(greeting.reason_code, ConnectAckReason::QuotaExceeded);
-    // Version 3.1.1 can only be told by the end of its connection.
+    // With MQTT 3.1.1, the broker can report the error only by closing the connection.
     let publish = Publish { retain: true, ..message("small", "!", QoS::AtLeastOnce) };
     let mut plain = Client::connect(address, V3, clean("plain")).await;
     assert_eq!(plain.ask(Packet::Publish(Box::new(publish))).await, None);
 
-    // A session that exists goes on. An empty message is an event too, so only a plain delete makes room.
+    // An existing session can still be resumed. An empty message is an event too, so only a plain delete frees space.
     let mut old = Client::connect(address, V5, persistent("old")).await;
     assert_eq!(old.publish("big/0", "", true).await, PublishAckReason::QuotaExceeded);
     brokers.fleet.run_ok(&["delete", "--prefix", "mqtt/big/"]);

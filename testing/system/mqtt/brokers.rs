@@ -9,7 +9,7 @@ pub(crate) struct Brokers {
 }
 
 impl Brokers {
-    /// A cluster that serves.
+    /// Starts a cluster, and waits until it is available.
     pub(crate) fn start(machines: usize) -> Self {
         let addresses = (0..machines).map(|_| free_address()).collect();
         let mut brokers = Self { fleet: Fleet::new(machines), addresses };
@@ -18,7 +18,7 @@ impl Brokers {
         brokers
     }
 
-    /// Starts a machine that does not run.
+    /// Starts a stopped machine.
     pub(crate) fn restart(&mut self, machine: usize, more: &[&str]) {
         let args = [&["--mqtt", &self.addresses[machine]], more].concat();
         self.fleet.start(machine, self.addresses.len(), &args);

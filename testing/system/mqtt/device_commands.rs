@@ -87,7 +87,7 @@ async fn a_device_has_its_own_topics_and_those_of_its_options() {
         assert_eq!(granted == SubscribeAckReason::GrantedQos0, may_read, "{topic}");
     }
 
-    // The next device gets none of that.
+    // The next device gets none of the first device's permissions.
     let password = cluster.add(&["door"]);
     let mut door = cluster.connect(login("door", &password, clean("a"))).await;
     for topic in ["lamp/state", "hall/light"] {
@@ -163,7 +163,7 @@ async fn the_list_shows_what_waits_and_a_dead_session_can_be_forgotten() {
     let table = cluster.run_ok(&["device", "list"]);
     assert!(table.contains("offline") && table.ends_with("2 (6 bytes)\n"), "{table}");
 
-    // The log is too small for both of these.
+    // The message log is too small to hold both of the following messages.
     cluster.run_ok(&["settings", "set", "mqtt_log_bytes", "1MiB"]);
     std::fs::write(cluster.0.fleet.dir().join("large"), vec![0; 600 << 10]).unwrap();
     for _ in 0..2 {

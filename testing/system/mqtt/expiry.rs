@@ -1,4 +1,5 @@
-//! What happens after some time. Each test waits for a message that must come, and then knows that the time is over.
+//! Tests of delays and expiry. Each test detects that the time has elapsed by waiting for a message that must arrive
+//! then.
 
 use std::num::NonZeroU32;
 

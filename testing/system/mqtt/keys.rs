@@ -17,7 +17,7 @@ async fn read_shows_the_retained_message() {
     lamp.publish("lamp/state", "on", true).await;
     lamp.publish("lamp/state", "not retained", false).await;
     assert_eq!(brokers.fleet.run_ok(&read).trim(), "on");
-    // The broker's own keys show nowhere, not even among those of its lease.
+    // The broker's own keys are not listed anywhere, not even among the keys of its lease.
     let client = quorate_client::Client::connect(&brokers.fleet.addresses).await.unwrap();
     let lease = Leases::new(client.router()).list(None, TIMEOUT).await.unwrap()[0].lease;
     assert_eq!(Leases::new(client.router()).list(Some(lease), TIMEOUT).await.unwrap()[0].keys, []);
@@ -64,7 +64,7 @@ async fn the_prefix_is_fixed_by_the_first_device() {
     let refused = brokers.fleet.run(&["settings", "set", "mqtt_prefix", "other/"]);
     assert!(stderr(&refused).contains("permanently set to 'home/'"));
 
-    // As after a rebuild, which resets the settings.
+    // Reset the setting to its default, as a rebuild would.
     let client = quorate_client::Client::connect(&brokers.fleet.addresses).await.unwrap();
     Operator::new(client.router()).set_setting("mqtt_prefix", "mqtt/", TIMEOUT).await.unwrap();
     brokers.fleet.kill(0);

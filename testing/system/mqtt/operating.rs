@@ -1,4 +1,4 @@
-//! What an operator sees of the broker and of cursors, and a planned stop.
+//! Tests the operator's view of the broker and of cursors, and a planned stop.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -80,7 +80,7 @@ async fn status_and_metrics_show_devices_and_a_log_that_fills() {
 
     assert_frozen_metrics(&scrape(&http), "mqtt");
 
-    // The alerts and the panels use no metric that does not exist.
+    // Every metric that the alerts and the dashboard panels use must exist.
     let text = scrape(&http);
     let alerts = include_str!("../../../deploy/prometheus/alerts.yaml");
     let panels = include_str!("../../../deploy/grafana/dashboard.json");
@@ -137,7 +137,8 @@ async fn a_gateway_that_stops_sends_its_devices_away_and_ends_its_lease() {
     assert_eq!(last.reason_code, DisconnectReasonCode::ServerShuttingDown);
     wait_until("it has ended", || brokers.fleet.has_ended(0));
 
-    // The key of the router is attached to the lease, which would last for seconds more.
+    // The router's key is attached to the gateway's lease, which would last several more seconds if the planned stop
+    // had not revoked it.
     let items = Listing::new(client.router(), Get::system(all_keys()), ReadOptions::default())
         .all()
         .await

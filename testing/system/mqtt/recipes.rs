@@ -16,11 +16,11 @@ use crate::device_commands::{Guarded, login};
 /// More than Mosquitto queues by default.
 const RETAINED: u16 = 1_500;
 
-/// It is stopped when dropped, and saves its messages then.
+/// A Mosquitto process. When dropped, it is stopped and saves its messages.
 struct Mosquitto(Process);
 
 impl Mosquitto {
-    /// `None` if it is not installed.
+    /// Starts Mosquitto. Returns `None` if it is not installed.
     fn start(dir: &Path, port: u16, more: &str) -> Option<Self> {
         let config = format!(
             "user root\nlistener {port} 127.0.0.1\nallow_anonymous true\npersistence true\n{more}"

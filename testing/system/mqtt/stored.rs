@@ -1,4 +1,4 @@
-//! What the broker has in the store. Tests wait for it where MQTT has no acknowledgement.
+//! Reads the broker's state from the store. Tests wait on this state where MQTT has no acknowledgement.
 
 use std::time::{Duration, Instant};
 
@@ -31,7 +31,7 @@ impl Stored {
         }
     }
 
-    /// Waits until the end of a connection has had all its effects: its will is out, or its session is removed.
+    /// Waits until a closed connection has been fully processed: its will is published, or its session is removed.
     pub(crate) async fn wait_until_offline(&self, client_id: &str) {
         let id = records::SessionId::new(None, client_id);
         self.wait_until("a connection has ended", |mirror| {

@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 
 use crate::brokers::Brokers;
 
-/// Opens a WebSocket as a page of `origin` would. Its frames end anywhere in a packet.
+/// Opens a WebSocket as a page from `origin` would. Frame boundaries can fall anywhere within a packet.
 async fn open(address: &str, host: &str, origin: &str) -> Client {
     let (reader, mut writer) = TcpStream::connect(address).await.unwrap().into_split();
     let request = format!(
@@ -81,7 +81,7 @@ async fn a_foreign_page_needs_a_password_even_without_access_control() {
     };
     for (host, connect, expected) in [
         (address.as_str(), clean("page"), ConnectAckReason::NotAuthorized),
-        // The page has pointed its own name at this machine.
+        // DNS rebinding: the page has pointed its own host name at this machine.
         ("evil.example", clean("page"), ConnectAckReason::NotAuthorized),
         (address, login("anybody", "anything"), ConnectAckReason::BadUserNameOrPassword),
         (address, login("alice", "wrong"), ConnectAckReason::BadUserNameOrPassword),

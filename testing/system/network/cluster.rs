@@ -27,10 +27,10 @@ pub(crate) const SERVER: Host = Host(1);
 /// The host of the first node. The others follow.
 const FIRST_NODE: u8 = 11;
 
-/// How many hosts there are for nodes, including those that join during a scenario.
+/// The number of hosts for nodes, including those that join during a scenario.
 const NODES_MAX: u8 = 6;
 
-/// How many seats the registry has.
+/// The number of registry members.
 const SEATS: u8 = 3;
 
 /// The size of the files of a node's log.
@@ -53,15 +53,15 @@ struct Node {
 /// A cluster in a network and a directory of its own. All processes are killed when it is dropped.
 #[derive(Debug)]
 pub(crate) struct Cluster {
-    /// One host runs `quorate server` and the others `quorate node`. Otherwise, all run `quorate serve`.
+    /// If set, one host runs `quorate server` and the others `quorate node`. Otherwise, all run `quorate serve`.
     has_own_server: bool,
     server: Option<Process>,
     /// The host for the next node.
     next: Host,
-    /// The hosts with a seat of the registry.
+    /// The hosts that are registry members.
     seats: Vec<Host>,
     nodes: BTreeMap<Host, Node>,
-    // After the processes, so that it is dropped after them.
+    // Declared after the processes, so that the network is dropped after them.
     pub(crate) network: Network,
     segments: Segments,
     dir: tempfile::TempDir,
@@ -110,7 +110,7 @@ impl Cluster {
         self.registered(host, dir, process).await
     }
 
-    /// The same, with its data in `dir`.
+    /// Like `join`, but keeps the node's data in `dir`.
     pub(crate) async fn join_with(&mut self, dir: PathBuf) -> Host {
         let (host, dir, process) = self.start_next(Some(dir)).await;
         self.registered(host, dir, process).await
@@ -315,7 +315,7 @@ impl Cluster {
         *self.nodes.iter().max_by_key(|(_, node)| node.id).expect("there are nodes").0
     }
 
-    /// All hosts with a process, first that of a separate server.
+    /// Returns all hosts with a process, starting with the separate server's host if there is one.
     pub(crate) fn all(&self) -> Vec<Host> {
         let server = self.has_own_server.then_some(SERVER);
         server.into_iter().chain(self.nodes()).collect()

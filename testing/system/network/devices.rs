@@ -1,8 +1,8 @@
-//! MQTT devices that behave as the standard asks: they keep their session, send again what was not acknowledged, and
-//! try the next machine when theirs is silent.
+//! MQTT devices that follow the standard: they keep their session, resend unacknowledged packets, and try the next
+//! machine when theirs is silent.
 //!
-//! Each publishes numbered messages, and subscribes to those of all. It panics if it sees a gap, a repeated message of
-//! QoS 2, or its own will while it is online.
+//! Each device publishes numbered messages, and subscribes to those of all devices. It panics if it sees a gap, a
+//! duplicate QoS 2 message, or its own will while it is online.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,7 +25,7 @@ const TICK: Duration = Duration::from_millis(200);
 const BURST: usize = 2;
 const WINDOW: usize = 16;
 
-/// One of so many messages is retained, under a topic of its own.
+/// One in every `RETAINED_EVERY` messages is retained, under its own topic.
 pub(crate) const RETAINED_EVERY: u64 = 10;
 
 /// After this silence, a device tries the next machine.
@@ -33,40 +33,40 @@ const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 const KEEP_ALIVE_S: u16 = 4;
 
-/// The packet id of "online". Numbered messages have those below [`IDS`].
+/// The packet id of the "online" status message. Numbered messages use the ids up to [`IDS`].
 const ONLINE_ID: NonZeroU16 = NonZeroU16::new(60_000).unwrap();
 const IDS: u64 = 100;
 
-/// What a device is. Its index among all devices is its name.
+/// The configuration of a device. Its index among all devices serves as its name.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Kind {
-    /// The machine that it prefers.
+    /// The machine that the device prefers.
     pub(crate) home: Host,
     pub(crate) version: Version,
-    /// Of its messages, and of its subscription.
+    /// The QoS of the device's messages and of its subscription.
     pub(crate) qos: QoS,
 }
 
-/// What a device and its scenario share.
+/// The state that a device shares with its scenario.
 #[derive(Debug, Default)]
 pub(crate) struct State {
     /// Set by the scenario.
     pub(crate) publishes: Cell<bool>,
     pub(crate) stays_away: Cell<bool>,
     pub(crate) goes_home: Cell<bool>,
-    /// Where it is connected, once its own "online" has come back.
+    /// The host to which the device is connected, once it has received its own "online" message.
     pub(crate) online_at: Cell<Option<Host>>,
     pub(crate) connections: Cell<u64>,
-    /// How many messages it has published, and how many of them are acknowledged.
+    /// The number of messages that the device has published, and the number that were acknowledged.
     pub(crate) published: Cell<u64>,
     pub(crate) acknowledged: Cell<u64>,
-    /// How many messages it has of each device.
+    /// The number of messages received from each device.
     pub(crate) received: RefCell<BTreeMap<usize, u64>>,
-    /// The messages of QoS 2, as they came.
+    /// The received QoS 2 messages, in order of arrival.
     pub(crate) order: RefCell<Vec<(usize, u64)>>,
-    /// How many messages of QoS 1 came again.
+    /// The number of duplicate QoS 1 messages received.
     pub(crate) repeats: Cell<u64>,
-    /// How many wills of its earlier connections it has seen.
+    /// The number of wills received from the device's own earlier connections.
     pub(crate) wills: Cell<u64>,
 }
 
@@ -75,9 +75,9 @@ pub(crate) struct Device {
     kind: Kind,
     state: Rc<State>,
     is_subscribed: bool,
-    /// Its messages in flight, by number. `true` once PUBREC has come.
+    /// The device's messages in flight, by number. The value is `true` once PUBREC has arrived.
     in_flight: BTreeMap<u64, bool>,
-    /// The messages of QoS 2 that it has taken, and that are not released.
+    /// The ids of received QoS 2 messages that have not been released yet.
     unreleased: BTreeSet<NonZeroU16>,
 }
 
@@ -91,7 +91,7 @@ impl Device {
     pub(crate) async fn run(mut self, hosts: Vec<Host>) {
         let home = hosts.iter().position(|host| *host == self.kind.home).unwrap();
         let mut at = home;
-        // Stays open until the next one is accepted, as if the network had lost its end.
+        // The previous connection stays open until the next one is accepted, as if the network had lost its close.
         let mut abandoned = None;
         loop {
             while self.state.stays_away.get() {
@@ -115,7 +115,7 @@ impl Device {
     async fn connect(&mut self, host: Host) -> io::Result<Client> {
         let mut client = Client::dial(&host.mqtt_address(), self.kind.version).await?;
         let mut last_will = will(&status_topic(self.name), "offline");
-        // Version 3 has no delay.
+        // MQTT 3 has no will delay.
         last_will.will_delay_interval_sec = (self.kind.qos == QoS::ExactlyOnce).then_some(1);
         let connect = v5::Connect {
             keep_alive: KEEP_ALIVE_S,
@@ -132,7 +132,7 @@ impl Device {
         Ok(client)
     }
 
-    /// Returns why the connection has ended.
+    /// Exchanges messages until the connection fails, and returns the error.
     async fn talk(&mut self, client: &mut Client, host: Host) -> io::Result<Infallible> {
         if !self.is_subscribed {
             let mut both = subscribe("data/#", self.kind.qos);
@@ -203,7 +203,7 @@ impl Device {
         format!("online {}", self.state.connections.get())
     }
 
-    /// Returns the answer.
+    /// Handles a packet, and returns the response to send, if any.
     fn take(&mut self, packet: Packet, host: Host) -> Option<Packet> {
         match packet {
             Packet::Publish(publish) => return Some(self.take_message(&publish, host)),
@@ -288,7 +288,8 @@ pub(crate) fn parse_numbered(publish: &Publish) -> (usize, u64) {
     (from.parse().unwrap(), number.parse().unwrap())
 }
 
-/// Ids are used again soon, so that one that the broker fails to forget costs a message.
+/// Returns the packet id for a message. Ids are reused quickly, so that a message is lost if the broker fails to
+/// release an id.
 fn id_of(number: u64) -> NonZeroU16 {
     NonZeroU16::MIN.saturating_add((number % IDS) as u16)
 }

@@ -46,7 +46,7 @@ impl Host {
     }
 }
 
-/// The network of one cluster. Dropping it kills all processes in it.
+/// The network of one cluster. Dropping it kills all processes in the network.
 #[derive(Debug)]
 pub(crate) struct Network {
     hosts: Vec<Host>,
@@ -108,7 +108,7 @@ impl Network {
         self.proxy.is_some()
     }
 
-    /// Only for scenarios that ask for the proxy.
+    /// Returns the proxy. Panics unless the scenario uses one.
     pub(crate) fn proxy(&self) -> &Proxy {
         self.proxy.as_ref().expect("the scenario is one with a proxy")
     }
@@ -161,7 +161,7 @@ impl Network {
         self.proxy.iter().for_each(Proxy::heal);
         for host in &self.hosts {
             host.run_ip("route flush type blackhole").unwrap();
-            // There is none if there was no limit.
+            // Ignore the error, because there is no qdisc to delete if the rate was not limited.
             let _ = run("tc", &["-n", &host.namespace(), "qdisc", "del", "dev", "eth0", "root"]);
         }
     }
@@ -204,11 +204,11 @@ fn remove(namespace: &str) {
     for pid in String::from_utf8_lossy(&pids).split_whitespace() {
         let pid = pid.parse().ok().and_then(rustix::process::Pid::from_raw);
         if let Some(pid) = pid {
-            // It may have exited meanwhile.
+            // The process may have exited in the meantime.
             let _ = rustix::process::kill_process(pid, rustix::process::Signal::KILL);
         }
     }
-    // It does not exist if `Network::enter` failed earlier.
+    // The namespace does not exist if `Network::enter` failed earlier.
     let _ = ip(&["netns", "del", namespace]);
 }
 

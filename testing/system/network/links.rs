@@ -108,7 +108,7 @@ pub(crate) async fn a_connection_may_be_half_open(scene: &mut Scene) -> Result<(
         let is_lost = scene.rng.below(2) == 0;
         let proxy = scene.cluster.network.proxy();
         let asked = Instant::now();
-        // After the last fault, they may not have a healthy connection yet.
+        // After the last fault, the two hosts may not have a healthy connection yet.
         let what = format!("{one:?} and {other:?} are connected");
         let connections = within(HEAL_TIMEOUT, &what, async || {
             match if is_lost { proxy.lose_ends(one, other) } else { proxy.mute(one, other) } {

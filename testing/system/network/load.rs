@@ -1,4 +1,4 @@
-//! Clients that record every operation with its begin and end, for the check in [`linear`].
+//! Clients that record every operation with its start and end, for the check in [`linear`].
 //!
 //! Most keys are used for a while and then left alone. So no later write hides a loss, and no key has too many
 //! operations for the check. A few keys are used all the time. Every written value is unique. If the outcome of a
@@ -26,26 +26,27 @@ use crate::cluster::{Cluster, HEAL_TIMEOUT};
 
 const CLIENTS: u64 = 3;
 const WORKERS_EACH: u64 = 2;
-/// How many keys are in use at a time, and for how many operations.
+/// The number of keys in use at a time, and the number of operations after which they are replaced.
 const KEYS: u64 = 6;
 const OPERATIONS_OF_KEYS: u64 = 240;
-/// How many keys are used all the time. One in so many operations uses them.
+/// The number of keys that stay in use throughout. One in every `LASTING_ONE_OF` operations uses them.
 const LASTING_KEYS: u64 = 12;
 const LASTING_ONE_OF: u64 = 16;
 /// The deadlines of operations.
 const DEADLINES_MS: [u64; 3] = [150, 1_500, 10_000];
-/// How many reads run in parallel when all keys are read.
+/// The number of parallel reads when all keys are read.
 const READS_AT_ONCE: usize = 32;
 
-/// What all clients did, and the answers they got.
+/// The operations of all clients, and their results.
 #[derive(Debug, Default)]
 struct Journal {
-    /// Counts the begins and ends of operations. All clients run on one thread, so this is their order.
+    /// A logical clock that ticks at every start and end of an operation. All clients run on one thread, so it reflects
+    /// the real order.
     clock: u64,
     begun: u64,
     operations: Vec<(Key, Operation)>,
     keys: BTreeSet<String>,
-    /// When each change was acknowledged.
+    /// The time at which each change was acknowledged.
     acknowledged: Vec<Instant>,
     reads: usize,
     /// Changes with an unknown outcome.
@@ -108,7 +109,7 @@ impl fmt::Display for Figures {
     }
 }
 
-/// Runs until [`finish`](Self::finish) is called.
+/// A workload that runs until [`finish`](Self::finish) is called.
 pub(crate) struct Load {
     worker: Worker,
     stop: Rc<Cell<bool>>,
@@ -137,7 +138,8 @@ impl Load {
         Self { worker, stop, begun: Instant::now(), workers }
     }
 
-    /// Renews the client for the final reads. It is idle until then, so it only knows the first machines.
+    /// Replaces the client that does the final reads. That client is idle until then, so it would know only the initial
+    /// machines.
     pub(crate) async fn reconnect(&mut self, cluster: &Cluster) {
         self.worker.client = cluster.client().await;
     }

@@ -17,12 +17,12 @@
 //!
 //! * [`hosts`]: the hosts, their network, and cuts in it.
 //! * [`proxy`]: delays, losses and half-open connections.
-//! * [`cluster`]: the processes, and when they count as healed.
+//! * [`cluster`]: the processes, and the conditions under which they count as healed.
 //! * [`load`]: clients that record every operation, for the linearizability check.
 //! * [`sync_error`]: failing disks.
 //! * [`scenarios`], [`links`]: the scenarios; those in `links` need the proxy.
-//! * [`promises`]: scenarios that follow the words of the README; [`users`]: their watches, locks and leases.
-//! * [`tunnels`]: the same promises for clients without a direct route.
+//! * [`promises`]: scenarios that test the guarantees in the README; [`users`]: their watches, locks and leases.
+//! * [`tunnels`]: the same guarantees for clients without a direct route.
 //! * [`mqtt`]: the scenarios of the MQTT broker; [`devices`]: their devices.
 //! * [`observers`]: observers behind a slow link.
 
@@ -68,7 +68,7 @@ struct Scenario {
     name: &'static str,
     topology: Topology,
     segments: Segments,
-    /// One host runs `quorate server` and the others `quorate node`. Otherwise, all run `quorate serve`.
+    /// If set, one host runs `quorate server` and the others `quorate node`. Otherwise, all run `quorate serve`.
     has_own_server: bool,
     run: for<'a> fn(&'a mut Scene) -> ScenarioFuture<'a>,
 }
@@ -85,21 +85,21 @@ macro_rules! scenario {
     };
 }
 
-/// With the proxy between all hosts.
+/// Defines a scenario with the proxy between all hosts.
 macro_rules! by_proxy {
     ($module:ident::$name:ident) => {
         Scenario { topology: Topology::Proxied, has_own_server: true, ..scenario!($module::$name) }
     };
 }
 
-/// With the server on a host of its own.
+/// Defines a scenario in which the server has its own host.
 macro_rules! own_server {
     ($name:ident) => {
         Scenario { has_own_server: true, ..scenario!(scenarios::$name) }
     };
 }
 
-/// With small log files, so that a node has many of them within seconds.
+/// Defines a scenario with small log files, so that a node has many of them within seconds.
 macro_rules! small_segments {
     ($name:ident) => {
         Scenario { segments: Segments::Small, ..scenario!(scenarios::$name) }
@@ -259,7 +259,7 @@ fn run_scenario(scenario: &Scenario, seed: u64) -> Result<(usize, Figures), Skip
     };
     let tasks = tokio::task::LocalSet::new();
     runtime.block_on(tasks.run_until(async {
-        // Pinned, so that a timeout drops it while panicking. The cluster then prints its logs.
+        // Pin the future here, so that a timeout drops it during the panic. The cluster then prints its logs.
         let mut whole = std::pin::pin!(whole);
         let ended = tokio::time::timeout(SCENARIO_TIMEOUT, whole.as_mut()).await;
         ended.expect("a scenario ends in time")

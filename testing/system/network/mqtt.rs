@@ -1,4 +1,4 @@
-//! What the MQTT broker promises, with [devices](crate::devices) at all three machines while those fail.
+//! Tests the MQTT broker's guarantees, with [devices](crate::devices) at all three machines while those machines fail.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -20,7 +20,7 @@ use crate::scene::{Scene, Skipped, hold_fault};
 
 const FAULTS: [Fault; 4] = [Fault::Killed, Fault::Hangs, Fault::CutFromMachines, Fault::CutFromAll];
 
-/// Longer than the lease of a gateway.
+/// The maximum duration of a fault, which is longer than the lease of a gateway.
 const FAULT_MS_MAX: u64 = 7_000;
 
 pub(crate) async fn the_promise_to_devices_holds_through_a_kill_a_pause_and_a_partition(
@@ -63,7 +63,8 @@ async fn run(scene: &mut Scene, faults: usize) {
         };
         let fault = FAULTS[round % FAULTS.len()];
         inject(scene, fault, host).await;
-        // Either the devices get along without the machine, or it comes back at any moment of their move.
+        // Either the devices must continue without the machine, or the machine returns at a random moment during their
+        // failover.
         if round % 3 == 0 {
             hold_fault(Duration::from_millis(500)).await;
             devices.progress().await;
@@ -101,7 +102,8 @@ async fn wait_until_forgotten(client: &Client, revision: Revision) {
     .await;
 }
 
-/// A publisher for each machine, version and QoS. Then come the *sleepers*, which are away during all faults.
+/// All devices: one publisher for each machine, version and QoS, followed by the *sleepers*, which are offline during
+/// all faults.
 struct Devices {
     kinds: Vec<Kind>,
     states: Vec<Rc<State>>,
@@ -137,7 +139,8 @@ impl Devices {
         self.states[self.publishers..].iter()
     }
 
-    /// Waits until a condition holds for each of these devices. It also gets their index among them.
+    /// Waits until a condition holds for each of these devices. The condition also receives the device's index in
+    /// `states`.
     async fn until(
         &self,
         what: &str,
@@ -169,7 +172,7 @@ impl Devices {
         self.states.iter().for_each(|state| state.goes_home.set(false));
     }
 
-    /// Waits until every publisher has a new message of every publisher.
+    /// Waits until every publisher has received a new message from every publisher.
     async fn progress(&self) {
         let old: Vec<_> = self.publishers().map(|state| state.published.get()).collect();
         self.until("new messages arrive", self.publishers(), |_, state| {
@@ -179,7 +182,7 @@ impl Devices {
         .await;
     }
 
-    /// Every device gets every message. Those of QoS 2 come in one order for all.
+    /// Checks that every device receives every message, and that all receive the QoS 2 messages in the same order.
     async fn check_messages(&self) {
         let is_acknowledged = |_, state: &State| state.acknowledged == state.published;
         self.until("every message is acknowledged", self.publishers(), is_acknowledged).await;
@@ -194,7 +197,7 @@ impl Devices {
         assert!(orders.len() == 1, "the messages of QoS 2 came in {} orders", orders.len());
     }
 
-    /// A new subscriber at this machine gets every retained message.
+    /// Checks that a new subscriber at this machine receives every retained message.
     async fn check_retained(&self, host: Host) {
         let mut missing = BTreeSet::new();
         for (name, state) in self.publishers().enumerate() {

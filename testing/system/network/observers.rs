@@ -16,7 +16,7 @@ use crate::scene::{Scene, Skipped};
 const NEAR: Host = Host(15);
 const FAR: Host = Host(16);
 
-/// In each direction, between the far observer and the cluster.
+/// The delay in each direction between the far observer and the cluster.
 const DELAY: Duration = Duration::from_millis(100);
 
 const READS: usize = 500;
@@ -77,7 +77,7 @@ pub(crate) async fn weak_reads_stay_fast_behind_a_slow_link_and_a_cut_one(
     wait_for(&near, "slow", ..1_000).await;
     let age = wait_for(&far, "slow", ..1_000).await;
 
-    // In turns, so that both meet the same load on the machine.
+    // Alternate between the observers, so that both see the same load on the machine.
     let mut near_times = Vec::new();
     let mut far_times = Vec::new();
     let mut majority_times = Vec::new();

@@ -1,4 +1,4 @@
-//! The promises of the README, tried with the client library. These scenarios are part of the gate.
+//! Tests the guarantees in the README with the client library. These scenarios are part of the CI gate.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ pub(crate) enum Fault {
     Stopped,
     /// SIGSTOP.
     Hangs,
-    /// It reaches the clients, but no other machine.
+    /// The machine can reach the clients, but no other machine.
     CutFromMachines,
     CutFromAll,
 }
@@ -30,7 +30,8 @@ pub(crate) async fn the_promise_of_short_pauses_holds_for_every_kind_of_request(
 ) -> Result<(), Skipped> {
     let users = Users::start(HUB, scene.cluster.servers()).await;
     for fault in FAULTS {
-        // Each machine in turn, because every client stays with one of them. The coordinator comes first.
+        // Fail each machine in turn, starting with the coordinator, because every client stays connected to one of
+        // them.
         let coordinator = scene.cluster.coordinator().await;
         for host in [vec![coordinator], scene.cluster.followers().await].concat() {
             check_pause(scene, &users, fault, host).await;
@@ -39,7 +40,7 @@ pub(crate) async fn the_promise_of_short_pauses_holds_for_every_kind_of_request(
     Ok(())
 }
 
-/// No user may wait for long, neither during a fault nor during its repair.
+/// Injects and repairs a fault, and checks that no user waits long during either.
 pub(crate) async fn check_pause(scene: &mut Scene, users: &Users, fault: Fault, host: Host) {
     users.forget_pauses();
     inject(scene, fault, host).await;
@@ -80,7 +81,7 @@ fn isolate(scene: &Scene, host: Host) {
     }
 }
 
-/// The servers stay in contact, so that they could vote out one node after the other.
+/// Only the nodes are cut off. The servers stay connected, so they would be able to evict one node after the other.
 pub(crate) async fn the_promise_of_two_copies_holds_while_nodes_fail_in_turn(
     scene: &mut Scene,
 ) -> Result<(), Skipped> {
@@ -94,7 +95,7 @@ pub(crate) async fn the_promise_of_two_copies_holds_while_nodes_fail_in_turn(
     let options = ChangeOptions::default().timeout(Duration::from_secs(3));
     let written = client.router().txn_with(Txn::put("alone", "yes"), options).await;
     assert!(written.is_err(), "one machine of three acknowledged a write");
-    // Any second machine will do, also the one that was voted out and lacks the newest writes.
+    // Any second machine is enough, even the one that was evicted and lacks the newest writes.
     scene.cluster.network.unblock(followers[0]);
     client.write("again", "yes").await.unwrap();
     scene.cluster.network.unblock(followers[1]);

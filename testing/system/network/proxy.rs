@@ -1,8 +1,8 @@
 //! A proxy between all hosts. It can delay and lose data, reset connections, and leave them half open.
 //!
-//! It runs in the hub and accepts the connections to all advertised addresses. The processes listen on hidden
-//! addresses, which only the proxy connects to (see [`hosts`](crate::hosts)). So it sees all traffic, and knows both
-//! ends of a connection from its source address and its destination address.
+//! The proxy runs in the hub and accepts the connections to all advertised addresses. The processes listen on hidden
+//! addresses, which only the proxy connects to (see [`hosts`](crate::hosts)). The proxy therefore sees all traffic, and
+//! identifies both ends of a connection by its source and destination addresses.
 //!
 //! Each direction between two hosts has its own [`Faults`]. The proxy has the same effect on a connection as TCP over a
 //! bad network: a lost chunk delays all later ones until it is retransmitted, many losses in a row reset the connection,
@@ -29,7 +29,7 @@ use crate::address::{HIDDEN, HUB, Host, PORT};
 /// Data is delayed and lost in chunks of at most this size.
 const CHUNK_BYTES_MAX: usize = 16 << 10;
 
-/// The chunks in flight in one direction of a connection. When there are more, the sender waits.
+/// The maximum number of chunks in flight in one direction of a connection. Beyond that, the sender waits.
 const CHUNKS_MAX: usize = 128;
 
 /// The delay of the first retransmission. It doubles with each further loss, as in TCP.
@@ -42,13 +42,13 @@ const LOSSES_MAX: u32 = 6;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Faults {
     pub(crate) delay_ms: u64,
-    /// The largest random addition to the delay. The order stays the same.
+    /// The maximum random addition to the delay. Chunks are never reordered.
     pub(crate) jitter_ms: u64,
-    /// How many chunks are lost.
+    /// The rate per thousand at which chunks are lost.
     pub(crate) lost_per_mille: u64,
-    /// How many chunks reset their connection at both ends.
+    /// The rate per thousand at which a chunk resets its connection at both ends.
     pub(crate) reset_per_mille: u64,
-    /// Everything waits until the link is repaired.
+    /// If set, all traffic is held until the link is repaired.
     pub(crate) is_dead: bool,
 }
 
@@ -65,7 +65,7 @@ enum State {
     Muted(Host),
 }
 
-/// Runs on a thread of its own. Stops when dropped, and closes all connections.
+/// The proxy, which runs on its own thread. Dropping it stops the thread and closes all connections.
 #[derive(Debug)]
 pub(crate) struct Proxy {
     shared: Arc<Shared>,
@@ -121,19 +121,19 @@ impl Proxy {
         self.shared.links.send_modify(|links| _ = links.insert((from, to), faults));
     }
 
-    /// Repairs all links. Half-open connections stay so.
+    /// Repairs all links. Half-open connections stay half open.
     pub(crate) fn heal(&self) {
         self.shared.links.send_modify(BTreeMap::clear);
     }
 
-    /// Resets the end at `lost` of all healthy connections between two hosts, without notice to the other end. Returns
-    /// how many there were. New connections are not affected.
+    /// Resets the end at `lost` of all healthy connections between two hosts, without notifying the other end. Returns
+    /// the number of affected connections. New connections are not affected.
     pub(crate) fn lose_ends(&self, lost: Host, other: Host) -> usize {
         self.shared.set_states(lost, other, State::LostAt(lost))
     }
 
-    /// Discards everything from one host to another, but only on connections that are open now. Returns how many there
-    /// are.
+    /// Discards all traffic from one host to another, but only on connections that are open now. Returns the number of
+    /// affected connections.
     pub(crate) fn mute(&self, from: Host, to: Host) -> usize {
         self.shared.set_states(from, to, State::Muted(from))
     }
@@ -153,7 +153,7 @@ impl Shared {
         self.connections.lock().expect("no thread panics while it holds the lock")
     }
 
-    /// Changes all healthy connections between two hosts. Returns how many there were.
+    /// Sets the state of all healthy connections between two hosts. Returns the number of affected connections.
     fn set_states(&self, one: Host, other: Host, state: State) -> usize {
         let connections = self.connections();
         let between = connections.open.values().filter(|open| {
@@ -257,11 +257,11 @@ async fn forward(
     }
 }
 
-/// How a direction of a connection ended.
+/// The way in which one direction of a connection ended.
 enum End {
-    /// The sender closed it, and the receiver was notified.
+    /// The sender closed the connection, and the receiver was notified.
     Closed,
-    /// The sender reset it, or too much was lost.
+    /// The sender reset the connection, or too many packets were lost.
     Broken,
 }
 
@@ -276,7 +276,7 @@ struct Direction {
     ends: (Host, Host),
     links: watch::Receiver<Links>,
     rng: SeededRng,
-    /// When the last chunk arrives. Later ones must not overtake it.
+    /// The arrival time of the last chunk. Later chunks must not overtake it.
     due: Instant,
     is_muted: Rc<Cell<bool>>,
 }
@@ -286,7 +286,7 @@ impl Direction {
         self.links.borrow().get(&self.ends).copied().unwrap_or_default()
     }
 
-    /// When a chunk sent now arrives. `None` if it resets the connection.
+    /// Returns the arrival time of a chunk sent now, or `None` if the chunk resets the connection.
     fn send(&mut self) -> Option<Instant> {
         let faults = self.faults();
         if self.rng.below(1_000) < faults.reset_per_mille {
@@ -308,11 +308,11 @@ impl Direction {
     /// Waits while the link is dead.
     async fn alive(links: &mut watch::Receiver<Links>, ends: (Host, Host)) {
         let is_alive = |links: &Links| links.get(&ends).is_none_or(|link| !link.is_dead);
-        // It only fails when the proxy stops.
+        // Waiting fails only when the proxy stops.
         let _ = links.wait_for(is_alive).await;
     }
 
-    /// Waits until a packet without data arrives. False if it resets the connection.
+    /// Waits until a packet without data has arrived. Returns `false` if the packet resets the connection.
     async fn pass_packet(&mut self) -> bool {
         let Some(due) = self.send() else { return false };
         sleep_until(due).await;
@@ -382,7 +382,7 @@ async fn deliver(
             Chunk::Reset => return End::Broken,
         }
     }
-    // The sender closed it while muted.
+    // The sender closed the connection while it was muted.
     End::Broken
 }
 

@@ -182,7 +182,7 @@ async fn outage(scene: &mut Scene, length: Duration) {
 }
 
 pub(crate) async fn a_disk_may_be_full(scene: &mut Scene) -> Result<(), Skipped> {
-    // Room for one file of a log, but not for two.
+    // Enough space for one file of a log, but not for two.
     let disk = SmallDisk::mount(28).ok_or("no small disk can be mounted")?;
     let host = scene.cluster.join_with(disk.path().join("node")).await;
     let disk = scene.disk.insert(disk);
@@ -277,8 +277,8 @@ pub(crate) async fn processes_may_be_killed_five_hundred_times(
     Ok(())
 }
 
-/// Kills processes at random times. Large values and small log files make sure that kills also hit new log files,
-/// checkpoints and state copies. The next kill does not wait until the cluster has healed.
+/// Kills processes at random times. Large values and small log files ensure that kills also interrupt the creation of
+/// log files, checkpoints and snapshot transfers. The next kill does not wait until the cluster has healed.
 async fn kill_again_and_again(scene: &mut Scene, kills: usize) {
     let client = scene.cluster.client().await;
     // The limits of the log depend on the largest value.
@@ -400,7 +400,7 @@ fn written(dir: &Path) -> Vec<(PathBuf, u64)> {
     files(dir).into_iter().filter_map(with_length).collect()
 }
 
-/// The highest number of a log file below `dir`, so how many there have been.
+/// Returns the highest log file number below `dir`, which is also the number of log files created so far.
 fn newest_segment(dir: &Path) -> u64 {
     let numbers = files(dir).into_iter().filter_map(|path| {
         let name = path.file_stem()?.to_string_lossy().into_owned();

@@ -1,4 +1,4 @@
-//! What every scenario starts with, and what must hold when it ends.
+//! The setup that every scenario starts with, and the checks that run when it ends.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::cluster::{Cluster, hosts};
 use crate::hosts::Network;
 use crate::load::{Figures, Load};
 
-/// How many acknowledged changes count as progress.
+/// The number of acknowledged changes that counts as progress.
 pub(crate) const SOME: usize = 200;
 
 /// A cluster under load, and the random choices of its scenario.
@@ -19,7 +19,7 @@ pub(crate) struct Scene {
     pub(crate) cluster: Cluster,
     pub(crate) load: Load,
     pub(crate) rng: SeededRng,
-    /// How many processes were killed.
+    /// The number of processes killed so far.
     pub(crate) kills: usize,
     /// The last field, so that it is unmounted after the processes end.
     pub(crate) disk: Option<SmallDisk>,

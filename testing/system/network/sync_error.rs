@@ -1,7 +1,7 @@
 //! Makes one fdatasync or fsync of a running process fail with EIO. The log of a node uses fdatasync, checkpoints use
 //! fsync.
 //!
-//! This needs strace, and the right to attach to a process. Otherwise the scenario is skipped.
+//! This needs strace, and permission to attach to a process. Otherwise the scenario is skipped.
 
 use std::io::Read as _;
 use std::process::{Command, Stdio};
@@ -15,7 +15,7 @@ pub(crate) struct SyncError {
 }
 
 impl SyncError {
-    /// From now on, the `when`th such call of each thread fails.
+    /// Attaches strace to a process, so that the `when`th `call` of each thread fails, counting from now.
     pub(crate) async fn attach(pid: u32, call: &str, when: u64) -> Result<Self, String> {
         let trace = format!("trace={call}");
         let inject = format!("inject={call}:error=EIO:when={when}");
@@ -27,7 +27,8 @@ impl SyncError {
         let tracer = format!("TracerPid:\t{}\n", strace.pid());
         until("strace is attached to every thread", async || {
             if let Some(status) = strace.exit() {
-                // It was attached, and the process has ended, perhaps by the injected error.
+                // strace attached successfully, and the traced process has exited, perhaps because of the injected
+                // error.
                 if status.success() {
                     return Ok(Ok(()));
                 }

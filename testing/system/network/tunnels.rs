@@ -47,7 +47,7 @@ pub(crate) async fn the_promise_of_short_pauses_holds_behind_one_forwarded_port(
 pub(crate) async fn the_promise_of_short_pauses_holds_without_a_route_to_the_coordinator(
     scene: &mut Scene,
 ) -> Result<(), Skipped> {
-    // They know only the coordinator's machine, and must find the others by themselves.
+    // The users know only the coordinator's machine, and must discover the others by themselves.
     let coordinator = scene.cluster.coordinator().await;
     let users = Users::start(LAPTOP, vec![coordinator.address()]).await;
     users.forget_pauses();
@@ -58,7 +58,8 @@ pub(crate) async fn the_promise_of_short_pauses_holds_without_a_route_to_the_coo
     Ok(())
 }
 
-/// Starts users who reach only HAProxy. It has no health checks, so it also leads them to a machine that hangs.
+/// Starts users who can reach only HAProxy. HAProxy has no health checks here, so it also routes them to a machine that
+/// hangs.
 async fn behind_haproxy(scene: &Scene, machines: &[Host]) -> Result<(Daemon, Users), Skipped> {
     std::process::Command::new("haproxy").arg("-v").output().map_err(|_| "haproxy is missing")?;
     let address = format!("{}:{PORT}", HUB.ip());

@@ -1,7 +1,7 @@
-//! Programs that use everything the client library offers, and note how long each of them had to wait.
+//! Simulated users that exercise every feature of the client library, and record how long each of them had to wait.
 //!
-//! Each panics if it sees something that must never happen: a gap in a watch, two holders of a lock, or a key that
-//! expires early or late.
+//! Each user panics if it sees a violation: a gap in a watch, two holders of a lock, or a key that expires early or
+//! late.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -22,26 +22,26 @@ use tokio::time::sleep;
 use crate::address::Host;
 use crate::cluster::HEAL_TIMEOUT;
 
-/// The longest pause of any kind of request while one of three machines is away.
+/// The maximum allowed pause of any kind of request while one of three machines is unavailable.
 const PAUSE_MAX: Duration = Duration::from_millis(2_500);
 
-/// How many clients watch, read at any node, and take the lock. Together they are likely to use every node.
+/// The number of clients that watch, read at any node, and take the lock. Together they are likely to use every node.
 const CLIENTS: usize = 4;
 
 /// The pause between two requests of a client.
 const THINK: Duration = Duration::from_millis(20);
 
-/// The key that the writer counts up.
+/// The key that the writer increments.
 const COUNTER: &str = "users/counter";
 
 const KEY_TTL: Duration = Duration::from_secs(1);
 
-/// When each user, by its kind and number, last made progress, and the longest pause of each kind.
+/// The time of each user's last progress, by kind and number, and the longest pause of each kind of user.
 #[derive(Default)]
 struct Progress {
     last: BTreeMap<(&'static str, usize), Instant>,
     longest: BTreeMap<&'static str, Duration>,
-    /// When a key last expired. `None` until all users have started.
+    /// The time at which a key last expired. `None` until all users have started.
     expired: Option<Instant>,
 }
 
@@ -52,7 +52,7 @@ impl Progress {
     }
 }
 
-/// One user's way to report.
+/// The handle through which one user reports its progress.
 #[derive(Clone)]
 struct Reporter {
     progress: Arc<Mutex<Progress>>,
@@ -68,10 +68,10 @@ impl Reporter {
     }
 }
 
-/// Runs on a thread of its own, until it is dropped.
+/// The users, which run on their own thread until this value is dropped.
 pub(crate) struct Users {
     progress: Arc<Mutex<Progress>>,
-    /// Ends early if a user fails.
+    /// The users' thread. It exits early if a user fails.
     thread: JoinHandle<()>,
     _running: oneshot::Sender<()>,
 }
@@ -102,7 +102,7 @@ impl Users {
         self.progress.lock().unwrap().longest.clear();
     }
 
-    /// Waits so long that a user who is stuck has exceeded the bound, and then until every user has made progress.
+    /// Waits long enough for a stuck user to exceed the allowed pause, and then until every user has made progress.
     pub(crate) async fn outlast_longest_pause(&self) {
         sleep(PAUSE_MAX).await;
         self.progress().await;
@@ -149,7 +149,7 @@ async fn spawn_all(addresses: &[String], progress: &Arc<Mutex<Progress>>) -> Joi
         users.spawn_local(read(client().await, Level::Nearby, reporter("nearby", n)));
         users.spawn_local(read(client().await, Level::Weak, reporter("weak", n)));
         users.spawn_local(watch(client().await, first, reporter("watch", n)));
-        // One reporter for all: the pause is that between any two holders.
+        // All lock users share one reporter, so that the pause is measured between any two holders.
         users.spawn_local(lock(client().await, Rc::clone(&holder), reporter("lock", 0)));
     }
     users.spawn_local(expire(client().await, Arc::clone(progress)));
@@ -168,7 +168,8 @@ async fn write(client: Client, reporter: Reporter) {
     }
 }
 
-/// Only a new value is progress: a node that was cut off still answers weak reads.
+/// Reads the counter in a loop. Only a new value counts as progress, because a node that was cut off still serves weak
+/// reads.
 async fn read(client: Client, level: Level, reporter: Reporter) {
     let mut newest = 0;
     loop {
@@ -206,7 +207,7 @@ async fn watch(client: Client, after: Revision, reporter: Reporter) {
     }
 }
 
-/// `holder` has the last token, and whether that lock is still held.
+/// Takes and releases the lock in a loop. `holder` has the last token, and whether that lock is still held.
 async fn lock(client: Client, holder: Rc<Cell<(Revision, bool)>>, reporter: Reporter) {
     loop {
         let mut lock = client.lock("users/lock", Duration::from_secs(10)).await.unwrap();
@@ -222,8 +223,8 @@ async fn lock(client: Client, holder: Rc<Cell<(Revision, bool)>>, reporter: Repo
     }
 }
 
-/// Writes keys that expire. The pause is how much longer one lives than it may: a new coordinator gives it its full time
-/// once more.
+/// Writes keys that expire. The recorded pause is the time by which a key outlives twice its TTL, because a new
+/// coordinator grants the full TTL again.
 async fn expire(client: Client, progress: Arc<Mutex<Progress>>) {
     let key = Key::from("users/expiring");
     for lease in (1..).map(LeaseId) {
@@ -232,7 +233,7 @@ async fn expire(client: Client, progress: Arc<Mutex<Progress>>) {
         client.router().command(grant, ChangeOptions::default()).await.unwrap();
         let granted = Instant::now();
         let put = Put { lease: Some(lease), ..Put::of(key.clone(), "here".into()) };
-        // The lease may end first, if this write has to wait.
+        // The lease may expire first, if this write has to wait.
         if client.router().txn(Txn::of([Operation::Put(put)])).await.is_ok() {
             wait_for_key(client.router(), &key, |item| item.is_none().then_some(())).await.unwrap();
         }

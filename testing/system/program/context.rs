@@ -1,4 +1,4 @@
-//! Saved connections: which cluster a command reaches.
+//! Tests of saved connections (contexts), and of which cluster a command connects to.
 
 use quorate_harness::{free_pairs, quorate, run_ok, stderr};
 
@@ -8,7 +8,7 @@ fn flags_and_the_environment_override_the_current_context() {
     let dir = home.path();
     // Otherwise the commands would look for a cluster in the parent directories.
     std::fs::create_dir(dir.join(".quorate")).unwrap();
-    // Nothing listens there, so the error shows where a command went.
+    // Nothing listens at these addresses, so the error message shows which one a command used.
     let [one, two, other] = free_pairs().map(|port| format!("127.0.0.1:{port}"));
     let said = |args: &[&str], env: &[(&str, &str)]| {
         let mut command = quorate(dir, &[args, &["read", "k"]].concat());

@@ -1,5 +1,5 @@
-//! The HTTP port of a real cluster: health checks, metrics, and the dashboard in a real browser. Those tests are
-//! skipped without a browser.
+//! The HTTP port of a real cluster: health checks, metrics, and the dashboard in a real browser. The dashboard tests
+//! are skipped if no browser is installed.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -32,7 +32,7 @@ impl Machines {
         Self { fleet, http }
     }
 
-    /// The whole answer of a machine's HTTP port.
+    /// Returns the complete response to a GET request at a machine's HTTP port.
     fn get(&self, machine: usize, path: &str) -> String {
         request(&self.http[machine], &format!("GET {path}"), "", "")
     }
@@ -44,7 +44,7 @@ impl Machines {
         text.lines().find_map(|line| line.strip_prefix(&name)?.parse().ok())
     }
 
-    /// The machine of the coordinator. If that is the first one, drains it first, so that another takes
+    /// Returns the coordinator's machine. If the first machine coordinates, drains it first, so that another one takes
     /// over.
     fn coordinator(&self) -> usize {
         loop {
@@ -64,7 +64,7 @@ impl Machines {
     }
 }
 
-/// The whole answer to a request. Each of `headers` ends with a line break.
+/// Sends a request, and returns the complete response. Each of `headers` ends with a line break.
 fn request(address: &str, method_and_path: &str, headers: &str, body: &str) -> String {
     let mut stream = TcpStream::connect(address).unwrap();
     let head = format!("{method_and_path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n");
@@ -205,7 +205,7 @@ fn enter(browser: &mut Browser, selector: &str, text: &str) {
 fn the_dashboard_shows_a_takeover_and_then_an_outage() {
     let mut machines = Machines::start();
     let coordinator = machines.coordinator();
-    // The machine measures although no page is open.
+    // The machine collects chart data even though no page is open.
     let has_points = || machines.get(0, "/api/cluster").matches("p99_us").count() > 1;
     wait_until("the charts have points", has_points);
     let Some(mut browser) = open(&machines.http[0], "") else { return };
@@ -297,7 +297,7 @@ fn the_dashboard_browses_and_edits_keys() {
     see(browser, ".added", "second");
     assert!(request(&http, "GET /v1/kv/odd%FF", "", "").ends_with("second"));
 
-    // A huge value makes few elements.
+    // A huge value must not create many DOM elements.
     for (digit, count) in [("1", 7_000), ("2", 7_000), ("3", 60_000)] {
         std::fs::write(cluster.dir().join("big"), format!("[{}]", vec![digit; count].join(",")))
             .unwrap();
@@ -414,7 +414,7 @@ fn the_dashboards_of_a_machine_and_of_its_observer_show_the_observer() {
     let Some(mut browser) = open(&at_machine, "") else { return };
     let browser = &mut browser;
     let args = ["observe", &fleet.addresses[0], "--listen", &listen, "--http", &at_observer];
-    // It stops when its standard input closes, so also if the test fails.
+    // The observer stops when its standard input closes, so it also stops if the test fails.
     let mut command = quorate(fleet.dir(), &args);
     let mut observer = command.arg("--parent-pipe").stdin(Stdio::piped()).spawn().unwrap();
     see(browser, "#observers td", "following");

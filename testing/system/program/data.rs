@@ -6,7 +6,7 @@ use std::process::Stdio;
 use quorate_harness::{Detached, quorate, run_ok, run_script, stderr, stdout, wait_until};
 use serde_json::Value as Json;
 
-/// The exit code, standard output and standard error.
+/// Runs a command, and returns its exit code, standard output and standard error.
 fn run(cluster: &Detached, args: &[&str]) -> (i32, String, String) {
     let output = quorate(cluster.dir(), args).output().unwrap();
     (output.status.code().unwrap(), stdout(&output), stderr(&output))
@@ -42,14 +42,14 @@ fn conditions_lists_history_transactions_and_the_shell() {
     assert_eq!(run_ok(dir, &["list", "a/", "--limit", "2"]), "a/1\tx y\na/2\tx y\n");
     assert_eq!(run_ok(dir, &["list", "--from", "a/3", "--keys", "--reverse"]), "lamp\nb\na/3\n");
     assert_eq!(run_ok(dir, &["list", "--count"]), "5\n");
-    // The lines of a transaction run in their order, also those that add.
+    // The lines of a transaction run in order, including `add` lines.
     assert_eq!(run_ok(dir, &["txn", "add n 1", "read n"]), "n\t1\n");
     assert_eq!(run_ok(dir, &["txn", "read n", "add n 1", "read n"]), "n\t1\nn\t2\n");
     run_ok(dir, &["delete", "n"]);
     assert_eq!(json(&cluster, &["list", "b"])[0]["value"], "x y");
     let (code, _, said) = run(&cluster, &["delete", "a/"]);
     assert!(code == 1 && said.contains("--prefix a/"), "{said}");
-    // A list says from which revision on to watch.
+    // `list -v` reports the revision from which to start a watch.
     let (_, _, said) = run(&cluster, &["list", "a/", "-v"]);
     let revision = said.split("revision ").nth(1).unwrap().lines().next().unwrap();
     assert_eq!(run_ok(dir, &["delete", "--prefix", "a/"]), "3\n");
@@ -90,7 +90,7 @@ fn one_transaction_moves_money_only_if_there_is_enough() {
     let dir = cluster.dir();
     run_ok(dir, &["write", "a", "25"]);
     let pay = ["txn", "if a >= 9", "add a -9", "add b 9"];
-    // Two at once: neither update may be lost.
+    // Run two transactions concurrently. Neither update may be lost.
     let both = [0, 1].map(|_| quorate(dir, &pay).stderr(Stdio::null()).spawn().unwrap());
     for mut one in both {
         assert!(one.wait().unwrap().success());
@@ -105,7 +105,7 @@ fn one_transaction_moves_money_only_if_there_is_enough() {
     run_ok(dir, &["write", "c", "x"]);
     let (code, _, said) = run(&cluster, &["txn", "add c"]);
     assert!(code == 3 && said.contains("the value of c is 'x'"), "{said}");
-    // Only the branch that is taken needs numbers, and sums that are not too large.
+    // Only the branch that is taken requires numeric values and sums that do not overflow.
     let largest = format!("write c {}", i64::MAX);
     run_ok(dir, &["txn", "if c = x", &largest, "else", "add c"]);
     assert_eq!(run(&cluster, &["txn", "if c < 10", "add c"]).0, 6);
@@ -120,7 +120,7 @@ fn all_keys_are_deleted_only_on_request_and_a_wrong_password_is_refused() {
     assert_eq!(run(&cluster, &["txn", "delete --prefix ''"]).0, 2);
     assert_eq!(run_ok(dir, &["delete", "--all"]), "2\n");
 
-    // Without TLS, a root with a certificate would lock everybody out.
+    // Without TLS, a root user that has only a certificate would lock everybody out.
     let (code, _, said) = run(&cluster, &["user", "add", "root", "--certificate"]);
     assert!(code == 2 && said.contains("does not use TLS"), "{said}");
     let login = |args: &[&str], password: &str| {
@@ -129,7 +129,7 @@ fn all_keys_are_deleted_only_on_request_and_a_wrong_password_is_refused() {
         let output = command.output().unwrap();
         (output.status.code(), stderr(&output))
     };
-    // The password of a login never becomes that of a new user.
+    // The login password is never used as the password of a new user.
     let added = login(&["user", "add", "root"], "wrong");
     assert_eq!(added.0, Some(0), "{}", added.1);
     assert!(added.1.contains("must now log in"), "{}", added.1);
@@ -140,7 +140,7 @@ fn all_keys_are_deleted_only_on_request_and_a_wrong_password_is_refused() {
     let (code, said) = login(&["read", "a"], "");
     assert!(code == Some(3) && said.contains("--user NAME"), "{said}");
     assert_eq!(login(&["read", "a", "--user", "root"], "right").0, Some(1));
-    // These need no login. They ask the nodes, which may lag.
+    // These commands need no login. They ask the nodes, which may lag.
     wait_until("status shows it", || {
         run(&cluster, &["status", "-v"]).1.contains("access  control is on")
     });
@@ -254,7 +254,7 @@ fn a_lock_has_one_holder_and_a_lost_lock_writes_nothing() {
     assert_eq!(run(&cluster, &[&["lock", "a", "--"][..], &inner].concat()).0, 6);
     assert_eq!(run(&cluster, &["lock", "a", "--wait", "0", "--", "no-such-program"]).0, 127);
 
-    // `lock` catches signals. After it, they still end a script.
+    // `lock` catches signals. After `lock` has finished, a signal must still terminate the script.
     std::fs::write(dir.join("script"), "lock a -- true\nwrite begun 1\nsleep 60000\n").unwrap();
     let mut script = quorate(dir, &["run", "script"]).spawn().unwrap();
     wait_until("the script sleeps", || run(&cluster, &["read", "begun"]).0 == 0);
@@ -281,7 +281,7 @@ fn a_leader_that_is_killed_takes_its_command_along() {
     let cluster = Detached::start(&["--temporary", "--nodes", "1"]);
     let dir = cluster.dir();
     let command = "echo $$ > part; mv part pid; exec sleep 600";
-    // A short lease would run out on a busy machine, and that ends the command too.
+    // A short lease would expire on a busy machine, which also stops the command.
     let args = ["elect", "eu/chief", "--ttl", "1h", "--value", "me", "--", "sh", "-c", command];
     let mut leader = quorate(dir, &args).spawn().unwrap();
     wait_until("the command runs", || dir.join("pid").exists());
@@ -421,7 +421,7 @@ fn changes_have_a_time_and_keys_are_read_as_of_one() {
     let (code, _, said) = run(&cluster, &["read", "lamp", "--at", "2999-01-01T00:00:00Z"]);
     assert!(code == 2 && said.contains("future"), "{said}");
 
-    // Text has the local time, and so has `--at`.
+    // Text output uses local time, and so does `--at`.
     let local = |args: &[&str]| quorate(dir, args).env("TZ", "XYZ-2").output().unwrap();
     let text = stdout(&local(&["history", "lamp"]));
     let first: Vec<_> = text.lines().next().unwrap().split('\t').collect();
@@ -462,7 +462,7 @@ fn backups_go_through_pipes() {
         assert_eq!(run_ok(dir, &["list"]), "a\t1\nb\t2\n", "{args:?}: {}", stderr(&output));
     }
 
-    // A pipe that breaks off, as when the backup at its other end fails, writes nothing.
+    // A truncated stream, as when the backup at the other end of a pipe fails, must restore nothing.
     run_ok(dir, &["delete", "--all"]);
     let most = backup.trim_end().rsplit_once('\n').unwrap().0;
     for command in ["verify", "restore"] {

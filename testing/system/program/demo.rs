@@ -18,7 +18,7 @@ fn demo(dir: &Path) -> Command {
     command
 }
 
-/// How many processes name `dir` in their arguments.
+/// Returns the number of processes whose arguments contain `dir`.
 fn processes_in(dir: &Path) -> usize {
     let all = std::fs::read_dir("/proc").unwrap().flatten();
     let lines = all.filter_map(|entry| std::fs::read(entry.path().join("cmdline")).ok());

@@ -10,7 +10,7 @@ use quorate_harness::{Fleet, Process, TIMEOUT, is_alive, run_script, stderr, std
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value as Json, json};
 
-/// So long that only a reader that lets go makes way for the next.
+/// The TTL is so long that the next reader can take over only when the previous one releases the cursor.
 const TTL: Duration = Duration::from_secs(600);
 
 const WATCH: [&str; 6] = ["watch", "--prefix", "e/", "--events", "--cursor", "c"];
@@ -159,7 +159,7 @@ async fn a_reader_gets_whole_revisions_and_the_next_one_what_was_not_done() {
     let client = Client::connect(&fleet.addresses).await.unwrap();
     let mut reader = take(&client).await.unwrap();
     assert!(take(&client).await.is_none());
-    // With the old values, a delete of these takes several answers.
+    // With the previous values included, deleting these keys takes several responses.
     for key in 0..5 {
         client.write(format!("e/{key}"), vec![b'v'; 900_000]).await.unwrap();
         next(&mut reader).await;

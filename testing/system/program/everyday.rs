@@ -10,7 +10,7 @@ fn ls_shows_one_level_and_keys_expire() {
     let cluster = Detached::start(&["--temporary", "--nodes", "1"]);
     let dir = cluster.dir();
     let code = |args: &[&str]| quorate(dir, args).output().unwrap().status.code().unwrap();
-    // The cluster of `quorate up` comes before the current context.
+    // The cluster of `quorate up` takes precedence over the current context.
     run_ok(dir, &["context", "add", "far", "--server", &free_address()]);
     run_ok(dir, &["context", "use", "far"]);
 

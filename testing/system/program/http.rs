@@ -1,4 +1,4 @@
-//! The port of `--http`, under clients that mean no good, and during an outage.
+//! Tests the `--http` port with hostile clients, and during an outage.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

@@ -62,7 +62,7 @@ impl Etcdctl {
 /// An etcd, and an empty cluster of one machine.
 struct Move {
     _etcd: Process,
-    /// Of etcd.
+    /// The address of etcd.
     address: String,
     old: Etcdctl,
     new: Etcdctl,
@@ -196,7 +196,8 @@ fn all_keys_are_copied_or_those_of_a_prefix() {
 #[test]
 fn large_values_after_small_ones_are_copied() {
     let Some(both) = Move::start() else { return };
-    // The pages have grown when the large values begin, and those exceed what one response may have.
+    // The page size has grown by the time the large values start, and a page of those exceeds the size limit of a
+    // response.
     both.old.fill("a", 600, 10);
     for at in 0..60 {
         both.old.put(format!("b{at}").as_bytes(), &vec![at; 1_400_000]);

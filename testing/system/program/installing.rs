@@ -1,4 +1,5 @@
-//! What containers need: waiting for names, certificates of another authority, backups without a shell, and safe scaling.
+//! Tests the features that containers need: waiting for DNS names, certificates from another authority, backups without
+//! a shell, and safe scaling.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -67,7 +68,8 @@ fn only_a_new_backup_displaces_an_old_one() {
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 3);
 }
 
-/// One machine has founded a cluster, and two more have joined it without a vote, as after raising a chart's `replicas`.
+/// Starts a cluster that one machine has founded and two more have joined without becoming registry members, as happens
+/// after raising a Helm chart's `replicas`.
 fn grown_without_seats() -> Fleet {
     let mut fleet = Fleet::new(3);
     fleet.start(0, 1, &[]);
@@ -98,7 +100,7 @@ fn machines_without_a_seat_found_no_second_cluster_over_their_data() {
     fleet.kill(0);
     fleet.wipe(0);
     fleet.start(0, 3, &[]);
-    // Founding takes a fraction of this time.
+    // Founding a new cluster would take only a fraction of this timeout.
     assert!(!fleet.run(&["write", "other", "v", "--timeout", "3s"]).status.success());
     assert!((0..3).all(|machine| !fleet.has_ended(machine)), "{}", fleet.log(1));
     for machine in [1, 2] {

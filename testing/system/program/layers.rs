@@ -1,4 +1,4 @@
-//! The core can be read and built without the layers.
+//! Checks that the core can be read and built without the layers.
 
 use std::fs;
 use std::path::{Path, PathBuf};

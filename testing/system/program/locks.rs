@@ -1,4 +1,4 @@
-//! A lock has one holder, whatever happens to the keys of its queue.
+//! Tests that a lock has at most one holder, whatever happens to the keys of its queue.
 
 use std::path::Path;
 
@@ -14,8 +14,8 @@ struct Holder {
 }
 
 impl Holder {
-    /// Starts it, and waits until it is in the queue. Its command notes in the file `events` when it begins, and when it
-    /// has ended after SIGTERM, which takes a while.
+    /// Starts a holder, and waits until it is in the queue. Its command appends to the file `events` when it starts,
+    /// and again when it has finished its slow shutdown after SIGTERM.
     fn queue(fleet: &Fleet, kind: &str, name: &'static str) -> Self {
         let before = queue(fleet).len();
         let script = format!(
@@ -33,7 +33,7 @@ impl Holder {
         wait_until("it begins", || events(fleet.dir()).contains(&format!("{} begins", self.name)));
     }
 
-    /// Waits until it has ended by itself, and returns its exit code.
+    /// Waits until the process has exited by itself, and returns its exit code.
     fn wait_ended(&mut self) -> Option<i32> {
         self.process.wait_ended().code()
     }
@@ -87,7 +87,7 @@ fn a_lock_that_is_broken_passes_on_only_when_its_command_has_ended() {
         assert_eq!(events(fleet.dir()), "first begins\nfirst ends\nsecond begins\n");
         assert_eq!(first.wait_ended(), Some(5));
 
-        // A dead holder cannot let go.
+        // A killed holder cannot release the lock.
         second.process.kill();
         second.wait_ended();
         let forced = fleet.run(&[kind, flag, "x", "--wait", "0"]);

@@ -1,4 +1,4 @@
-//! What the README promises about losing machines, and `quorate machine`.
+//! Tests the README's guarantees about losing machines, and `quorate machine`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -86,7 +86,7 @@ fn a_cluster_grows_from_one_machine_to_five_loses_any_two_and_shrinks_again() {
     fleet.start(0, 1, &[]);
     fleet.wait_whole(5);
 
-    // Every pair, with their disks.
+    // Kill every pair of machines, and wipe their disks.
     for (one, other) in (0..5).flat_map(|one| (one + 1..5).map(move |other| (one, other))) {
         fleet.kill(one);
         fleet.kill(other);
@@ -162,7 +162,8 @@ fn a_machine_is_known_by_its_name_its_number_and_both_of_its_ports() {
     let server = fleet.addresses.iter().find(is_beside).unwrap();
     let other = fleet.addresses.iter().find(|address| *address != server).unwrap();
     for name in [&format!("n{id}"), &id.to_string(), server, own] {
-        // A machine with a seat cannot replace it. The refusal shows which machine was meant.
+        // An existing registry member cannot serve as the replacement. The error message shows which machine the name
+        // resolved to.
         let refused = fleet.run(&["machine", "replace", name, other, "--timeout", "200ms"]);
         assert!(
             stderr(&refused).contains(&format!("remove {server} with")),
@@ -231,7 +232,7 @@ fn an_upgrade_is_finished_with_all_machines_and_a_weak_backup_needs_only_one() {
     let said = stderr(&finished);
     assert!(finished.status.success() && said.starts_with("nothing to finish"), "{said}");
     fleet.run_ok(&["write", "lamp", "on"]);
-    // The coordinator stays: it has certainly applied the write.
+    // Keep the coordinator, because it has certainly applied the write.
     let last = fleet.coordinator();
     fleet.kill((last + 1) % 3);
     wait_until("the upgrade waits for the missing machine", || {
@@ -255,7 +256,7 @@ fn doctor_warns_if_one_zone_holds_a_majority_and_counts_a_witness() {
     fleet.start(0, 3, &["--zone", "east"]);
     fleet.start(1, 3, &["--zone", "west"]);
     fleet.start(2, 3, &["--zone", "east", "--witness"]);
-    // It asks the machines that it was not told of, too.
+    // `doctor` also queries the machines that are not listed in `--server`.
     let doctor = ["doctor", "--server", &fleet.addresses[1], "--timeout", "1s"];
     wait_until("doctor warns", || {
         let found = stdout(&fleet.run(&doctor));

@@ -1,11 +1,11 @@
 //! Tests of the program `quorate`, as a user runs it. They are one test program, because linking takes long.
 //!
 //! * [`cli`], [`data`], [`terminal`], [`recipes`], [`bench`], [`up`]: the commands, and the examples in the documents.
-//! * [`everyday`], [`context`]: the tree, expiry, `watch --exec` and errors as JSON; saved connections.
+//! * [`everyday`], [`context`]: the key tree, expiry, `watch --exec` and errors as JSON; saved connections.
 //! * [`machines`], [`locks`]: losing, adding and removing machines; locks whose keys are tampered with.
 //! * [`secure`], [`expiry`]: TLS and users; [`etcd`]: etcd's API; [`dashboard`]: the HTTP port; [`trace`]: traces.
-//! * [`api`]: the HTTP API, and the programs in `examples/`; [`installing`]: what containers need.
-//! * [`import`]: copying a running etcd; [`metrics`]: those of the process, and etcd's.
+//! * [`api`]: the HTTP API, and the programs in `examples/`; [`installing`]: features for containers.
+//! * [`import`]: copying a running etcd; [`metrics`]: process metrics and etcd-compatible metrics.
 //! * [`events`]: events, headers and cursors.
 //! * [`demo`]: the steps of `quorate demo`.
 //! * [`threads`]: a machine exits when one of its threads dies.

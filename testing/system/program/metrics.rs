@@ -6,7 +6,7 @@ use std::time::{Instant, SystemTime};
 
 use quorate_harness::{Fleet, TIMEOUT, assert_frozen_metrics, free_address, wait_until};
 
-/// The metrics at an address; empty if it does not listen yet.
+/// Fetches the metrics from an address. Returns an empty string if nothing listens there yet.
 fn scrape(address: &str) -> String {
     let Ok(mut stream) = TcpStream::connect(address) else { return String::new() };
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
@@ -33,7 +33,7 @@ fn both_ports_describe_the_process_and_only_one_has_the_names_of_etcd() {
         });
         let text = scrape(port);
         let process = |name: &str| value(&text, &format!("process_{name}")).unwrap();
-        // The time of the boot is in whole seconds.
+        // Allow some slack, because the system's boot time is known only in whole seconds.
         assert!((before - 2.0..now() + 1.0).contains(&process("start_time_seconds")), "{text}");
         assert!((1e6..process("virtual_memory_bytes")).contains(&process("resident_memory_bytes")));
         assert!((5.0..process("max_fds")).contains(&process("open_fds")), "{text}");
@@ -108,7 +108,7 @@ fn the_metrics_of_etcd_follow_a_failover_and_the_loss_of_the_majority() {
     wait_until("it has no leader", || of(last, "has_leader") + of(last, "is_leader") == 0.0);
 }
 
-/// How often the threads of a process have gone to sleep.
+/// Returns the number of voluntary context switches of all threads of a process.
 fn wake_ups(pid: u32) -> u64 {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
     let counts = threads.filter_map(|thread| {
@@ -120,7 +120,7 @@ fn wake_ups(pid: u32) -> u64 {
     counts.sum()
 }
 
-/// Ticks alone would wake it 150 times a second.
+/// Timer ticks alone would cause 150 wake-ups a second.
 #[test]
 fn idle_machines_come_to_rest() {
     let fleet = Fleet::founded(3);

@@ -1,4 +1,4 @@
-//! Everyday mistakes change no data unexpectedly, or can be undone.
+//! Tests that everyday mistakes either change no data unexpectedly, or can be undone.
 
 use quorate_harness::{Fleet, Process, run_script, stderr, succeeds, wait_until};
 use serde_json::{Value as Json, json};

@@ -30,7 +30,7 @@ fn every_example_prints_what_the_page_shows() {
     assert!(examples.len() > 30);
     for (command, printed) in examples {
         let mut shell = std::process::Command::new("sh");
-        // Without the variables that `quorate` must not see.
+        // Remove the environment variables that `quorate` must not see.
         for (name, _) in quorate(cluster.dir(), &[]).get_envs() {
             shell.env_remove(name);
         }

@@ -74,7 +74,7 @@ impl Machine {
         stdout(&output)
     }
 
-    /// Adds root, and alice with all rights on the prefix app/.
+    /// Adds the user root, and the user alice with all permissions on the prefix `app/`.
     fn add_users(&self) {
         for args in [
             &["user", "add", "root", "--certificate"][..],
@@ -186,9 +186,9 @@ fn garbage_and_replayed_handshakes_do_nothing() {
         let mut answer = Vec::new();
         let ended = stream.read_to_end(&mut answer);
         assert!(ended.is_ok() || answer.is_empty(), "it waits for more than {} bytes", bytes.len());
-        // No more than its half of a handshake.
+        // The server must send no more than its half of a TLS handshake.
         assert!(answer.len() < 4_096, "{} bytes", answer.len());
-        // We keep the connection open: that must not keep it out of the log.
+        // The rejection must be logged even though the test keeps the connection open.
         machine.wait_for_audit(
             &format!("rejected a connection from {}", stream.local_addr().unwrap()),
             1,
@@ -197,7 +197,7 @@ fn garbage_and_replayed_handshakes_do_nothing() {
     machine.run_ok("machine", &["write", "k", "v"]);
 }
 
-/// Opens one connection more than may be in their handshake, and sends nothing.
+/// Opens one more connection than the limit on concurrent handshakes, and sends nothing.
 fn silent_connections(address: &str) -> Vec<TcpStream> {
     (0..=HANDSHAKES_MAX).map(|_| TcpStream::connect(address).unwrap()).collect()
 }
@@ -215,7 +215,7 @@ fn silent_connections_lock_nobody_out() {
     }
 }
 
-/// The ports for HTTP and etcd use no TLS on loopback. So this test accepts as they do, in its own process.
+/// The HTTP and etcd ports do not use TLS on loopback, so this test runs their accept code in its own process.
 #[tokio::test]
 async fn silent_connections_lock_nobody_out_of_http_and_etcd() {
     let machine = Machine::start();
@@ -235,7 +235,7 @@ async fn silent_connections_lock_nobody_out_of_http_and_etcd() {
     let silent = silent_connections(&address);
     let known = KnownCluster::with_credentials(machine.credentials("alice"));
     let hello = Hello::new(Service::Kv, ClusterId::default());
-    // Nobody answers the hello: only the TLS before it matters.
+    // Nothing responds to the hello. Only the preceding TLS handshake matters.
     let _ = connect::<KvRequest, KvResponse>(&address, hello, &known, TIMEOUT).await;
     assert_eq!(peers.try_recv(), Ok("user alice".to_owned()));
     let newest = silent.last().unwrap();
@@ -259,7 +259,8 @@ async fn a_connection_closed_in_the_handshake_is_no_rejection() {
     let dialed = connect::<KvRequest, KvResponse>(&at, hello, &known, TIMEOUT).await;
     let error = dialed.map(drop).unwrap_err();
     assert!(!error.is_rejection(), "{error}");
-    // An overloaded port hangs up like this. A second connection would abort the handshake of somebody else.
+    // An overloaded port closes connections like this. The client must not open a second connection, which would abort
+    // another client's handshake.
     let listener = closing.join().unwrap();
     listener.set_nonblocking(true).unwrap();
     assert!(listener.accept().is_err());
@@ -333,10 +334,10 @@ async fn a_wrong_password_a_thousand_times_harms_nobody() {
             Ok(()) => panic!("a wrong password was accepted"),
         }
     }
-    // How many are checked before they time out depends on the speed of the machine.
+    // The number of attempts that are checked before they time out depends on the speed of the machine.
     assert!(wrong > 0);
 
-    // A name cannot forge a line of the log.
+    // A user name must not be able to forge a log line.
     let forger = quorate_harness::connect_as([&machine.server], with("a\nforged", "wrong")).await;
     let forger = forger.unwrap();
     let is_logged = || machine.log().contains("wrong password for user with an invalid name");
@@ -444,7 +445,7 @@ fn the_http_port_speaks_every_version_that_its_tls_offers() {
     if std::process::Command::new("curl").arg("--version").output().is_err() {
         return quorate_harness::skip("there is no curl in the path (apt-get install curl)");
     }
-    // On a loopback address it would use no TLS.
+    // Listen on all interfaces, because the port does not use TLS on a loopback address.
     let port = free_pair();
     let fleet = fleet_with_tls(&["--http", &format!("0.0.0.0:{port}")]);
     let host = format!("machine.quorate.internal:{port}");

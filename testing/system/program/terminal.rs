@@ -21,7 +21,7 @@ struct Terminal {
 }
 
 impl Terminal {
-    /// `None` if this machine has no `script`.
+    /// Starts `quorate` on a terminal. Returns `None` if `script` is not installed.
     fn start(home: &Path, args: &str) -> Option<Self> {
         let line = format!("{} {args}", quorate_harness::program());
         let mut command = Command::new("script");

@@ -83,7 +83,7 @@ async fn readiness_fails_on_both_ports_while_a_thread_of_the_node_or_the_server_
     if !can_strace() {
         return skip("pausing a thread needs strace and root");
     }
-    // The machines wait for the timeout of 30 seconds together.
+    // Start all machines at once, so that their 30-second timeouts run concurrently.
     let hung = ["heartbeats", "log", "checkpoint", "disk"].map(|name| {
         let (fleet, ports) = machine();
         let mut strace = Command::new("strace");

@@ -49,7 +49,8 @@ const CORES: &[&str] = &[
     "layers/ledger/src/caller",
 ];
 
-/// Room for one concept with its types, impls and unit tests. Most files are half as long.
+/// The maximum length of a file: enough for one concept with its types, impls and unit tests. Most files are half as
+/// long.
 const FILE_LINES_MAX: usize = 640;
 
 /// A screen has about 60 lines. A `match` with one arm for each variant may take one and a half screens: split up, it
@@ -122,7 +123,7 @@ fn module_of(file: &Path) -> (PathBuf, Vec<String>) {
     )
 }
 
-/// The paths within its own crate that a module names, outside its tests.
+/// Returns the paths within its own crate that a module refers to, excluding its tests.
 fn imports(module: &[String], text: &str) -> Vec<Vec<String>> {
     static PATH: LazyLock<Regex> =
         LazyLock::new(|| Regex::new(r"\b(crate::|(?:super::)+)([\w:]*)(\{[^;]*\})?").unwrap());
@@ -152,7 +153,7 @@ fn sibling_modules_import_in_one_direction() {
             continue;
         }
         for import in imports(&module, &fs::read_to_string(&file).unwrap()) {
-            // The two paths part at a pair of siblings.
+            // The two paths diverge at a pair of sibling modules.
             let Some(at) = module.iter().zip(&import).position(|(one, other)| one != other) else {
                 continue;
             };
@@ -161,7 +162,7 @@ fn sibling_modules_import_in_one_direction() {
         }
     }
     assert!(uses.len() > 100, "only {} modules import others", uses.len());
-    // A module that uses none of the remaining ones is in no circle.
+    // A module that uses none of the remaining modules is not part of a cycle.
     while let Some(last) =
         uses.keys().find(|it| uses[*it].iter().all(|used| !uses.contains_key(used)))
     {
@@ -260,7 +261,8 @@ fn the_proofs_that_the_guarantees_name_exist() {
     );
 }
 
-/// Whether the function that begins on the first line has lines of its own. In a trait, it may have no body.
+/// Returns whether the function that starts on the first line has a multi-line body. In a trait, it may have no body at
+/// all.
 fn has_lines(lines: &[&str]) -> bool {
     let end = lines.iter().map(|line| line.trim_end()).find(|line| line.ends_with(['{', ';', '}']));
     end.is_some_and(|line| line.ends_with('{'))

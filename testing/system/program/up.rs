@@ -14,7 +14,7 @@ use serde_json::Value as Json;
 #[track_caller]
 fn wait_for_members(dir: &Path, members: [u32; 3]) {
     wait_until(&format!("{members:?} are the members"), || {
-        // Without a serving coordinator, `status` exits with 5 but still prints JSON.
+        // Without an active coordinator, `status` exits with 5 but still prints JSON.
         let status = quorate(dir, &["status", "-o", "json"]).output().unwrap();
         let status: Json = serde_json::from_slice(&status.stdout).unwrap();
         status["members"] == serde_json::json!(members)
@@ -79,7 +79,7 @@ fn a_detached_cluster_runs_until_down_and_keeps_its_data() {
     let mut found = quorate(elsewhere.path(), &["read", "k", "--raw"]);
     let found = found.env("QUORATE_DATA", dir.join(".quorate")).output().unwrap();
     assert_eq!(stdout(&found), "two\nlines", "{}", stderr(&found));
-    // Without it, a command also looks in the parent directories.
+    // Without `QUORATE_DATA`, a command also looks in the parent directories.
     let below = dir.join("src/deep");
     std::fs::create_dir_all(&below).unwrap();
     assert_eq!(run_ok(&below, &["read", "k", "--raw"]), "two\nlines");
@@ -194,7 +194,7 @@ fn any_machine_may_go_and_status_says_what_is_left() {
     run_ok(dir, &["up", "restart", "3"]);
     wait_for_members(dir, [1, 2, 3]);
 
-    // Without a majority, no node serves.
+    // Without a majority, the cluster is unavailable.
     run_ok(dir, &["up", "kill", "1"]);
     run_ok(dir, &["up", "kill", "2"]);
     wait_until("no node serves", || status(dir).0 == Some(5));
@@ -241,7 +241,7 @@ fn a_registry_whose_disks_are_lost_is_rebuilt_from_the_nodes() {
         let status = quorate(dir, &["status", "--server", &all]).output().unwrap();
         stdout(&status).contains("quorate rebuild")
     });
-    // Without a terminal for the confirmation, it only shows what the nodes have.
+    // Without a terminal for the confirmation, `rebuild` only shows what the nodes have.
     wait_until("rebuild lists every node and asks for --yes", || {
         let output = quorate(dir, &["rebuild", "--server", &all]).output().unwrap();
         let said = stderr(&output);
@@ -287,7 +287,7 @@ fn concurrent_restarts_lose_no_process_and_down_finds_an_unlisted_one() {
     }
     let mut after = pids(dir);
     assert!(after.len() == 3 && after.iter().all(|pid| is_alive(*pid)), "{after:?}");
-    // As if a restart had been killed before it updated the runtime file.
+    // Simulate a restart that was killed before it updated the runtime file.
     let mut lost = runtime(dir).unwrap();
     lost["nodes"].as_array_mut().unwrap().pop();
     std::fs::write(dir.join(".quorate/cluster.json"), lost.to_string()).unwrap();
@@ -373,7 +373,8 @@ fn a_killed_cluster_restarts_with_its_data_and_addresses() {
     }
 }
 
-/// A command must not reach another cluster instead, at the default port or at one that was taken over.
+/// Checks that a command reports the cluster as stopped, instead of reaching another cluster at the default port or at
+/// a reused port.
 #[track_caller]
 fn check_stopped(dir: &Path) {
     let write = quorate(dir, &["write", "oops", "1"]).output().unwrap();
@@ -451,7 +452,7 @@ fn a_foreground_cluster_can_be_controlled_from_another_terminal() {
 fn the_coordinator_is_killed_by_that_name_and_restart_starts_all_that_are_down() {
     let cluster = Detached::start(&["--temporary", "--nodes", "3"]);
     let dir = cluster.dir();
-    // Move it first, so that killing node 1 would be wrong.
+    // Move the coordinator away from node 1 first, so that killing node 1 would be wrong.
     run_ok(dir, &["machine", "drain", "n1"]);
     wait_until("another coordinates", || {
         let (code, status) = status(dir);
@@ -466,7 +467,7 @@ fn the_coordinator_is_killed_by_that_name_and_restart_starts_all_that_are_down()
     assert!(said.contains(env!("CARGO_PKG_VERSION")) && !said.contains("epoch"), "{said}");
     assert!(stdout(&quorate(dir, &["status", "-v"]).output().unwrap()).contains("epoch"));
 
-    // The last one keeps running: otherwise another test's cluster could take the ports.
+    // Keep the last node running, because another test's cluster could otherwise take the ports.
     run_ok(dir, &["up", "kill", "coordinator"]);
     assert_eq!(pids(dir).into_iter().filter(|pid| is_alive(*pid)).count(), 1);
     run_ok(dir, &["up", "restart"]);

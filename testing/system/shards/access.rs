@@ -1,4 +1,4 @@
-//! TLS, users and rights over shards.
+//! Tests TLS, users and permissions across shards.
 
 use quorate_client::router::command::{Attempt, Range, ShardCommand, Txn};
 use quorate_client::router::{ChangeOptions, Credentials, Denial, Login, Refused, ShardId, Tls};
@@ -20,7 +20,7 @@ async fn send(client: &Client, command: ShardCommand) -> Result<(), Error> {
     client.router().pinned().command(command.into(), ChangeOptions::default()).await.map(drop)
 }
 
-/// Knows the authority, and has no certificate.
+/// Returns the credentials of an unauthenticated client, which trusts the authority but has no certificate.
 fn unauthenticated(cluster: &Cluster) -> Credentials {
     let dir = cluster.dir().join("authority");
     std::fs::create_dir_all(&dir).unwrap();
@@ -45,7 +45,7 @@ fn users_and_their_rights_hold_in_every_shard() {
     cluster.move_prefix("app/2/", 2);
     cluster.move_prefix("secret/", 2);
 
-    // The users came with the shard.
+    // The shard received the existing users when it joined.
     let alice = cluster.client_with(2, cluster.credentials("alice"));
     let nobody = cluster.client_with(2, unauthenticated(&cluster));
     cluster.block_on(async {
@@ -56,7 +56,7 @@ fn users_and_their_rights_hold_in_every_shard() {
         assert_eq!(nobody.read("app/2/k").await, Err(Error::Refused(Denial::NoLogin.into())));
     });
 
-    // So do later ones, also with a password.
+    // Users that are added later also reach every shard, including those with a password.
     let mut add = cluster.command(&["user", "add", "carol"]);
     assert!(add.env("QUORATE_NEW_PASSWORD", "open sesame").output().unwrap().status.success());
     for line in ["user grant carol app", "user add bob --certificate", "user grant bob app"] {
@@ -68,7 +68,7 @@ fn users_and_their_rights_hold_in_every_shard() {
     let carol = cluster.client_with(1, Credentials { login, ..unauthenticated(&cluster) });
     cluster.block_on(carol.router().txn(put_both("app/1/carol", "app/2/carol"))).unwrap();
 
-    // With its home down, a part stays until its owner drops it.
+    // While the deciding shard is down, a prepared transaction stays at the participant until its owner aborts it.
     let born =
         cluster.block_on(cluster.operator.shard(3).router().txn(Txn::default())).unwrap().entry_id;
     cluster.fleet_mut(3).kill(0);

@@ -1,4 +1,5 @@
-//! A bank over three shards keeps its total, while coordinators and clients are killed and the accounts move.
+//! Tests that a bank spread over three shards keeps its total balance, while coordinators and clients are killed and
+//! accounts move between shards.
 //!
 //! `QUORATE_ACTS` is the number of kills of each kind, and `QUORATE_SEED` chooses the moves.
 
@@ -28,7 +29,8 @@ const OPENING_BALANCE: i64 = 1_000;
 /// The teller counts its transfers here, in the same transactions.
 const RECEIPTS: &str = "receipts";
 
-/// The wait between two requests of one actor. Without it, a reader as code would hardly ever find a quiet moment.
+/// The delay between two requests of one actor. Without it, a reader that uses a transaction closure would almost
+/// always hit a conflict.
 const PACE: Duration = Duration::from_millis(60);
 
 fn account(number: u64) -> Key {
@@ -170,11 +172,11 @@ async fn transfer(client: &Client, random: &mut SeededRng) -> Result<(), Error> 
     client.transaction(run).await
 }
 
-/// What the actors share.
+/// The state that the actors share.
 #[derive(Default)]
 struct Scene {
     is_over: AtomicBool,
-    /// How often each actor has succeeded.
+    /// The number of successes of each actor.
     done: [AtomicU64; ACTORS.len()],
     /// The transfers of the teller that may or may not have been applied.
     unknown: AtomicU64,
@@ -247,7 +249,7 @@ impl Customer {
     fn start(cluster: &Cluster, scene: &Scene, client: &Client) -> Self {
         let keys = ACCOUNTS.to_string();
         let args = ["bench", "--workload", "transfer", "--keys", &keys, "--clients", "2"];
-        // Each transfer changes two accounts; one of the teller changes three.
+        // Each transfer of the customer changes two accounts, and each transfer of the teller changes three.
         let changes = || {
             let listing =
                 Listing::new(client.router(), Get::of(all_accounts()), ReadOptions::default());
@@ -266,7 +268,8 @@ impl Customer {
     }
 }
 
-/// Follows a watch until its copy is `last`. It must have each change of each account once, and in order.
+/// Applies a watch's changes to a copy of the accounts until the copy equals `last`. The watch must deliver each change
+/// of each account once, and in order.
 async fn follow(mut changes: Changes, first: Vec<Item>, last: impl Future<Output = Vec<Item>>) {
     let by_key = |items: Vec<Item>| -> BTreeMap<_, _> {
         items.into_iter().map(|item| (item.key.clone(), item)).collect()
@@ -304,7 +307,8 @@ fn open_bank() -> Cluster {
     cluster
 }
 
-/// No lock stays, each account has one owner, and each transfer of the teller was applied at most once.
+/// Checks that no lock remains, that each account has one owner, and that each transfer of the teller was applied at
+/// most once.
 async fn audit(operator: &Operator, client: &Client, scene: &Scene) -> Vec<Item> {
     let mut owned = Vec::new();
     for shard in 1..=3 {

@@ -1,4 +1,4 @@
-//! Shards together hold more than one of them may.
+//! Tests that several shards together can hold more data than a single shard may.
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_admin::Operator;
@@ -12,14 +12,14 @@ use crate::cluster::Cluster;
 const STATE_BYTES_MAX: u64 = 256 << 20;
 const VALUE_BYTES: usize = 64 << 10;
 
-/// 175 MiB.
+/// The number of keys in each shard, which amounts to 175 MiB.
 const KEYS_OF_SHARD: usize = 2_800;
 
 fn key(prefix: u32, number: usize) -> String {
     format!("{prefix}/{number:013}/")
 }
 
-/// The key, over and over.
+/// Returns a value that consists of the key, repeated.
 fn value(key: &str) -> Value {
     key.repeat(VALUE_BYTES / key.len()).into()
 }
@@ -50,7 +50,7 @@ fn four_shards_of_256_mib_hold_700_mib() {
             .await;
         });
     }
-    // The first shard takes each quarter, and hands it on to make room for the next.
+    // The first shard receives each quarter of the data, and hands it on to free space for the next.
     let client = cluster.client(1);
     for prefix in (1..=4).rev() {
         cluster.block_on(fill(&client, prefix, 0..KEYS_OF_SHARD)).unwrap();
@@ -68,7 +68,7 @@ fn four_shards_of_256_mib_hold_700_mib() {
         }
         assert_eq!(bytes, 700 << 20);
 
-        // No shard holds two quarters.
+        // No shard has the capacity for two quarters.
         let more = fill(&client, 4, KEYS_OF_SHARD..2 * KEYS_OF_SHARD).await;
         assert!(matches!(more, Err(Error::Refused(Refused::Full { .. }))), "{more:?}");
         let moved = cluster.operator.move_range(&Range::prefix(&"3/".into()), 4).await;

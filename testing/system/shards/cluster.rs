@@ -18,44 +18,45 @@ use quorate_protocol::shard::Site;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-/// How long one look at a shard may take.
+/// The timeout of one status request to a shard.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// All processes are killed when it is dropped. Its methods block, so use it in a plain `#[test]`, and run the client
-/// library with [`block_on`](Self::block_on).
+/// A cluster of shards. Dropping it kills all processes. Its methods block, so use it in a plain `#[test]`, and run the
+/// client library with [`block_on`](Self::block_on).
 pub(crate) struct Cluster {
     pub(crate) operator: Operator,
-    /// It has a thread of its own, so its tasks go on while the test blocks.
+    /// The runtime has its own thread, so its tasks continue while the test blocks.
     pub(crate) runtime: Handle,
     _stop_runtime: oneshot::Sender<()>,
     fleets: Vec<Fleet>,
-    /// Has `quorate-certs`, with TLS.
+    /// With TLS, the directory that contains `quorate-certs`.
     authority: Option<tempfile::TempDir>,
 }
 
-/// A client for each shard alone. With TLS, they have a machine's certificate.
+/// One client per shard, each restricted to its shard. With TLS, the clients use a machine's certificate.
 #[derive(Clone)]
 pub(crate) struct Operator(Vec<Client>);
 
 impl Cluster {
-    /// This many shards of this many machines, all in the map. The first owns all keys.
+    /// Starts `shards` shards of `machines` machines each, and adds all of them to the map. The first shard owns all
+    /// keys.
     pub(crate) fn start(shards: u32, machines: usize) -> Self {
         let cluster = Self::apart(shards, machines);
         (2..=shards).for_each(|shard| cluster.join(shard));
         cluster
     }
 
-    /// Clusters that know nothing of one another yet.
+    /// Starts separate clusters that have not been joined yet.
     pub(crate) fn apart(shards: u32, machines: usize) -> Self {
         Self::launch(shards, machines, None, |_| Vec::new())
     }
 
-    /// The same with one machine each, which gets more arguments of `serve`, by its shard.
+    /// Starts separate clusters of one machine each. `args` returns additional `serve` arguments for each shard.
     pub(crate) fn apart_with(shards: u32, args: impl Fn(u32) -> Vec<String>) -> Self {
         Self::launch(shards, 1, None, args)
     }
 
-    /// The same with TLS. There are certificates for `machine`, and for these users.
+    /// Starts separate clusters of one machine each, with TLS. Certificates are issued for `machine` and for `users`.
     pub(crate) fn apart_with_tls(shards: u32, users: &[&str]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         run_ok(dir.path(), &["certs", "init"]);
@@ -88,7 +89,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a machine, also one that was killed.
+    /// Starts a machine, or restarts one that was killed.
     pub(crate) fn start_machine(&mut self, shard: u32, machine: usize, args: &[&str]) {
         let tls = self.certificates("machine");
         let tls = tls.iter().flat_map(|dir| ["--tls", dir.to_str().unwrap()]);
@@ -172,7 +173,7 @@ impl Cluster {
         succeeds(&mut self.command(args))
     }
 
-    /// Moves the keys with this prefix, and waits until every shard's map has that.
+    /// Moves the keys with this prefix, and waits until every shard's map reflects the move.
     pub(crate) fn move_prefix(&self, prefix: &str, to: u32) {
         let range = Range::prefix(&prefix.into());
         self.block_on(async {
@@ -181,7 +182,7 @@ impl Cluster {
         });
     }
 
-    /// Waits until a shard serves, and all its machines take part.
+    /// Waits until a shard is available, and all its machines take part.
     pub(crate) fn wait_whole(&self, shard: u32) {
         let machines = self.fleet(shard).addresses.len();
         self.block_on(eventually("all machines take part", async || {
@@ -215,7 +216,7 @@ impl Operator {
         Ok(self.shard(shard).router().command(command.into(), options).await?.1)
     }
 
-    /// `None` if the shard does not answer, or has not joined.
+    /// Returns the status of a shard, or `None` if it does not respond or has not joined.
     pub(crate) async fn status(&self, shard: u32) -> Option<ShardStatus> {
         self.shard(shard).router().shard_status(STATUS_TIMEOUT).await.ok().flatten()
     }

@@ -62,7 +62,7 @@ fn transactions(cluster: &Cluster) {
     assert_eq!(cluster.fleet(2).run_ok(&["list"]), "a/x\t40\nb/x\t65\n");
 }
 
-/// The lock is in the first shard, and the key in the second.
+/// Tests conditional writes under a lock, with the lock in the first shard and the key in the second.
 fn conditions_under_a_lock(cluster: &Cluster) {
     let held = ["lock", "job", "--", quorate_harness::program()];
     cluster.run_ok(&[&held[..], &["write", "b/locked", "1", "--if-absent"]].concat());
@@ -80,7 +80,7 @@ fn leases(cluster: &Cluster) {
     let registered = ["register", "b/service", "up", "--", quorate_harness::program()];
     assert_eq!(cluster.run_ok(&[&registered[..], &["read", "b/service"]].concat()), "up\n");
     fails(cluster, &["read", "b/service"], 1, "");
-    // A lease that names no key could not move.
+    // A lease that is not bound to a key could not move with it.
     cluster.move_prefix("b/ttl/1", 1);
     for key in ["b/ttl/1", "b/ttl/2", "a/ttl", "b/locked"] {
         let left = &json_lines(&cluster.run_ok(&["ttl", key, "--json"]))[0]["ttl_ms"];
@@ -89,7 +89,7 @@ fn leases(cluster: &Cluster) {
     cluster.move_prefix("b/ttl/1", 2);
 }
 
-/// `ls` needs several pages, and the shards are at different revisions.
+/// Tests listing when `ls` needs several pages and the shards are at different revisions.
 fn lists(cluster: &Cluster) {
     let keys = (0..600).map(|number| format!("d/{number:03}"));
     cluster.block_on(cluster.client(1).router().txn(puts(keys.clone(), "v"))).unwrap();
@@ -141,7 +141,7 @@ fn cursors(cluster: &Cluster) {
     assert_eq!(json_lines(&ok(cluster, "cursor list --json"))[0]["shard"], 2);
     ok(cluster, "write b/queue/1 job");
     assert!(reader.wait_with_output().unwrap().stdout.ends_with(b"b/queue/1\tjob\n"));
-    // A removal is refused before an earlier range has moved.
+    // The shard's removal is rejected before any range has moved, even one that sorts before the cursor's.
     cluster.move_prefix("aa/", 2);
     fails(cluster, &["shard", "remove", "2"], 3, "the cursor reader");
     assert_eq!(ok(cluster, "shard of aa/1"), "2\n");
@@ -170,7 +170,7 @@ fn a_watch_follows_all_shards_and_keeps_revisions_whole() {
         cluster.block_on(client.write(key, "new")).unwrap();
         assert_eq!(next_key().unwrap(), key);
     }
-    // The limit falls into a revision that takes several answers.
+    // The limit is reached within a revision that spans several responses.
     let large = puts((0..60).map(|number| format!("b/{number}")), &"v".repeat(30_000));
     cluster.block_on(client.router().txn(large)).unwrap();
     assert_eq!(std::iter::from_fn(next_key).count(), 60);

@@ -57,7 +57,7 @@ fn a_move_ends_the_watches_of_a_gateway_that_it_touches_and_no_others() {
         assert!(matches!(refused, Err(Error::Failed(CommandError::Moved(_)))), "{refused:?}");
         cluster.client(2).write("cow", "unseen").await.unwrap();
     });
-    // The range is back, but this shard lacks a change in it.
+    // The range has moved back, but this shard's history lacks a change that was made elsewhere.
     cluster.move_prefix("co", 1);
     cluster.block_on(async {
         subscriber.add(5, prefix("c"), Some(before), options).await.unwrap();
@@ -119,7 +119,7 @@ fn etcd_and_mqtt_serve_their_own_shard_and_name_the_other() {
 fn a_sink_finds_the_shard_of_its_prefix_and_refuses_several() {
     let Some(postgres) = Postgres::start() else { return };
     let cluster = two_shards();
-    // The two halves of the prefix come at different revisions.
+    // The two halves of the prefix arrive at the second shard at different revisions.
     ok(&cluster, "write s/1 old");
     ok(&cluster, "write s/2 old");
     cluster.move_prefix("s/1", 2);

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use crate::cluster::Cluster;
 
-/// The second shard has the prefix `2/`.
+/// Starts two shards, of which the second owns the prefix `2/`.
 fn two_shards() -> Cluster {
     let cluster = Cluster::start(2, 1);
     cluster.move_prefix("2/", 2);
@@ -32,7 +32,7 @@ fn a_repeated_transaction_returns_the_results_of_all_shards() {
         cluster.fleet(1).signal(0, Signal::CONT);
         let Err(Error::Unknown { token, .. }) = unknown else { panic!("{unknown:?}") };
 
-        // As a program would after its restart.
+        // Serialize and restore the token, as a program would across a restart.
         let token: Token = serde_json::from_str(&serde_json::to_string(&token).unwrap()).unwrap();
         let restarted = cluster.client(2);
         let again = restarted.router().txn_with(txn, ChangeOptions::default().again(token)).await;
@@ -84,7 +84,7 @@ fn a_transaction_that_only_reads_ends_although_its_keys_keep_changing() {
             let client = &client;
             async move {
                 let first: u64 = t.read_json("1/n").await?.unwrap();
-                // Every run meets a change between its two reads.
+                // Every run of the closure sees a change between its two reads.
                 count(client, client.read_json::<u64>("1/n").await?.unwrap() + 1).await;
                 Ok::<_, Error>((first, t.read_json("2/n").await?.unwrap()))
             }

@@ -1,4 +1,4 @@
-//! Keys, leases, locks and watches outlast a move.
+//! Tests that keys, leases, locks and watches survive a move between shards.
 
 use std::time::Duration;
 
@@ -69,7 +69,7 @@ fn keys_and_watches_outlast_moves_there_and_back() {
     assert!(matches!(gone, Err(Error::Failed(CommandError::Moved(_)))), "{gone:?}");
     assert_eq!(cluster.block_on(next(&mut late, 3)), ["app/a=1", "app/a=2", "app/a=3"]);
 
-    // Only a part goes back, so the watch spans two shards.
+    // Only a part of the range moves back, so the watch spans two shards.
     cluster.move_prefix("app/b", 1);
     write("app/b", "4");
     assert_eq!(cluster.block_on(next(&mut eager, 1)), ["app/b=4"]);

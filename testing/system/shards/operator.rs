@@ -15,7 +15,7 @@ use serde_json::{Value as Json, json};
 
 use crate::cluster::Cluster;
 
-/// Generous, for busy machines.
+/// The timeout of commands, which is generous to allow for busy machines.
 const TIMEOUT: (&str, &str) = ("QUORATE_TIMEOUT", "30s");
 
 fn words(line: &str) -> Vec<&str> {
@@ -126,7 +126,7 @@ fn bad_shards_are_refused(cluster: &mut Cluster) {
 fn a_move_that_waits_can_be_interrupted_cancelled_and_repeated() {
     let mut cluster = Cluster::start(3, 1);
     fill(&cluster, "a/", 10, 1);
-    // A part whose home is down keeps its lock, so the move waits.
+    // A prepared transaction whose deciding shard is down keeps its lock, so the move waits.
     cluster.fleet_mut(3).kill(0);
     let attempt = Attempt { id: AttemptId(1), home: ShardId(3), born: EntryId::new(1, 1) };
     let prepare = ShardCommand::Prepare { attempt, txn: Txn::put("a/005", "new") };
@@ -149,7 +149,7 @@ fn a_move_that_waits_can_be_interrupted_cancelled_and_repeated() {
     assert_eq!(json(&cluster, "shard cancel 2 --timeout 1s")["cancelled"][0]["from"], 1);
     expect(&moving.wait_with_output().unwrap(), 3, "it was cancelled");
 
-    // The steward gives up, and the command says why.
+    // The shard recovery task gives up, and the command reports the reason.
     let moving = begin(&cluster);
     let give_up = ShardCommand::Cancel { number: None, why: Some("its reason".to_owned()) };
     cluster.block_on(cluster.operator.send(1, give_up)).unwrap();
@@ -160,7 +160,7 @@ fn a_move_that_waits_can_be_interrupted_cancelled_and_repeated() {
     assert_eq!(json(&cluster, "shard move 2 --prefix a/")["keys"], 10);
 }
 
-/// Does what `abandon-data` does, which refuses a shard that is available.
+/// Abandons a shard's data through the admin API, because `abandon-data` rejects a shard that is available.
 fn begin_new_history(cluster: &Cluster, shard: u32) {
     let command = AdminCommand::AbandonData { incarnation: Incarnation(0) };
     let operator = Operator::new(cluster.operator.shard(shard).router());
@@ -184,7 +184,7 @@ fn a_shard_that_lost_data_is_resumed_and_one_that_is_gone_is_replaced() {
     assert_eq!(cluster.run_ok(&["read", "a/001"]), "v\n");
 
     cluster.fleet_mut(2).kill(0);
-    // Each look waits that long for the shard that is gone.
+    // Use a short timeout, because each status request waits that long for the shard that is gone.
     expect(
         &run(&cluster, "shard resume 3 --replaces 2 --yes --timeout 1s"),
         0,
@@ -282,7 +282,7 @@ fn up_starts_shards_and_keeps_them_over_restarts() {
     let fewer = quorate(dir.path(), &words("up --detach --shards 1")).output().unwrap();
     expect(&fewer, 2, "this cluster has 2 shards");
 
-    // If its port is taken, the map gets the new one.
+    // If the shard's port is taken, it uses a new one and the map is updated.
     let _taken = TcpListener::bind(&address);
     let cluster = Detached::start_in(dir, &[]);
     assert_ne!(machine(&second).0, address);

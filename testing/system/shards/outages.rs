@@ -1,4 +1,4 @@
-//! Shards that are down, clients that die between the two phases, and locks that never end.
+//! Tests shards that are down, clients that die between the two phases of a commit, and locks that are never released.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::cluster::Cluster;
 /// The timeout of a request that must fail.
 const BRIEF: Duration = Duration::from_millis(300);
 
-/// Shard N has the prefix `N/`.
+/// Starts three shards, of which shard N owns the prefix `N/`.
 fn three_shards() -> Cluster {
     let cluster = Cluster::start(3, 1);
     cluster.move_prefix("2/", 2);
@@ -57,7 +57,7 @@ fn a_shard_that_is_down_takes_only_its_own_keys() {
     cluster.start_machine(2, 0, &[]);
     assert_eq!(read(&cluster, &client, "2/k"), "old");
 
-    // The first shard keeps the map. Each of the others has a copy, and they even move keys without it.
+    // The first shard maintains the map. The others have copies, and can even move keys while the first is down.
     cluster.fleet_mut(1).kill(0);
     cluster.block_on(client.router().txn(put_all(&["2/k", "3/k"], "without 1"))).unwrap();
     assert_eq!(read(&cluster, &cluster.client(2), "3/k"), "without 1");
@@ -96,7 +96,8 @@ fn the_part_of_a_dead_client_is_unlocked_as_its_home_has_decided() {
     let mut cluster = three_shards();
     let client = cluster.client(1);
 
-    // One client dies after its commit, and one before. Until then, no part can ask its home.
+    // One client dies after its commit, and one before. Until then, the participant cannot ask the deciding shards,
+    // which are down.
     let committed = new_attempt(&cluster, 1);
     let abandoned = new_attempt(&cluster, 2);
     cluster.fleet_mut(1).kill(0);
@@ -109,7 +110,7 @@ fn the_part_of_a_dead_client_is_unlocked_as_its_home_has_decided() {
     cluster.start_machine(3, 0, &[]);
     assert_eq!(read(&cluster, &client, "3/committed"), "prepared");
 
-    // Only the home knows the outcome.
+    // Only the deciding shard knows the outcome.
     let waits = cluster.block_on(cluster.operator.status(3)).unwrap().parts;
     assert_eq!(waits, [(ShardId(2), 1)]);
     let brief = ChangeOptions::default().timeout(BRIEF);
@@ -118,7 +119,7 @@ fn the_part_of_a_dead_client_is_unlocked_as_its_home_has_decided() {
     cluster.start_machine(2, 0, &[]);
     assert_eq!(read(&cluster, &client, "3/abandoned"), "");
 
-    // It was only slow after all.
+    // The second client was only slow after all. Its late commit must fail.
     let late = commit(&cluster, abandoned, "2/abandoned");
     assert_eq!(late, Err(Error::Failed(ShardError::TooLate.into())));
     assert_eq!(read(&cluster, &client, "2/abandoned"), "");
@@ -137,7 +138,7 @@ fn a_list_gets_through_although_some_key_is_always_locked() {
         operator
             .send(2, ShardCommand::Prepare { attempt, txn: Txn::put(format!("2/{number}"), "") })
     };
-    // Each part is dropped once the next one is prepared, or seems to be held back.
+    // Each prepared transaction is aborted once the next one is prepared, or appears to be held back.
     let relay = async {
         for number in 1.. {
             let mut next = std::pin::pin!(prepare(number + 1));

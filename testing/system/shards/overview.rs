@@ -1,4 +1,5 @@
-//! What operators see of shards: status, doctor, metrics, the dashboard and traces. And changes that must reach all.
+//! Tests the operator's view of shards (status, doctor, metrics, the dashboard and traces), and changes that must reach
+//! all shards.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -119,7 +120,7 @@ fn a_trace_shows_both_phases_of_a_transaction_on_one_timeline() {
     cluster.join(2);
     cluster.move_prefix("b/", 2);
     cluster.run_ok(&["txn", "write a/k 1", "write b/k 1", "--trace", traces]);
-    // The key of one part leads to all steps.
+    // Searching for the key of one participant finds all steps of the transaction.
     let mut timeline = String::new();
     wait_until("the trace has the last step", || {
         timeline = stdout(&cluster.run(&["trace", "explain", traces, "--key", "b/k"]));

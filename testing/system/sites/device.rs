@@ -11,7 +11,7 @@ use serde_json::Value as Json;
 /// The key of every device's readings.
 pub(crate) const KEY: &str = "boiler/temperature";
 
-/// It is killed when dropped.
+/// A `quorate spool` process, which is killed when this value is dropped.
 pub(crate) struct Device {
     daemon: Daemon,
     dir: PathBuf,
@@ -39,7 +39,7 @@ impl Device {
         self.daemon.process_mut().child.stdin.as_mut().unwrap().write_all(bytes.as_ref()).unwrap();
     }
 
-    /// What it has said since its start.
+    /// Returns the process's log since its last start.
     pub(crate) fn log(&self) -> String {
         self.daemon.log()
     }
@@ -49,14 +49,14 @@ impl Device {
         self.daemon.wait_for_log(text);
     }
 
-    /// What `--status` says; null before the directory exists.
+    /// Returns the output of `spool --status`, or null before the directory exists.
     pub(crate) fn status(&self) -> Json {
         let args = ["spool", "--status", "--json", "--dir", self.dir.to_str().unwrap()];
         let output = quorate(self.dir.parent().unwrap(), &args).output().unwrap();
         serde_json::from_str(&stdout(&output)).unwrap_or_default()
     }
 
-    /// Waits until it has read this many lines in its life, and this many of them wait.
+    /// Waits until the spool has read `read` lines in total, of which `waiting` are not published yet.
     #[track_caller]
     pub(crate) fn wait_for(&self, read: u64, waiting: u64) {
         wait_until(&format!("{read} lines are read, and {waiting} wait"), || {
@@ -73,7 +73,7 @@ impl Device {
         self.daemon.process().signal(signal);
     }
 
-    /// Ends its input, and returns its exit code.
+    /// Closes the process's standard input, and returns its exit code.
     #[track_caller]
     pub(crate) fn finish(&mut self) -> i32 {
         self.daemon.process_mut().child.stdin = None;

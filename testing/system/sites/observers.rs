@@ -17,9 +17,9 @@ pub(crate) fn signal(pid: u32, name: &str) {
 /// An observer that keeps its address and its directory over restarts. It is killed when dropped.
 pub(crate) struct Observer {
     pub(crate) address: String,
-    /// Its ADDRESS argument.
+    /// The ADDRESS argument of `quorate observe`.
     pub(crate) follows: String,
-    /// Its data directory.
+    /// The observer's data directory.
     pub(crate) data: PathBuf,
     more: Vec<String>,
     dir: PathBuf,
@@ -56,7 +56,7 @@ impl Observer {
         command
     }
 
-    /// Starts it, and waits until its port is open.
+    /// Starts the observer, and waits until its port is open.
     #[track_caller]
     pub(crate) fn start(&mut self) {
         self.daemon.start(&mut self.observe());
@@ -69,7 +69,7 @@ impl Observer {
         self.daemon.kill();
     }
 
-    /// A planned stop.
+    /// Stops the observer gracefully with SIGTERM.
     #[track_caller]
     pub(crate) fn stop(&mut self) {
         signal(self.pid(), "TERM");
@@ -85,7 +85,7 @@ impl Observer {
         self.daemon.process().pid()
     }
 
-    /// What all its runs have logged.
+    /// Returns the log of all runs of the observer.
     pub(crate) fn log(&self) -> String {
         self.daemon.log()
     }
@@ -111,7 +111,7 @@ impl Observer {
         succeeds(&mut self.command(args))
     }
 
-    /// Its status, asked for with its own certificate if it has one. Also for tests that have a runtime.
+    /// Returns the observer's status, requested with its own certificate if it has one. Async tests may call this too.
     pub(crate) fn status(&self) -> Option<Box<NodeStatus>> {
         let tls = self.more.iter().skip_while(|flag| *flag != "--tls").nth(1);
         let tls = tls.map(|directory| Tls::open(&self.dir.join(directory)).unwrap());
@@ -130,7 +130,7 @@ impl Observer {
         }
     }
 
-    /// Waits until what it says of itself passes a test, and returns that.
+    /// Waits until the observer's report satisfies `holds`, and returns that report.
     #[track_caller]
     pub(crate) fn wait_for_report(
         &self,
@@ -145,7 +145,7 @@ impl Observer {
         report.unwrap()
     }
 
-    /// Waits until it follows a source and is not behind.
+    /// Waits until the observer follows a source and has caught up.
     #[track_caller]
     pub(crate) fn wait_current(&self) {
         wait_until("the observer is current", || self.status().is_some_and(|it| !it.is_behind));

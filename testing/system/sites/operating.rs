@@ -1,4 +1,5 @@
-//! What users see of observers: `up`, `--via` and `--max-age`, `status`, `doctor`, the HTTP port, and backups.
+//! Tests the user-facing side of observers: `up`, `--via` and `--max-age`, `status`, `doctor`, the HTTP port, and
+//! backups.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -12,7 +13,7 @@ use serde_json::Value as Json;
 
 use crate::observers::{Observer, signal};
 
-/// Checks the exit code, and that the command has said this on either stream.
+/// Checks the exit code, and that standard output or standard error contains `said`.
 #[track_caller]
 fn expect(output: &Output, code: i32, said: &str) {
     let all = stdout(output) + &stderr(output);
@@ -23,7 +24,7 @@ fn json(output: &Output) -> Json {
     serde_json::from_str(&stdout(output)).unwrap_or_default()
 }
 
-/// The whole answer of an HTTP port.
+/// Returns the complete response to a GET request.
 fn get(address: &str, path: &str) -> String {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
@@ -158,7 +159,7 @@ fn status_doctor_and_metrics_show_an_observer_from_both_sides() {
     assert!(stdout(&fleet.run(&["doctor"])).contains(&format!("ok  {name} is following")));
     assert_eq!(metric(&at_machine, "quorate_observer_lag"), Some(0.0));
     assert_frozen_metrics(&get(&at_machine, "/metrics"), "observers");
-    // It is no machine, even if it is named with them.
+    // An observer does not count as a machine, even if its address is listed with theirs.
     let both = format!("{},{}", fleet.addresses[0], observer.address);
     let status = json(&fleet.run(&["status", "--json", "--server", &both]));
     assert_eq!(
@@ -176,7 +177,7 @@ fn status_doctor_and_metrics_show_an_observer_from_both_sides() {
     assert_eq!(metric(&at_observer, "quorate_serves"), Some(1.0));
     assert_eq!(metric(&at_observer, "quorate_observer_following"), Some(1.0));
 
-    // Each sees that the other is gone.
+    // The cluster must notice that the observer is gone, and vice versa.
     signal(observer.pid(), "STOP");
     wait_until("it is silent", || fleet.status()["observers"][0]["state"] == "silent");
     expect(&fleet.run(&["status"]), 0, &format!("warning {name} is silent"));
@@ -231,7 +232,7 @@ fn an_observer_and_its_checkpoint_give_the_same_backup_as_the_cluster() {
     let wanted = fleet.run_ok(&["backup", "-"]);
     let exported = fleet.run_ok(&["export", "-", "--prefix", "app/1"]);
     assert!(wanted.contains(r#""system":"role/app""#) && wanted.contains("7MiB"));
-    // Too long to print.
+    // Avoid `assert_eq!`, because the backups are too long to print.
     assert!(observer.run_ok(&["backup", "-"]) == wanted);
     fleet.kill(0);
     // Only a coordinator knows the time to live of the lock.
@@ -258,7 +259,7 @@ fn an_observer_and_its_checkpoint_give_the_same_backup_as_the_cluster() {
     assert!(std::fs::read_to_string(dir.join("all.jsonl")).unwrap() == wanted);
     assert!(fleet.run_ok(&["export", "-", "--prefix", "app/1", "--checkpoint", data]) == exported);
 
-    // Any name will do, but the settings are in another file.
+    // The checkpoint file may have any name, but the backup then lacks the settings, which are in another file.
     let mut bytes = std::fs::read(observer.data.join("checkpoint")).unwrap();
     std::fs::write(dir.join("checkpoint.older"), &bytes).unwrap();
     expect(

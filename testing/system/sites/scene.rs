@@ -1,10 +1,11 @@
-//! The whole scene: one device with a spool, and three sites, each with a machine, a sink and a database.
+//! An end-to-end test: one device with a spool, and three sites, each with a machine, a sink and a database.
 //!
-//! In each act, processes are killed at random while the device writes. Then one site is away until the cluster has
-//! dropped changes that it lacks, and comes back under more kills. After each act, all databases must have the same
-//! rows, and each reading once, in the order of the device's time.
+//! The test runs in rounds called acts. In each act, processes are killed at random while the device writes. Then one
+//! site stays offline until the cluster has compacted changes that the site lacks, and returns during more kills. After
+//! each act, all databases must have the same rows, with each reading exactly once and in the order of the device's
+//! time.
 //!
-//! `QUORATE_SEED` chooses the kills, and `QUORATE_ACTS` how many acts there are. Timing is not replayed.
+//! `QUORATE_SEED` chooses the kills, and `QUORATE_ACTS` sets the number of acts. Timing is not reproduced.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -17,13 +18,14 @@ use crate::device::{Device, KEY};
 
 const SITES: usize = 3;
 
-/// The history holds all readings of one series of kills. So the cluster drops nothing that every database lacks.
+/// The size of the history. It holds all readings of one series of kills, so the cluster never compacts a change that
+/// every database lacks.
 const HISTORY_BYTES: usize = 1 << 20;
 
-/// The kills of one series. An act has three series.
+/// The number of kills in one series. An act has three series.
 const KILLS: usize = 10;
 
-/// PostgreSQL refuses these as text or as `jsonb`, or they mean something to SQL or to COPY.
+/// Payloads that PostgreSQL rejects as text or as `jsonb`, or that have a special meaning in SQL or COPY.
 const HOSTILE: [&[u8]; 9] = [
     br#"{"text": "\u0000"}"#,
     br#"{"celsius": 1e1000000}"#,
@@ -46,11 +48,11 @@ enum Victim {
 
 struct Scene {
     random: SeededRng,
-    /// All that the spool has made durable, and then what it may still lose.
+    /// All readings written so far: first those that the spool has made durable, then those that it may still lose.
     readings: Vec<Vec<u8>>,
-    /// How many readings the spool was seen to have.
+    /// The number of readings that the spool was observed to have stored.
     durable: usize,
-    /// The site that is not started again for now.
+    /// The site that is currently kept offline.
     away: Option<usize>,
     device: Device,
     sinks: [Daemon; SITES],
@@ -158,7 +160,8 @@ impl Scene {
         });
     }
 
-    /// Starts all that is not away, and waits until its databases have the spool's last position.
+    /// Starts all processes except those of the offline site, and waits until their databases have the spool's last
+    /// position.
     fn settle(&mut self) {
         self.present().into_iter().for_each(|victim| self.revive(victim));
         self.publish_all();
@@ -190,7 +193,8 @@ impl Scene {
             text
         };
         let expected: Vec<_> = self.readings.iter().map(brief).collect();
-        // `readings` would hide a line that was published twice, and `changes` one with a wrong time.
+        // Query both, because `readings` would hide a line that was published twice, and `changes` a line with a wrong
+        // time.
         let queries = [
             format!("SELECT {value} FROM readings ORDER BY device_time"),
             format!(
@@ -244,7 +248,7 @@ impl Scene {
         sites.flat_map(|it| [Victim::Machine(it), Victim::Database(it), Victim::Sink(it)]).collect()
     }
 
-    /// Does nothing if it does not run. The device is started again at once.
+    /// Kills a process if it is running. The device is restarted immediately.
     fn kill(&mut self, victim: Victim) {
         eprintln!("killing {victim:?} after {} readings", self.readings.len());
         match victim {
@@ -254,7 +258,7 @@ impl Scene {
                 assert!((self.durable..=self.readings.len()).contains(&kept), "{kept} are kept");
                 self.durable = kept;
                 self.device = start_device(&self.fleet);
-                // What was still in the pipe is written again.
+                // Write the readings that were still in the pipe again.
                 self.readings.split_off(kept).into_iter().for_each(|reading| self.write(reading));
             }
             Victim::Machine(site) if !self.fleet.has_ended(site) => self.fleet.kill(site),
@@ -269,7 +273,7 @@ impl Scene {
         }
     }
 
-    /// Does nothing if it runs.
+    /// Restarts a process unless it is running.
     fn revive(&mut self, victim: Victim) {
         match victim {
             Victim::Machine(site) if self.fleet.has_ended(site) => {
@@ -298,7 +302,7 @@ impl Scene {
     }
 }
 
-/// The short timeout leaves some batches without an answer.
+/// Starts the device, with a timeout so short that some batches get no response.
 fn start_device(fleet: &Fleet) -> Device {
     Device::start(fleet, "spool", &["--offline-after", "200ms", "--timeout", "500ms"])
 }

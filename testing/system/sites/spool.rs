@@ -14,7 +14,7 @@ use crate::device::{Device, KEY};
 
 const POSITION_KEY: &str = "boiler/temperature.spool";
 
-/// A spool that soon tries again.
+/// Arguments that make a spool retry quickly.
 const QUICK: [&str; 4] = ["--offline-after", "200ms", "--timeout", "500ms"];
 
 /// The spools' events after a revision, as `watch --json` prints them.
@@ -46,7 +46,7 @@ fn numbers(range: RangeInclusive<u64>) -> String {
     range.map(|number| format!("{number}\n")).collect()
 }
 
-/// Runs a spool to the end of `input`. Returns its exit code and what it said.
+/// Runs a spool to the end of `input`. Returns its exit code and its log.
 fn spool(fleet: &Fleet, name: &str, more: &[&str], input: &str) -> (i32, String) {
     let mut device = Device::start(fleet, name, more);
     device.write(input);
@@ -176,7 +176,7 @@ fn a_copy_of_a_directory_is_found_out() {
     assert_ends(spool(&fleet, "a", &[], "1\n"), 0, "");
     copy(&fleet, "a", "b");
     assert_ends(spool(&fleet, "a", &[], "2\n3\n"), 0, "");
-    // With fewer lines than the original, as many, and more.
+    // Try the copy with fewer lines than the original, with as many, and with more.
     for line in ["x\n", "y\n", "z\n"] {
         assert_ends(spool(&fleet, "b", &[], line), 3, "a copy of this spool's directory");
     }
@@ -188,7 +188,7 @@ fn a_copy_of_a_directory_is_found_out() {
 #[test]
 fn a_spool_that_was_replaced_while_it_ran_publishes_no_more() {
     let fleet = Fleet::founded(1);
-    // It does not read the position key in between, so only the transaction's condition can stop it.
+    // The old spool does not read the position key in between, so only the transaction's condition can stop it.
     let mut old = Device::start(&fleet, "old", &["--offline-after", "1h"]);
     old.write("1\n");
     old.wait_for(1, 0);
@@ -316,7 +316,7 @@ fn a_full_spool_stops_reading_or_drops_its_oldest_lines() {
 #[test]
 fn a_disk_that_fails_ends_the_input_and_loses_no_durable_line() {
     let fleet = Fleet::founded(1);
-    // Files may have one block of 512 or 1,024 bytes.
+    // Limit files to one block of 512 or 1,024 bytes.
     let script = r#"trap '' XFSZ; ulimit -f 1; exec "$0" spool "$1" --dir a --server "$2""#;
     let mut command = Command::new("sh");
     command.args(["-c", script, quorate_harness::program(), KEY, &fleet.addresses[0]]);
@@ -341,7 +341,7 @@ fn an_idle_spool_notices_that_nobody_answers() {
     becomes("off");
     fleet.start(0, 1, &[]);
     becomes("on");
-    // Its connections stay open, as when a cable is cut.
+    // Pause the machine, so that its connections stay open as when a cable is cut.
     let machine = Pid::from_raw(fleet.pid(0).cast_signed()).unwrap();
     kill_process(machine, Signal::STOP).unwrap();
     becomes("off");

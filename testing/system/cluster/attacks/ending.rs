@@ -1,4 +1,4 @@
-//! Access ends when the operator is told so, also for those who are connected.
+//! Tests that access ends as soon as the operator's command has succeeded, even for clients that are already connected.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, Output, Stdio};
@@ -113,7 +113,7 @@ fn a_revoked_certificate_stays_out_and_the_users_next_one_gets_in() {
             open.write("app/k", "v").await.unwrap();
 
             machine.run_ok("root", &["certs", "revoke", &directory]);
-            // Root's certificates are in a list that reaches the nodes a moment later.
+            // Root's certificates are revoked through a list that reaches the nodes a moment later.
             let soon = ReadOptions::default().timeout(SHORT_TIMEOUT / 40);
             until("the open connection ends", async || {
                 open.router()
@@ -136,7 +136,7 @@ fn a_revoked_certificate_stays_out_and_the_users_next_one_gets_in() {
         machine.certs(&["renew", "quorate-certs/bob"]);
         machine.refuses("bob", &write, "revoked");
 
-        // That could not be undone.
+        // Revoking the only machine's certificate is rejected, because it could not be undone.
         machine.refuses("root", &["certs", "revoke", "quorate-certs/first"], "the cluster needs");
     });
 }

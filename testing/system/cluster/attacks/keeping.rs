@@ -1,4 +1,4 @@
-//! Users outlive a disaster, changes leave a trace, and files are private.
+//! Tests that users survive disaster recovery, that changes are logged, and that files are private.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -84,7 +84,7 @@ fn changes_of_users_roles_and_settings_are_in_the_audit_log() {
     });
 }
 
-/// Checks that only the owner may use what is at and below `path`. Returns the number of files.
+/// Checks that only the owner can access `path` and everything below it. Returns the number of files.
 fn private_files(path: &Path) -> usize {
     let metadata = path.metadata().unwrap();
     let mode = metadata.permissions().mode() & 0o777;

@@ -1,9 +1,10 @@
-//! What strangers and users may try against a machine that runs `quorate serve`, and how their access ends.
+//! Attacks by unauthenticated clients and by users against a machine that runs `quorate serve`, and the revocation of
+//! their access.
 //!
-//! * [`unauthenticated`]: callers without an account.
+//! * [`unauthenticated`]: unauthenticated clients.
 //! * [`neighbours`]: one user against the others.
 //! * [`ending`]: new passwords, removed users and revoked certificates.
-//! * [`keeping`]: users outlive a disaster, changes leave a trace, and files are private.
+//! * [`keeping`]: users survive disaster recovery, changes are logged, and files are private.
 
 mod ending;
 mod keeping;

@@ -1,4 +1,4 @@
-//! One user against the others.
+//! Tests that one user cannot deny service to the others.
 
 use std::rc::Rc;
 
@@ -19,14 +19,14 @@ use tokio::task::JoinSet;
 
 use crate::alone;
 
-/// How much the memory of a machine may grow under an attack.
+/// The maximum growth of a machine's memory during an attack.
 const GROWTH_BYTES_MAX: u64 = 256 << 20;
 
 fn large_value() -> Value {
     vec![b'x'; 1 << 20].into()
 }
 
-/// Opens more connections as alice than a node takes, each with a read that waits for a revision far ahead.
+/// Opens more connections as Alice than a node accepts, each with a read that waits for a revision far in the future.
 async fn waiting_reads(machine: &Machine) -> JoinSet<()> {
     let known = KnownCluster::with_credentials(machine.credentials("alice"));
     let read = Read { at_least: Revision(u64::MAX >> 1), ..Read::weak(Txn::get("app/k")) };
@@ -37,7 +37,8 @@ async fn waiting_reads(machine: &Machine) -> JoinSet<()> {
         let request = KvRequest::Read { read: read.clone(), user: None };
         let reader = link.clone();
         waiting.spawn_local(async move { drop(reader.call(request, 6 * SHORT_TIMEOUT).await) });
-        // The read goes first, so after this answer it waits at the node. The last ones are turned away.
+        // The read is sent first, so it is waiting at the node once this call returns. The last connections are
+        // rejected.
         tokio::task::yield_now().await;
         let _ = link.call(KvRequest::Status {}, SHORT_TIMEOUT).await;
     }
@@ -93,7 +94,7 @@ fn a_write_does_not_wait_for_all_costly_requests_of_another_user() {
             let options = ChangeOptions::default().timeout(6 * SHORT_TIMEOUT);
             costly.spawn_local(async move { alice.router().txn_with(txn, options).await.unwrap() });
         }
-        // All of them are under way by now.
+        // Once the first costly request has finished, all the others are in flight.
         costly.join_next().await.unwrap().unwrap();
         let written = bob.router().txn(Txn::put("app/k", "v")).await.unwrap();
         let later = costly.join_all().await;
@@ -147,7 +148,7 @@ fn the_stored_answers_of_one_user_fill_neither_the_store_nor_the_memory() {
         let bob = machine.client("bob").await;
         bob.write("app/large", large_value()).await.unwrap();
         for _ in 0..200 {
-            // Each client has a session of its own, and none confirms that it got its answer.
+            // Each client has its own session, and none confirms that it received its response.
             machine.client("alice").await.router().txn(Txn::get("app/large")).await.unwrap();
         }
         bob.write("app/k", "v").await.unwrap();
@@ -193,7 +194,7 @@ fn the_keys_of_etcd_watches_count_for_their_user() {
         create["range_end"] = web::key(&format!("app/{}", "x".repeat(2 << 20)))["key"].take();
         let mut open = Vec::new();
         let refusal = loop {
-            // If only her requests counted, she could have 23.
+            // If only the size of her requests were counted, Alice could have 23 watches.
             assert!(open.len() < 16, "she has {} watches with keys of 2 MiB", open.len());
             let mut connection = Connection::open(&machine.etcd);
             connection.send_etcd("watch", &alice, &serde_json::json!({ "create_request": create }));

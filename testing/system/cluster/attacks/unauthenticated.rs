@@ -1,4 +1,4 @@
-//! What somebody without an account can do to the ports for HTTP and etcd.
+//! Attacks by unauthenticated clients on the HTTP and etcd ports.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -30,7 +30,7 @@ fn no_web_page_can_use_the_ports_on_loopback() {
         assert_eq!(put("GET", ""), 400);
         assert_eq!(machine.command(None, &["read", "k"]).output().unwrap().status.code(), Some(1));
 
-        // As `curl -d` sends it.
+        // This is the content type that `curl -d` sends.
         assert_eq!(put("POST", "Content-Type: application/x-www-form-urlencoded\r\n"), 200);
         assert_eq!(web::get(&machine.http, "/v1/kv", "Origin: http://localhost\r\n").0, 200);
         let (_, page) = web::get(&machine.http, "/", "");
@@ -80,7 +80,7 @@ fn idle_connections_block_neither_health_checks_nor_etcd() {
         {
             let idle: Vec<_> = (0..count).map(|_| TcpStream::connect(address).unwrap()).collect();
             assert_eq!(web::get(address, path, "").0, 200);
-            // The port is full by now, and the newcomer has taken the place of another.
+            // The port is at its connection limit by now, so the new connection has displaced another one.
             let newest = idle.last().unwrap();
             newest.set_nonblocking(true).unwrap();
             assert!(newest.peek(&mut [0]).is_err(), "{path} had to wait for a timeout");
@@ -92,7 +92,7 @@ fn idle_connections_block_neither_health_checks_nor_etcd() {
 fn a_stranger_gets_no_body_read_and_no_name_logged() {
     alone(async {
         let machine = Machine::with_passwords().await;
-        // The answer comes though the body never does.
+        // The response arrives even though the request body is never completed.
         for (path, token, why) in
             [("kv/put", "", "user name is empty"), ("watch", "forged", "invalid auth token")]
         {
@@ -135,7 +135,7 @@ fn a_flood_of_wrong_logins_takes_little_memory_and_keeps_no_other_user_out() {
         let grown = rss_anon_bytes(machine.pid()).saturating_sub(before);
         assert!(grown < 256 << 20, "it grew by {grown} bytes");
 
-        // The work ends when the callers hang up, so alice does not wait for all of it.
+        // Password checks stop when their callers disconnect, so Alice does not have to wait for all of them.
         drop(guesses);
         web::token(&machine.etcd, "alice", PASSWORD);
         let checked = machine.log().matches("wrong password for user alice").count();
@@ -154,7 +154,7 @@ fn responses_that_a_stranger_never_reads_are_counted() {
         let machine = Machine::with_passwords().await;
         let mut stream = TcpStream::connect(&machine.etcd).unwrap();
         stream.set_read_timeout(Some(SHORT_TIMEOUT)).unwrap();
-        // HTTP/2 with a window of zero: the machine may send heads, and no bodies.
+        // HTTP/2 with a flow-control window of zero: the machine can send headers, but no bodies.
         stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").unwrap();
         stream.write_all(&frame(4, 0, 0, &[0, 4, 0, 0, 0, 0])).unwrap();
         let get = b"\x82\x86\x04\x08/nothing\x01\x09localhost";
@@ -182,7 +182,7 @@ fn who_came_while_access_control_was_off_gets_no_body_read_once_it_is_on() {
         let machine = Machine::plain().await;
         assert_eq!(web::etcd(&machine.etcd, "kv/put", "", &web::key("k")).0, 200);
         machine.add_users(&[]);
-        // That is how long the port goes by what it knows of a caller.
+        // Wait until the port's cached information about the caller has expired.
         tokio::time::sleep(std::time::Duration::from_millis(1_100)).await;
         let mut connection = Connection::open(&machine.etcd);
         connection

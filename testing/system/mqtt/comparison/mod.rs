@@ -1,6 +1,7 @@
 //! Sends the same random packets to Mosquitto and to a cluster, and compares what each client gets.
 //!
-//! `QUORATE_SEED` is the first seed, and `QUORATE_SEEDS` how many there are. `docs/guides/mqtt.md` lists what differs on purpose.
+//! `QUORATE_SEED` sets the first seed, and `QUORATE_SEEDS` the number of seeds. `docs/guides/mqtt.md` lists the
+//! intentional differences.
 
 mod script;
 mod peer;
@@ -25,12 +26,13 @@ struct Mosquitto {
 }
 
 impl Mosquitto {
-    /// `None` if it is not installed.
+    /// Starts Mosquitto. Returns `None` if it is not installed.
     fn start(more_settings: &str) -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
         let port = free_pair();
         let path = dir.path().join("mosquitto.conf");
-        // Without duplicates, it would send version 3.1.1 the QoS of the first subscription that matches, not the greatest.
+        // Without `allow_duplicate_messages`, Mosquitto would send a 3.1.1 client the QoS of the first matching
+        // subscription instead of the highest.
         let settings = format!(
             "listener {port} 127.0.0.1\nallow_anonymous true\nset_tcp_nodelay true\nmax_queued_messages 0\n\
              max_inflight_messages 0\nallow_duplicate_messages true\n{more_settings}\n"
@@ -48,7 +50,8 @@ impl Mosquitto {
     }
 }
 
-/// Returns how many packets were the same, or the first difference. The test's output has the steps before it.
+/// Runs one seed against both brokers. Returns the number of identical packets, or the first difference. The test's
+/// output shows the steps that led to it.
 async fn compare(brokers: &Brokers, mosquitto: &Mosquitto, seed: u64) -> Result<usize, String> {
     let stored = Stored::of(&brokers.fleet).await;
     let mut ours = Side::new(brokers.addresses.clone(), Some(&stored)).await;
@@ -73,7 +76,7 @@ async fn compare(brokers: &Brokers, mosquitto: &Mosquitto, seed: u64) -> Result<
         packets += got.len();
     }
     ours.finish().await;
-    // It fails if no retained message is left.
+    // Ignore the result: the command fails if no retained message is left.
     brokers.fleet.run(&["delete", "--prefix", "mqtt/"]);
     Ok(packets)
 }
@@ -95,7 +98,7 @@ async fn clients_get_the_same_as_from_mosquitto() {
 
 #[tokio::test]
 async fn a_broker_that_behaves_differently_is_noticed() {
-    // This one keeps messages of QoS 0 for sessions that are offline.
+    // With this setting, Mosquitto differs from Quorate by queueing QoS 0 messages for offline sessions.
     let Some(mosquitto) = Mosquitto::start("queue_qos0_messages true") else { return };
     let difference = compare(&Brokers::start(1), &mosquitto, 0).await.unwrap_err();
     assert!(difference.contains("differs in step"), "{difference}");

@@ -1,4 +1,4 @@
-//! A connection that acknowledges what it gets, and keeps it.
+//! A client connection that acknowledges and records the packets it receives.
 
 use std::collections::BTreeSet;
 use std::net::{Shutdown, TcpStream};
@@ -9,16 +9,17 @@ use quorate_mqtt::core::Version;
 use rmqtt_codec::types::{Publish, QoS};
 use rmqtt_codec::v5::{self, Packet, PublishAckReason};
 
-/// The topic of the messages that show that all earlier ones have arrived. No filter of a script matches it.
+/// The topic of marker messages, whose arrival shows that all earlier messages have arrived. No filter of a script
+/// matches it.
 pub(super) const MARKER: &str = "$marker";
 
 pub(super) struct Peer {
     pub(super) client: Client,
     socket: TcpStream,
-    /// Its messages, and its other packets in words.
+    /// The received messages and, in `answers`, descriptions of all other received packets.
     pub(super) messages: Vec<Publish>,
     pub(super) answers: Vec<String>,
-    /// The messages of QoS 2 that it has received, and that are not released.
+    /// The ids of received QoS 2 messages that have not been released yet.
     pub(super) open: BTreeSet<NonZeroU16>,
     /// The last marker of QoS 0, and of QoS 1.
     markers: [u64; 2],
@@ -48,7 +49,7 @@ impl Peer {
         self.client.send(packet).await.unwrap();
     }
 
-    /// Takes one packet. Returns it if it answers one of ours.
+    /// Receives and handles one packet. Returns it if it is a response to a packet that this client sent.
     async fn take(&mut self) -> Option<Packet> {
         match self.client.next().await.expect("the broker has closed the connection") {
             Packet::Publish(publish) => {
@@ -86,10 +87,10 @@ impl Peer {
         }
     }
 
-    /// Waits for the next answer, and keeps it.
+    /// Waits for the next response, and records it.
     pub(super) async fn note_answer(&mut self) {
         let mut answer = self.answer().await;
-        // A broker need not tell.
+        // Reporting `NoMatchingSubscribers` is optional, so treat it as success.
         if let Packet::PublishAck(ack) | Packet::PublishReceived(ack) = &mut answer
             && ack.reason_code == PublishAckReason::NoMatchingSubscribers
         {
@@ -98,7 +99,8 @@ impl Peer {
         self.answers.push(format!("{answer:?}"));
     }
 
-    /// Waits until it has both markers of this number, and the broker has read all its acknowledgements.
+    /// Waits until both markers with this number have arrived, and the broker has read all of this client's
+    /// acknowledgements.
     pub(super) async fn reach(&mut self, marker: u64) {
         while self.markers != [marker; 2] || !self.open.is_empty() {
             let unasked = self.take().await;
@@ -112,8 +114,8 @@ impl Peer {
         self.socket.shutdown(Shutdown::Write).unwrap();
     }
 
-    /// Waits until the broker closes the connection. Returns what came before. A broker need not give a reason,
-    /// and may send the connection its own will.
+    /// Waits until the broker closes the connection, and returns the responses received until then. A broker need not
+    /// give a reason, and may send the connection its own will.
     pub(super) async fn wait_for_end(mut self) -> Vec<String> {
         while let Some(packet) = self.client.next().await {
             if !matches!(packet, Packet::Disconnect(_) | Packet::Publish(_)) {

@@ -1,4 +1,4 @@
-//! Makes the steps of a seed. They depend on no answer, so both brokers get the same.
+//! Generates the steps for a seed. The steps do not depend on any response, so both brokers get the same ones.
 
 use std::num::{NonZeroU16, NonZeroU32};
 
@@ -20,18 +20,19 @@ const PACKET_BYTES_MAX: u32 = 400;
 
 #[derive(Clone, Debug)]
 pub(super) enum ScriptStep {
-    /// If the client has a connection, this takes it over.
+    /// Connects. If the client is already connected, the new connection takes over its session.
     Connect {
         gateway: usize,
         version: Version,
         connect: Box<v5::Connect>,
     },
     Disconnect(v5::Disconnect),
-    /// Closes the socket without a word.
+    /// Closes the socket without a DISCONNECT.
     HangUp,
     /// Sends a packet that must end the connection.
     Violate(Vec<u8>),
-    /// Sends messages of one QoS without waiting. With `repeats`, one of QoS 2 is sent twice before its release.
+    /// Sends messages of one QoS without waiting for acknowledgements. With `repeats`, one QoS 2 message is sent twice
+    /// before its release.
     Publish {
         messages: Vec<Publish>,
         repeats: bool,
@@ -71,7 +72,7 @@ pub(super) struct Script {
 }
 
 impl Script {
-    /// The seeds take turns: version 3.1.1, version 5, and both.
+    /// Creates the script for a seed. Consecutive seeds use MQTT 3.1.1, MQTT 5, and both.
     pub(super) fn new(seed: u64) -> Self {
         let versions: [&[_]; 3] = [&[Version::V3], &[Version::V5], &[Version::V3, Version::V5]];
         let versions = versions[(seed % 3) as usize];
@@ -84,11 +85,11 @@ impl Script {
         }
     }
 
-    /// The next step, and which client takes it.
+    /// Returns the next step, and the client that performs it.
     pub(super) fn next(&mut self) -> (usize, ScriptStep) {
         let client = self.below(CLIENTS);
         let Some(online) = self.online[client].clone() else {
-            // So that messages pile up for it.
+            // Usually leave the client offline, so that messages pile up for it.
             if self.online.iter().any(Option::is_some) && !self.one_in(4) {
                 return self.next();
             }
@@ -213,8 +214,8 @@ impl Script {
     fn subscribe(&mut self, client: usize) -> ScriptStep {
         let first = self.below(FILTERS.len());
         let filters = (first..first + self.pick(&[1, 1, 2])).map(|at| at % FILTERS.len());
-        // Mosquitto keeps two options of a subscription that is replaced. So they never change, and are off if the
-        // session may go on in version 3.1.1.
+        // Mosquitto keeps two options (No Local and Retain As Published) when a subscription is replaced. They
+        // therefore never change here, and are off if the session may continue in MQTT 3.1.1.
         let has_options = self.versions == [Version::V5];
         let topic_filters = filters.map(|at| {
             let options = v5::SubscriptionOptions {
@@ -254,7 +255,7 @@ impl Script {
     }
 
     fn violate(&mut self, version: Version) -> ScriptStep {
-        // The first byte, what comes before the properties of version 5, and what comes after them.
+        // Each entry has the first byte, the bytes before the MQTT 5 properties, and the bytes after them.
         let both: [(u8, &[u8], &[u8]); 11] = [
             (0x30, b"\0\x03a/#", b"a wildcard in a topic"),
             (0x30, b"\0\x02a\0", b"a null character"),
@@ -268,7 +269,7 @@ impl Script {
             (0x00, b"", b""),
             (0x20, b"\0\0", b""),
         ];
-        // Aliases that are unknown, zero, and too great.
+        // Topic aliases that are unknown, zero, and too large.
         let only_5: [&[u8]; 3] =
             [b"\0\0\x03\x23\0\x07", b"\0\x01a\x03\x23\0\0", b"\0\x01a\x03\x23\x01\0"];
         let (first, before, after) = self.pick(&both);

@@ -1,4 +1,4 @@
-//! Takes the steps at one broker, and says what each client got.
+//! Runs the steps against one broker, and reports what each client received.
 
 use std::num::NonZeroU32;
 
@@ -17,19 +17,21 @@ const WITHHELD: &str = "$withheld";
 
 pub(super) struct Side<'a> {
     addresses: Vec<String>,
-    /// `None` for Mosquitto. It has one thread, so what it has read has had its effects.
+    /// Access to Quorate's stored state. `None` for Mosquitto, which is single-threaded, so a packet has taken effect
+    /// once it has been read.
     stored: Option<&'a Stored>,
     marker: Client,
     markers: u64,
     peers: [Option<Peer>; CLIENTS],
-    /// Which clients have subscribed with QoS 0 since their session began.
+    /// Whether each client has subscribed with QoS 0 since its session started.
     has_qos_0: [bool; CLIENTS],
 }
 
 impl<'a> Side<'a> {
     pub(super) async fn new(addresses: Vec<String>, stored: Option<&'a Stored>) -> Self {
         let mut marker = Client::connect(&addresses[0], Version::V3, clean("marker")).await;
-        // Until somebody subscribes below `$x`, Mosquitto says that any UNSUBSCRIBE there has removed something.
+        // Until a client subscribes below `$x`, Mosquitto reports that every UNSUBSCRIBE there has removed a
+        // subscription.
         marker.subscribe("$x/unused", QoS::AtMostOnce).await;
         Self {
             addresses,
@@ -41,7 +43,7 @@ impl<'a> Side<'a> {
         }
     }
 
-    /// Takes a step, and waits for all that follows from it. Returns a line for each packet that a client got.
+    /// Runs a step, and waits for all its effects. Returns a line for each packet that a client received.
     pub(super) async fn take(&mut self, client: usize, step: &ScriptStep) -> Vec<String> {
         let mut lines = self.act(client, step.clone()).await;
         self.settle().await;
@@ -53,11 +55,12 @@ impl<'a> Side<'a> {
                 messages.sort_by_key(describe);
             } else {
                 messages = merge(messages, self.stored.is_none());
-                // Only messages of one QoS have an order. We keep that of QoS 1 and 2, too.
+                // MQTT orders only messages of the same QoS. Quorate also preserves the order between QoS 1 and 2.
                 messages.sort_by_key(|message| message.qos != QoS::AtMostOnce);
             }
             if at == client && matches!(step, ScriptStep::Connect { .. }) && self.has_qos_0[at] {
-                // Mosquitto has not kept the copies for subscriptions with QoS 0. Our one copy stands for those, too.
+                // Mosquitto did not queue the copies for QoS 0 subscriptions, but Quorate's single copy represents
+                // those too. Ignore the fields that they affect.
                 for message in &mut messages {
                     message.retain = false;
                     message.properties.get_or_insert_default().subscription_ids.clear();
@@ -69,7 +72,7 @@ impl<'a> Side<'a> {
         lines
     }
 
-    /// Returns what connections got that have ended.
+    /// Performs a step. Returns the packets received by connections that the step closed.
     async fn act(&mut self, client: usize, step: ScriptStep) -> Vec<String> {
         let id = format!("client-{client}");
         if let ScriptStep::Connect { gateway, version, connect } = step {
@@ -130,7 +133,8 @@ impl<'a> Side<'a> {
         lines
     }
 
-    /// We store acknowledgements with a delay. A takeover at another gateway before that would bring duplicates.
+    /// Waits until Quorate has stored a client's acknowledgements, which it does with a delay. An earlier takeover at
+    /// another gateway would cause duplicates.
     async fn wait_for_progress(&self, client_id: &str) {
         let Some(stored) = self.stored else { return };
         let id = SessionId::new(None, client_id);
@@ -149,7 +153,8 @@ impl<'a> Side<'a> {
         stored.wait_until("the progress is stored", is_stored).await;
     }
 
-    /// Waits until every client has all that was published so far. QoS 0 may take another way, so it has its own marker.
+    /// Waits until every client has received everything published so far. QoS 0 may take a different path, so it has
+    /// its own marker.
     async fn settle(&mut self) {
         self.markers += 1;
         let number = self.markers.to_string();
@@ -184,7 +189,7 @@ impl<'a> Side<'a> {
         }
         let mut lines: Vec<_> = first.iter().map(describe).collect();
         lines.push(format!("beyond the window: {:?}", peer.client.ask(Packet::PingRequest).await));
-        // With QoS 2, only the first half of the exchange.
+        // With QoS 2, perform only the first half of the exchange.
         let mut open = Vec::new();
         for id in first[..acknowledged].iter().filter_map(|message| message.packet_id) {
             if qos == QoS::ExactlyOnce {
@@ -196,7 +201,7 @@ impl<'a> Side<'a> {
             }
         }
         peer.hang_up();
-        // The acknowledgement may have made room for one more.
+        // The acknowledgement may have freed a slot for one more message.
         self.wait_for_end(peer, WITHHOLDER).await;
 
         let mut peer =
@@ -229,7 +234,7 @@ impl<'a> Side<'a> {
     }
 }
 
-/// Returns when the broker has taken all messages.
+/// Publishes messages, and returns once the broker has accepted all of them.
 async fn publish(peer: &mut Peer, mut messages: Vec<Publish>, repeats: bool) {
     let ids: Vec<_> = messages.iter().filter_map(|message| message.packet_id).collect();
     let qos = messages[0].qos;
@@ -252,8 +257,8 @@ async fn publish(peer: &mut Peer, mut messages: Vec<Publish>, repeats: bool) {
     }
 }
 
-/// Mosquitto sends a copy for each subscription that matches. This makes one of them, as we send it. Empty messages cannot
-/// be told from copies, so those of a topic become one on both sides.
+/// Merges the copies that Mosquitto sends, one per matching subscription, into the single message that Quorate sends.
+/// Empty messages cannot be distinguished from copies, so on both sides those of a topic are merged into one.
 fn merge(messages: Vec<Publish>, has_copies: bool) -> Vec<Publish> {
     let mut merged: Vec<Publish> = Vec::new();
     for message in messages {
@@ -272,13 +277,13 @@ fn merge(messages: Vec<Publish>, has_copies: bool) -> Vec<Publish> {
     merged
 }
 
-/// All of a message but its id and DUP.
+/// Describes a message, except for its packet id and DUP flag.
 fn describe(message: &Publish) -> String {
     let Publish { retain, qos, topic, payload, .. } = message;
     let mut properties = message.properties.clone().unwrap_or_default();
     properties.subscription_ids.sort_unstable();
     properties.subscription_ids.dedup();
-    // It counts down.
+    // Round the expiry interval, because it counts down.
     let round = |seconds: NonZeroU32| NonZeroU32::new(seconds.get().next_multiple_of(1_000));
     properties.message_expiry_interval = properties.message_expiry_interval.and_then(round);
     let text = String::from_utf8_lossy(payload);

@@ -1,4 +1,4 @@
-//! Logins, the limits of a user, and other web pages.
+//! Tests of logins, per-user limits, and cross-origin requests.
 
 use std::time::{Duration, Instant};
 
@@ -57,7 +57,7 @@ async fn the_streams_of_one_user_leave_room_for_the_others() {
     drop(streams);
     wait_until("closed streams no longer count", || get(http, "/v1/kv/app/k", &alice).0 == 200);
 
-    // The body of an unauthenticated client is not awaited.
+    // The server rejects an unauthenticated client without waiting for the request body.
     let mut connection = Connection::open(http);
     connection
         .write("PUT /v1/kv/app/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000\r\n\r\n");
@@ -69,7 +69,7 @@ async fn large_responses_of_one_user_neither_stall_the_others_nor_pile_up() {
     let machine = Machine::with_passwords().await;
     let http = &machine.http;
     let [alice, bob] = ["alice", "bob"].map(|name| bearer(http, name));
-    // JSON needs six bytes for each of these.
+    // JSON escapes each of these characters as six bytes.
     let large = "\u{1}".repeat(1 << 20);
     for key in 0..8 {
         assert_eq!(call(http, &format!("PUT /v1/kv/app/large/{key}"), &alice, &large).0, 200);

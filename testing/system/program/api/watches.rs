@@ -45,7 +45,7 @@ fn a_stream_that_falls_behind_the_history_ends_and_then_gets_410() {
     assert_eq!(events.next().unwrap().0, "ready");
     let first_id = events.last_id.clone();
     fleet.run_ok(&["settings", "set", "history_bytes", "1MiB"]);
-    // More than the sockets hold, so that the stream stalls.
+    // Write more than the socket buffers hold, so that the stream stalls.
     for _ in 0..60 {
         put(&http, "app/k", &"v".repeat(500_000));
     }

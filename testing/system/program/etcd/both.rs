@@ -1,4 +1,4 @@
-//! etcd and Quorate side by side. Both get the same requests, and must give the same answers.
+//! Runs etcd and Quorate side by side. Both get the same requests, and must give the same responses.
 
 use std::fmt::Debug;
 use std::path::Path;
@@ -18,7 +18,7 @@ pub(crate) trait Request: Message + Clone + Debug + 'static {}
 
 impl<T: Message + Clone + Debug + 'static> Request for T {}
 
-/// An answer, whose header tells the revision.
+/// A response whose header contains the revision.
 pub(crate) trait Answer: Message + Default + Debug + PartialEq + 'static {
     fn header(&mut self) -> &mut Option<pb::ResponseHeader>;
 }
@@ -63,22 +63,22 @@ answers!(
     v3lockpb::UnlockResponse,
 );
 
-/// An answer, or the code and message of an error.
+/// A response, or the code and message of an error.
 pub(crate) type Outcome<T> = Result<T, (Code, String)>;
 
 pub(crate) struct Both {
-    /// etcd, and Quorate.
+    /// The connections to etcd and to Quorate, in that order.
     pub channels: [Channel; 2],
-    /// The tokens of a login at each, or empty.
+    /// The login tokens for etcd and Quorate, or empty strings.
     pub tokens: [String; 2],
-    /// Printed if the answers differ.
+    /// The random seed, which is printed if the responses differ.
     pub seed: u64,
     _servers: [Process; 2],
     _dir: tempfile::TempDir,
 }
 
 impl Both {
-    /// Starts one machine of each, unless there is no etcd.
+    /// Starts one etcd and one Quorate machine. Returns `None` if etcd is not installed.
     pub(crate) async fn start() -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
         let ports = free_pairs::<2>();
@@ -118,7 +118,7 @@ impl Both {
         })
     }
 
-    /// Compares the answers, and returns them if there is no error.
+    /// Sends a request to both, and compares the responses. Returns the response unless it is an error.
     pub(crate) async fn compare<Req: Request, Resp: Answer>(
         &self,
         method: &'static str,

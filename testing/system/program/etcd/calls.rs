@@ -140,7 +140,7 @@ impl Watches {
         events
     }
 
-    /// The revisions of those events.
+    /// Reads until there is an event of this revision, and returns the revisions of all events read.
     pub(super) async fn revisions_through(&mut self, revision: i64) -> Vec<i64> {
         self.events_through(revision).await.iter().map(revision_of).collect()
     }
@@ -155,7 +155,7 @@ pub(super) fn span(prefix: &str) -> (Vec<u8>, Vec<u8>) {
     (prefix.into(), [prefix.as_bytes(), b"\xff"].concat())
 }
 
-/// A watch of a prefix. The revision zero means from now on.
+/// Builds a request to watch a prefix. A start revision of zero means "from now on".
 pub(super) fn watch_of(prefix: &str, start_revision: i64) -> pb::WatchCreateRequest {
     let (key, range_end) = span(prefix);
     pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() }

@@ -14,7 +14,7 @@ use super::calls::{
 };
 use super::connected;
 
-/// Does the same at etcd and at Quorate, and returns the outcome, which must be the same.
+/// Runs the same steps against etcd and Quorate, asserts that the outcomes are equal, and returns the outcome.
 async fn alike<T: PartialEq + Debug>(
     both: &Both,
     what: &str,
@@ -58,7 +58,7 @@ async fn rare_requests_are_answered_as_by_etcd() {
     }
 }
 
-/// Watches that begin at revision 1, in the future, and around a compaction. The stores must be new.
+/// Compares watches that start at revision 1, in the future, and around a compaction. The stores must be new.
 async fn compare_starts(both: &Both) {
     let events = alike(both, "watches from revision 1", async |channel| {
         let mut early = Watches::open(channel, &[], watch_of("k", 1)).await;
@@ -96,7 +96,7 @@ async fn compare_starts(both: &Both) {
     assert_eq!(notice.await.0, 9);
 }
 
-/// etcd 3.4 lets these through.
+/// etcd 3.4 accepts these transactions, so this test runs against Quorate only.
 #[tokio::test]
 async fn a_put_is_a_duplicate_of_an_open_ended_delete_and_of_a_later_nested_one() {
     let (_quorate, channel) = connected().await;

@@ -58,7 +58,7 @@ async fn an_idle_http_1_connection_stays_open() {
     let (_fleet, port, _) = start(1).await;
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
     stream.write_all(b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
-    // The end of the connection would end this read without an error.
+    // If the server closed the connection, this read would end without an error.
     stream.set_read_timeout(Some(Duration::from_secs(12))).unwrap();
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).unwrap_err();
@@ -76,7 +76,7 @@ async fn a_restarted_machine_reports_no_old_revision_and_holds_a_write_until_it_
     let put = tokio::spawn(async move {
         call::<_, pb::PutResponse>(&waiting, "/etcdserverpb.KV/Put", put_of("k", "2")).await
     });
-    // A write used to wait for two seconds.
+    // Regression test: a write used to give up after two seconds.
     let begun = Instant::now();
     while begun.elapsed() < Duration::from_secs(3) {
         let status: Result<pb::StatusResponse, _> =

@@ -63,7 +63,7 @@ async fn elections_and_locks_end_as_those_of_etcd() {
                         tokio::join!(campaign, resigns).0
                     }
                 };
-                // etcd tells the revision at which the campaign began, and Quorate the one at which it was won.
+                // etcd reports the revision at which the campaign started, and Quorate the one at which it was won.
                 for answer in answers.iter_mut().flatten() {
                     answer.header = None;
                 }
@@ -73,11 +73,11 @@ async fn elections_and_locks_end_as_those_of_etcd() {
             (2, Some(leader)) => {
                 resign(&both, leader.clone()).await;
                 leaders[which] = None;
-                // Once more, which changes nothing.
+                // Resign a second time, which changes nothing.
                 resign(&both, leader).await;
             }
             (3, Some(mut leader)) => {
-                // Sometimes the key of an earlier leader.
+                // Sometimes use the key of an earlier leader.
                 leader.rev -= i64::from(random.one_in(4));
                 let request = ProclaimRequest { leader: Some(leader), value };
                 both.compare::<_, ProclaimResponse>("/v3electionpb.Election/Proclaim", request)

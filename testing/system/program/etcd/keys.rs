@@ -12,10 +12,10 @@ use super::calls::{error, range_stream};
 use super::random::{LEASES, RandomRequests};
 use super::watch;
 
-/// How many requests are compared.
+/// The number of requests to compare.
 const REQUESTS: usize = 3_000;
 
-/// How the errors end that depend on the state. One put can have the first two at once.
+/// The suffixes of the error messages that depend on the state. One put can have the first two errors at once.
 const FAULTS: &[&str] = &["key not found", "lease not found", "compacted", "a future revision"];
 const PUT_FAULTS: &[&str] = FAULTS.split_at(2).0;
 
@@ -112,7 +112,7 @@ async fn compare_lease(both: &Both, random: &mut RandomRequests) -> Option<i64> 
         for answer in answers.iter_mut().flatten() {
             answer.header = None;
             answer.keys.sort();
-            // The two are asked at different times.
+            // Compare only the sign, because etcd and Quorate are asked at different times.
             answer.ttl = answer.ttl.signum();
         }
         both.same(&request, answers);

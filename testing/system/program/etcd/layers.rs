@@ -1,4 +1,4 @@
-//! The keys of layers, and events, are out of reach of etcd's API and of the dashboard.
+//! Tests that neither the etcd API nor the dashboard can access events or the system keys of layers.
 
 use std::io::Write as _;
 use std::net::TcpStream;

@@ -1,4 +1,4 @@
-//! Several machines. Each answers for itself, with a majority and without one.
+//! Tests the etcd API on several machines, each of which must respond correctly both with and without a majority.
 
 use std::time::Instant;
 
@@ -55,7 +55,8 @@ impl Three {
         wait_until("it is healthy", || self.probe(machine, "/health") == 200);
     }
 
-    /// To the machine that is left, stopped ones look like a partition: their connections stay open and silent.
+    /// Sends a signal to all machines except `left`. To that machine, paused peers look like a partition: their
+    /// connections stay open and silent.
     fn signal_all_but(&self, left: usize, signal: Signal) {
         for machine in (0..3).filter(|machine| *machine != left) {
             let pid = Pid::from_raw(self.fleet.pid(machine).try_into().unwrap()).unwrap();
@@ -123,7 +124,7 @@ async fn check_ids_and_hashes(three: &Three) {
     }
 }
 
-/// A compaction right after writes to other keys does not end a watch, which has missed nothing.
+/// Checks that a compaction right after writes to other keys does not cancel a watch that has missed nothing.
 async fn check_idle_watches(three: &Three) {
     let mut streams = Vec::new();
     for channel in &three.channels {
@@ -134,7 +135,7 @@ async fn check_idle_watches(three: &Three) {
         let revision = write(channel, "busy", "").await;
         compact(channel, revision).await;
         for (stream, channel) in streams.iter_mut().zip(&three.channels) {
-            // As Kubernetes does for a consistent list.
+            // Read and then request progress, as Kubernetes does for a consistent list.
             range(channel, range_of("idle")).await.unwrap();
             stream.ask_for_progress();
             let notice = stream.next().await;
@@ -157,7 +158,8 @@ async fn the_leader_moves_to_each_member() {
         call::<_, pb::MoveLeaderResponse>(&three.channels[asked], method, request).await
     };
     let first = three.fleet.coordinator();
-    // The leader is asked, then the target, then the third machine. The last target leads already.
+    // Send the request to the leader, then to the target, then to the third machine. The last target is already the
+    // leader.
     for (asked, target) in [(0, 1), (2, 2), (1, 0), (0, 0)] {
         let asked = (first + asked) % 3;
         let target = (first + target) % 3;
@@ -233,7 +235,7 @@ async fn check_without_majority(three: &Three, machine: usize) {
         let mut past = Watches::open(channel, &[], watch_of("k", first)).await;
         assert_eq!(past.revisions_through(last).await, [first, last]);
     };
-    // Before the machine has noticed, and after.
+    // Check both before and after the machine has noticed that it has no majority.
     check_own_answers().await;
     assert_eq!(error(strict.try_next().await), no_leader());
     assert_eq!(error(strict_lease.try_next().await), no_leader());

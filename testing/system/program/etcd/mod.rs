@@ -1,7 +1,8 @@
 //! The etcd API: users and roles, locks and watches.
 //!
-//! The modules [`keys`], [`elections`] and [`users`] send random requests to etcd, too, and compare the answers;
-//! [`corners`] does that with rare ones. They are skipped if there is no etcd (`apt-get install etcd-server`).
+//! The modules [`keys`], [`elections`] and [`users`] send random requests to both Quorate and etcd, and compare the
+//! responses. [`corners`] does the same with rare requests. These tests are skipped if etcd is not installed (`apt-get
+//! install etcd-server`).
 //!
 //! [`ranges`], [`watches`], [`layers`], [`machines`], [`details`] and [`port`] test Quorate alone, with the helpers in [`calls`].
 //!
@@ -209,7 +210,7 @@ async fn watch_k(channel: &Channel) -> Streaming<pb::WatchResponse> {
 async fn a_long_change_is_reported_before_the_next_one() {
     let (_quorate, channel) = connected().await;
     let mut watch = watch_k(&channel).await;
-    // The node ends its answer after the long value, within the revision.
+    // The node splits its response after the long value, in the middle of the revision.
     let success = [(b"k", 300 << 10), (b"l", 1)].map(|(key, length)| {
         let key = key.to_vec();
         let value = vec![0; length];

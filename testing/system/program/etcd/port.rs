@@ -1,4 +1,5 @@
-//! What the port serves besides well-formed gRPC: probes, metrics, old paths, and the headers of old clients.
+//! Tests what the etcd port serves besides well-formed gRPC: probes, metrics, old paths, and the headers of old
+//! clients.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -52,7 +53,7 @@ async fn the_etcd_port_serves_probes_metrics_and_old_paths() {
     assert!(post("/v3/maintenance/hashkv", "{}")["hash"].is_u64());
 }
 
-/// The headers of first calls, as they were recorded, and what each answer contains.
+/// The recorded headers of the first call on a connection, each with text that the response must contain.
 const RECORDED: [(&str, &str); 2] = [
     // `Status` of etcdctl 3.4, with the authority `http://127.0.0.1:36831`.
     (
@@ -70,7 +71,7 @@ const RECORDED: [(&str, &str); 2] = [
     ),
 ];
 
-/// The same headers in a later call: each refers to the entry that the first call has left in HPACK's table.
+/// The headers of a repeated call. Each refers to the entry that the first call left in the HPACK table.
 const REPEATED: &str = "8386c4c3c2c1c0bfbe";
 
 /// The types of frames in HTTP/2, and their flags.

@@ -4,7 +4,7 @@ use quorate_etcd::pb;
 use quorate_etcd::pb::{compare, request_op};
 use quorate_protocol::seeded::SeededRng;
 
-/// How many lease ids are used.
+/// The number of lease ids in use.
 pub(crate) const LEASES: i64 = 3;
 
 /// Generates random requests. There are few keys, so that requests interact.
@@ -85,8 +85,9 @@ impl RandomRequests {
         pb::TxnRequest { compare: compares, success, failure }
     }
 
-    /// etcd 3.4 overlooks that a put is a duplicate of a delete without an end, or of one in a later nested transaction.
-    /// So such a delete is alone in its branch, and a branch has one nested transaction at most.
+    /// Generates one branch of a transaction. etcd 3.4 fails to detect that a put overlaps an open-ended delete, or a
+    /// delete in a later nested transaction. Such a delete is therefore alone in its branch, and a branch has at most
+    /// one nested transaction.
     fn branch(&mut self, newest: i64, depth: u32) -> Vec<pb::RequestOp> {
         let count = if self.one_in(2) { 1 } else { self.below(4) };
         let mut may_nest = depth < 2;

@@ -1,4 +1,4 @@
-//! Ranges that are too long to be held in memory, and the limit of those in a transaction.
+//! Tests ranges that are too large to be held in memory, and the size limit of ranges in a transaction.
 
 use std::fs;
 
@@ -13,10 +13,10 @@ use super::calls::{
 };
 use super::connected;
 
-/// As long as a large Secret of Kubernetes.
+/// The size of a large Kubernetes Secret.
 const VALUE_BYTES: usize = 900_000;
 
-/// Writes this many large values, in another order than that of their keys. Returns the last revision.
+/// Writes `count` large values, not in key order. Returns the last revision.
 async fn fill(channel: &Channel, count: u8) -> i64 {
     let mut revision = 0;
     for nth in 0..count {
@@ -54,7 +54,8 @@ fn outline(response: &pb::RangeResponse) -> (i64, bool, Vec<(String, i64, usize)
     (response.count, response.more, kvs.collect())
 }
 
-/// Checks ranges of all kinds over this many large values. Returns by how much any of them raised the server's memory.
+/// Checks ranges of all kinds over `count` large values. Returns the largest increase in the server's memory that any
+/// of them caused.
 async fn check_ranges(count: u8) -> usize {
     let ((server, _dir), channel) = connected().await;
     let revision = fill(&channel, count).await;

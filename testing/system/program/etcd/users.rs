@@ -15,7 +15,7 @@ use super::{call, call_with_token};
 
 const PASSWORD: &str = "secret";
 
-/// Logs in at each.
+/// Logs in at both etcd and Quorate.
 async fn log_in(both: &Both, name: &str, password: &str) -> [Outcome<String>; 2] {
     let mut tokens = Vec::new();
     for channel in &both.channels {
@@ -78,8 +78,8 @@ async fn compare_access(both: &Both, user: &str, password: &str, random: &mut Ra
     assert_eq!(outcomes[0], outcomes[1], "{user} at {key:?} (seed {})", both.seed);
 }
 
-/// Compares the answers to a request about users and roles. Their headers differ: only in Quorate does such a change
-/// take a revision.
+/// Compares the responses to a request about users and roles. The headers are ignored, because such a change increments
+/// the revision only in Quorate.
 async fn compare<Req: Request, Resp: Answer>(both: &Both, method: &'static str, request: Req) {
     let mut answers = both.ask::<_, Resp>(method, request.clone()).await;
     for answer in answers.iter_mut().flatten() {

@@ -1,4 +1,4 @@
-//! Watches under strain: slow readers, large revisions, concurrent writes, and rights that end.
+//! Watches under stress: slow readers, large revisions, concurrent writes, and revoked permissions.
 
 use quorate_etcd::pb;
 use quorate_harness::{free_pair, wait_until};
@@ -39,7 +39,7 @@ async fn a_progress_notice_is_never_behind_an_event_nor_ahead_of_one() {
         let mut notice = 0;
         for round in 0..300 {
             if round % 100 == 50 {
-                // It has to catch up while the others go on.
+                // The new watch has to catch up while the others continue.
                 stream.create(watch_of("b/", notice + 1));
             }
             stream.ask_for_progress();
@@ -71,7 +71,7 @@ async fn a_slow_reader_misses_nothing_and_holds_up_nobody() {
     let dir = tempfile::tempdir().unwrap();
     let port = free_pair();
     let _quorate = start_quorate(dir.path(), port);
-    // Each has its own connection, whose window it may fill.
+    // Each watch has its own connection, whose flow-control window it may fill.
     let stalled = connect(port).await;
     let channel = connect(port).await;
     let mut slow = Watches::open(&stalled, &[], watch_of("k", 0)).await;
@@ -202,7 +202,7 @@ async fn a_revoked_right_ends_only_its_watches_and_they_show_nothing_later() {
     let work = async {
         for watch_id in 1..=30 {
             allow("a/").await;
-            // Every other one begins in the past.
+            // Every second watch starts at a past revision.
             stream.create(pb::WatchCreateRequest { watch_id, ..watch_of("a/", watch_id % 2) });
             while !stream.next().await.created {}
             let revoked = revoke("a/").await;
@@ -223,7 +223,7 @@ async fn a_revoked_right_ends_only_its_watches_and_they_show_nothing_later() {
         }
     };
     during_writes(&channel, &root, work).await;
-    // It needs no write to end.
+    // Revoking the permission cancels the watch even without a further write.
     revoke("b/").await;
     while !stream.next().await.canceled {}
 }

@@ -1,5 +1,6 @@
-//! Postcard has no field names, so two fields that swap places still decode, to the wrong values. Both ends of every
-//! other test are the same program, and would not notice. This one compares the definitions as text.
+//! Compares the source text of serialized types with frozen copies. Postcard has no field names, so two fields that
+//! swap places still decode, but to the wrong values. No other test would notice, because both ends of every other test
+//! are the same program.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,7 +16,7 @@ const FOLDERS: &[&str] =
 
 const RULE: &str = "A message or a file format has changed. See \"Change a message or a file format\" in CONTRIBUTING.md.";
 
-/// Whether an item that decides an encoding begins on this line.
+/// Returns whether an item that determines an encoding starts on this line.
 fn begins_definition(line: &str) -> bool {
     let is_derived = line.starts_with("#[derive(") && line.contains("Deserialize");
     let is_by_hand = line.starts_with("impl") && line.contains(" Serialize for ");

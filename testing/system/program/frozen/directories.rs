@@ -23,12 +23,13 @@ const SECOND: &str = "127.1.0.2:11747";
 const OBSERVER: &str = "127.1.0.3:11770";
 const MQTT: &str = "127.1.0.1:11884";
 
-/// MQTT 3.1.1: a persistent session of the device `lamp`, its subscription to `lamp/#` at QoS 1, and its goodbye.
+/// MQTT 3.1.1 packets for the device `lamp`: a CONNECT with a persistent session, a subscription to `lamp/#` at QoS 1,
+/// and a DISCONNECT.
 const CONNECT: &[u8] = b"\x10\x10\x00\x04MQTT\x04\x00\x00\x00\x00\x04lamp";
 const SUBSCRIBE: &[u8] = b"\x82\x0b\x00\x01\x00\x06lamp/#\x01";
 const DISCONNECT: &[u8] = b"\xe0\x00";
 
-/// The longest `mqtt_log_keep`. An older archive has no waiting message.
+/// The maximum value of `mqtt_log_keep`. In an archive older than this, the queued message has expired.
 const MESSAGE_KEEP: Duration = Duration::from_secs(3_650 * 24 * 3_600);
 
 /// Processes in one directory, which are killed when it is dropped.
@@ -76,7 +77,7 @@ impl<'a> Scene<'a> {
         wait_until(line, || self.command(line).output().unwrap().status.success());
     }
 
-    /// A planned stop, at which the observer writes its checkpoint.
+    /// Stops all processes gracefully, which makes the observer write its checkpoint.
     fn stop(&mut self) {
         while let Some(mut child) = self.children.pop() {
             child.signal(Signal::TERM);
@@ -156,7 +157,7 @@ fn write(dir: &Path) {
 
 fn check_shards(dir: &Path, age: Duration) {
     let mut scene = Scene::new(dir);
-    // Before the cluster, so that it can only have its own files.
+    // Start the observer before the cluster, so that its state can come only from its own files.
     scene.start_observer();
     scene.start_shards();
     let keys = "colour\tgreen\nleased\tyes\norders/1\tbook\norders/2\tlamp\nsize\tlarge\n";

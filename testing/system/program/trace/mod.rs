@@ -16,7 +16,7 @@ use quorate_harness::traces::{chrome_rules, shiviz_rules};
 use quorate_harness::{Detached, quorate, run_ok, run_script, stderr, stdout, wait_until};
 use serde_json::{Value as Json, json};
 
-/// How many answers count as progress of the load.
+/// The number of responses that counts as progress of the load.
 const SOME: usize = 60;
 
 /// A finished run of the cluster, with its traces in `dir`.
@@ -239,7 +239,7 @@ fn explain_and_why_describe_requests_and_elections() {
         assert!(story.contains(part), "no {part} in\n{story}");
     }
 
-    // These are the server's, whichever process it shares.
+    // These events belong to the server, whichever process it runs in.
     for kind in ["— an election begins", "— appointing: ", "— view active: "] {
         let mut lines = story.lines().filter(|line| line.contains(kind));
         assert!(lines.all(|line| line.contains("  server-")), "{kind} in\n{story}");
@@ -354,7 +354,7 @@ fn the_page_shows_a_real_run() {
     pictures(&mut stage, &document, answer);
 }
 
-/// Background traffic is hidden until it is asked for, and a click on a request shows its steps.
+/// Checks that background traffic is hidden until it is requested, and that a click on a request shows its steps.
 fn check_background_and_requests(stage: &mut Stage, events: usize) {
     let lanes = stage.run("document.getElementById('lanes').textContent");
     let lanes = lanes.as_str().unwrap();
@@ -365,7 +365,7 @@ fn check_background_and_requests(stage: &mut Stage, events: usize) {
     stage.run("document.getElementById('background').click()");
     stage.until(&format!("quorate.state().shown < {events}"));
 
-    // The slowest writes may have crossed a takeover. Some other one was synced by three nodes.
+    // The slowest writes may have spanned a takeover, but at least one write must have been synced by three nodes.
     stage.run("quorate.clear(); quorate.fit(); window.whole = quorate.state().window");
     let found = stage.run(
         "[...document.querySelectorAll('#timeline [data-answer]')].some((request) => {

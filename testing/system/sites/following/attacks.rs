@@ -1,4 +1,4 @@
-//! A thief with the key of an observer, and a client made by hand.
+//! Attacks by a thief who has stolen an observer's key and uses a custom client.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,11 +34,11 @@ struct Thief<'a> {
     secured: &'a Secured,
     source: Link<SourceRequest, SourceResponse>,
     kv: Link<KvRequest, KvResponse>,
-    /// Only makes tokens.
+    /// A regular client, used only to create tokens.
     client: Client,
 }
 
-/// The stolen key, and the claim to be a machine.
+/// Returns credentials that use the stolen key and claim to be a machine.
 fn stolen(secured: &Secured) -> KnownCluster {
     KnownCluster::with_credentials(Credentials::machine(secured.credentials("observer").tls))
 }
@@ -55,7 +55,7 @@ impl<'a> Thief<'a> {
         }
     }
 
-    /// Anybody can learn the serial of a certificate.
+    /// Builds the principal of a user. This is realistic because anybody can learn the serial of a certificate.
     fn user(&self, name: &str) -> Principal {
         let path = self.secured.certificates().join(name).join("cert.pem");
         Principal::user(
@@ -77,7 +77,8 @@ impl<'a> Thief<'a> {
         Change { token: (&self.client.router().token(TIMEOUT).await.unwrap()).into(), command }
     }
 
-    /// Tries a command in the name of `who`, in every way that the protocol has.
+    /// Sends a command on behalf of `who` in every way that the protocol allows, and asserts that each attempt is
+    /// denied.
     async fn assert_denied(&self, who: &Principal, command: &Command) {
         let mut answers = Vec::new();
         for via in [Via::Direct, Via::Gateway, Via::Observer, Via::ObserverGateway] {
@@ -144,7 +145,7 @@ async fn an_observers_certificate_is_not_that_of_a_machine() {
         assert!(answer.contains("Err(Denied"), "{answer}");
     }
 
-    // It cannot report for a node, and a user cannot follow.
+    // The thief cannot report on behalf of a node, and a user cannot follow the cluster as an observer.
     let check_in = |observer| SourceRequest::CheckIn {
         report: ObserverReport { observer, ..Default::default() },
     };
@@ -158,7 +159,7 @@ async fn an_observers_certificate_is_not_that_of_a_machine() {
         assert!(error.to_string().contains("allows only observers to follow it"), "{error}");
     }
 
-    // Access control is off, and it still changes only keys.
+    // Even with access control off, the thief can change only keys.
     for command in administration() {
         for who in [Principal::Machine, Principal::Unknown, thief.user("root")] {
             thief.assert_denied(&who, &command).await;
@@ -218,7 +219,8 @@ async fn post(secured: &Secured, port: u16, who: &str, path: &str, body: &str) -
 #[tokio::test]
 async fn an_observers_key_acts_for_no_administrator_and_uses_no_others_token() {
     let etcd = free_pair();
-    // A port at 127.0.0.1 uses no TLS. In this form the address counts as any other.
+    // A port on 127.0.0.1 does not use TLS. In its IPv4-mapped form, the address is treated like any non-loopback
+    // address.
     let secured = Secured::start(&["--etcd", &format!("[::ffff:127.0.0.1]:{etcd}")]);
     secured.add_users();
     let thief = Thief::of(&secured).await;
@@ -257,7 +259,8 @@ async fn an_observers_key_acts_for_no_administrator_and_uses_no_others_token() {
         assert!(answer.starts_with("HTTP") && !answer.contains("denied"), "{path}: {answer}");
     }
 
-    // What it can do. A token would give it the answers of its owner, or end that session.
+    // The thief can write as an ordinary user. It must not be able to use another client's token, which would reveal
+    // that client's responses or end its session.
     let answer =
         thief.forward(alice.clone(), Via::Direct, thief.change(put("alice/a")).await).await;
     assert!(matches!(answer, KvResponse::Change(ChangeReply::Applied { .. })), "{answer:?}");

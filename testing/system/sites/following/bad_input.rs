@@ -1,4 +1,4 @@
-//! Wrong addresses, directories and certificates. Each is a clear error, and the data stays.
+//! Tests wrong addresses, directories and certificates. Each must produce a clear error and leave the data intact.
 
 use std::process::Command;
 
@@ -16,7 +16,7 @@ fn observed() -> (Fleet, Observer) {
     (fleet, observer)
 }
 
-/// It logs the problem once, reports it, and has its data, also after a restart.
+/// Asserts that the observer logs the problem once, reports it, and keeps its data, even after a restart.
 #[track_caller]
 fn assert_complains(observer: &mut Observer, problem: &str, value: &str) {
     observer.wait_for_log(problem);
@@ -75,7 +75,7 @@ fn an_observer_does_not_go_back_with_disks_that_were_rolled_back() {
     fleet.start(0, 1, &[]);
     assert_eq!(fleet.run_ok(&["read", "k", "--timeout", "60s"]), "ours\n");
     observer.wait_for_log("rolled back");
-    // The cluster passes the observer's revision, in another history.
+    // The cluster advances beyond the observer's revision, but in a different history.
     for _ in 0..8 {
         fleet.run_ok(&["write", "k", "fork"]);
     }

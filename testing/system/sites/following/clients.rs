@@ -12,7 +12,7 @@ use quorate_protocol::ids::NodeId;
 
 use crate::observers::{Observer, signal};
 
-/// No lease of a test runs out by accident.
+/// A TTL so long that no lease expires by accident.
 const TTL: Duration = Duration::from_secs(120);
 
 fn at(level: Level) -> ReadOptions {
@@ -41,7 +41,7 @@ async fn a_client_needs_only_the_address_of_an_observer() {
         client.router().query(Txn::get("a"), at(Level::Weak).at_least(written)).await.unwrap();
     assert!(weak.by.is_observer() && weak.heard_ms_ago.is_some(), "{weak:?}");
 
-    // The observer is a moment behind, and a majority read must not be.
+    // The observer lags slightly, but a majority read through it must still return the newest value.
     let mut changes = Changes::new(client.router(), Range::Key("b".into()), written);
     let values: Vec<Value> = (0..30).map(|n| n.to_string().into()).collect();
     for (value, level) in values.iter().zip([Level::Majority, Level::Nearby].into_iter().cycle()) {

@@ -1,4 +1,5 @@
-//! `quorate observe`: what its clients get, what it survives, and what its certificate cannot do.
+//! Tests of `quorate observe`: the guarantees for its clients, the failures that it survives, and the limits of its
+//! certificate.
 
 mod secured;
 mod clients;

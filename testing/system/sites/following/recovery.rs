@@ -27,7 +27,7 @@ fn revision_of(observer: &Observer) -> Revision {
 async fn a_planned_stop_saves_and_the_restart_needs_no_cluster() {
     let mut fleet = Fleet::founded(1);
     let mut observer = Observer::of(&fleet, &[]);
-    // Its first checkpoint is made at once, and the next one only after a while.
+    // The observer writes its first checkpoint immediately, and the next one only after a while.
     wait_until("it has a checkpoint", || observer.data.join("checkpoint").exists());
     fleet.run_ok(&["write", "k", "saved"]);
     wait_for_value(&observer, "k", "saved");
@@ -106,13 +106,13 @@ fn an_observer_follows_a_rebuild_that_has_lost_nothing() {
     wait_until("it is rebuilt", || fleet.run(&["rebuild", "--yes"]).status.success());
     observer.run_ok(&["write", "k", "new", "--timeout", "60s"]);
     wait_for_value(&observer, "k", "new");
-    // Its state was a part of the new history, so it has lost nothing.
+    // The observer's state is part of the new history, so it has lost nothing.
     assert!(revision_of(&observer).0 > before.0 + 1_000);
     assert_eq!(observer.run_ok(&["read", "k"]), "new\n");
 }
 
-/// Three machines and an observer. Only the observer and two machines have the key `lost`. Those two lose their nodes'
-/// data, and with `servers_too` all lose their registry.
+/// Starts three machines and an observer. Only the observer and two machines have the key `lost`. Those two machines
+/// then lose their node data, and with `servers_too` all machines lose their registry data.
 fn lose_a_write(servers_too: bool) -> (Fleet, Observer, Revision) {
     let mut fleet = Fleet::founded(3);
     let observer = Observer::of(&fleet, &[]);

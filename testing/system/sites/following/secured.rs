@@ -8,13 +8,13 @@ use quorate_harness::{Fleet, run_ok, stderr, wait_until};
 
 use crate::observers::Observer;
 
-/// There are certificates for a machine, an observer, and the users root, admin, alice and bob.
+/// One machine with TLS, and certificates for a machine, an observer, and the users root, admin, alice and bob.
 pub(super) struct Secured {
     pub(super) fleet: Fleet,
 }
 
 impl Secured {
-    /// Access control is off. `more` are further flags of `serve`.
+    /// Starts the machine with access control off. `more` holds additional flags for `serve`.
     pub(super) fn start(more: &[&str]) -> Self {
         let mut fleet = Fleet::new(1);
         run_ok(fleet.dir(), &["certs", "init"]);

@@ -1,4 +1,5 @@
-//! Clusters that do not continue a database: rolled back, or restored from a backup.
+//! Tests clusters whose history does not continue that of a sink's database, because they were rolled back or restored
+//! from a backup.
 
 use std::process::Command;
 
@@ -46,7 +47,7 @@ fn a_sink_stops_at_a_cluster_that_was_rolled_back_until_it_is_adopted() {
     site.fleet.wipe(0);
     std::fs::rename(copy, data).unwrap();
     site.fleet.start(0, 1, &[]);
-    // The revisions pass the position of both databases.
+    // The cluster's revision advances beyond the positions of both databases.
     let values = ["1", "2", "3", "4", "5", "6", "7", "8"];
     values.iter().for_each(|value| write(&site.fleet, value));
     assert_eq!(sink.wait(), 2);
@@ -57,7 +58,7 @@ fn a_sink_stops_at_a_cluster_that_was_rolled_back_until_it_is_adopted() {
     assert_eq!(sink.wait(), 2);
     assert!(sink.log().contains("differ from those of the cluster"));
     let adopt = ["--adopt-cluster", &named_cluster(&sink.log())];
-    // The second time it has nothing to adopt.
+    // In the second run, the sink has nothing to adopt.
     for _ in 0..2 {
         site.catch_up(&away, &adopt);
         let expected = format!("kept, lost, new history, kept, {}", values.join(", "));

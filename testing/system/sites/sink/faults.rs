@@ -27,7 +27,7 @@ fn a_sink_waits_with_one_line_and_goes_on_from_the_databases_position() {
     assert_eq!(sink.log().matches("waiting for the database").count(), 1);
     assert!(sink.get("/readyz").contains(" 200 "));
 
-    // As after a restore from a backup.
+    // Move the database back, as a restore from a backup would.
     site.postgres.query(&format!(
         "UPDATE sink SET revision = {first}; DELETE FROM changes WHERE revision > {first}"
     ));

@@ -33,17 +33,17 @@ fn a_gap_is_filled_from_a_sibling_or_recorded_with_the_current_keys() {
         site.fleet.run_ok(&["cursor", "remove", cursor["cursor"].as_str().unwrap()]);
     }
     site.catch_up(&whole, &[]);
-    // The cursor of `whole` keeps this one.
+    // The cursor of the sink `whole` keeps this change in the history.
     site.apply([reading("r", 2, "kept")]);
     site.drop_history(missed);
 
-    // The sink of a sibling that has just written may be about to write more.
+    // If a sibling database was updated recently, its sink may be about to write more.
     site.postgres.query("UPDATE filled.sink SET updated = now()");
     let mut sink = site.spawn(&alone, &["--fill-from", &filled]);
     sink.wait_for_log("has not reached that revision yet");
     assert_eq!(sink.terminate(), 0);
 
-    // Gap, position and `current` are one transaction.
+    // The gap, the position and the table `current` are written in one transaction.
     site.postgres.query("ALTER TABLE alone.current ADD CONSTRAINT broken CHECK (false) NOT VALID");
     let state = || (rows(&site, "alone"), site.postgres.query("SELECT * FROM alone.sink"));
     let before = state();
@@ -61,7 +61,7 @@ fn a_gap_is_filled_from_a_sibling_or_recorded_with_the_current_keys() {
     site.catch_up(&whole, &[]);
     assert_eq!(gaps(&site, "whole"), "");
 
-    // A sibling that is away may have what the one with a gap lacks.
+    // An unreachable sibling may have the changes that the sibling with a gap lacks.
     let absent = format!("postgres://postgres@{}/postgres", free_address());
     let mut sink = site.spawn(&filled, &["--fill-from", &alone, "--fill-from", &absent]);
     sink.wait_for_log("waiting to fill a gap");
@@ -80,7 +80,7 @@ fn a_gap_is_filled_from_a_sibling_or_recorded_with_the_current_keys() {
 }
 
 fn deleted_changes_are_a_gap_for_siblings(site: &Site, whole: &str) {
-    // The sink compares its last change with the cluster's, so that one keeps its time.
+    // The sink compares its last change with the cluster's, so leave the time of the last change unmodified.
     site.apply([reading("r", 3, "last")]);
     site.catch_up(whole, &[]);
     site.postgres.query(

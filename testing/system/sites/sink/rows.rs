@@ -1,4 +1,4 @@
-//! What a sink writes.
+//! Tests the rows that a sink writes.
 
 use quorate_client::router::command::{Delete, Operation, Put, Range};
 use quorate_harness::{Fleet, free_address, quorate, stderr, wait_until};
@@ -113,7 +113,7 @@ fn shows_each_reading_once(site: &Site) {
     assert_eq!(site.postgres.query(&sql), expected);
 }
 
-/// The revision needs several answers of the cluster, and several statements.
+/// Tests a revision so large that it needs several responses from the cluster, and several SQL statements.
 fn keeps_a_large_revision_whole(site: &Site) {
     let mut sink = site.spawn(&site.postgres.url(), &[]);
     let name = |n: u32| format!("many/{n:0>60}");

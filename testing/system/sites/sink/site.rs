@@ -29,7 +29,7 @@ pub(super) struct Running {
 }
 
 impl Site {
-    /// `None` skips the test.
+    /// Starts a machine and PostgreSQL. Returns `None` and skips the test if PostgreSQL is not installed.
     pub(super) fn start() -> Option<Self> {
         let mut fleet = Fleet::new(1);
         fleet.start(0, 1, &[]);
@@ -40,7 +40,8 @@ impl Site {
         Some(Self { fleet, postgres, client, runtime })
     }
 
-    /// Creates a schema, and returns the URL for a sink in it. It stands for a database, and is quicker to make.
+    /// Creates a schema, and returns the URL for a sink that uses it. A schema stands in for a separate database, and
+    /// is quicker to create.
     pub(super) fn schema(&self, name: &str) -> String {
         self.postgres.query(&format!("CREATE SCHEMA {name}"));
         format!("{}?options=-csearch_path%3D{name}", self.postgres.url())
@@ -100,7 +101,7 @@ impl Site {
 }
 
 impl Running {
-    /// Its log is a file in `dir`.
+    /// Starts a sink whose log is a file in `dir`.
     pub(super) fn start(mut command: Command, dir: &Path) -> Self {
         let port = free_pair();
         let log = dir.join(format!("sink-{port}"));
@@ -117,7 +118,7 @@ impl Running {
         self.daemon.wait_for_log(text);
     }
 
-    /// The answer to a request, with its head. Empty while the port is closed.
+    /// Returns the response to a GET request, including its headers, or an empty string while the port is closed.
     pub(super) fn get(&self, path: &str) -> String {
         let Ok(mut stream) = TcpStream::connect(&self.http) else { return String::new() };
         write!(stream, "GET {path} HTTP/1.0\r\n\r\n").unwrap();
@@ -129,13 +130,13 @@ impl Running {
         self.get("/metrics").lines().find_map(|line| line.strip_prefix(&name)?.parse().ok())
     }
 
-    /// Waits until it has failed three times.
+    /// Waits until the sink has failed three times.
     #[track_caller]
     pub(super) fn wait_for_retries(&self) {
         wait_until("the sink tries again", || self.metric("errors_total") >= Some(3));
     }
 
-    /// Waits for its end, and returns the exit code.
+    /// Waits until the sink exits, and returns the exit code.
     #[track_caller]
     pub(super) fn wait(&mut self) -> i32 {
         self.daemon.process_mut().wait_ended().code().unwrap()

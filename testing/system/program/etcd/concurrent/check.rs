@@ -1,9 +1,9 @@
-//! Compares what the readers and watchers saw with the truth.
+//! Compares what the readers and watchers saw with the reference history (`Truth`).
 
 use super::history::{Event, Fault, History, Read, Revision, Seen, Watch};
 use super::truth::Truth;
 
-/// Each fault, with a description.
+/// Checks a history, and returns each violation with a description.
 pub(super) fn check(history: &History) -> Vec<(Fault, String)> {
     let truth = match Truth::of(history) {
         Ok(truth) => truth,
@@ -49,21 +49,22 @@ fn check_read(truth: &Truth, read: &Read) -> Option<Fault> {
     }
 }
 
-/// Follows one watch. Only events move it on, so a client that resumes from a wrong notice has a gap or a repetition.
+/// Replays one watch against the reference history. Only events advance it, so a client that resumes from a wrong
+/// progress notification shows a gap or a repetition.
 struct Replay<'a> {
     truth: &'a Truth,
     watch: &'a Watch,
-    /// The index in the truth after the newest event that it has seen.
+    /// The index in the reference history after the newest event that the watch has seen.
     next: usize,
-    /// The indexes before that of the events that it has not seen.
+    /// The indexes of the events before `next` that the watch has not seen.
     skipped: Vec<usize>,
-    /// The revision of that event, or the one before its start.
+    /// The revision of the newest event seen, or the revision before the watch's start.
     reached: Revision,
-    /// The machine knows that it needs nothing before this revision.
+    /// The oldest revision that the watch still needs, as far as the machine knows.
     needs: Revision,
     /// The revision at which the watch was last created or resumed.
     began: Revision,
-    /// No compaction has asked for more so far.
+    /// The highest revision that any compaction has requested so far.
     compaction: Revision,
     found: Vec<(Fault, String)>,
 }
@@ -102,7 +103,7 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Earlier responses went up to the revision `before`.
+    /// Checks one event. `before` is the revision that earlier responses had reached.
     fn see_event(&mut self, event: &Event, before: Revision) {
         let all = &self.truth.events;
         let at = all.binary_search_by_key(&event.place(), Event::place).ok();

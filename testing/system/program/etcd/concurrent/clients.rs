@@ -17,10 +17,10 @@ use super::run::{RETRY_PAUSE, Run, one_in, pause, random_keys};
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
 
-/// Three of these fit in a request to etcd, but not in one response of a watch.
+/// The size of a large value. Three of them fit in a request to etcd, but not in one watch response.
 const LARGE_BYTES: usize = 400 << 10;
 
-/// The machine that says that it leads.
+/// Returns the machine that reports itself as the leader.
 pub(super) async fn leader(run: &Run) -> usize {
     let mut machine = 0;
     loop {
@@ -36,7 +36,7 @@ pub(super) async fn leader(run: &Run) -> usize {
     }
 }
 
-/// Writes at one machine, and now and then reads there at once.
+/// Writes at one machine, and sometimes reads there immediately afterwards.
 pub(super) async fn write(run: Rc<Run>, machine: usize, mut rng: SeededRng) {
     let mut lease = 0;
     while !run.is_ending.get() {
@@ -94,7 +94,7 @@ async fn send(run: &Run, machine: usize, write: Write) -> Option<Revision> {
             history.acknowledged.extend(has_changed.then_some((revision, write)));
             return Some(revision);
         }
-        // Its lease has expired.
+        // The write's lease has expired.
         Err(status) if status.code() == Code::NotFound => {}
         Err(_) => history.unknown.push(write),
     }
@@ -145,7 +145,7 @@ fn request(operation: &Operation) -> Request {
     }
 }
 
-/// Writes more than a machine holds back for one stream, while the slow watchers do not read.
+/// Writes more data than a machine buffers for one stream, while the slow watchers do not read.
 pub(super) async fn flood(run: &Run, rng: &mut SeededRng) {
     let first = rng.below(u64::from(KEYS) - 2) as u8;
     run.is_flooded.set(true);

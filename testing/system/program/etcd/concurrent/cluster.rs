@@ -7,9 +7,9 @@ use rustix::process::Signal;
 
 pub(super) const MACHINES: usize = 3;
 
-/// All processes are killed when it is dropped.
+/// A cluster of Quorate or etcd. Dropping it kills all processes.
 pub(super) struct Cluster {
-    /// Those of the etcd API.
+    /// The etcd API port of each machine.
     pub(super) ports: [u16; MACHINES],
     commands: [Command; MACHINES],
     fleet: Fleet,
@@ -29,7 +29,7 @@ impl Cluster {
         Self::started(fleet, ports, commands)
     }
 
-    /// `None` if there is no etcd.
+    /// Creates a cluster of etcd. Returns `None` if etcd is not installed.
     pub(super) fn of_etcd() -> Option<Self> {
         Command::new("etcd").arg("--version").output().ok()?;
         let fleet = Fleet::new(MACHINES);
@@ -63,7 +63,7 @@ impl Cluster {
         self.fleet.start_command(machine, &mut self.commands[machine]);
     }
 
-    /// Fails if the machine has ended by itself, or if one of its tasks has panicked.
+    /// Kills a machine. Panics if it has already exited by itself, or if one of its tasks has panicked.
     pub(super) fn kill(&mut self, machine: usize) {
         assert!(!self.fleet.has_ended(machine), "machine {machine} has ended");
         self.fleet.kill(machine);

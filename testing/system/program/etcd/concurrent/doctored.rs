@@ -1,4 +1,4 @@
-//! A correct history passes, and each check finds the damage that it is for.
+//! Tests the checker itself: a correct history passes, and each check detects the corruption that it is meant for.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,8 @@ fn record(tag: u64, created: Revision, modified: Revision, version: i64) -> Reco
     Record { value: Value { tag, bytes: 8 }, created, modified, version, lease: 0 }
 }
 
-/// Revision 2 puts two keys, 3 puts one again without an answer, 4 deletes the other, and 5 puts it again.
+/// Returns a correct history. Revision 2 puts two keys, 3 puts one again without a response, 4 deletes the other, and 5
+/// puts it again.
 fn correct() -> History {
     let (a, b) = (record(1, 2, 2, 1), record(2, 2, 2, 1));
     let new_a = record(3, 2, 3, 2);

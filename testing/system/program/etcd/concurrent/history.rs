@@ -1,11 +1,11 @@
-//! What the clients record. Keys are numbers here, and values are short.
+//! The history that the clients record. Keys are stored as numbers, and values in an abbreviated form.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use quorate_etcd::pb;
 
-/// There are few keys, so that the clients meet: `a/0` to `d/3`.
+/// The number of keys, `a/0` to `d/3`. There are few, so that the clients contend for them.
 pub(super) const KEYS: u8 = 16;
 pub(super) const KEYS_OF_PREFIX: u8 = 4;
 
@@ -20,7 +20,7 @@ pub(super) struct History {
     pub(super) acknowledged: Vec<(Revision, Write)>,
     /// The writes without an answer.
     pub(super) unknown: Vec<Write>,
-    /// The state at each revision that had no acknowledged write when the compactor came by.
+    /// The state at each revision that had no acknowledged write when the compactor reached it.
     pub(super) gaps: BTreeMap<Revision, State>,
     pub(super) reads: Vec<Read>,
     pub(super) watches: Vec<Watch>,
@@ -35,7 +35,7 @@ pub(super) enum Operation {
     Delete(Range<u8>),
 }
 
-/// A number that no other put has, repeated.
+/// A value, which consists of a unique tag repeated up to the given length.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Value {
     pub(super) tag: u64,
@@ -55,28 +55,29 @@ pub(super) struct Record {
 pub(super) struct Event {
     pub(super) revision: Revision,
     pub(super) key: u8,
-    /// `None` for a deletion.
+    /// The new record, or `None` for a deletion.
     pub(super) record: Option<Record>,
     pub(super) previous: Option<Record>,
 }
 
-/// A serializable read. The start of a watch from now on is a read of no keys.
+/// A serializable read. Starting a watch at the current revision is recorded as a read of no keys.
 #[derive(Clone, Debug)]
 pub(super) struct Read {
     pub(super) keys: Range<u8>,
     pub(super) revision: Revision,
     pub(super) found: State,
-    /// The newest revision that the machine had shown or acknowledged before.
+    /// The newest revision that the machine had returned or acknowledged before this read.
     pub(super) shown: Revision,
-    /// The same for the process that answered.
+    /// The newest revision that the machine's current process had returned or acknowledged before this read.
     pub(super) shown_since_start: Revision,
 }
 
-/// A watch as its user sees it, over all the streams that it was on.
+/// A watch as its user sees it, across all streams on which it was resumed.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Watch {
     pub(super) keys: Range<u8>,
-    /// The first revision that it wants. Zero until a machine has said when "now" is.
+    /// The first revision that the watch requests. For a watch from the current revision, zero until a machine has
+    /// reported that revision.
     pub(super) start: Revision,
     pub(super) no_puts: bool,
     pub(super) no_deletes: bool,
@@ -88,18 +89,18 @@ pub(super) struct Watch {
 
 #[derive(Clone, Debug)]
 pub(super) enum Seen {
-    /// It goes on from this revision on a new stream.
+    /// The watch resumes from this revision on a new stream.
     Resumed(Revision),
     /// One response, or all fragments of one.
     Events(Vec<Event>),
     Notice(Revision),
-    /// A compaction has asked for this revision. Nobody tells a watch that, but the checks need it.
+    /// A compaction has requested this revision. A real watch is not notified of that, but the checks need it.
     Compaction(Revision),
-    /// It was cancelled, with this compact revision.
+    /// The watch was cancelled, with this compact revision.
     Compacted(Revision),
 }
 
-/// What a check can find.
+/// A kind of violation that a check can find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Fault {
     /// No write or lease explains a revision, or two writes claim it.
@@ -116,9 +117,9 @@ pub(super) enum Fault {
     CompactedEvent,
     /// A previous value is missing, and a compaction may have dropped it.
     CompactedPrevious,
-    /// A notice is older than an event that was sent, or than the start of the watch.
+    /// A progress notification is older than an event that was sent, or than the start of the watch.
     NoticeBehind,
-    /// A notice covers an event that was not sent.
+    /// A progress notification covers an event that was not sent.
     NoticeAhead,
     /// A watch was cancelled as compacted, but it needed nothing below a compacted revision.
     NotCompacted,
@@ -190,7 +191,7 @@ impl Event {
         }
     }
 
-    /// Where it is among all events.
+    /// Returns the event's position in the order of all events.
     pub(super) fn place(&self) -> (Revision, u8) {
         (self.revision, self.key)
     }

@@ -1,15 +1,16 @@
 //! Concurrent clients of three machines that are killed and frozen in turn.
 //!
-//! Writers, readers, watchers and a compactor record what they see. Afterwards, the writes alone say what happened at each
-//! revision, and every event, notice and read is compared with that. The same clients also run against etcd, which shows
-//! that the checks ask for nothing but what etcd does, except where [`ETCD_FAILS`] says so.
+//! Writers, readers, watchers and a compactor record what they see. Afterwards, the state at each revision is derived
+//! from the writes alone, and every event, progress notification and read is compared with it. The same clients also
+//! run against etcd. This shows that the checks require only what etcd provides, apart from the exceptions in
+//! [`ETCD_FAILS`].
 //!
 //! `QUORATE_FAULTS` sets the number of faults, and so the length of a run. `QUORATE_SEED` decides what each client asks
 //! for, but not how the clients interleave.
 //!
-//! * `history`: what the clients record.
-//! * `truth`: the state at each revision; `check`: the comparison; `doctored`: each check can fail.
-//! * `cluster`: the processes; `run`: what the clients share; `clients` and `watcher`: the clients.
+//! * `history`: the history that the clients record.
+//! * `truth`: the state at each revision; `check`: the comparison; `doctored`: tests that each check can fail.
+//! * `cluster`: the processes; `run`: the clients' shared state; `clients` and `watcher`: the clients.
 
 mod history;
 mod truth;
@@ -34,13 +35,13 @@ use run::{Run, in_time, pause};
 
 /// The checks that etcd 3.4 does not pass.
 const ETCD_FAILS: &[Fault] = &[
-    // It answers a request for progress at once, whatever its watches have sent.
+    // etcd responds to a progress request immediately, regardless of which events its watches have sent.
     Fault::NoticeBehind,
     Fault::NoticeAhead,
-    // A watch that a compaction has overtaken can go on, without some events or previous values.
+    // A watch that a compaction has overtaken can continue without some events or previous values.
     Fault::CompactedEvent,
     Fault::CompactedPrevious,
-    // It does not promise this.
+    // etcd does not guarantee that serializable reads are monotonic across a restart.
     Fault::BackAfterRestart,
 ];
 
@@ -110,7 +111,7 @@ async fn drive(cluster: &mut Cluster, run: &Rc<Run>, mut rng: SeededRng, faults:
     in_time("the history can be read", clients::read_last_gaps(run)).await;
 }
 
-/// Kills or freezes the leader or another machine for a while. Now and then it takes the majority.
+/// Kills or freezes the leader or another machine for a while. Occasionally it does so to a majority.
 async fn fault(cluster: &mut Cluster, run: &Run, round: u64, rng: &mut SeededRng) {
     let leader = in_time("there is a leader", clients::leader(run)).await;
     let first = if round.is_multiple_of(2) { leader } else { leader + 1 + rng.below(2) as usize };
@@ -135,7 +136,7 @@ async fn fault(cluster: &mut Cluster, run: &Run, round: u64, rng: &mut SeededRng
     }
 }
 
-/// Prints how much there is to check, and fails if that is nothing.
+/// Prints the amount of recorded data, and fails if there is nothing to check.
 fn summarize(history: &History) {
     let mut counts = BTreeMap::from([
         ("acknowledged writes", history.acknowledged.len()),

@@ -1,4 +1,4 @@
-//! What the clients of a run share. They all run on one thread.
+//! The state that the clients of a run share. They all run on one thread.
 
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
@@ -25,15 +25,16 @@ pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 pub(super) struct Run {
     pub(super) history: RefCell<History>,
-    /// Whether watches resume from notices, and later reads must be as new as what a watch has shown.
+    /// Whether watches resume from progress notifications, and later reads must be at least as new as what a watch has
+    /// shown.
     pub(super) trusts_notices: bool,
-    /// Whether a watch may skip events. It could skip the last ones too, and would then wait for ever.
+    /// Whether a watch may skip events. It could skip the last ones too, and would then wait forever.
     pub(super) may_lose_events: bool,
-    /// The slow watchers read nothing.
+    /// While set, the slow watchers do not read.
     pub(super) is_flooded: Cell<bool>,
-    /// The writers, the readers and the compactor stop.
+    /// When set, the writers, the readers and the compactor stop.
     pub(super) is_ending: Cell<bool>,
-    /// Then all keys were put at this revision, and deleted afterwards.
+    /// The revision at which all keys were put for the last time, before their final deletion.
     pub(super) last_put: Cell<Option<Revision>>,
     /// The history has a write or a state for each revision up to this one.
     pub(super) explained: Cell<Revision>,
@@ -46,11 +47,11 @@ pub(super) struct Run {
     last_tag: Cell<u64>,
 }
 
-/// What a machine had shown when a call to it began.
+/// The revisions that a machine had returned when a call to it started.
 #[derive(Clone, Copy)]
 pub(super) struct Before {
     pub(super) machine: usize,
-    /// This process answers, or a later one.
+    /// The number of the machine's current process. The response comes from this process or a later one.
     process: usize,
     shown: Revision,
     shown_since_start: Revision,
@@ -133,7 +134,7 @@ impl Run {
         self.note_shown(before, revision);
     }
 
-    /// Waits until so many more writes are acknowledged.
+    /// Waits until `count` more writes are acknowledged.
     pub(super) async fn more_writes(&self, count: usize) {
         let acknowledged = || self.history.borrow().acknowledged.len();
         let wanted = acknowledged() + count;

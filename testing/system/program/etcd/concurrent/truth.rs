@@ -1,21 +1,22 @@
-//! What happened at each revision. No watch has a say in it.
+//! The reference history: the state at each revision, derived without using any watch.
 //!
-//! An acknowledged write names its revision, and a model applies it. Any other revision was read from the store before it
-//! was compacted. That state counts only if a write without an answer, or the end of leases, leads to it.
+//! An acknowledged write reports its revision, and a model applies it. Every other revision was read from the store
+//! before it was compacted. Such a state is accepted only if it results from a write without a response, or from leases
+//! that expired or were revoked.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::history::{Event, History, KEYS, Operation, Record, Revision, State, Write};
 
 pub(super) struct Truth {
-    /// Revision 1 is the empty state.
+    /// The state at each revision. Revision 1 is the empty state.
     pub(super) states: BTreeMap<Revision, State>,
-    /// In order, with their previous records.
+    /// All events in order, with their previous records.
     pub(super) events: Vec<Event>,
 }
 
 impl Truth {
-    /// Fails with the first revision that nothing explains.
+    /// Derives the reference history. Fails with the first revision that nothing explains.
     pub(super) fn of(history: &History) -> Result<Self, String> {
         let mut acknowledged = BTreeMap::new();
         for (revision, write) in &history.acknowledged {

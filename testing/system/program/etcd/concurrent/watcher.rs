@@ -1,7 +1,8 @@
 //! A client with several watches on one stream.
 //!
-//! If the stream breaks, it resumes them on another, as Go's client does: each after its last event or its last notice,
-//! whichever came later. It joins fragments, and drops those of an unfinished response.
+//! If the stream breaks, the client resumes the watches on a new one, as Go's client does: each after its last event or
+//! its last progress notification, whichever came later. The client reassembles fragments, and drops those of an
+//! unfinished response.
 
 use std::cell::RefMut;
 use std::collections::{BTreeMap, VecDeque};
@@ -22,21 +23,21 @@ use super::cluster::MACHINES;
 use super::history::{Event, KEYS, Revision, Seen, State, Watch, bounds};
 use super::run::{Before, RETRY_PAUSE, Run, client, one_in, pause, random_keys};
 
-/// How often it makes a request.
+/// The interval between two requests of a watcher.
 const TICK: Duration = Duration::from_millis(25);
 
-/// If events may be lost, it waits this long for the last ones before it asks for them again.
+/// If events may be lost, the time that a watcher waits for the last events before it requests them again.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 const WATCHES_MAX: usize = 6;
 
-/// The id of a notice for all watches of a stream.
+/// The watch id of a progress notification for all watches of a stream.
 const ALL: i64 = -1;
 
 struct Watcher {
     run: Rc<Run>,
     rng: SeededRng,
-    /// It stops reading now and then, so that the machine must hold back events.
+    /// Whether the watcher sometimes stops reading, so that the machine must buffer events.
     is_slow: bool,
     /// The watches that have not ended, by their index in the history. Each would resume at this revision.
     next: BTreeMap<usize, Revision>,
@@ -46,16 +47,16 @@ struct Stream {
     opened: Before,
     requests: UnboundedSender<pb::WatchRequest>,
     responses: Streaming<pb::WatchResponse>,
-    /// The watches that are asked for. The answers come in this order.
+    /// The watches that were requested but not yet created. The responses arrive in this order.
     creating: VecDeque<(usize, Before)>,
-    /// The others, by their id on this stream.
+    /// The created watches, by their id on this stream.
     open: BTreeMap<i64, usize>,
     fragments: BTreeMap<i64, Vec<Event>>,
-    /// The revision of the last notice for all watches.
+    /// The revision of the last progress notification for all watches.
     progress: Revision,
 }
 
-/// Ends when all its watches have seen the last writes, and a notice has said so.
+/// Runs a watcher until all its watches have seen the last writes, and a progress notification has confirmed that.
 pub(super) async fn watch(run: Rc<Run>, mut machine: usize, is_slow: bool, rng: SeededRng) {
     let mut watcher = Watcher { run, rng, is_slow, next: BTreeMap::new() };
     while watcher.follow(machine).await.is_err() {
@@ -86,7 +87,7 @@ impl Watcher {
                 _ = ticks.tick() => match self.run.last_put.get() {
                     None if self.run.is_ending.get() => {}
                     None => self.act(&mut stream).await?,
-                    // It asks for nothing meanwhile: the events must come by themselves.
+                    // Send no requests in the meantime, because the events must arrive unprompted.
                     Some(last) if self.next.values().any(|next| *next <= last) => {
                         if self.run.may_lose_events && heard_at.elapsed() > SILENCE_MAX {
                             eprintln!("no last event after revision {last}: {:?}", self.next);
@@ -100,7 +101,7 @@ impl Watcher {
         }
     }
 
-    /// On a connection of its own, so that a slow watcher holds up no other client.
+    /// Opens a stream on its own connection, so that a slow watcher holds up no other client.
     async fn open(&mut self, machine: usize) -> Result<Stream, Status> {
         let opened = self.run.before(machine);
         let window = self.is_slow.then_some(64 << 10);
@@ -205,7 +206,7 @@ impl Watcher {
         stream.send(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) });
     }
 
-    /// As in Go's client, whatever still comes for the watch is dropped.
+    /// Cancels a watch. As in Go's client, any further responses for it are dropped.
     fn cancel(&mut self, stream: &Stream, watch_id: i64) {
         if self.next.remove(&stream.open[&watch_id]).is_some() {
             let cancel = RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id });
@@ -214,7 +215,7 @@ impl Watcher {
     }
 
     fn ask_for_last_notice(&mut self, stream: &Stream) {
-        // A watch that begins in the future holds back all notices.
+        // A watch that starts at a future revision holds back all progress notifications.
         for (id, index) in &stream.open {
             if self.watch(*index).start > self.run.newest() {
                 self.cancel(stream, *id);
@@ -245,7 +246,7 @@ impl Watcher {
             return;
         }
         let Some(&index) = stream.open.get(&id) else {
-            // A compaction and our request may both have cancelled it.
+            // A compaction and our own request may both have cancelled the watch.
             return assert!(response.canceled, "there is no watch {id}");
         };
         if response.canceled {
@@ -292,7 +293,7 @@ impl Watcher {
 }
 
 impl Stream {
-    /// If the stream is broken, its responses say so.
+    /// Sends a request. Errors are ignored, because a broken stream also shows in its responses.
     fn send(&self, request: pb::WatchRequest) {
         let _ = self.requests.unbounded_send(request);
     }
