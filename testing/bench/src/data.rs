@@ -11,19 +11,19 @@ use tokio::time::timeout;
 
 use crate::store::{Connection, Store};
 
-/// How many keys there are, unless a row says otherwise.
+/// The default number of keys. A benchmark row can override it.
 pub(crate) const KEYS: usize = 20_000;
 
 pub(crate) const VALUE_BYTES: usize = 256;
 
-/// How many different values there are.
+/// The number of distinct values.
 const VALUES: usize = 64;
 
-/// Filling a store times out after this, plus a share for each key.
+/// The base timeout for filling a store. Each key adds `FILL_TIMEOUT_PER_KEY` to it.
 const FILL_TIMEOUT: Duration = Duration::from_secs(120);
 const FILL_TIMEOUT_PER_KEY: Duration = Duration::from_micros(150);
 
-/// How often filling reports its progress, in keys.
+/// The number of keys written between two progress reports.
 const FILL_REPORT_EVERY: usize = 1_000_000;
 
 /// The keys and values of a run.
@@ -78,9 +78,9 @@ impl Rng {
 /// The connections to fill a store with.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Filling {
-    /// 64, with one request in flight on each.
+    /// 64 connections, with one request in flight on each.
     Separate,
-    /// One, with 256 requests in flight.
+    /// One connection, with 256 requests in flight.
     Shared,
 }
 

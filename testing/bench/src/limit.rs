@@ -1,12 +1,12 @@
-//! The row "limit": the lowest latency that kernel and disk allow for a write that is durable on a majority.
+//! The "limit" benchmark: the lowest latency that the kernel and disk allow for a write that is durable on a majority.
 //!
-//! The limit is the sum of an echo over TCP, as between client and coordinator, and the slower of two steps: an
-//! fdatasync into a preallocated file, as by the coordinator, and a round trip to a peer that does such an fdatasync
-//! before it answers. Each step is measured alone, with blocking I/O.
+//! The limit is the time of a TCP round trip (client to coordinator), plus the slower of two steps: an fdatasync into a
+//! preallocated file (the coordinator's own write), and a round trip to a peer that performs such an fdatasync before
+//! it responds. Each step is measured in isolation, with blocking I/O.
 //!
-//! In practice these steps compete for one machine. So there are two more measurements, with three minimal processes
-//! that replicate a write and do nothing else (`lead`). In the first, a member blocks while it syncs. In the second,
-//! it has a thread for its log (`follow`), as a real node needs in order to answer while its disk hangs.
+//! In practice these steps compete for one machine. Two further measurements therefore use three minimal processes that
+//! only replicate a write (`lead`). In the first, a member blocks while it syncs. In the second, each member has a log
+//! thread (`follow`), which a real node needs in order to respond while its disk hangs.
 
 use std::fs::File;
 use std::io::{Read, Write};
@@ -41,7 +41,7 @@ const RECORD_BYTES: usize = 512;
 
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Medians, in microseconds.
+/// The median latencies of one round, in microseconds.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Limit {
     pub(crate) round: u32,
@@ -50,7 +50,7 @@ pub(crate) struct Limit {
     pub(crate) peer_us: f64,
     /// The minimal replicated write.
     pub(crate) bare_us: f64,
-    /// The same with a thread for each log.
+    /// The minimal replicated write, with a separate thread for each log.
     pub(crate) threaded_us: f64,
 }
 
@@ -100,8 +100,8 @@ pub(crate) fn measure(testbed: &Testbed, round: u32, window: Duration) -> Result
     Ok(Limit { round, echo_us, fdatasync_us, peer_us, bare_us, threaded_us })
 }
 
-/// Echoes the messages of one connection, and returns when it closes. With a file, a message is synced before the
-/// answer; with members, on two of the three.
+/// Echoes the messages of one connection, and returns when it closes. With `file`, each message is synced to disk
+/// before the response. With `members`, it is synced on two of the three processes.
 pub(crate) fn peer(
     port: u16,
     file: Option<PathBuf>,

@@ -16,7 +16,7 @@ use crate::store::{Connection, Store};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A load ends after this many operations. It is only a safeguard: no load comes near it.
+/// The maximum number of operations in a load. This is only a safeguard that no load comes close to.
 const OPERATIONS_MAX: u64 = 40_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,20 +25,21 @@ pub(crate) enum Action {
     Read,
 }
 
-/// What to request, and over how many connections.
+/// The kind of requests to send, and the number of connections to use.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Load {
     pub(crate) action: Action,
     pub(crate) connections: usize,
     /// Requests in flight on each connection.
     pub(crate) in_flight: usize,
-    /// A fixed rate. `None` is a closed loop: each worker sends its next request after an answer.
+    /// The fixed request rate. `None` selects a closed loop, in which each worker sends its next request after
+    /// receiving a response.
     pub(crate) per_second: Option<u32>,
     /// Seeds the choice of keys and values.
     pub(crate) seed: u64,
 }
 
-/// How long a load warms up, and how long it is measured after that.
+/// The durations of a load's warm-up and of the measurement window that follows.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Times {
     pub(crate) warm: Duration,
@@ -64,15 +65,15 @@ pub(crate) struct Measured {
     pub(crate) errors: u64,
     pub(crate) first_error: Option<String>,
     pub(crate) window: Duration,
-    /// From the sending of a request; at a fixed rate, from when it was due.
+    /// Latencies, measured from when a request was sent or, at a fixed rate, from when it was due.
     pub(crate) latency_ns: Histogram<u64>,
     /// At a fixed rate: how late the generator's timer was.
     pub(crate) late_ns: Histogram<u64>,
-    /// The longest time without any answer.
+    /// The longest time without any response.
     pub(crate) silence: Duration,
     pub(crate) servers_cpu: Duration,
     pub(crate) generator_cpu: Duration,
-    /// The rest of the busy time: kernel threads, unrelated processes, and time that the host took (steal time).
+    /// The remaining processor time: kernel threads, unrelated processes, and steal time.
     pub(crate) others_cpu: Duration,
 }
 
@@ -113,7 +114,7 @@ pub(crate) struct RunningLoad {
 /// The start of a window.
 pub(crate) struct WindowStart {
     at: Instant,
-    /// Processor time by then: of the servers, of the generator, of the machine.
+    /// The processor time used so far by the servers, the load generator, and the whole machine.
     cpu: [Duration; 3],
 }
 
@@ -130,7 +131,8 @@ struct Shared {
 }
 
 struct Counts {
-    /// The window. A request belongs to it by the time of its answer or, at a fixed rate, by when it was due.
+    /// The bounds of the measurement window. A request is counted if its response arrives within them or, at a fixed
+    /// rate, if it was due within them.
     from: Option<Instant>,
     to: Option<Instant>,
     latency_ns: Histogram<u64>,
@@ -227,8 +229,8 @@ impl RunningLoad {
         Ok(WindowStart { at, cpu })
     }
 
-    /// Begins a window right after another one. It also gets the requests that were due in that one and are not
-    /// answered yet: they may be the slowest.
+    /// Starts a window directly after the previous one. The new window also counts unanswered requests that were due in
+    /// the previous one, because they may be the slowest.
     pub(crate) fn begin_next_window(&self, servers: &Processes) -> Result<WindowStart> {
         let from = self.shared.counts()?.from;
         let start = self.begin_window(servers)?;
@@ -274,7 +276,7 @@ impl RunningLoad {
     }
 
     async fn end(&mut self) {
-        // Fails only if it was already set.
+        // Setting the end time fails only if it is already set.
         let _ = self.shared.ended.set(Instant::now());
         if let Some(pace) = &self.shared.pace {
             pace.wake_all();

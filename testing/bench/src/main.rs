@@ -17,7 +17,7 @@
 //! * `etcd_port`: a separate command, which compares two `quorate` programs through their etcd port.
 //! * `mqtt`: another one, which measures the MQTT broker.
 //!
-//! Deliberately absent: several load generators, and real networks.
+//! The benchmark deliberately uses only one load generator, and no real network.
 
 mod store;
 mod stores;
@@ -102,7 +102,7 @@ struct Measure {
     /// The `quorate` program
     #[arg(long)]
     quorate: PathBuf,
-    /// Where the stores keep their data; must be on a disk
+    /// The directory for the stores' data; must be on a disk
     #[arg(long)]
     scratch: PathBuf,
     /// The file for the raw results, as JSON
@@ -113,18 +113,18 @@ struct Measure {
     picture: Option<PathBuf>,
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=50))]
     rounds: u32,
-    /// How long each row is measured
+    /// The measured duration of each row
     #[arg(long, default_value_t = 5.0, value_parser = seconds)]
     seconds: f64,
-    /// How long each row warms up before
+    /// The warm-up time before each row is measured
     #[arg(long, default_value_t = 2.0, value_parser = seconds)]
     warm: f64,
     #[command(flatten)]
     sizes: Sizes,
-    /// Only these stores
+    /// Measure only these stores
     #[arg(long = "store", value_parser = clap::builder::PossibleValuesParser::new(STORES))]
     stores: Vec<String>,
-    /// Only these rows
+    /// Run only these rows
     rows: Vec<String>,
 }
 

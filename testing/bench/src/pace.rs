@@ -1,10 +1,11 @@
 //! The schedule of a load at a fixed rate.
 //!
-//! Requests are due at even intervals, and any free worker takes the next one. If all workers wait for answers, it
-//! is sent late. Its latency still counts from when it was due, so every request that a stall delays shows it.
+//! Requests are due at even intervals, and any free worker takes the next one. If all workers are waiting for
+//! responses, the request is sent late. Its latency still counts from when it was due, so a stall shows in every
+//! request that it delays (this avoids coordinated omission).
 //!
-//! Tokio's timers are exact to a millisecond, which is longer than most answers take. So a `timerfd` wakes the
-//! workers. It is armed only while a worker waits, to leave the processors to the store.
+//! Tokio's timers have a resolution of one millisecond, which is longer than most responses take, so a `timerfd` wakes
+//! the workers instead. The timer is armed only while a worker is waiting, to leave processor time to the store.
 
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -52,7 +53,7 @@ impl RateLimit {
         self.taken.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// When a request is due.
+    /// Returns the time at which a request is due.
     pub(crate) fn due(&self, request: u64) -> Instant {
         self.began + Duration::from_nanos(nanos(self.interval) * request)
     }

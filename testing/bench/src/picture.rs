@@ -16,7 +16,7 @@ const RIGHT: f64 = 700.0;
 const LINE: f64 = 20.0;
 /// The space above the heading of a panel.
 const GAP: f64 = 26.0;
-/// Where the first panel begins.
+/// The vertical position of the first panel.
 const TOP: f64 = 34.0;
 
 const STYLE: &str = "\
@@ -56,7 +56,8 @@ pub(crate) fn draw(results: &Results) -> String {
     page.end()
 }
 
-/// The measured rows that are closed loops. At a fixed rate, all stores have the same throughput.
+/// Returns the measured closed-loop rows. Fixed-rate rows are omitted because all stores have the same throughput in
+/// them.
 fn rows(results: &Results) -> impl Iterator<Item = &'static Row> {
     let is_there = |row: &&Row| results.samples.iter().any(|sample| sample.row == row.name);
     ROWS.iter().filter(is_there).filter(|row| !row.is_paced())
@@ -94,7 +95,7 @@ impl Page {
         Self { body: String::new(), title, y: TOP }
     }
 
-    /// Begins a panel. Its lines follow.
+    /// Starts a new panel, to which subsequent lines are added.
     fn panel(&mut self, title: &str) {
         self.y += GAP;
         let at = (24.0, self.y);
@@ -102,7 +103,7 @@ impl Page {
         self.y += 6.0;
     }
 
-    /// Adds the line of a store, and returns the height of its middle.
+    /// Adds the line of a store, and returns the y coordinate of its centre.
     fn line(&mut self, store: &str, figure: &str) -> f64 {
         let y = self.y + LINE / 2.0;
         self.y += LINE;

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 
-/// How many requests may be queued before callers have to wait.
+/// The maximum number of queued requests. Further callers wait.
 const QUEUE_MAX: usize = 1_024;
 
 /// Splits the received bytes into replies.
@@ -33,7 +33,7 @@ impl<D: Decoder> Clone for Pipe<D> {
 
 struct Request<R> {
     bytes: Vec<u8>,
-    /// How many replies it has. Redis answers a write with two.
+    /// The number of replies to expect. Redis sends two for a write.
     replies: usize,
     answer: oneshot::Sender<Vec<R>>,
 }

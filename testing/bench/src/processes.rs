@@ -55,7 +55,7 @@ impl Processes {
         Ok(())
     }
 
-    /// `kill -9`.
+    /// Kills a process with SIGKILL, and waits for it to exit.
     pub(crate) fn kill(&mut self, which: usize) -> Result<()> {
         let child = &mut self.all[which].child;
         child.kill()?;
@@ -78,14 +78,14 @@ impl Processes {
         self.all[which].output()
     }
 
-    /// Starts an ended process again, with the same arguments.
+    /// Restarts a process that has exited, with the same arguments.
     pub(crate) fn restart(&mut self, which: usize) -> Result<()> {
         let Process { program, args, dir, child } = &mut self.all[which];
         *child = spawn(&self.testbed, program, args, dir)?;
         Ok(())
     }
 
-    /// Fails if a process has ended, with its last lines of output.
+    /// Fails if a process has exited. The error includes its last lines of output.
     pub(crate) fn check(&mut self) -> Result<()> {
         for process in &mut self.all {
             if let Some(status) = process.child.try_wait()? {
@@ -130,7 +130,7 @@ impl Process {
 impl Drop for Processes {
     fn drop(&mut self) {
         for process in &mut self.all {
-            // It may have ended already.
+            // The process may have exited already.
             let _ = process.child.kill();
             let _ = process.child.wait();
         }

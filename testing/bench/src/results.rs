@@ -41,7 +41,7 @@ pub(crate) struct Results {
 }
 
 impl Results {
-    /// A figure of one store and row, from each round.
+    /// Returns the values of one metric for a store and row, one per round.
     pub(crate) fn figures<'a>(
         &'a self,
         store: &'a str,

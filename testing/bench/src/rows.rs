@@ -16,7 +16,7 @@ use crate::testbed::Testbed;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Row {
     pub(crate) name: &'static str,
-    /// The heading of its table.
+    /// The heading of the row's results table.
     pub(crate) title: &'static str,
     action: Action,
     connections: usize,
@@ -30,7 +30,7 @@ impl Row {
         Load { action, connections, in_flight, per_second, seed: u64::from(round) * 1_000_003 }
     }
 
-    /// Whether its requests start at a fixed rate.
+    /// Returns whether requests are sent at a fixed rate.
     pub(crate) fn is_paced(&self) -> bool {
         self.per_second.is_some()
     }
@@ -39,7 +39,7 @@ impl Row {
 /// A rate that every store can sustain.
 const RATE: u32 = 5_000;
 
-/// Selects all rows below and "limit".
+/// The name that selects all rows in `ROWS`, plus the "limit" row.
 pub(crate) const LOADS: &str = "loads";
 
 pub(crate) const ROWS: &[Row] = &[

@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::load::Measured;
 
-/// One row of one store in one round.
+/// The results of one benchmark row for one store in one round.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Sample {
     pub(crate) round: u32,
@@ -21,14 +21,14 @@ pub(crate) struct Sample {
     pub(crate) p99_us: f64,
     pub(crate) p999_us: f64,
     pub(crate) max_us: f64,
-    /// The longest time without any answer.
+    /// The longest time without any response.
     pub(crate) silence_us: f64,
     /// At a fixed rate: how late the generator's timer was.
     pub(crate) late_p99_us: f64,
     pub(crate) late_max_us: f64,
     /// Processor time of all server processes.
     pub(crate) servers_us_per_operation: f64,
-    /// How many processors were busy: with the servers, with the generator, with anything else.
+    /// The average number of processors used by the servers, by the load generator, and by everything else.
     pub(crate) servers_busy: f64,
     pub(crate) generator_busy: f64,
     pub(crate) others_busy: f64,
@@ -71,12 +71,12 @@ pub(crate) struct Spread {
 }
 
 impl Spread {
-    /// For a figure that was measured once.
+    /// Returns the spread of a value that was measured only once.
     pub(crate) fn one(figure: f64) -> Self {
         Self { median: figure, least: figure, most: figure }
     }
 
-    /// Returns `None` without figures.
+    /// Computes the spread. Returns `None` if `figures` is empty.
     pub(crate) fn of(figures: impl IntoIterator<Item = f64>) -> Option<Self> {
         let mut sorted: Vec<f64> = figures.into_iter().collect();
         sorted.sort_by(f64::total_cmp);

@@ -1,4 +1,4 @@
-//! The traits that a store implements: its cluster of three, and a connection to it.
+//! The traits that each benchmarked store implements: one for its three-process cluster, and one for a connection.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::testbed::Testbed;
 pub(crate) trait Store: Sized + Send + Sync {
     type Connection: Connection;
 
-    /// Its name on the command line and in the results.
+    /// The store's name on the command line and in the results.
     const NAME: &'static str;
 
     /// The timeout of a write in the failover trials. Short, since it can lengthen the measured gap of clients
@@ -22,7 +22,7 @@ pub(crate) trait Store: Sized + Send + Sync {
 
     fn facts(testbed: &Testbed) -> Result<Facts>;
 
-    /// Starts the cluster, and returns once it serves.
+    /// Starts the cluster, and returns once it is available.
     async fn start(testbed: &Testbed) -> Result<Self>;
 
     fn processes(&mut self) -> &mut Processes;
@@ -30,7 +30,7 @@ pub(crate) trait Store: Sized + Send + Sync {
     /// Opens a connection, to the leader if there is one.
     async fn connect(&self) -> Result<Self::Connection>;
 
-    /// The index of the leader's process. An error for a store that does not elect leaders.
+    /// Returns the index of the leader's process. Fails for a store that does not elect leaders.
     async fn leader(&self) -> Result<usize>;
 
     /// Whether all three processes run and have caught up.
@@ -44,7 +44,7 @@ pub(crate) trait Store: Sized + Send + Sync {
 
 /// A connection. Clones share it.
 pub(crate) trait Connection: Clone + Send + 'static {
-    /// Writes a value. It is as durable as the store allows when this returns.
+    /// Writes a value. When this returns, the write is as durable as the store allows.
     fn write(&mut self, key: &str, value: Bytes) -> impl Future<Output = Result<()>> + Send;
 
     /// Reads a key, and returns the length of its value.

@@ -1,8 +1,8 @@
 //! A simulated disk for the log of a node. It loses and tears writes that were not synced. For tests only.
 //!
-//! Deterministic: all randomness comes from the seeded generator passed to [`TornDisk::crash`]. It loses more than a
-//! real disk does, but is kinder in two ways: renames are lost in order (as on a journaling file system), and a torn
-//! write changes no byte outside it.
+//! The disk is deterministic: all randomness comes from the seeded generator passed to [`TornDisk::crash`]. It loses
+//! more data than a real disk does, but is more forgiving in two ways: renames are lost in order (as on a journaling
+//! file system), and a torn write changes no byte outside its own range.
 //!
 //! A [`TornDisk`] is one directory, and outlives the simulated processes that use it. Each process gets its own handle
 //! from [`TornDisk::files`], which a crash or a kill invalidates.
@@ -35,7 +35,7 @@ pub struct TornFile {
 
 #[derive(Debug, Default)]
 struct Disk {
-    /// The running process. Handles of earlier ones are invalid.
+    /// The number of the running process. Handles of earlier processes are invalid.
     process: u64,
     faults: Faults,
     syncs: u64,
@@ -45,39 +45,39 @@ struct Disk {
     names_before: Vec<Names>,
 }
 
-/// The file with each name.
+/// Maps file names to file numbers.
 type Names = BTreeMap<String, u64>;
 
 #[derive(Debug, Default)]
 struct Faults {
-    /// How many more changes happen before the power fails.
+    /// The number of changes left before the power fails.
     changes_left: Option<u64>,
     /// Whether the power has failed.
     power_failed: bool,
-    /// How many more syncs succeed before one fails.
+    /// The number of syncs that succeed before one fails.
     syncs_left: Option<u64>,
-    /// How many bytes all files may take together.
+    /// The maximum total size of all files, in bytes.
     room_bytes: Option<u64>,
 }
 
 #[derive(Debug, Default)]
 struct Content {
-    /// What a read sees.
+    /// The contents visible to reads.
     seen: Vec<u8>,
     durable: Vec<u8>,
-    /// What was written since the last sync.
+    /// The writes since the last sync, each with its offset.
     unsynced: Vec<(usize, Vec<u8>)>,
 }
 
 impl TornDisk {
-    /// A handle for a process. Those handed out before stay valid until a crash or a kill.
+    /// Returns a handle for a process. Earlier handles stay valid until a crash or a kill.
     #[must_use]
     pub fn files(&self) -> TornFiles {
         TornFiles { disk: self.clone(), process: self.disk().process }
     }
 
-    /// The power fails and comes back. Nothing, all, or any part of the unsynced writes and renames is kept. Injected
-    /// faults end.
+    /// Simulates a power failure and a reboot. Any subset of the unsynced writes and renames may survive. Clears all
+    /// injected faults.
     pub fn crash(&self, rng: &mut SeededRng) {
         let mut disk = self.disk();
         disk.end_process();
@@ -92,14 +92,15 @@ impl TornDisk {
         }
     }
 
-    /// The process is killed, but the machine runs on, so unsynced writes are kept for now. Injected faults end.
+    /// Simulates killing the process while the machine keeps running, so unsynced writes are kept for now. Clears all
+    /// injected faults.
     pub fn kill(&self) {
         self.disk().end_process();
     }
 
-    /// The power fails after `changes` more changes of files or names. The next change may happen in part, and later
-    /// calls fail until [`TornDisk::crash`]. To simulate a process that dies there on a machine that runs on, call
-    /// [`TornDisk::kill`] instead.
+    /// Schedules a power failure after `changes` more changes to files or names. The next change may be applied
+    /// partially, and later calls fail until [`TornDisk::crash`]. To simulate a process that dies at that point while
+    /// the machine keeps running, call [`TornDisk::kill`] instead.
     pub fn fail_power_after(&self, changes: u64) {
         self.disk().faults.changes_left = Some(changes);
     }
@@ -110,24 +111,24 @@ impl TornDisk {
         self.disk().faults.power_failed
     }
 
-    /// The file sync after the next `syncs` fails, as on Linux: its data can still be read, but is never written to
-    /// disk.
+    /// Makes one file sync fail after `syncs` more have succeeded. As on Linux, the data of the failed sync can still
+    /// be read, but is never written to disk.
     pub fn fail_sync_after(&self, syncs: u64) {
         self.disk().faults.syncs_left = Some(syncs);
     }
 
-    /// How many syncs of files there were.
+    /// Returns the number of file syncs so far.
     #[must_use]
     pub fn syncs(&self) -> u64 {
         self.disk().syncs
     }
 
-    /// Limits how many bytes all files may take together; `None` is no limit.
+    /// Limits the total size of all files. `None` removes the limit.
     pub fn set_room(&self, bytes: Option<u64>) {
         self.disk().faults.room_bytes = bytes;
     }
 
-    /// Flips bits of a byte, as a failing disk does. `false`: there is no such byte.
+    /// Flips bits of a byte, as a failing disk does. Returns `false` if the byte does not exist.
     #[must_use]
     pub fn flip(&self, name: &str, offset: usize, bits: u8) -> bool {
         let mut disk = self.disk();
@@ -149,7 +150,7 @@ impl TornDisk {
         }
     }
 
-    /// Removes a file, durably, as an operator could. `false`: there is none.
+    /// Durably removes a file, as an operator could. Returns `false` if the file does not exist.
     #[must_use]
     pub fn remove(&self, name: &str) -> bool {
         let mut disk = self.disk();
@@ -160,7 +161,7 @@ impl TornDisk {
         was_there
     }
 
-    /// Every file as a read sees it.
+    /// Returns the contents of every file, as visible to reads.
     #[must_use]
     pub fn contents(&self) -> BTreeMap<String, Vec<u8>> {
         let disk = self.disk();
@@ -173,7 +174,7 @@ impl TornDisk {
         self.0.lock().expect("no call on the disk panics")
     }
 
-    /// Locks the disk for a call of this process that changes nothing.
+    /// Locks the disk for a read-only call by `process`.
     fn reading(&self, process: u64) -> io::Result<MutexGuard<'_, Disk>> {
         let disk = self.disk();
         if disk.process != process {
@@ -185,8 +186,7 @@ impl TornDisk {
         Ok(disk)
     }
 
-    /// Locks the disk for a call of this process that changes something. Also returns whether the power fails
-    /// meanwhile.
+    /// Locks the disk for a modifying call by `process`. Also returns whether the power fails during the call.
     fn changing(&self, process: u64) -> io::Result<(MutexGuard<'_, Disk>, bool)> {
         let mut disk = self.reading(process)?;
         let power_failed = match &mut disk.faults.changes_left {
@@ -219,13 +219,13 @@ impl Disk {
         file
     }
 
-    /// The names, for one change. A crash may undo the change until the names are synced.
+    /// Returns the name table for one change. Until the names are synced, a crash may undo the change.
     fn change_names(&mut self) -> &mut Names {
         self.names_before.push(self.names.clone());
         &mut self.names
     }
 
-    /// The names now, and all that a crash may bring back.
+    /// Returns the current name table, and all earlier ones that a crash may restore.
     fn all_names(&mut self) -> impl Iterator<Item = &mut Names> {
         self.names_before.iter_mut().chain([&mut self.names])
     }
@@ -250,7 +250,7 @@ impl Content {
 
     fn sync(&mut self) {
         self.durable.resize(self.seen.len(), 0);
-        // Do not copy all of `seen`: what an earlier failed sync gave up stays lost.
+        // Do not copy all of `seen`, because data dropped by an earlier failed sync must stay lost.
         for (offset, bytes) in self.unsynced.drain(..) {
             self.durable[offset..offset + bytes.len()].copy_from_slice(&bytes);
         }
@@ -258,7 +258,7 @@ impl Content {
 
     fn crash(&mut self, rng: &mut SeededRng) {
         if self.durable.len() < self.seen.len() {
-            // It was never synced, so even its length may be lost.
+            // The file was never synced, so even its length may be lost.
             match rng.below(2) {
                 0 => self.unsynced.clear(),
                 _ => self.durable.resize(self.seen.len(), 0),
@@ -391,7 +391,7 @@ impl LogFile for TornFile {
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let (mut disk, power_fails) = self.disk.changing(self.process)?;
         let content = disk.files.get_mut(&self.file).ok_or_else(|| absent("that file"))?;
-        // Half of it, if the power fails meanwhile.
+        // Write only half of the bytes if the power fails during the write.
         let written = if power_fails { bytes.len() / 2 } else { bytes.len() };
         content.write(usize::try_from(offset).map_err(io::Error::other)?, &bytes[..written])?;
         if power_fails { Err(power_failure()) } else { Ok(()) }

@@ -1,7 +1,7 @@
-//! Batches of entries, as a node gets them from a coordinator or reads them from its log.
+//! Fuzzes batches of entries, as a node receives them from a coordinator or reads them from its log.
 //!
-//! The entries of an accepted batch follow `prev` without a gap, and are encoded to the same bytes again. A batch with
-//! a missing or an extra byte is refused.
+//! The entries of an accepted batch must follow `prev` without a gap, and must re-encode to the same bytes. A batch
+//! with a missing or an extra byte must be rejected.
 
 #![no_main]
 

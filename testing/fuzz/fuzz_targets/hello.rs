@@ -1,7 +1,7 @@
-//! The first bytes of a connection, in one or two parts.
+//! Fuzzes the first bytes of a connection (the hello), delivered in one or two parts.
 //!
-//! An accepted hello is encoded to the same bytes again, and is for this cluster and disk. A hello with a missing byte
-//! is refused.
+//! An accepted hello must re-encode to the same bytes, and must be addressed to this cluster and disk. A hello with a
+//! missing byte must be rejected.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! A node's identity file, with and without a corrected checksum.
+//! Fuzzes a node's identity file, with and without a corrected checksum.
 //!
 //! Only files that a node would write itself are accepted, apart from line ends.
 

@@ -1,7 +1,7 @@
-//! All decoders of the ledger: messages, replies, its files, receipts, and the actions of a request.
+//! Fuzzes all decoders of the ledger: messages, replies, files, receipts, and the actions of a request.
 //!
-//! What is accepted encodes to the same again. Messages also go to a machine, and actions are applied. Signatures are
-//! toy ones here, or no input would get past them in a reasonable time.
+//! Accepted input must survive an encoding round trip. Messages are also delivered to a machine, and actions are
+//! applied. The target uses fake signatures, because otherwise no input would pass verification in a reasonable time.
 
 #![no_main]
 
@@ -39,7 +39,7 @@ fn handle(event: Event) {
     machine.advance(Moment(60_000_000));
 }
 
-/// The state that has applied them can be saved and loaded.
+/// Applies the actions, and checks that the resulting state can be saved and loaded.
 fn apply(actions: &[u8]) {
     let mut state = State::new(&ledger::file(), Limits::REAL);
     let block = ledger::block(&state, actions);

@@ -1,4 +1,4 @@
-//! The whole directory of a log.
+//! Fuzzes the whole directory of a log.
 //!
 //! A log that cannot be opened is left unchanged. One that opens can be read (or reports which entry is damaged) and
 //! written, and has the same contents when it is opened again, even after a power failure.
@@ -21,7 +21,7 @@ use quorate_protocol::seeded::SeededRng;
 const OPTIONS: DiskOptions =
     DiskOptions { segment_bytes: 8192, ..DiskOptions::new(DiskId(directory::DISK_ID)) };
 
-/// What must be the same when a log is opened again.
+/// The state that must be unchanged when a log is reopened.
 type Summary = (Meta, EpochIndex);
 
 fn summary(log: &DiskLog<TornFiles>) -> Summary {

@@ -1,7 +1,9 @@
-//! Frames with the requests and responses of every service, and the vector clocks (stamps) that traces add to them.
+//! Fuzzes frames with the requests and responses of every service, including the vector clocks (stamps) that tracing
+//! adds to them.
 //!
-//! An accepted message and its stamp are encoded to the same message again. An incomplete frame makes the decoder wait
-//! for more bytes. Memory use stays in proportion to the frame. And every message fits on one line of a trace.
+//! An accepted message and its stamp must survive an encoding round trip. An incomplete frame must make the decoder
+//! wait for more bytes. Memory use must be proportional to the frame's size, and every message must fit on one line of
+//! a trace.
 
 #![no_main]
 
@@ -29,11 +31,11 @@ use serde::de::DeserializeOwned;
 #[global_allocator]
 static HEAP: heap::Counting = heap::Counting;
 
-/// The most heap bytes for one byte of a frame. A list element of one byte can become a large struct, and a growing
-/// list is in memory twice.
+/// The maximum number of heap bytes per byte of a frame. A one-byte list element can decode to a large struct, and a
+/// list is in memory twice while it grows.
 const HEAP_FACTOR_MAX: usize = 512;
 
-/// What a decoder may allocate in advance for a list that claims to be long.
+/// The number of bytes that a decoder may preallocate for a list with a large declared length.
 const HEAP_BYTES_FREE: usize = 4 << 20;
 
 fn decode<M: Wire>(buffer: &mut BytesMut) -> Result<Result<(M, Option<Stamp>), usize>, FrameError> {

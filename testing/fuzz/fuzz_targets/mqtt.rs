@@ -1,7 +1,7 @@
-//! The packets of MQTT connections. Each CONNECT opens a new one, and the earlier ones stay open.
+//! Fuzzes the packets of MQTT connections. Each CONNECT opens a new connection, and the earlier ones stay open.
 //!
-//! What is decoded goes to a broker, whose store is a plain map. All its answers must be encodable, and each message
-//! must decode to the same again.
+//! Decoded packets go to a broker whose store is a plain map. All of the broker's responses must be encodable, and each
+//! message must survive an encoding round trip.
 
 #![no_main]
 
@@ -37,14 +37,14 @@ impl Gateway {
     fn new() -> Self {
         let revision = Revision(1);
         let mirror = Mirror::load("mqtt/".to_owned(), &[], revision);
-        // Small, so that an input can reach both.
+        // The limits are small, so that an input can reach both.
         let limits = LogLimits { bytes_max: 4 << 10, keep: Millis(20 * STEP_MS) };
         let broker = Broker::new(NodeId(1), LeaseId(1), mirror, limits, Counts::default());
         let clock = Clock::default();
         Self { broker, codecs: BTreeMap::new(), clock, items: BTreeMap::new(), revision }
     }
 
-    /// Gives the broker an input, and carries out all that follows.
+    /// Passes an input to the broker, and executes all resulting effects.
     fn step(&mut self, input: Input) {
         let now_ms = self.clock.now.0 + STEP_MS;
         self.clock = Clock { now: Moment(now_ms), time: Timestamp(now_ms) };
@@ -97,7 +97,7 @@ impl Gateway {
         self.items.values().filter(|item| range.contains(&item.key)).cloned().collect()
     }
 
-    /// The broker only asks whether a key is unchanged.
+    /// Evaluates the comparisons of a transaction. The broker only ever checks whether a key is unchanged.
     fn holds(&self, txn: &Txn) -> bool {
         txn.compares.iter().all(|compare| {
             let found = self.items.get(compare.range.first());

@@ -1,6 +1,6 @@
-//! The server's state file, with and without a corrected length and checksum.
+//! Fuzzes the server's state file, with and without a corrected length and checksum.
 //!
-//! An accepted state is encoded to the same state again. A file with a missing or an extra byte is refused.
+//! An accepted state must survive an encoding round trip. A file with a missing or an extra byte must be rejected.
 
 #![no_main]
 

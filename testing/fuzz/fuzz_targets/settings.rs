@@ -1,7 +1,7 @@
-//! Changes of settings, one a line. They reach the server as text.
+//! Fuzzes changes of settings, one per line. The server receives them as text.
 //!
-//! A refused change has no effect. An accepted value reads back as text that gives the same value again, and patterns
-//! compile.
+//! A rejected change must have no effect. An accepted value must format as text that parses to the same value, and
+//! accepted patterns must compile.
 
 #![no_main]
 

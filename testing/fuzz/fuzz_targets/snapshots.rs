@@ -1,7 +1,7 @@
-//! Snapshots of the store, as they come from a checkpoint or from another node.
+//! Fuzzes snapshots of the store, as they are read from a checkpoint or received from another node.
 //!
-//! The result does not depend on where the bytes are split. A snapshot with a missing or an extra byte is refused. A
-//! loaded store makes a snapshot that loads as the same store.
+//! The result must not depend on where the bytes are split. A snapshot with a missing or an extra byte must be
+//! rejected. A snapshot of the loaded store must load as the same store.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! The request for a WebSocket, and its frames. The result must not depend on where the bytes are split.
+//! Fuzzes the WebSocket upgrade request and WebSocket frames. The result must not depend on where the bytes are split.
 
 #![no_main]
 
@@ -13,7 +13,7 @@ use quorate_fuzz::choose;
 
 use self::websocket::Frames;
 
-/// The contents of the frames, the last pong, and whether the connection goes on.
+/// Returns the payload of the frames, the last pong, and whether the connection stays open.
 fn unwrap(bytes: &[u8], piece_bytes: usize) -> (BytesMut, Option<Bytes>, bool) {
     let mut frames = Frames::default();
     let mut packets = BytesMut::new();

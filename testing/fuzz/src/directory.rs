@@ -24,9 +24,9 @@ pub struct File {
     fixed: bool,
     /// The file's length.
     bytes: u32,
-    /// The beginning of the header.
+    /// The leading bytes of the header.
     header: Vec<u8>,
-    /// The beginning of the groups.
+    /// The leading bytes of the groups.
     groups: Vec<u8>,
 }
 
@@ -72,7 +72,7 @@ pub fn decode(input: &[u8]) -> Option<TornDisk> {
 /// The input that describes the directory on `disk`.
 ///
 /// # Panics
-/// If a file does not belong to a log.
+/// Panics if a file does not belong to a log.
 #[must_use]
 pub fn encode(disk: &TornDisk, fixed: bool) -> Vec<u8> {
     let file = |(name, content): (String, Vec<u8>)| {

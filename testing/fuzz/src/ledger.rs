@@ -4,18 +4,18 @@ use bytes::Bytes;
 use quorate_ledger::format::{Block, Body, Height, LedgerFile, Member, Request, SecretKey};
 use quorate_ledger::state::State;
 
-/// Those from 1 to 4 are the machines', and 0 is the administrator's.
+/// Returns a fixed secret key. Keys 1 to 4 belong to the machines, and key 0 to the administrator.
 #[must_use]
 pub fn key(number: u8) -> SecretKey {
     thread_local! {
-        // Deriving a key takes longer than most inputs.
+        // Cached, because deriving a key takes longer than running most inputs.
         static KEYS: [SecretKey; 5] = std::array::from_fn(|at| SecretKey::from_seed([at as u8; 32]));
     }
     KEYS.with(|keys| keys[usize::from(number)].clone())
 }
 
 /// # Panics
-/// Never.
+/// Never panics, because the fixed members are valid.
 #[must_use]
 pub fn file() -> LedgerFile {
     let member = |number| Member { key: key(number).public(), address: format!("n{number}:4800") };

@@ -7,7 +7,7 @@
 //! * [`directory`]: the directory of a log as an input.
 //! * [`ledger`]: a ledger with known keys.
 //!
-//! `examples/seeds/` writes the first inputs, with the encoders of the product.
+//! `examples/seeds/` generates the seed inputs with the production encoders.
 
 pub mod directory;
 pub mod checksums;
@@ -24,7 +24,7 @@ pub fn choose(data: &[u8]) -> Option<(u8, &[u8])> {
 /// A complete snapshot of a store.
 ///
 /// # Panics
-/// If the store has not finished an entry.
+/// Panics if the store is in the middle of applying an entry.
 #[must_use]
 pub fn snapshot(store: &mut Store) -> Vec<u8> {
     let id = store.snapshot().expect("no entry is unfinished");
@@ -40,7 +40,7 @@ pub fn snapshot(store: &mut Store) -> Vec<u8> {
 /// The input may be longer, since postcard accepts numbers with unnecessary bytes. Any other difference is an error.
 ///
 /// # Panics
-/// If they differ.
+/// Panics if the re-encoded form is longer than the input, or has the same length but different bytes.
 pub fn check_encoded_again(from: &[u8], again: &[u8]) {
     assert!(again.len() <= from.len(), "longer than the input");
     if again.len() == from.len() {

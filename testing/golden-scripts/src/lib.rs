@@ -20,7 +20,7 @@ use quorate_protocol::entry_id::Promise;
 use quorate_protocol::ids::{DiskId, Incarnation, NodeId};
 use quorate_protocol::view::{Directory, Members, Registration, View};
 
-/// The result of a script command, or what is wrong with the script.
+/// The result of a script command. An error describes a mistake in the script.
 pub type ScriptResult<T> = Result<T, Box<dyn Error>>;
 
 /// Runs every script in a folder with a new runner each, then fails with the names of all scripts
@@ -28,7 +28,7 @@ pub type ScriptResult<T> = Result<T, Box<dyn Error>>;
 ///
 /// # Panics
 ///
-/// If a script fails, or there is none.
+/// Panics if a script fails, or if the folder has no scripts.
 pub fn run_all<R: Runner>(folder: &str, runner: impl Fn() -> R) {
     let entries = std::fs::read_dir(folder).expect("the folder of scripts is there");
     let mut scripts: Vec<_> =
@@ -63,7 +63,7 @@ impl<'a> Args<'a> {
     ///
     /// # Errors
     ///
-    /// If there is no next word, or it does not parse.
+    /// Fails if there is no next word, or if it cannot be parsed.
     pub fn take<T: FromStr<Err: Error + 'static>>(&mut self) -> ScriptResult<T> {
         self.take_as(parse)
     }
@@ -72,7 +72,7 @@ impl<'a> Args<'a> {
     ///
     /// # Errors
     ///
-    /// If there is no next word, or `read` fails.
+    /// Fails if there is no next word, or if `read` fails.
     pub fn take_as<T>(&mut self, read: impl FnOnce(&str) -> ScriptResult<T>) -> ScriptResult<T> {
         read(self.word().ok_or("an argument is missing")?)
     }
@@ -81,7 +81,7 @@ impl<'a> Args<'a> {
     ///
     /// # Errors
     ///
-    /// If one of them does not parse.
+    /// Fails if a word cannot be parsed.
     pub fn rest<T, C>(&mut self) -> ScriptResult<C>
     where
         T: FromStr<Err: Error + 'static>,
@@ -94,7 +94,7 @@ impl<'a> Args<'a> {
     ///
     /// # Errors
     ///
-    /// If it does not parse.
+    /// Fails if the value cannot be parsed.
     pub fn key<T: FromStr<Err: Error + 'static>>(&mut self, key: &str) -> ScriptResult<Option<T>> {
         self.key_as(key, parse)
     }
@@ -103,7 +103,7 @@ impl<'a> Args<'a> {
     ///
     /// # Errors
     ///
-    /// If `read` fails.
+    /// Fails if `read` fails.
     pub fn key_as<T>(
         &mut self,
         key: &str,
@@ -131,7 +131,8 @@ impl<'a> Args<'a> {
     ///
     /// # Errors
     ///
-    /// If an argument is left: the script has a typo, or the command does not support it.
+    /// Fails if an argument is left, which means that the script has a typo or the command does not support the
+    /// argument.
     pub fn finish(self) -> ScriptResult<()> {
         self.0.reject_next()
     }
@@ -141,7 +142,7 @@ impl<'a> Args<'a> {
 ///
 /// # Errors
 ///
-/// If it does not parse. The message names the word.
+/// Fails if the word cannot be parsed. The error message includes the word.
 pub fn parse<T: FromStr<Err: Error + 'static>>(text: &str) -> ScriptResult<T> {
     Ok(text.parse::<T>().map_err(|error| format!("{text}: {error}"))?)
 }
@@ -150,7 +151,7 @@ pub fn parse<T: FromStr<Err: Error + 'static>>(text: &str) -> ScriptResult<T> {
 ///
 /// # Errors
 ///
-/// If an item does not parse.
+/// Fails if an item cannot be parsed.
 pub fn list<T, C>(text: &str) -> ScriptResult<C>
 where
     T: FromStr<Err: Error + 'static>,
@@ -163,7 +164,7 @@ where
 ///
 /// # Errors
 ///
-/// If an item is not a node id.
+/// Fails if an item is not a node id.
 pub fn members(text: &str) -> ScriptResult<Members> {
     list::<NodeId, _>(text)
 }
@@ -172,7 +173,7 @@ pub fn members(text: &str) -> ScriptResult<Members> {
 ///
 /// # Errors
 ///
-/// If it is not a promise.
+/// Fails if the text is not a valid promise.
 pub fn promise(text: &str) -> ScriptResult<Promise> {
     let (epoch, coordinator) = text.split_once('/').ok_or("a promise is EPOCH/NODE")?;
     Ok(Promise { epoch: parse(epoch)?, coordinator: parse(coordinator)? })
@@ -185,7 +186,7 @@ pub fn view(incarnation: Incarnation, promise: Promise, members: Members) -> Vie
     View { incarnation, epoch, coordinator, members }
 }
 
-/// The directory that scripts assume: `n2` listens at `host2` and has store 2.
+/// Returns the node directory that scripts assume: `n2` listens at `host2` and has disk id 2, and so on.
 #[must_use]
 pub fn directory(nodes: &Members) -> Directory {
     let registration = |node: NodeId| Registration {

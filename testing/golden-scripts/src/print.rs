@@ -50,7 +50,7 @@ fn items(list: &[Item]) -> String {
     list.iter().map(item).collect::<Vec<_>>().join(", ")
 }
 
-/// `key=value @created..modified x changes`, its lease and its headers.
+/// Formats an item as `key=value @created..modified x changes`, followed by its lease and headers.
 fn item(item: &Item) -> String {
     let Item { key, value, headers, created, modified, changes, lease, .. } = item;
     let lease = if lease.0 > 0 { format!(" {lease}") } else { String::new() };

@@ -1,4 +1,4 @@
-//! Calls to one given process, without the client library. Each call makes a new connection.
+//! RPCs to one specific process that bypass the client library. Each call opens a new connection.
 
 use std::time::Duration;
 

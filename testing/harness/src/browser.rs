@@ -1,4 +1,4 @@
-//! A headless Chromium, driven over a pipe: as much of the DevTools protocol as the tests need.
+//! Drives a headless Chromium over a pipe, with the subset of the DevTools protocol that the tests need.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
@@ -10,13 +10,13 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 
-/// The longest wait for an answer, even of a large page on a busy machine.
+/// The timeout for a response. It is long enough for a large page on a busy machine.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long the browser may take to close before it is killed.
+/// The time that the browser gets to close before it is killed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A browser with one page. It ends when this is dropped.
+/// A browser with one page. The browser exits when this value is dropped.
 pub struct Browser {
     child: Child,
     to: ChildStdin,
@@ -27,7 +27,7 @@ pub struct Browser {
     _profile: tempfile::TempDir,
 }
 
-/// The browser of this machine: `QUORATE_BROWSER_PATH`, or Chromium from the path.
+/// Finds the browser: `QUORATE_BROWSER_PATH` if it is set, otherwise Chromium on the `PATH`.
 pub fn find() -> Option<PathBuf> {
     if let Some(named) = std::env::var_os("QUORATE_BROWSER_PATH") {
         return Some(named.into());
@@ -144,7 +144,7 @@ impl Browser {
     /// Presses and releases a key, named as in `KeyboardEvent.key`.
     pub fn key(&mut self, key: &str) {
         let text = if key.chars().count() == 1 { key } else { "" };
-        // The browser's own actions need the key's number.
+        // The browser's built-in actions need the virtual key code.
         let number = [("Escape", 27), ("Enter", 13)].iter().find(|(name, _)| *name == key);
         for (kind, text) in [("keyDown", text), ("keyUp", "")] {
             let mut event = json!({ "type": kind, "key": key, "text": text });
@@ -181,7 +181,7 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // If it closes by itself, its helper processes end first, and stop writing to the profile.
+        // On a graceful close, the browser's helper processes exit first and so stop writing to the profile directory.
         let close = json!({ "id": 0, "method": "Browser.close" });
         if self.to.write_all(format!("{close}\0").as_bytes()).is_ok() {
             while self.from.recv_timeout(CLOSE_TIMEOUT).is_ok() {}
@@ -191,7 +191,7 @@ impl Drop for Browser {
     }
 }
 
-/// The messages of the browser, each ended by a zero byte, as they come.
+/// Reads the browser's zero-terminated messages on a separate thread, and returns a channel that delivers them.
 fn answers(pipe: ChildStdout) -> Receiver<Value> {
     let (to, from) = mpsc::channel();
     std::thread::spawn(move || {

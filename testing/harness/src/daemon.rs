@@ -8,8 +8,8 @@ use crate::wait::wait_until;
 
 /// At most one process at a time, and the log of all its runs.
 ///
-/// When dropped, it kills the process, and prints the end of the log if the test is failing. So declare it before the
-/// directory of the log in a struct.
+/// When dropped, a `Daemon` kills its process, and prints the end of the log if the test is failing. In a struct,
+/// declare it before the temporary directory that holds the log, so that it is dropped first.
 #[derive(Debug)]
 pub struct Daemon {
     process: Option<Process>,
@@ -41,7 +41,7 @@ impl Daemon {
         self.process = Some(Process::start_command(command, &self.log).await);
     }
 
-    /// Whether it was started, and neither killed nor seen to end since.
+    /// Returns whether the process was started, and has not been killed or seen to exit since.
     pub fn is_started(&self) -> bool {
         self.process.is_some()
     }
@@ -68,7 +68,7 @@ impl Daemon {
         self.process.take().expect("it runs").wait_ended()
     }
 
-    /// Whether no process runs. If so, the daemon can be started again.
+    /// Returns `true` if no process is running, in which case the daemon can be started again.
     pub fn has_ended(&mut self) -> bool {
         self.process.take_if(|process| !process.is_alive());
         !self.is_started()

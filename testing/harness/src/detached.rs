@@ -14,7 +14,7 @@ impl Detached {
         Self::start_in(tempfile::tempdir().unwrap(), args)
     }
 
-    /// Also returns what `up` said.
+    /// Starts a cluster, and also returns the standard error output of `quorate up`.
     pub fn start_and_listen(args: &[&str]) -> (Self, String) {
         let cluster = Self(tempfile::tempdir().unwrap());
         let up = quorate(cluster.dir(), &[&["up", "--detach"], args].concat()).output().unwrap();
@@ -41,7 +41,7 @@ impl Detached {
 
 impl Drop for Detached {
     fn drop(&mut self) {
-        // Without `--data`, it might stop a cluster in a parent directory.
+        // Without `--data`, the command might stop a cluster in a parent directory.
         let _ = quorate(self.dir(), &["down", "--data", ".quorate"]).output();
     }
 }

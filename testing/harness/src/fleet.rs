@@ -21,7 +21,7 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    /// Addresses for this many machines. None runs yet.
+    /// Reserves addresses for the given number of machines, without starting any.
     pub fn new(machines: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let addresses = (0..machines).map(|_| free_address()).collect();
@@ -29,7 +29,7 @@ impl Fleet {
         Self { addresses, machines: logs.map(Daemon::new).collect(), dir }
     }
 
-    /// A cluster of which every machine votes in the registry and is a member.
+    /// Starts a cluster in which every machine votes in the registry and is a member.
     pub fn founded(machines: usize) -> Self {
         let mut fleet = Self::new(machines);
         for machine in 0..machines {
@@ -49,7 +49,7 @@ impl Fleet {
         self.machines[machine].start(&mut serve);
     }
 
-    /// Starts a machine with a command line of the test's own.
+    /// Starts a machine with a custom command line.
     pub fn start_command(&mut self, machine: usize, command: &mut Command) {
         self.machines[machine].start(command);
     }
@@ -108,7 +108,7 @@ impl Fleet {
         serde_json::from_str(&stdout(&self.run(&["status", "--json"]))).unwrap_or_default()
     }
 
-    /// Waits until the cluster has this many members, and may lose as many machines as they allow.
+    /// Waits until the cluster has `machines` members, and tolerates as many failures as that size allows.
     #[track_caller]
     pub fn wait_whole(&self, machines: usize) {
         wait_until("all machines take part", || {

@@ -1,19 +1,19 @@
-//! A linearizability checker. For each key, it looks for one order of all operations that explains every answer, and
-//! in which an operation that ended before another began comes first.
+//! A linearizability checker. For each key, it searches for a total order of the operations that explains every result
+//! and respects real time: an operation that ended before another started comes first.
 //!
-//! This is the algorithm of Wing and Gong with the memoization of Lowe. It appends operations to the order one by one.
-//! The next one must have begun before any of the remaining ones ended. A set of ordered operations with the same
-//! resulting value is not searched twice. A change with an unknown outcome may come anywhere after its begin, or not at
-//! all. If the search takes too long, the result is unknown, which counts as a failure.
+//! This is the algorithm of Wing and Gong, with Lowe's memoization. It appends operations to the order one by one. The
+//! next operation must have started before any of the remaining ones ended. A set of ordered operations with the same
+//! resulting value is not searched twice. A change with an unknown outcome may take effect at any time after its start,
+//! or not at all. If the search takes too long, the result is unknown, which counts as a failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::record::{Key, Value};
 
-/// The limit for the search of one key.
+/// The maximum number of search steps for one key.
 const STEPS_MAX: u64 = 2_000_000;
 
-/// What an operation did, or may have done if its outcome is unknown.
+/// The effect of an operation, or its possible effect if the outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// A read returned this value.
@@ -25,7 +25,7 @@ pub enum Action {
     Missing,
 }
 
-/// One operation. All times come from one clock, which ticks at every begin and end.
+/// One operation. All times come from one logical clock, which ticks whenever an operation starts or ends.
 #[derive(Clone, Debug)]
 pub struct Operation {
     pub begun: u64,
@@ -63,7 +63,7 @@ pub fn check(operations: impl IntoIterator<Item = (Key, Operation)>) -> Result<(
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     Linearizable,
-    /// With the last operations of the longest order that was found.
+    /// The history is not linearizable. Holds the last operations of the longest valid order found.
     Violation(Vec<String>),
     Unknown,
 }
@@ -108,7 +108,7 @@ fn search(operations: &mut [Operation]) -> Verdict {
         if steps > STEPS_MAX {
             return Verdict::Unknown;
         }
-        // An operation that began after this cannot come next.
+        // An operation that started after the earliest remaining end time cannot come next.
         let first_end = operations
             .iter()
             .enumerate()

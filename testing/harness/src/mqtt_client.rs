@@ -1,6 +1,6 @@
-//! An MQTT client that does nothing by itself: a test sends and receives each packet.
+//! A low-level MQTT client that does nothing automatically: the test sends and receives each packet.
 //!
-//! All packets are those of version 5. For version 3.1.1 they are translated, and lose what that lacks.
+//! The API uses MQTT 5 packets. For version 3.1.1 they are translated, and fields which that version lacks are dropped.
 
 use std::io;
 use std::num::NonZeroU16;
@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_util::codec::{Decoder as _, Encoder as _};
 
-/// How long a packet that must come may take.
+/// The timeout for an expected packet.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -80,12 +80,12 @@ pub fn subscribe(filter: &str, qos: QoS) -> v5::Subscribe {
     }
 }
 
-/// For PUBACK and PUBREC.
+/// Builds the body of a PUBACK or PUBREC packet.
 pub fn ack(packet_id: NonZeroU16) -> v5::PublishAck {
     v5::PublishAck { packet_id, ..Default::default() }
 }
 
-/// For PUBREL and PUBCOMP.
+/// Builds the body of a PUBREL or PUBCOMP packet.
 pub fn ack2(packet_id: NonZeroU16) -> v5::PublishAck2 {
     v5::PublishAck2 { packet_id, ..Default::default() }
 }
@@ -112,7 +112,7 @@ impl Client {
         client
     }
 
-    /// Sends CONNECT, and returns the answer.
+    /// Sends CONNECT, and returns the CONNACK.
     pub async fn greet(&mut self, connect: v5::Connect) -> io::Result<v5::ConnectAck> {
         self.send(Packet::Connect(Box::new(connect))).await?;
         match self.receive().await? {
@@ -135,7 +135,7 @@ impl Client {
         self.stream.flush().await
     }
 
-    /// The next packet, however long it takes. The end of the connection is an error. Cancel safe.
+    /// Waits for the next packet, without a timeout. Fails if the connection closes. Cancel safe.
     pub async fn receive(&mut self) -> io::Result<Packet> {
         loop {
             let decoded = match self.version {
@@ -152,7 +152,7 @@ impl Client {
         }
     }
 
-    /// The next packet, which must come; `None` if the connection ends.
+    /// Returns the next packet, or `None` if the connection closes. Panics on timeout.
     pub async fn next(&mut self) -> Option<Packet> {
         tokio::time::timeout(TIMEOUT, self.receive()).await.expect("no packet came").ok()
     }
@@ -163,7 +163,7 @@ impl Client {
         self.next().await
     }
 
-    /// Subscribes, and expects the answer as the next packet.
+    /// Subscribes, and expects the SUBACK as the next packet.
     pub async fn subscribe(&mut self, filter: &str, qos: QoS) -> v5::SubscribeAckReason {
         match self.ask(Packet::Subscribe(subscribe(filter, qos))).await {
             Some(Packet::SubscribeAck(ack)) => ack.status[0],
@@ -171,7 +171,7 @@ impl Client {
         }
     }
 
-    /// Publishes with QoS 1, and expects the answer as the next packet.
+    /// Publishes with QoS 1, and expects the PUBACK as the next packet.
     pub async fn publish(
         &mut self,
         topic: &str,
@@ -185,7 +185,7 @@ impl Client {
         }
     }
 
-    /// Expects a message as the next packet. One of QoS 1 is acknowledged.
+    /// Expects a message as the next packet, and acknowledges it if it has QoS 1.
     pub async fn message(&mut self) -> Publish {
         let packet = self.next().await;
         let Some(Packet::Publish(publish)) = packet else {

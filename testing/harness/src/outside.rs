@@ -23,7 +23,7 @@ pub struct Outside {
 }
 
 impl Outside {
-    /// `None` if this machine allows no network namespaces. The test is then skipped.
+    /// Creates the namespace. Returns `None` and skips the test if this machine does not allow network namespaces.
     pub fn new() -> Option<Self> {
         let script = "ip link set lo up && echo && read end";
         let mut command = Command::new("unshare");
@@ -42,7 +42,7 @@ impl Outside {
         Some(Self { namespace: namespace?, listeners: Vec::new(), is_closed, bytes })
     }
 
-    /// Runs `work` on a thread in this network. The processes and the runtimes that it starts are there too.
+    /// Runs `work` on a thread in this network namespace. Processes and runtimes that it starts inherit the namespace.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let inside = || {
             move_into_link_name_space(self.namespace.as_fd(), Some(LinkNameSpaceType::Network))
@@ -53,14 +53,14 @@ impl Outside {
         ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    /// Returns an address in this network that leads to `target` in the caller's.
+    /// Returns an address in this namespace that forwards to `target` in the caller's namespace.
     pub fn forward(&mut self, target: &str) -> String {
         self.forward_slowly(target, Duration::ZERO)
     }
 
-    /// As [`forward`](Self::forward), with this delay in each direction.
+    /// Like [`forward`](Self::forward), but adds `delay` in each direction.
     pub fn forward_slowly(&mut self, target: &str, delay: Duration) -> String {
-        // No cluster of a test uses this host, so the address is never an advertised one.
+        // No test cluster uses this IP address, so it never matches an advertised address.
         let listener = self.run(|| TcpListener::bind("127.0.0.99:0").unwrap());
         let address = listener.local_addr().unwrap().to_string();
         let target = target.to_owned();

@@ -12,8 +12,8 @@ use std::ops::Range;
 use parking_lot::Mutex;
 use socket2::{Domain, Socket, Type};
 
-/// Above the fixed ports in the frozen directories. Below those that `quorate up` picks at random (from 20,000), and
-/// below the ephemeral ports of outgoing connections.
+/// The ports that tests use. The range lies above the fixed ports in the frozen directories, and below both the random
+/// ports of `quorate up` (from 20,000) and the ephemeral ports of outgoing connections.
 const PORTS: Range<u16> = 12_000..20_000;
 
 const BLOCK_PORTS: u16 = 100;
@@ -22,7 +22,7 @@ const BLOCK_PORTS: u16 = 100;
 /// their default ports only if all of them are free. Clients connect to neither of these by default.
 const DEFAULT_PORTS: [u16; 2] = [quorate_client::DEFAULT_PORT + 4, 4_801];
 
-/// The blocks of this process.
+/// The port blocks that this process has reserved.
 struct Reserved {
     locks: Vec<File>,
     /// The ports of the latest block that were not handed out yet.
@@ -84,7 +84,7 @@ fn listen_shared(port: u16) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Locks a block that no test program has. Returns its first port.
+/// Locks a block of ports that no other test program holds, and returns its first port.
 fn lock_block() -> (u16, File) {
     let mut blocks: Vec<_> = PORTS.step_by(BLOCK_PORTS.into()).collect();
     // Consecutive runs start at different blocks, away from the connections that the last run left behind.

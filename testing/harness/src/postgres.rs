@@ -1,4 +1,4 @@
-//! A PostgreSQL server of a test's own, in a temporary directory.
+//! A private PostgreSQL server for one test, in a temporary directory.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -20,7 +20,8 @@ pub const NOBODY: u32 = 65_534;
 const SETTINGS: &str = "listen_addresses = '127.0.0.1'\nunix_socket_directories = ''\nfsync = off\n\
     jit = off\ndynamic_shared_memory_type = mmap\ntimezone = 'UTC'\n";
 
-/// Trusts every user, until a test changes `pg_hba.conf`. It is stopped when dropped.
+/// A PostgreSQL server that trusts every user until a test changes `pg_hba.conf`. The server is stopped when this value
+/// is dropped.
 pub struct Postgres {
     pub port: u16,
     programs: PathBuf,
@@ -29,7 +30,8 @@ pub struct Postgres {
 }
 
 impl Postgres {
-    /// A running server with the superuser and the database `postgres`. `None` skips the test: PostgreSQL is missing.
+    /// Starts a server with the superuser `postgres` and a database of the same name. Returns `None` and skips the test
+    /// if PostgreSQL is not installed.
     pub fn start() -> Option<Self> {
         let Some(programs) = find_programs() else {
             skip("PostgreSQL is not installed");
@@ -47,7 +49,7 @@ impl Postgres {
         Some(this)
     }
 
-    /// Starts a server that was killed, and waits until it answers.
+    /// Restarts a server that was killed, and waits until it responds.
     pub fn restart(&mut self) {
         self.server.start(self.command("postgres").args(["-D", "data"]));
         wait_until("PostgreSQL answers", || {
@@ -56,10 +58,11 @@ impl Postgres {
         });
     }
 
-    /// Kills all its processes, as with kill -9.
+    /// Kills all of the server's processes with SIGKILL.
     pub fn kill(&mut self) {
         let server = self.server.process().pid();
-        // Each of its children has a process group of its own. Stopped, it starts no more of them.
+        // Each child of the server has its own process group and must be killed separately. Pause the server first, so
+        // that it starts no more children.
         signal(server, Signal::STOP);
         wait_until("PostgreSQL stops", || stat(server).is_some_and(|(state, _)| state == "T"));
         let children = children(server);
@@ -88,7 +91,8 @@ impl Postgres {
         self.try_query(sql).unwrap_or_else(|why| panic!("{sql}: {why}"))
     }
 
-    /// As [`query`](Self::query), for SQL that may fail: before a sink has created its tables, for example.
+    /// Like [`query`](Self::query), but returns errors. Use it for SQL that may fail, for example before a sink has
+    /// created its tables.
     pub fn try_query(&self, sql: &str) -> Result<String, String> {
         self.try_query_at(&self.url(), sql)
     }
@@ -125,7 +129,7 @@ impl Postgres {
 impl Drop for Postgres {
     fn drop(&mut self) {
         if !self.server.has_ended() {
-            // Unlike a kill, this ends its children and frees its shared memory.
+            // Unlike SIGKILL, SIGQUIT makes the server stop its children and free its shared memory.
             let server = self.server.process_mut();
             server.signal(Signal::QUIT);
             let _ = server.child.wait();
@@ -148,7 +152,7 @@ fn find_programs() -> Option<PathBuf> {
     dirs.find(|dir| ["initdb", "postgres", "psql"].iter().all(|it| dir.join(it).exists()))
 }
 
-/// A process may have ended by itself.
+/// Sends a signal. Ignores errors, because the process may already have exited.
 fn signal(pid: u32, signal: Signal) {
     let _ = kill_process(Pid::from_raw(pid.cast_signed()).unwrap(), signal);
 }

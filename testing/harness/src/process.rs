@@ -11,21 +11,21 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::program::quorate_command;
 use crate::wait::{until, wait_until};
 
-/// How many lines of each log are shown when a test fails.
+/// The number of lines of each log that are shown when a test fails.
 const SHOWN_LINES: usize = 60;
 
 /// A child process. Killed when dropped.
 #[derive(Debug)]
 pub struct Process {
-    /// For access to its pipes.
+    /// The child process, exposed for access to its pipes.
     pub child: Child,
-    /// The address that it announced. Empty unless it was started with [`start`](Self::start) or
+    /// The address that the process announced. Empty unless it was started with [`start`](Self::start) or
     /// [`start_command`](Self::start_command).
     pub address: String,
 }
 
 impl Process {
-    /// Fails if the program is not installed.
+    /// Spawns the command. Fails if the program is not installed.
     pub fn try_spawn(command: &mut Command) -> io::Result<Self> {
         Ok(Self { child: command.spawn()?, address: String::new() })
     }
@@ -46,7 +46,7 @@ impl Process {
         Self::start_command(quorate_command(args), log).await
     }
 
-    /// The same, with a command that executes `quorate`.
+    /// Starts a command that executes `quorate`, and waits until it listens. Its log is appended to `log`.
     pub async fn start_command(mut command: Command, log: &Path) -> Self {
         // With --parent-pipe, the process ends when its standard input closes, so it never outlives the test.
         command.args(["--announce", "--parent-pipe"]).stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -111,7 +111,7 @@ impl Process {
         self.child.try_wait().unwrap()
     }
 
-    /// Whether it runs, paused or not.
+    /// Returns whether the process is alive. A paused process counts as alive.
     pub fn is_alive(&mut self) -> bool {
         self.exit().is_none()
     }
@@ -123,7 +123,7 @@ impl Drop for Process {
     }
 }
 
-/// Whether any thread of a process still runs. Those of a killed process end one by one.
+/// Returns whether any thread of a process is still running. The threads of a killed process exit one by one.
 pub fn is_alive(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let Some((_, fields)) = stat.rsplit_once(')') else { return false };
@@ -158,7 +158,7 @@ pub fn assert_exit((code, log): &(Option<i32>, String), expected: i32, words: &[
     assert!(!log.contains("panicked"), "{log}");
 }
 
-/// The text of a log, or nothing if there is none.
+/// Returns the text of a log, or an empty string if the file does not exist.
 pub fn read_log(path: &Path) -> String {
     let mut bytes = Vec::new();
     let _ = File::open(path).and_then(|mut file| file.read_to_end(&mut bytes));

@@ -39,7 +39,7 @@ pub fn quorate_command<A: AsRef<OsStr>>(args: impl IntoIterator<Item = A>) -> Co
 /// A [`quorate_command`] that runs in `dir`, with pipes for its output.
 pub fn quorate(dir: &Path, args: &[&str]) -> Command {
     let mut command = quorate_command(args);
-    // Not the saved contexts of the user who runs the tests.
+    // Ignore the saved contexts of the user who runs the tests.
     command.env("XDG_CONFIG_HOME", dir.join("config"));
     command.current_dir(dir).stdout(Stdio::piped()).stderr(Stdio::piped());
     command

@@ -1,6 +1,6 @@
 //! Skipping a test whose tool is missing.
 
-/// Says why a test is skipped. In the gate, which sets `QUORATE_SKIP_NOTHING`, the test fails instead.
+/// Prints why a test is skipped. If `QUORATE_SKIP_NOTHING` is set, as it is in the CI gate, the test fails instead.
 #[track_caller]
 pub fn skip(why: &str) {
     let is_allowed = std::env::var_os("QUORATE_SKIP_NOTHING").is_none();

@@ -1,17 +1,17 @@
 //! A small file system, to be filled, enlarged or made read-only while in use.
 //!
-//! It is a tmpfs, which only root may mount. Other users skip the tests that need it.
+//! The file system is a tmpfs, which only root may mount. Tests that need it are skipped for other users.
 
 use std::ffi::OsStr;
 use std::path::Path;
 use std::process::Command;
 
-/// Unmounted when dropped, even while in use. A killed test run leaves it mounted.
+/// A mounted tmpfs. It is unmounted when dropped, even while in use, but stays mounted if the test run is killed.
 #[derive(Debug)]
 pub struct SmallDisk(tempfile::TempDir);
 
 impl SmallDisk {
-    /// Mounts a new one. If that is not allowed, prints the reason and returns `None`.
+    /// Mounts a file system of `mib` MiB. If mounting is not allowed, prints the reason and returns `None`.
     pub fn mount(mib: u32) -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
         let size = format!("size={mib}m");
@@ -46,7 +46,7 @@ impl SmallDisk {
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Lazily, since a process may still use it for a moment.
+        // Unmount lazily, since a process may still use the file system for a moment.
         if let Err(why) = run("umount", [OsStr::new("-l"), self.path().as_os_str()]) {
             eprintln!("{} stays mounted: {why}", self.path().display());
         }

@@ -37,12 +37,12 @@ pub async fn within<T>(
     }
 }
 
-/// [`within`] the [`SHORT_TIMEOUT`].
+/// Calls [`within`] with [`SHORT_TIMEOUT`].
 pub async fn until<T>(what: &str, look: impl AsyncFnMut() -> Result<T, String>) -> T {
     within(SHORT_TIMEOUT, what, look).await
 }
 
-/// [`within`] the [`TIMEOUT`], for a condition that has no error to report.
+/// Calls [`within`] with [`TIMEOUT`], for a condition that has no error to report.
 pub async fn eventually<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
     within(TIMEOUT, what, async || look().await.ok_or_else(|| "not found".to_owned())).await
 }

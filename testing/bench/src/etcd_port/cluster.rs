@@ -15,25 +15,25 @@ use crate::stores::etcd::Etcd;
 use crate::stores::quorate::QuorateByEtcd;
 use crate::testbed::Testbed;
 
-/// The name of the one program that is not Quorate.
+/// The name under which etcd itself is measured. All other programs are builds of Quorate.
 pub(super) const ETCD: &str = "etcd";
 
 pub(super) const ENDPOINTS: usize = 3;
 
-/// How many keys the loads use.
+/// The number of keys that the loads use.
 pub(super) const KEYS: usize = 2_000;
 
-/// How long connecting, or a single request, may take.
+/// The timeout for connecting, and for a single request.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Program {
-    /// Its column in the table.
+    /// The program's column heading in the results table.
     pub(super) name: &'static str,
-    /// Holds the path of the program, also if that is etcd.
+    /// Holds the path of the program, even when the program is etcd.
     testbed: Testbed,
 }
 
-/// Dropping this kills its processes.
+/// A running cluster. Dropping it kills its processes.
 pub(super) struct Cluster {
     pub(super) processes: Processes,
     pub(super) data: Arc<Data>,
@@ -46,7 +46,8 @@ impl Program {
         Ok(Self { name, testbed })
     }
 
-    /// Starts a cluster, and writes the keys. Clusters of one program that run at once need different purposes.
+    /// Starts a cluster and writes the keys. `purpose` must differ between clusters of the same program that run
+    /// concurrently.
     pub(super) async fn start(&self, purpose: &str) -> Result<Cluster> {
         let name = format!("{}-{purpose}", self.name);
         let data = Arc::new(Data::new(KEYS));
@@ -64,7 +65,7 @@ impl Program {
 }
 
 impl Cluster {
-    /// Opens a connection. Consecutive numbers go to the endpoints in turn.
+    /// Opens a connection. `number` selects the endpoint, round-robin.
     pub(super) async fn connect(&self, number: usize) -> Result<Client> {
         let mut client = Client::connect([&self.endpoints[number % ENDPOINTS]], None).await?;
         // The client connects with its first request.
@@ -74,7 +75,7 @@ impl Cluster {
         Ok(client)
     }
 
-    /// Runs a load whose first connection goes to this endpoint. Fails if any request does.
+    /// Runs a load whose first connection goes to endpoint `first`. Fails if any request fails.
     pub(super) async fn drive(
         &mut self,
         load: Load,

@@ -1,7 +1,7 @@
-//! What idle watches cost: memory, and the rate of puts to other keys.
+//! Measures the cost of idle watches: their memory use, and their effect on the rate of puts to other keys.
 //!
-//! Two clusters of one program take turns, one with the watches and one without. No other program runs meanwhile, since
-//! one that is overwhelmed would slow the others.
+//! Two clusters of the same program are measured alternately, one with the watches and one without. No other program
+//! runs at the same time, because an overloaded program would slow down the others.
 
 use std::time::Duration;
 
@@ -17,13 +17,13 @@ pub(super) const NAME: &str = "idle";
 
 const WATCHES_PER_STREAM_MAX: usize = 10_000;
 
-/// One of this many watches is on a prefix.
+/// One in every `PREFIX_EVERY` watches is a prefix watch.
 const PREFIX_EVERY: usize = 10;
 
-/// How long the cluster rests before its memory is read.
+/// The idle time before the cluster's memory use is read.
 const REST: Duration = Duration::from_secs(1);
 
-/// All turns together may take this much longer than planned.
+/// The maximum time by which all measurements together may exceed their planned duration.
 const OVERTIME: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, Debug)]
@@ -33,7 +33,7 @@ pub(super) struct Plan {
     pub(super) watches: usize,
 }
 
-/// Adds figures to the table as they come, so that a failure keeps what was reached.
+/// Runs the measurement. Adds each result to the table immediately, so that a later failure does not lose it.
 pub(super) async fn measure(program: &Program, plan: Plan, table: &mut Table) -> Result<()> {
     let mut plain = program.start("plain").await?;
     let mut watched = program.start("watched").await?;
@@ -70,7 +70,7 @@ pub(super) async fn measure(program: &Program, plan: Plan, table: &mut Table) ->
     };
     timeout(planned + OVERTIME, turns).await.context("the puts took too long")??;
 
-    // Dead watches would cost nothing, so the first one of each stream must still deliver.
+    // Dead watches would cost nothing, so check that the first watch of each stream still delivers events.
     let mut client = watched.connect(0).await?;
     for target in &targets[..streams] {
         let put = client.put(target.key.as_str(), "", None);
@@ -81,7 +81,8 @@ pub(super) async fn measure(program: &Program, plan: Plan, table: &mut Table) ->
     Ok(())
 }
 
-/// Watches sort between the keys of the load, but match neither these nor each other.
+/// Returns the target of watch `number`. Targets sort between the keys of the load, but overlap neither those keys nor
+/// each other.
 fn target(number: usize) -> WatchTarget {
     let key = format!("key-{:05}/{number}/", number % KEYS);
     WatchTarget { key, is_prefix: number.is_multiple_of(PREFIX_EVERY) }

@@ -1,7 +1,7 @@
 //! Compares two `quorate` programs through their etcd port, and optionally etcd itself.
 //!
-//! Each program runs as a cluster of three. The clusters are loaded in short turns, because the speed of a virtual
-//! machine varies. Connections go to the three endpoints in turn.
+//! Each program runs as a cluster of three. The clusters are put under load in short, alternating turns, because the
+//! speed of a virtual machine varies. Connections are distributed over the three endpoints round-robin.
 //!
 //! * `cluster`: a program and its cluster; `watches`: many watches on it.
 //! * `turns`: the rows that are measured in turns; `idle`: the row with idle watches.
@@ -31,33 +31,33 @@ pub(crate) struct Options {
     /// The `quorate` program to compare with
     #[arg(long)]
     before: PathBuf,
-    /// The `quorate` program to judge
+    /// The `quorate` program to evaluate
     #[arg(long)]
     after: PathBuf,
     /// The `etcd` program, for a third column
     #[arg(long)]
     etcd: Option<PathBuf>,
-    /// Where the clusters keep their data; must be on a disk
+    /// The directory for the clusters' data; must be on a disk
     #[arg(long)]
     scratch: PathBuf,
-    /// How many turns each cluster gets in each row
+    /// The number of turns that each cluster gets in each row
     #[arg(long, default_value_t = 6, value_parser = value_parser!(u32).range(1..=50))]
     rounds: u32,
-    /// How long a turn is measured
+    /// The measured duration of a turn
     #[arg(long, default_value_t = 0.8, value_parser = crate::seconds)]
     seconds: f64,
-    /// Over how many streams the 1,000 watchers are spread, each on its own connection (row "events")
+    /// The number of streams that the 1,000 watchers share, each on its own connection (row "events")
     #[arg(long, default_value_t = 10, value_parser = value_parser!(u16).range(1..=1_000))]
     streams: u16,
-    /// How many idle watches there are (row "idle")
+    /// The number of idle watches (row "idle")
     #[arg(long, default_value_t = 100_000, value_parser = value_parser!(u32).range(1_000..=1_000_000))]
     watches: u32,
-    /// Only these rows
+    /// Run only these rows
     #[arg(value_parser = PossibleValuesParser::new(Row::ALL.iter().map(|row| row.name).chain([idle::NAME])))]
     rows: Vec<String>,
 }
 
-/// Measures, and prints the table. A row that fails for one program goes on for the others.
+/// Runs the measurements, and prints the table. A row that fails for one program continues for the others.
 pub(crate) async fn run(options: Options) -> Result<()> {
     let scratch = &options.scratch;
     let mut programs = vec![

@@ -1,4 +1,4 @@
-//! The figures of all turns, and the Markdown table of their medians and ratios.
+//! Collects the results of all measurements, and formats their medians and ratios as a Markdown table.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,15 +14,15 @@ type Name = &'static str;
 pub(super) struct Table {
     programs: Vec<Name>,
     lines: Vec<Line>,
-    /// The reasons, by row and program.
+    /// The reason for each failed measurement, by row and program.
     failures: BTreeMap<(Name, Name), String>,
 }
 
-/// One figure of one row.
+/// One metric of one benchmark row.
 struct Line {
     row: Name,
     figure: Name,
-    /// By program, one for each round.
+    /// The measured values of each program, one per round.
     rounds: BTreeMap<Name, Vec<f64>>,
 }
 
@@ -68,7 +68,8 @@ impl Line {
         self.rounds.get(program).into_iter().flatten().copied()
     }
 
-    /// Divides round by round, as neighbouring turns saw the same machine.
+    /// Formats the ratio of the `after` program to `other`. Ratios are computed per round, because consecutive
+    /// measurements ran under similar machine conditions.
     fn ratio(&self, other: Name) -> String {
         let ratios = self.of(AFTER).zip(self.of(other)).map(|(after, other)| after / other);
         match Spread::of(ratios.filter(|ratio| ratio.is_finite())) {

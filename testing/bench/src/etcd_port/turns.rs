@@ -1,4 +1,4 @@
-//! The rows for which all programs run at once, and take turns.
+//! The benchmark rows for which all programs run at the same time and are put under load in turns.
 
 use std::time::{Duration, Instant};
 
@@ -23,7 +23,7 @@ pub(super) struct Row {
 
 #[derive(Clone, Copy, Debug)]
 enum Kind {
-    /// The cost of a request: over this many connections, with this many requests in flight on each.
+    /// Measures the cost of a request. The numbers are the connections, and the requests in flight on each.
     Many(Action, usize, usize),
     /// The latency of a single client.
     One(Action),
@@ -35,7 +35,7 @@ enum Kind {
 pub(super) struct Plan {
     pub(super) rounds: u32,
     pub(super) times: Times,
-    /// How many streams the watchers share.
+    /// The number of streams that the watchers share.
     pub(super) streams: usize,
 }
 
@@ -43,7 +43,8 @@ pub(super) struct Plan {
 type Figures = Vec<(&'static str, f64)>;
 
 impl Row {
-    /// In running order. Gets come first, so that no checkpoint of the puts falls into them.
+    /// All rows, in the order in which they run. Gets run first, so that checkpoints caused by the puts do not affect
+    /// them.
     pub(super) const ALL: &[Self] = &[
         Self { name: "get-1", kind: Kind::One(Action::Read) },
         Self { name: "get-64", kind: Kind::Many(Action::Read, 64, 1) },
@@ -96,7 +97,7 @@ async fn turn(cluster: &mut Cluster, kind: Kind, plan: Plan) -> Result<Figures> 
     }
 }
 
-/// Averages over the endpoints, since the leader's is faster than the others.
+/// Measures latency averaged over the endpoints, since the leader's endpoint is faster than the others.
 async fn latency(cluster: &mut Cluster, action: Action, times: Times) -> Result<Figures> {
     let load = Load { connections: 1, ..Load::separate(action) };
     let times = Times { warm: times.warm / 4, window: times.window / 2 };
@@ -110,8 +111,9 @@ async fn latency(cluster: &mut Cluster, action: Action, times: Times) -> Result<
     Ok(vec![("median us", median_us), ("p99 us", p99_us)])
 }
 
-/// One client puts to the watched key. It waits until every watcher has the event, so no program gains by falling
-/// behind and sending several events in one response. The processor time includes the puts.
+/// Measures the cost of watch events. One client puts to the watched key, then waits until every watcher has received
+/// the event, so that no program benefits from falling behind and batching events. The processor time includes the
+/// puts.
 async fn events(cluster: &Cluster, plan: Plan) -> Result<Figures> {
     let targets = vec![WatchTarget { key: WATCHED_KEY.to_owned(), is_prefix: false }; WATCHERS];
     let mut watches = Watches::create(cluster, &targets, plan.streams).await?;

@@ -13,20 +13,20 @@ use super::cluster::{Cluster, TIMEOUT};
 /// No more watches are requested after this time.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long the last confirmations may take after that.
+/// The additional time allowed for the last confirmations after `CREATE_TIMEOUT`.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How many watches a stream requests before it waits for their confirmations.
+/// The number of watches that a stream requests before it waits for their confirmations.
 const CREATE_BATCH: usize = 100;
 
-/// What one watch is about.
+/// The key or prefix to watch.
 #[derive(Clone, Debug)]
 pub(super) struct WatchTarget {
     pub(super) key: String,
     pub(super) is_prefix: bool,
 }
 
-/// Dropping this closes the streams.
+/// A set of open watch streams. Dropping it closes them.
 pub(super) struct Watches {
     progress: watch::Receiver<Progress>,
     _streams: JoinSet<()>,
@@ -36,14 +36,14 @@ pub(super) struct Watches {
 #[derive(Debug, Default)]
 struct Progress {
     created: usize,
-    /// The streams that request no more watches.
+    /// The number of streams that have finished requesting watches.
     streams_ready: usize,
     events: usize,
     error: Option<String>,
 }
 
 impl Watches {
-    /// Deals the watches out to the streams, and creates as many as [`CREATE_TIMEOUT`] allows.
+    /// Distributes the watches over the streams, and creates as many as [`CREATE_TIMEOUT`] allows.
     pub(super) async fn create(
         cluster: &Cluster,
         targets: &[WatchTarget],
@@ -69,7 +69,8 @@ impl Watches {
         }
         let mut watches = Self { progress, _streams: tasks };
         let ready = watches.wait(|now| now.streams_ready == streams);
-        // An overwhelmed cluster may never confirm the last batches. The caller goes on with what there is.
+        // An overloaded cluster may never confirm the last batches. The caller continues with the watches created so
+        // far.
         let ready = timeout(CREATE_TIMEOUT + CONFIRM_TIMEOUT, ready).await.unwrap_or(Ok(()));
         ready.with_context(|| format!("after {} watches were created", watches.created()))?;
         ensure!(watches.created() > 0, "no watch was created");
@@ -80,7 +81,7 @@ impl Watches {
         self.progress.borrow().created
     }
 
-    /// Waits until all watches together have received this many events. More are an error.
+    /// Waits until the watches have received `events` events in total. Fails if they receive more.
     pub(super) async fn expect_events(&mut self, events: usize) -> Result<()> {
         let arrived = self.wait(|now| now.events >= events);
         timeout(TIMEOUT, arrived).await.context("events are missing")??;

@@ -11,7 +11,7 @@ use crate::stores::quorate::{Quorate, Setup};
 use crate::stores::{strings, wait_until};
 use crate::testbed::{Testbed, free_ports};
 
-/// Dropping this kills its processes.
+/// A running broker. Dropping it kills its processes.
 pub(super) struct Broker {
     pub(super) name: &'static str,
     pub(super) processes: Processes,
@@ -24,7 +24,7 @@ impl Broker {
         Self { name: "Quorate", processes: store.into_processes(), addresses }.serving().await
     }
 
-    /// Three servers. Their streams for MQTT have three replicas.
+    /// Starts three NATS servers whose MQTT streams have three replicas.
     pub(super) async fn nats(testbed: &Testbed, program: &Path) -> Result<Self> {
         let all = free_addresses(9)?;
         let addresses = &all[..3];
@@ -46,8 +46,8 @@ impl Broker {
         Self { name: "NATS", processes, addresses: addresses.to_vec() }.serving().await
     }
 
-    /// One process that stores nothing. It gets Quorate's window and its socket option. With its default queue, it
-    /// drops messages under this load.
+    /// Starts one Mosquitto process without persistence, using the same in-flight window and socket option as Quorate.
+    /// The queue limit is removed, because Mosquitto drops messages under this load with its default.
     pub(super) async fn mosquitto(testbed: &Testbed, program: &Path) -> Result<Self> {
         let port = free_ports(1)?[0];
         let dir = testbed.empty_dir("mosquitto")?;
@@ -62,7 +62,7 @@ impl Broker {
         Self { name: "Mosquitto", processes, addresses }.serving().await
     }
 
-    /// Consecutive numbers give the machines in turn.
+    /// Returns the address of a machine. `number` selects the machine, round-robin.
     pub(super) fn address(&self, number: usize) -> &str {
         &self.addresses[number % self.addresses.len()]
     }
@@ -80,7 +80,7 @@ impl Broker {
     }
 }
 
-/// Three machines that no device has used yet, and their addresses for MQTT.
+/// Starts a new cluster of three machines, and returns it with its MQTT addresses.
 pub(super) async fn start_quorate(testbed: &Testbed) -> Result<(Quorate, Vec<String>)> {
     let mqtt = free_addresses(3)?;
     let store = Quorate::start_with(testbed, Setup { mqtt: &mqtt, ..Setup::default() }).await?;

@@ -1,4 +1,5 @@
-//! MQTT 3.1.1 with QoS 1. Packets are queued and then written together, so the load generator costs little.
+//! A minimal MQTT 3.1.1 client with QoS 1. Packets are queued and written in batches to keep the load generator's
+//! overhead low.
 
 use std::time::Duration;
 
@@ -17,27 +18,27 @@ const SUBSCRIBE: u8 = 0x82;
 const SUBACK: u8 = 0x90;
 const DISCONNECT: u8 = 0xe0;
 
-/// Longer than any row takes, so that no client has to ping.
+/// The keep-alive interval. No benchmark runs this long, so clients never have to ping.
 const KEEP_ALIVE_S: u16 = 600;
 
-/// How long an answer may take.
+/// The timeout for a response.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a CONNECT says.
+/// The contents of a CONNECT packet.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Hello {
     pub(super) id: String,
     pub(super) is_persistent: bool,
     /// The topic of a retained will.
     pub(super) will: Option<String>,
-    /// That of the user whose name is the id.
+    /// The password. The client id serves as the user name.
     pub(super) password: Option<String>,
 }
 
 pub(super) enum Packet {
-    /// Its payload. The acknowledgement is queued.
+    /// The payload of a PUBLISH packet. Its acknowledgement has already been queued.
     Message(Bytes),
-    /// Its first byte, and its body.
+    /// The first byte and the body of any other packet.
     Other(u8, Bytes),
 }
 
@@ -119,7 +120,7 @@ impl Client {
         let first = self.input[0];
         self.input.advance(1 + digits);
         let mut body = self.input.split_to(length).freeze();
-        // Without the flags for DUP and RETAIN.
+        // Ignore the DUP and RETAIN flags.
         if first & !0x09 != PUBLISH {
             return Some(Packet::Other(first, body));
         }
@@ -129,7 +130,7 @@ impl Client {
         Some(Packet::Message(body))
     }
 
-    /// Sends what is queued, and returns the body of the next packet of a kind.
+    /// Sends the queued packets, and returns the body of the next packet of type `kind`.
     async fn answer(&mut self, kind: u8) -> Result<Bytes> {
         self.flush().await?;
         loop {

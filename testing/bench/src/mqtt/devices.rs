@@ -1,4 +1,4 @@
-//! Many devices that say little. Each has a persistent session, a subscription and a will.
+//! Benchmarks with many mostly idle devices. Each has a persistent session, a subscription and a will.
 
 use std::time::{Duration, Instant};
 
@@ -18,13 +18,13 @@ use crate::store::Store;
 use crate::stores::quorate::Quorate;
 use crate::testbed::Testbed;
 
-/// How many devices connect at once while a row is set up.
+/// The maximum number of devices that connect concurrently during setup.
 const CONNECTING_MAX: usize = 200;
 
-/// How long a cluster rests before it counts as idle.
+/// The time to wait before a cluster counts as idle.
 const REST: Duration = Duration::from_secs(3);
 
-/// The pause of a device after an attempt has failed.
+/// The delay before a device retries a failed connection attempt.
 const RETRY: Duration = Duration::from_millis(100);
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -58,7 +58,8 @@ async fn busy_percent(processes: &Processes, window: Duration) -> Vec<f64> {
     times.map(|(after, before)| 100.0 * (after - before).div_duration_f64(window)).collect()
 }
 
-/// Kills the coordinator, which has all devices. Prints how soon they have logged in elsewhere, and have published.
+/// Kills the coordinator, to which all devices are connected. Prints how long they take to log in at another machine
+/// and publish.
 pub(super) async fn failover(testbed: &Testbed, count: usize) -> Result<()> {
     let (mut store, mut addresses) = start_quorate(testbed).await?;
     let with_password =
@@ -90,7 +91,8 @@ pub(super) async fn failover(testbed: &Testbed, count: usize) -> Result<()> {
     Ok(())
 }
 
-/// Returns when its first message at another machine was acknowledged.
+/// Reconnects a device after its connection closes. Returns the time at which another machine acknowledged its first
+/// message.
 async fn come_back(mut old: Client, hello: Hello, addresses: Vec<String>) -> Instant {
     while old.read().await.is_ok() {}
     drop(old);
@@ -101,7 +103,7 @@ async fn come_back(mut old: Client, hello: Hello, addresses: Vec<String>) -> Ins
         if let Ok(mut client) = Client::connect(address, &hello).await
             && client.publish(&topic, b"online").await.is_ok()
         {
-            // It stays connected, so that its will adds no work.
+            // Keep the device connected, so that publishing its will adds no work.
             tokio::task::spawn_local(async move { while client.read().await.is_ok() {} });
             return Instant::now();
         }
@@ -137,7 +139,7 @@ async fn connect_all(
     Ok(clients)
 }
 
-/// Gives each device a user with rights to its own topics, and turns access control on.
+/// Creates a user for each device with permissions for its own topics, and enables access control.
 async fn add_users(store: &Quorate, hellos: &[Hello]) -> Result<()> {
     let name = |text: &str| text.parse::<Name>().map_err(|why| anyhow!(why));
     let client = store.connect().await?;

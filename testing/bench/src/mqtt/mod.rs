@@ -1,8 +1,9 @@
 //! Measures the MQTT broker, against the MQTT port of a NATS JetStream cluster and against one Mosquitto.
 //!
-//! * `client`: MQTT 3.1.1, as far as the loads need it; `brokers`: the three brokers.
-//! * `rates`: messages from publishers to subscribers. The brokers take turns.
-//! * `devices`: what Quorate needs for idle devices, and how soon those of a killed machine are back.
+//! * `client`: the subset of MQTT 3.1.1 that the loads need; `brokers`: the three brokers.
+//! * `rates`: messages from publishers to subscribers. The brokers are measured in turns.
+//! * `devices`: the resources that Quorate needs for idle devices, and how quickly the devices of a killed machine
+//!   reconnect.
 
 mod client;
 mod brokers;
@@ -31,22 +32,22 @@ pub(crate) struct Options {
     nats: PathBuf,
     #[arg(long, default_value = "/usr/sbin/mosquitto")]
     mosquitto: PathBuf,
-    /// Where the brokers keep their data; must be on a disk
+    /// The directory for the brokers' data; must be on a disk
     #[arg(long)]
     scratch: PathBuf,
-    /// How many turns each broker gets for each rate, and how many machines are killed
+    /// The number of turns that each broker gets for each rate, and the number of machines to kill
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u32).range(1..=50))]
     rounds: u32,
-    /// How long a turn is measured. An idle cluster is measured five times as long
+    /// The measured duration of a turn. An idle cluster is measured five times as long
     #[arg(long, default_value_t = 2.0, value_parser = crate::seconds)]
     seconds: f64,
-    /// How many connections are idle (row "idle")
+    /// The number of idle connections (row "idle")
     #[arg(long, default_value_t = 10_000)]
     connections: usize,
-    /// How many devices lose their machine (row "failover")
+    /// The number of devices that lose their machine (row "failover")
     #[arg(long, default_value_t = 5_000)]
     devices: usize,
-    /// Only these rows
+    /// Run only these rows
     #[arg(value_parser = ["rates", "idle", "failover"])]
     rows: Vec<String>,
 }

@@ -1,4 +1,4 @@
-//! Messages of QoS 1, from publishers to subscribers.
+//! Measures the throughput and latency of QoS 1 messages from publishers to subscribers.
 //!
 //! A message leaves its publisher's window when it is acknowledged *and* delivered. So a broker gains nothing by
 //! acknowledging early. Each message has one subscriber.
@@ -33,17 +33,17 @@ const ONE: Row = Row { publishers: 1, window: 1, subscribers: 1, is_persistent: 
 const ROWS: [Row; 4] =
     [MANY, Row { is_persistent: true, ..MANY }, ONE, Row { is_persistent: true, ..ONE }];
 
-/// The figures of a turn.
+/// The metrics recorded in each measurement.
 const FIGURES: [&str; 4] =
     ["messages per second", "median, ms", "p99, ms", "processor time per message, us"];
 type Figures = [f64; FIGURES.len()];
 
-/// What the clients of a turn share.
+/// The state shared by the clients of one measurement.
 struct Traffic {
     began: Instant,
-    /// For each publisher: how many of its messages are delivered, and what wakes it then.
+    /// For each publisher, the number of delivered messages and a notifier that wakes it after a delivery.
     delivered: Vec<(Cell<u64>, Notify)>,
-    /// From publishing to delivery.
+    /// The time from publishing to delivery.
     latencies_us: RefCell<Histogram<u64>>,
 }
 
@@ -81,7 +81,7 @@ pub(super) async fn measure(brokers: &mut [Broker; 3], rounds: u32, times: Times
     Ok(())
 }
 
-/// The least, the median and the greatest.
+/// Returns the minimum, median and maximum.
 fn spread(figures: impl Iterator<Item = f64>) -> [f64; 3] {
     let mut sorted: Vec<_> = figures.collect();
     sorted.sort_by(f64::total_cmp);
@@ -108,7 +108,7 @@ async fn turn(broker: &mut Broker, row: Row, name: &str, times: Times) -> Result
         }
         connected.push(client);
     }
-    // NATS tells its other servers of a subscription after it has answered.
+    // NATS propagates a subscription to its other servers only after acknowledging it.
     sleep(times.warm).await;
     let mut tasks = JoinSet::new();
     for (number, client) in connected.into_iter().enumerate() {

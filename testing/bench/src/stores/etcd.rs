@@ -19,7 +19,7 @@ pub(crate) struct Etcd {
 }
 
 impl Etcd {
-    /// Starts this program, in directories named `NAME-0` and so on.
+    /// Starts a cluster of `program`, in directories named `NAME-0` and so on.
     pub(crate) async fn start_as(testbed: &Testbed, program: &Path, name: &str) -> Result<Self> {
         let ports = free_ports(6)?;
         let url = |port: u16| format!("http://127.0.0.1:{port}");
@@ -96,7 +96,7 @@ impl Store for Etcd {
     }
 }
 
-/// Which of the endpoints leads.
+/// Returns the index of the leader's endpoint.
 pub(super) async fn leader(endpoints: &[String]) -> Result<usize> {
     for (at, endpoint) in endpoints.iter().enumerate() {
         if let Ok((member, leader)) = member_and_leader(endpoint).await
@@ -108,7 +108,8 @@ pub(super) async fn leader(endpoints: &[String]) -> Result<usize> {
     None.context("no member leads")
 }
 
-/// The id of the member at an endpoint, and of the leader it knows, or zero. A learner counts as knowing none.
+/// Returns the id of the member at an endpoint, and the id of its leader. The leader id is zero if the member knows no
+/// leader or is a learner.
 async fn member_and_leader(endpoint: &str) -> Result<(u64, u64)> {
     let status = Client::connect([endpoint], None).await?.status().await?;
     let leader = if status.is_learner() { 0 } else { status.leader() };

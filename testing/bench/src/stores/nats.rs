@@ -1,7 +1,7 @@
 //! NATS JetStream: three servers and a key-value bucket with three replicas.
 //!
-//! This sends the messages of the key-value API itself: the crate's own calls cannot parse the answers of the
-//! version in Debian.
+//! This module sends the key-value API's messages directly, because the client crate cannot parse the responses of the
+//! NATS version in Debian.
 
 use std::path::Path;
 use std::time::Duration;
@@ -159,7 +159,7 @@ impl Connection for Client {
     }
 }
 
-/// The answer to a write.
+/// The response to a write.
 #[derive(Debug, serde::Deserialize)]
 struct Acknowledged {
     /// The sequence number in the stream.

@@ -1,5 +1,5 @@
-//! Quorate: three processes of `quorate serve`, or more if a row needs them. Each is a node, and the first three also
-//! keep the registry.
+//! Quorate: three `quorate serve` processes, or more if a benchmark needs them. Each is a node, and the first three are
+//! also registry members.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -17,7 +17,7 @@ use crate::processes::Processes;
 use crate::store::{Connection, Facts, Store};
 use crate::testbed::{Testbed, free_pairs, free_ports};
 
-/// How many of the processes keep the registry.
+/// The number of processes that are registry members.
 const SERVERS: usize = 3;
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ pub(crate) struct Quorate {
     credentials: Credentials,
 }
 
-/// How a cluster is started.
+/// The options for starting a cluster.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Setup<'a> {
     /// Directories are named `NAME-0` and so on. Clusters that run at once need different names.
@@ -41,7 +41,7 @@ pub(crate) struct Setup<'a> {
     pub(crate) nodes: usize,
     /// The addresses for etcd's clients, if any.
     pub(crate) etcd: &'a [String],
-    /// The same for MQTT.
+    /// The addresses for MQTT clients, if any.
     pub(crate) mqtt: &'a [String],
     pub(crate) tls: bool,
 }
@@ -58,13 +58,13 @@ pub(crate) struct QuorateByEtcd {
     endpoints: Vec<String>,
 }
 
-/// Whether a node is a member, and how far its log is.
+/// The membership and log position of a node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NodeStatus {
     pub(crate) is_member: bool,
-    /// The last durable index of its log. Zero if it does not answer.
+    /// The last durable index of the node's log, or zero if the node does not respond.
     pub(crate) position: u64,
-    /// The same for the coordinator.
+    /// The last durable index of the coordinator's log.
     pub(crate) coordinator_position: u64,
 }
 
@@ -159,7 +159,7 @@ impl Store for Quorate {
 
     const NAME: &'static str = "quorate";
 
-    // Its client retries by itself.
+    // Quorate's client retries by itself.
     const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
     fn facts(testbed: &Testbed) -> Result<Facts> {

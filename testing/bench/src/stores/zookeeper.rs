@@ -21,7 +21,7 @@ const PROGRAM: &str = "/usr/bin/java";
 const CLASSES: &str = "/usr/share/java/zookeeper.jar";
 const MAIN: &str = "org.apache.zookeeper.server.quorum.QuorumPeerMain";
 
-/// The session timeout. Every row ends long before.
+/// The session timeout, which is much longer than any benchmark runs.
 const SESSION_MS: i32 = 40_000;
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
@@ -145,7 +145,7 @@ async fn open_session(port: u16) -> Result<Pipe<Jute>> {
     Ok(Pipe::new(stream))
 }
 
-/// Reads the answer to a new session.
+/// Reads the response to a request for a new session.
 async fn read_welcome(stream: &mut TcpStream) -> Result<()> {
     let length = usize::try_from(stream.read_i32().await?)?;
     if !(16..1_024).contains(&length) {
@@ -217,8 +217,8 @@ async fn ask(pipe: &Pipe<Jute>, body: &[u8]) -> Result<Bytes> {
     Ok(reply.answer)
 }
 
-/// Encodes the start of a request. All have the same request number: a session answers in order, so nothing uses
-/// it.
+/// Encodes the start of a request. All requests have the same request number, which is unused because a session
+/// responds in order.
 fn request(kind: i32, key: &str) -> Vec<u8> {
     let mut body = Vec::with_capacity(512);
     body.put_i32(1);

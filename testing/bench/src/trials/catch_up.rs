@@ -1,8 +1,8 @@
-//! How long a restarted node takes to catch up, and how much that slows the others down.
+//! Measures how long a restarted node takes to catch up, and how much this slows down the other nodes.
 //!
-//! A node other than the coordinator is killed. Once the view excludes it, it misses a number of writes. Then it
-//! starts again under the same load. It has caught up when it is a member, and its log holds what the coordinator's
-//! held when it became one.
+//! A node other than the coordinator is killed. Once the view excludes it, it misses a number of writes, and is then
+//! restarted under the same load. The node has caught up when it is a member and its log has reached the position that
+//! the coordinator had when the node rejoined.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,28 +20,28 @@ use crate::testbed::Testbed;
 /// The timeout for evicting the killed node, and for its catch-up.
 const TIMEOUT: Duration = Duration::from_secs(180);
 
-/// The trial fails if the cluster writes less than this.
+/// The minimum write rate. The trial fails if the cluster is slower.
 const WRITES_PER_SECOND_MIN: u64 = 2_000;
 
-/// How often to ask for the status of the cluster.
+/// The interval between requests for the cluster's status.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The results. Rates are in writes per second.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct CatchUp {
     pub(crate) missed_writes: u64,
-    /// The entries that its log lacked when it started again.
+    /// The number of entries missing from the node's log when it restarted.
     pub(crate) missed_entries: u64,
-    /// From its start until it was a member, and until it had caught up.
+    /// The time from the node's restart until it became a member, and until it had caught up.
     pub(crate) member_seconds: f64,
     pub(crate) back_seconds: f64,
-    /// Whether it copied the state; otherwise the log was enough.
+    /// Whether the node needed a snapshot transfer, as opposed to catching up from the log.
     pub(crate) was_copied: bool,
     pub(crate) with_three: f64,
     pub(crate) with_two: f64,
     pub(crate) meanwhile: f64,
     pub(crate) after: f64,
-    /// The longest time without an answer while it caught up.
+    /// The longest time without a response while the node was catching up.
     pub(crate) silence_ms: f64,
     pub(crate) errors: u64,
 }

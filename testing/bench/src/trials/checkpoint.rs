@@ -1,4 +1,4 @@
-//! The latency of writes while a node writes a checkpoint, against the time in between.
+//! Compares write latency while a node writes a checkpoint with write latency between checkpoints.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,7 +18,8 @@ use crate::testbed::Testbed;
 /// The rows whose loads are used. The first fills the history, which makes up most of a checkpoint.
 pub(crate) const LOADS: [&str; 2] = ["write-64", "write-rate"];
 
-/// This time after a checkpoint still belongs to it: the node frees the old one, and shortens its log.
+/// The time after a checkpoint that still counts as part of it, because the node deletes the old checkpoint and
+/// truncates its log.
 pub(super) const AFTERMATH: Duration = Duration::from_secs(2);
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);

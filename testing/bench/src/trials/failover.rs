@@ -1,7 +1,7 @@
-//! How long writes stop when the leader is killed (SIGKILL), stopped (SIGTERM) or paused (SIGSTOP).
+//! Measures how long writes stall when the leader is killed (SIGKILL), stopped (SIGTERM) or paused (SIGSTOP).
 //!
-//! One client writes in a closed loop. The gap is the longest time between two of its answers. Then the leader's
-//! process is started or resumed, and the next round begins when the cluster is healthy again.
+//! One client writes in a closed loop. The gap is the longest time between two responses. The leader's process is then
+//! restarted or resumed, and the next round starts when the cluster is healthy again.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -29,18 +29,18 @@ pub(crate) struct Failover {
     pub(crate) gaps_ms: Vec<f64>,
     /// The longest gap until the cluster was healthy again.
     pub(crate) with_return_ms: Vec<f64>,
-    /// How long the leader's process took to end.
+    /// The time that the leader's process took to exit.
     pub(crate) ended_ms: Vec<f64>,
 }
 
-/// How the leader is lost.
+/// The way in which the leader fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Loss {
     /// `kill -9`.
     Killed,
     /// SIGTERM.
     AskedToStop,
-    /// SIGSTOP. Its connections stay open.
+    /// SIGSTOP. The leader's connections stay open.
     Hangs,
 }
 
@@ -97,7 +97,8 @@ async fn round<S: Store>(store: &mut S, progress: &Progress, loss: Loss) -> Resu
     }
     let ended = began.elapsed();
     let at_end = progress.written.load(Ordering::Relaxed);
-    // The old leader may still have sent an answer or two. A hundred come from the new one.
+    // The old leader may still have sent a response or two, so wait for 100 to be sure that the new leader is
+    // responding.
     while progress.written.load(Ordering::Relaxed) < at_end + 100 {
         if began.elapsed() > STEP_TIMEOUT {
             bail!("no writes {} s after the leader was lost", STEP_TIMEOUT.as_secs());

@@ -11,7 +11,7 @@ use crate::data::{Data, Filling, fill};
 use crate::store::Store;
 use crate::testbed::Testbed;
 
-/// How long a store idles after it was filled.
+/// The time that a store stays idle after it was filled.
 const REST: Duration = Duration::from_secs(10);
 
 /// The resident memory of one store. Each pair of figures is from right after it was filled, and after an idle time.
@@ -21,7 +21,7 @@ pub(crate) struct ManyKeys {
     pub(crate) keys: u32,
     pub(crate) fill_seconds: f64,
     pub(crate) largest_mb: [f64; 2],
-    /// Without memory-mapped files.
+    /// The resident memory of the largest process, excluding memory-mapped files.
     pub(crate) largest_own_mb: [f64; 2],
     pub(crate) total_mb: [f64; 2],
 }

@@ -1,11 +1,11 @@
 //! The rows that are not plain loads. Each starts its own clusters:
 //!
-//! * `failover`: how long writes stop when the leader is killed, stopped or paused;
+//! * `failover`: how long writes stall when the leader is killed, stopped or paused;
 //! * `catch_up`: how fast a node catches up after it missed many writes;
 //! * `memory`: the memory of a node with a million keys;
-//! * `restart`: how soon a node serves after its start;
-//! * `pair`: what ten million keys cost, and what TLS costs;
-//! * `checkpoint`: what a checkpoint adds to the latency;
+//! * `restart`: how soon a node is available after its start;
+//! * `pair`: the cost of ten million keys, and the cost of TLS;
+//! * `checkpoint`: the latency that a checkpoint adds;
 //! * `nodes`: the cost of a write with seven nodes.
 
 pub(crate) mod catch_up;
@@ -37,19 +37,19 @@ pub(crate) const TRIALS: &[&str] =
 /// Sizes and durations of the trials.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Sizes {
-    /// How often the leader is killed, stopped and paused (rows "failover", "hand-over" and "hang")
+    /// The number of times that the leader is killed, stopped and paused (rows "failover", "hand-over" and "hang")
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(0..=100))]
     pub(crate) failover_rounds: u32,
-    /// How many writes a node misses (row "catch-up")
+    /// The number of writes that a node misses (row "catch-up")
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1_000..=20_000_000))]
     pub(crate) missed_writes: u64,
-    /// With how many keys memory is measured (rows "memory" and "restart")
+    /// The number of keys with which memory is measured (rows "memory" and "restart")
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(1_000..=20_000_000))]
     pub(crate) keys_memory: u32,
-    /// With how many keys throughput is measured (rows "keys" and "restart")
+    /// The number of keys with which throughput is measured (rows "keys" and "restart")
     #[arg(long, default_value_t = 10_000_000, value_parser = clap::value_parser!(u32).range(1_000..=20_000_000))]
     pub(crate) keys_many: u32,
-    /// How many minutes each load takes (row "checkpoint")
+    /// The duration of each load, in minutes (row "checkpoint")
     #[arg(long, default_value_t = 4.0, value_parser = minutes)]
     pub(crate) checkpoint_minutes: f64,
 }

@@ -17,10 +17,10 @@ use crate::stores::quorate::{Quorate, Setup};
 use crate::testbed::Testbed;
 use crate::trials::checkpoint::{AFTERMATH, POLL_INTERVAL};
 
-/// How often each load runs. Many short turns even out the speed of the machine.
+/// The number of times that each load runs. Many short runs average out variations in the machine's speed.
 const ROUNDS: u32 = 30;
 
-/// A turn is this many times shorter than a row of the loads.
+/// Each run is shorter than a regular benchmark row by this factor.
 const TURN_DIVISOR: u32 = 5;
 
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(600);
@@ -28,7 +28,7 @@ const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The same loads on two clusters.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Pair {
-    /// With [`KEYS`] keys, and without TLS.
+    /// The baseline cluster, with [`KEYS`] keys and without TLS.
     pub(crate) usual: Side,
     pub(crate) other: Side,
 }
@@ -43,7 +43,7 @@ pub(crate) struct Side {
 }
 
 impl Pair {
-    /// A figure of the other cluster divided by that of the usual one, from each round.
+    /// Returns the spread of the per-round ratios of a metric: the other cluster divided by the baseline.
     pub(crate) fn ratio(&self, row: &str, figure: fn(&Sample) -> f64) -> Option<Spread> {
         let rounds = self.other.figures(row, figure).zip(self.usual.figures(row, figure));
         Spread::of(rounds.map(|(other, usual)| other / usual))
@@ -51,7 +51,7 @@ impl Pair {
 }
 
 impl Side {
-    /// A figure of one row, from each round.
+    /// Returns the values of one metric for a row, one per round.
     pub(crate) fn figures(
         &self,
         row: &str,
@@ -61,7 +61,7 @@ impl Side {
     }
 }
 
-/// Compares the usual cluster with one that has this many keys, and TLS or not.
+/// Compares the baseline cluster with one that has `keys` keys and, if `tls` is set, uses TLS.
 pub(crate) async fn measure(
     testbed: &Testbed,
     times: Times,
@@ -90,7 +90,8 @@ pub(crate) async fn measure(
     Ok(Pair { usual: usual.end(KEYS), other: other.end(keys) })
 }
 
-/// Waits until no node writes a checkpoint, or has just done so. It would slow both clusters, as they share a disk.
+/// Waits until no node is writing or has just written a checkpoint. A checkpoint would slow down both clusters, as they
+/// share a disk.
 async fn finish_checkpoints(clusters: &[&mut Cluster]) {
     let is_writing = || clusters.iter().any(|cluster| cluster.store.is_writing_checkpoint());
     while is_writing() {

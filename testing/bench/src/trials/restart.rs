@@ -1,5 +1,5 @@
-//! How long a machine with many keys takes from its start until it serves. It is the only one of its cluster, so no
-//! other can answer for it.
+//! Measures how long a machine with many keys takes from startup until it is available. The cluster has only this
+//! machine, so no other can respond in its place.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use crate::testbed::Testbed;
 
 const ROUNDS: u64 = 5;
 
-/// Each attempt has a new client and ends after this time, so that no client's backoff is measured.
+/// The timeout of one attempt. Each attempt uses a new client, so that client backoff does not affect the result.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(50);
 
 const START_TIMEOUT: Duration = Duration::from_secs(120);

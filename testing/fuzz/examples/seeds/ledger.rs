@@ -1,4 +1,4 @@
-//! The first inputs of the target `ledger`. The first byte selects the decoder.
+//! The seed inputs of the `ledger` fuzz target. The first byte selects the decoder.
 
 use quorate_fuzz::ledger::{block, file, key};
 use quorate_ledger::audit::Audit;

@@ -1,5 +1,5 @@
-//! Writes the first inputs of every target to `testing/fuzz/seeds/TARGET/`. They come from the encoders of the product, so they
-//! always have the current formats. `testing/fuzz/run` calls this.
+//! Writes the seed inputs of every fuzz target to `testing/fuzz/seeds/TARGET/`. The seeds are generated with the
+//! production encoders, so they always use the current formats. `testing/fuzz/run` runs this program.
 
 mod ledger;
 mod messages;
@@ -124,7 +124,7 @@ fn entry(index: u64) -> Entry {
     Entry { id: entry_id(index), time, author, token: Some(token), command: Command::Txn(txn()) }
 }
 
-/// An entry for every command, from this index on. Each has an effect, even on an empty store.
+/// Returns one entry for every command, starting at index `first`. Each has an effect, even on an empty store.
 fn entries(first: u64) -> Vec<Entry> {
     let lease = LeaseId(5);
     let barrier = Barrier { view: view(), before: view().members, ..Barrier::default() };
@@ -186,7 +186,8 @@ fn batches(seeds: &Seeds) {
     }
 }
 
-/// The directory of a log after each of several steps: writes over several segments, a cut, a shortening, and damage.
+/// Writes the directory of a log as a seed after each of several steps: writes that span several segments, truncation
+/// at either end, and corruption.
 fn logs(seeds: &Seeds) {
     let options =
         DiskOptions { segment_bytes: 8192, ..DiskOptions::new(DiskId(directory::DISK_ID)) };

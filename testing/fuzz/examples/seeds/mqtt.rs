@@ -1,4 +1,4 @@
-//! What MQTT clients send.
+//! Seed inputs with the packets that MQTT clients send.
 
 use crate::Seeds;
 
@@ -6,7 +6,7 @@ fn packet(first: u8, body: &[u8]) -> Vec<u8> {
     [&[first, body.len() as u8], body].concat()
 }
 
-/// A stored session with a will gets its own messages, is resumed, and unsubscribes.
+/// Writes seeds in which a stored session with a will receives its own messages, is resumed, and unsubscribes.
 pub(crate) fn connections(seeds: &Seeds) {
     let connect = packet(0x10, b"\0\x04MQTT\x04\xec\0\x3c\0\x01c\0\x03a/w\0\x01!\0\x01u\0\x01p");
     let packets = [

@@ -15,20 +15,20 @@ use crate::ports::{free_address, free_pair};
 use crate::program::{quorate_command, stderr, succeeds};
 use crate::wait::until;
 
-/// Every user's first password.
+/// The initial password of every user.
 pub const PASSWORD: &str = "first";
 
-/// It is killed when dropped.
+/// A running `quorate serve` process, which is killed when this value is dropped.
 pub struct Machine {
     daemon: Daemon,
     pub server: String,
     pub node: String,
     pub http: String,
     pub etcd: String,
-    /// Also that of its certificate.
+    /// The name of the machine and of its certificate.
     name: &'static str,
     has_tls: bool,
-    /// The machines of one cluster share it.
+    /// The working directory, shared by all machines of a cluster.
     dir: Rc<TempDir>,
 }
 
@@ -40,7 +40,8 @@ impl Machine {
         machine
     }
 
-    /// A cluster of one machine with TLS. Root, alice and bob have certificates, and alice and bob the role `app`.
+    /// Starts a one-machine cluster with TLS. The users root, alice and bob have certificates, and alice and bob have
+    /// the role `app`.
     pub async fn with_certificates() -> Self {
         let [mut machine] = Self::with_tls(["first"]);
         machine.start_alone(&[]).await;
@@ -48,14 +49,15 @@ impl Machine {
         machine
     }
 
-    /// The same users, with passwords and without TLS.
+    /// Starts a one-machine cluster without TLS. The users root, alice and bob have passwords, and alice and bob have
+    /// the role `app`.
     pub async fn with_passwords() -> Self {
         let machine = Self::plain().await;
         machine.add_users(&[]);
         machine
     }
 
-    /// Machines with a certificate each. None runs yet.
+    /// Creates machines with a certificate each, without starting them.
     pub fn with_tls<const N: usize>(names: [&'static str; N]) -> [Self; N] {
         let dir = Rc::new(tempfile::tempdir().unwrap());
         let machines = names.map(|name| Self::new(dir.clone(), name, true));
@@ -96,7 +98,7 @@ impl Machine {
         }
     }
 
-    /// Starts it with this `--cluster` list, and waits until it listens.
+    /// Starts the machine with `cluster` as its `--cluster` list, and waits until it listens.
     pub async fn start(&mut self, cluster: &str, more: &[&str]) {
         let mut command =
             quorate_command(["serve", "--cluster", cluster, "--listen", &self.server]);
@@ -106,7 +108,7 @@ impl Machine {
         self.daemon.start_listening(command).await;
     }
 
-    /// Starts it as a cluster of its own, and waits until that serves.
+    /// Starts the machine as a one-machine cluster, and waits until the cluster is available.
     pub async fn start_alone(&mut self, more: &[&str]) {
         self.start(&self.server.clone(), more).await;
         self.ready().await;
@@ -121,7 +123,7 @@ impl Machine {
         .await;
     }
 
-    /// Waits until so many watches wait at its node.
+    /// Waits until `count` watches are waiting at the machine's node.
     pub async fn has_watchers(&self, count: usize) {
         until("the watches wait", async || {
             let (_, metrics) = web::get(&self.http, "/metrics", "");
@@ -131,7 +133,7 @@ impl Machine {
         .await;
     }
 
-    /// Does nothing if it does not run.
+    /// Kills the process, if it is running.
     pub fn kill(&mut self) {
         if self.daemon.is_started() {
             self.daemon.kill();
@@ -154,7 +156,7 @@ impl Machine {
         self.daemon.log()
     }
 
-    /// Adds root, and alice and bob with all rights on the prefix app/.
+    /// Adds the user root, and the users alice and bob with all permissions on the prefix `app/`.
     pub fn add_users(&self, how: &[&str]) {
         let root = [&["user", "add", "root"], how].concat();
         succeeds(&mut self.command(self.has_tls.then_some("root"), &root));
@@ -165,12 +167,13 @@ impl Machine {
         }
     }
 
-    /// Runs `quorate certs`, for what needs no cluster.
+    /// Runs a `quorate certs` subcommand that needs no cluster.
     pub fn certs(&self, args: &[&str]) {
         succeeds(quorate_command(["certs"]).args(args).current_dir(self.dir.path()));
     }
 
-    /// A command of `who`: with that certificate if there is TLS, or else with [`PASSWORD`].
+    /// Builds a command that runs as user `who`, authenticated by certificate if TLS is on, and by [`PASSWORD`]
+    /// otherwise.
     pub fn command(&self, who: Option<&str>, args: &[&str]) -> Command {
         let mut command = quorate_command(args);
         command.current_dir(self.dir.path()).env("QUORATE_SERVER", &self.server);
@@ -188,7 +191,7 @@ impl Machine {
         succeeds(&mut self.command(Some(who), args))
     }
 
-    /// Runs a command that must fail with these words.
+    /// Runs a command, and asserts that it fails with an error that contains `words`.
     #[track_caller]
     pub fn refuses(&self, who: &str, args: &[&str], words: &str) {
         let output = self.command(Some(who), args).output().unwrap();
@@ -225,7 +228,7 @@ impl Drop for Machine {
     }
 }
 
-/// Why a request was denied, which it must have been.
+/// Returns the reason why a request was denied. Panics if it was not denied.
 #[track_caller]
 pub fn denial<T: std::fmt::Debug>(outcome: Result<T, Error>) -> Denial {
     match outcome {

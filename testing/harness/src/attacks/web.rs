@@ -1,4 +1,4 @@
-//! HTTP by hand, for the HTTP API, the dashboard and etcd's JSON gateway.
+//! A minimal HTTP client for the HTTP API, the dashboard and etcd's JSON gateway.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
@@ -31,7 +31,8 @@ impl Connection {
         self.write(&format!("{head}\r\n\r\n{body}"));
     }
 
-    /// The other end may answer and hang up before everything is sent.
+    /// Writes raw text. Ignores errors, because the server may respond and close the connection before everything is
+    /// sent.
     pub fn write(&mut self, text: &str) {
         let _ = self.0.get_mut().write_all(text.as_bytes());
     }
@@ -85,7 +86,7 @@ pub fn body((_, text): &Response) -> &str {
     text.split_once("\r\n\r\n").unwrap().1
 }
 
-/// The body of a response that must have this status.
+/// Asserts that a response has the given status, and returns its body as JSON.
 #[track_caller]
 pub fn json(response: &Response, status: u16) -> Json {
     assert_eq!(response.0, status, "{}", response.1);
@@ -100,11 +101,11 @@ pub struct Events {
 }
 
 impl Events {
-    /// Watches with these query parameters. `None` unless the response is 200.
+    /// Starts a watch with the given query parameters. Returns `None` unless the status is 200.
     pub fn open(address: &str, query: &str, headers: &str, last_id: &str) -> Option<Self> {
         let mut stream = TcpStream::connect(address).ok()?;
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        // This version has no chunks.
+        // HTTP/1.0 avoids chunked encoding.
         let head =
             format!("GET /v1/watch?{query} HTTP/1.0\r\nLast-Event-ID: {last_id}\r\n{headers}\r\n");
         stream.write_all(head.as_bytes()).ok()?;
@@ -161,7 +162,7 @@ pub fn etcd(address: &str, path: &str, token: &str, body: &Json) -> Response {
     connection.response()
 }
 
-/// Logs in at etcd's API.
+/// Logs in through the etcd API, and returns the token.
 pub fn token(address: &str, name: &str, password: &str) -> String {
     let login = json!({ "name": name, "password": password });
     let (code, text) = etcd(address, "auth/authenticate", "", &login);

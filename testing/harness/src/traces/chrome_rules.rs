@@ -1,5 +1,5 @@
-//! The rules of Chrome's trace event format, as chrome://tracing and Perfetto apply them. What either
-//! would warn of fails here.
+//! Validates files against Chrome's trace event format, as chrome://tracing and Perfetto interpret it. Anything that
+//! either tool would warn about fails the check.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +8,7 @@ use serde_json::Value;
 /// A process and its track.
 type Track = (u64, u64);
 
-/// In nanoseconds. The file has microseconds with three decimals.
+/// Converts a timestamp to nanoseconds. The file has microseconds with three decimals.
 fn ns(value: &Value) -> i64 {
     let us = value.as_f64().expect("a time is a number");
     (us * 1000.0).round() as i64

@@ -1,4 +1,4 @@
-//! The causality that the page should show of a document, found the slow way: by following every edge.
+//! Computes the causal order that the trace page should show for a document, by naively following every edge.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ pub struct Expected {
     from: Vec<Option<usize>>,
 }
 
-/// Which events are before one of them, and which after.
+/// The causal past and future of one event.
 pub struct Cone {
     event: usize,
     past: Vec<bool>,
@@ -43,7 +43,7 @@ impl Expected {
         Self { process, names, before, after, from }
     }
 
-    /// The send of a receive.
+    /// Returns the send event that matches a receive event.
     pub fn from(&self, event: usize) -> Option<usize> {
         self.from[event]
     }
@@ -52,7 +52,7 @@ impl Expected {
         Cone { event, past: reached(&self.before, event), future: reached(&self.after, event) }
     }
 
-    /// The event's clock: how many events of each process it has in its past, itself included.
+    /// Returns the event's vector clock: the number of events of each process in its causal past, including itself.
     pub fn clock(&self, cone: &Cone) -> Value {
         let mut clock = Map::new();
         for (event, process) in self.process.iter().enumerate() {

@@ -1,5 +1,5 @@
-//! The rules of ShiViz and TSViz, with their error messages: those of `LogParser`, `VectorTimestamp` and
-//! `ModelGraph`, and of the step-by-step check that is in ShiViz's code but never called.
+//! Validates logs as ShiViz and TSViz do, with the same error messages. Covers the checks of `LogParser`,
+//! `VectorTimestamp` and `ModelGraph`, and the step-by-step check that ShiViz contains but never calls.
 
 use std::collections::BTreeMap;
 
@@ -39,7 +39,7 @@ pub fn check(file: &str) {
 
 /// The events of each host, with their times, in the order of its clock.
 fn parse(parser: &str, log: &str) -> BTreeMap<String, Vec<(String, Clock)>> {
-    // The viewers take every parenthesis for a named group.
+    // The viewers treat every parenthesis as the start of a named group.
     assert_eq!(parser.matches('(').count(), parser.matches("(?<").count());
     let expression = RegexBuilder::new(parser).multi_line(true).build().unwrap();
     let names: Vec<_> = expression.capture_names().flatten().collect();
@@ -53,7 +53,7 @@ fn parse(parser: &str, log: &str) -> BTreeMap<String, Vec<(String, Clock)>> {
         let whole = found.get(0).unwrap();
         assert_eq!(log[end..whole.start()].trim(), "", "no line is skipped");
         end = whole.end();
-        // JavaScript knows more line ends, and its dot matches none of them.
+        // JavaScript has additional line terminators, and `.` in its regular expressions matches none of them.
         assert!(!whole.as_str().contains(['\r', '\u{2028}', '\u{2029}']));
         let clock: Clock = serde_json::from_str(&found["clock"]).unwrap();
         let host = found["host"].to_owned();

@@ -17,7 +17,7 @@ pub struct Stage {
 }
 
 impl Stage {
-    /// Prints why and returns `None` if there is no browser.
+    /// Starts a browser. If none is installed, prints the reason and returns `None`.
     pub fn new() -> Option<Self> {
         let Some(program) = browser::find() else {
             crate::skip::skip("there is no chromium in the path (apt-get install chromium)");
