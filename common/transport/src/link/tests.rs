@@ -1,0 +1,66 @@
+//! Unit tests of [`Link`](super::Link).
+
+use bytes::Bytes;
+use futures::{SinkExt, StreamExt};
+use quorate_protocol::rpc::registry::{RegistryClient, RegistryRequest, RegistryResponse};
+use quorate_protocol::view::Directory;
+
+use super::*;
+use crate::accept::Listener;
+use crate::serve::serve_channel;
+use crate::stub::{unwrap_error, within};
+use quorate_protocol::ids::ClusterId;
+
+#[tokio::test]
+async fn the_answer_to_another_method_is_an_error_and_no_panic() {
+    let cluster = KnownCluster::default();
+    let mut listener =
+        Listener::bind("127.0.0.1:0", Service::OF_SERVER, cluster.clone()).await.unwrap();
+    let address = listener.local_address().unwrap().to_string();
+    tokio::spawn(async move {
+        let connection = listener.accept().await.unwrap().into_connection();
+        serve_channel(connection, |_: RegistryRequest, responder| {
+            responder.send(RegistryResponse::Nodes(Directory::default()));
+        })
+        .await
+    });
+    let registry = RegistryClient::from(Link::new(address, Service::Registry, cluster));
+    assert!(registry.nodes(within(TIMEOUT_MAX)).await.unwrap().is_empty());
+    let error: CallError = unwrap_error(registry.status(within(TIMEOUT_MAX)).await.unwrap_err());
+    assert!(error.to_string().contains("a different call") && !error.is_undelivered(), "{error}");
+}
+
+#[tokio::test]
+async fn requests_over_the_bound_wait_and_dropped_ones_are_never_sent() {
+    let cluster = KnownCluster::new(ClusterId(1));
+    let mut listener =
+        Listener::bind("127.0.0.1:0", Service::OF_NODE, cluster.clone()).await.unwrap();
+    let address = listener.local_address().unwrap().to_string();
+    let link = Link::<Bytes, Bytes>::new(address, Service::Kv, cluster);
+    let mut calls: Vec<_> =
+        (0..IN_FLIGHT_MAX + 3).map(|_| Box::pin(link.call(Bytes::new(), TIMEOUT_MAX))).collect();
+    for call in &mut calls {
+        assert!(futures::poll!(call).is_pending());
+    }
+    let accepted = listener.accept().await.unwrap();
+    let mut acceptor = accepted.into_connection::<Bytes, Bytes>();
+    for expected in 0..IN_FLIGHT_MAX as u64 {
+        let request = acceptor.next().await;
+        assert!(matches!(request, Some(Ok(Call::Request { id, .. })) if id == expected));
+    }
+    assert_eq!(link.shared.state().queue.len(), 3);
+
+    // A response frees capacity for the next request.
+    drop(calls.remove(IN_FLIGHT_MAX));
+    acceptor.send(Reply::Done { id: 0, body: Bytes::new() }).await.unwrap();
+    assert_eq!(calls.remove(0).await, Ok(Bytes::new()));
+    let expected = IN_FLIGHT_MAX as u64 + 1;
+    let request = acceptor.next().await;
+    assert!(matches!(request, Some(Ok(Call::Request { id, .. })) if id == expected));
+
+    // The connection ends with the last call and the last link.
+    drop(calls);
+    assert!(link.shared.state().queue.is_empty());
+    drop(link);
+    assert!(acceptor.next().await.is_none());
+}
