@@ -17,13 +17,13 @@
 //! viewers merge them into one bar if they overlap.
 //!
 //! ```
-//! use quorate_traces::{ChromeTrace, Identity, Options, Recorder, chrome::SpanOptions};
+//! use quorate_traces::{ChromeTrace, Options, ProcessIdentity, Recorder, chrome::SpanOptions};
 //! use tracing_subscriber::prelude::*;
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let dir = tempfile::tempdir()?;
 //! # let dir = dir.path();
-//! let recorder = Recorder::start(dir, "node", Identity::default(), Options::default())?;
+//! let recorder = Recorder::start(dir, "node", ProcessIdentity::default(), Options::default())?;
 //! let (layer, trace) = ChromeTrace::beside(&recorder, SpanOptions::default())?;
 //! let subscriber = tracing_subscriber::registry().with(layer);
 //! tracing::subscriber::with_default(subscriber, || {

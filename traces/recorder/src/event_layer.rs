@@ -5,12 +5,12 @@
 //! event look like a message between processes, are renamed to `from_` and `to_`.
 //!
 //! ```
-//! use quorate_traces::{EventLayer, Identity, Options, Recorder};
+//! use quorate_traces::{EventLayer, Options, ProcessIdentity, Recorder};
 //! use tracing_subscriber::prelude::*;
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let dir = tempfile::tempdir()?;
-//! let recorder = Recorder::start(dir.path(), "node", Identity::default(), Options::default())?;
+//! let recorder = Recorder::start(dir.path(), "node", ProcessIdentity::default(), Options::default())?;
 //! let subscriber = tracing_subscriber::registry().with(EventLayer::new(recorder.clone()));
 //! tracing::subscriber::with_default(subscriber, || {
 //!     tracing::info!(epoch = 3, "took over");
