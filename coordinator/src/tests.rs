@@ -7,12 +7,12 @@
 //!
 //! ```text
 //! own NODE [log=1.1,1.2] [base=1.0] [applied=1.2]     the coordinator's node id, log and state
-//! appoint EPOCH MEMBER… [active=n1,n2] [nodes=n1,n2]  its own replica promises at once
-//! serve EPOCH MEMBER… [nodes=]    a whole takeover or change of members, with everyone answering
+//! appoint EPOCH MEMBER… [active=n1,n2] [nodes=n1,n2]  appoints the coordinator; its own replica promises at once
+//! serve EPOCH MEMBER… [nodes=]    runs a complete takeover or membership change, in which all nodes respond
 //! prepared NODE POSITION | fenced=e2/n2 | marked | incarnation=inc0 | notready | lost
 //! held NODE [LAST] [all=] [full=] acknowledges the oldest unanswered append, or all of them;
-//!                                 `full`: the log has no room for more
-//! applying NODE…                  acknowledges all appends but the rounds
+//!                                 `full`: the node's log has no space left
+//! applying NODE…                  acknowledges all appends except the rounds
 //! gap NODE HINT, refused NODE fenced=e2/n2|marked|notready|incarnation=inc0, lost NODE
 //! answers NODE [other|unknown|nothing] [epoch=] [number=]  answers the oldest unanswered round; by default with the
 //!                                 fingerprint of our own state
@@ -20,31 +20,31 @@
 //! copied [VERSION]                our own state copy ended; without an entry id it failed
 //! copies NODE                     a node fetches another page of our state
 //! applied [VERSION]               our own state applies what is committed; after `serve` it does so by itself
-//! lags                            from now on, it no longer does so by itself
+//! lags                            stops our own state from applying entries automatically
 //! promised e2/n2                  our own replica promises to follow another coordinator
-//! damaged KEY                     flips a bit in our own state, which is noticed when the key is read
+//! damaged KEY                     flips a bit in our own state, which is detected when the key is read
 //! write CALL KEY VALUE [lease=] [token=c1.1] [for=MS] [times=]  `times`: repeats the value
 //! delete CALL KEY, grant CALL LEASE MS, revoke CALL LEASE, raise CALL VERSION [token=] [for=]
-//! publish CALL KEY VALUE          `layer=` makes this or any other transaction that of a layer; `room=`: it needs room
+//! publish CALL KEY VALUE          `layer=` makes any transaction a layer's; `room=`: it needs free capacity
 //! cursor CALL NAME LEASE [to=], remove-cursor CALL NAME
 //! clear CALL PREFIX               deletes a range
-//! scan CALL PREFIX [times=]       a change with so many conditions on a range
-//! compare CALL KEY [times=]       the same on one key
+//! scan CALL PREFIX [times=]       a change with `times` conditions on a range
+//! compare CALL KEY [times=]       a change with `times` conditions on one key
 //! users CALL NAME…                turns access control on; each user may read and write `NAME/…`
 //! remove CALL NAME                removes a user
 //! read CALL KEY [times=] [keys=], keep CALL LEASE [ask=], confirm CALL [for=]   `ask`: does not renew
-//! by NAME | machine | stranger | unknown     who calls from now on; at first a client without a login
-//! knows VERSION [except=n2]       the state machine version that the nodes know; at first 1
-//! time MS                         the time of day from now on
+//! by NAME | machine | stranger | unknown     sets the caller; initially a client without a login
+//! knows VERSION [except=n2]       the state machine version that the nodes support; initially 1
+//! time MS                         sets the wall-clock time
 //! activated [refused=] [lost=], proposed EPOCH MEMBER… | refused | lost
 //! live [newest=e2/n2] [nodes=n1,n2] [instead=n2,n4] [removed=n3] [marked=n3] [lost=]
 //!                                 `instead`: these nodes have the same address
 //! report REPORTER SILENT [epoch=], leaving NODE [back=], stop
-//! set NAME VALUE                  changes a setting; the next `live` tells the coordinator
+//! set NAME VALUE                  changes a setting; the next `live` notifies the coordinator
 //! wait MS                         ticks every 10 ms
 //! own-log-lost VERSION            our own log lacks everything after this entry
-//! full, room                      whether our own log has room for another batch
-//! state-full, state-room [BYTES]  whether our own state has room
+//! full, room                      sets whether our own log has space for another batch
+//! state-full, state-room [BYTES]  sets whether our own state has free capacity
 //! state                           prints the coordinator's role, view and last committed entry
 //! ```
 

@@ -12,7 +12,7 @@ async function get(path) {
   return response
 }
 
-// Bytes that are not UTF-8 come in other fields. This program shows them as they come.
+// Keys and values that are not UTF-8 arrive in the base64 fields instead. This program prints them undecoded.
 const decode = it => ({ change: it.change, key: it.key ?? it.key_base64, value: it.value ?? it.value_base64 })
 
 async function follow() {
@@ -24,7 +24,7 @@ async function follow() {
   } while (found.next)
   console.log(JSON.stringify(settings))
 
-  // The watch begins exactly where the list ends.
+  // The watch starts at the position of the list, so it misses no change.
   const stream = await get(`watch?prefix=app/&after=${found.position}`)
   for await (const line of createInterface({ input: Readable.fromWeb(stream.body) })) {
     const { change, key, value } = line.startsWith('data: ') ? decode(JSON.parse(line.slice(6))) : {}

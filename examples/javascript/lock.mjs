@@ -14,7 +14,7 @@ const lease = (await call('POST', 'leases', { ttl: '10s', key: 'locks/report/' }
 const renewals = setInterval(() => call('POST', `leases/${lease}/renew`).catch(console.error), 3000)
 try {
   const { key, token } = await call('POST', `locks/report?lease=${lease}&wait=1m`)
-  // Pass the token to any other system that the lock protects. It must refuse lower ones than it has seen.
+  // Pass this fencing token to any other system that the lock protects. That system must reject older tokens.
   const { held } = await call('POST', 'txn', {
     if: [{ key, created: token }],
     then: [{ write: { key: 'report/token', value: String(token) } }],

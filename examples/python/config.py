@@ -15,7 +15,7 @@ def show(settings):
 
 
 def text(fields, name):
-    """Bytes that are not UTF-8 come in another field. This program shows them as they come."""
+    """Data that is not UTF-8 arrives in a base64 field instead. This program prints it undecoded."""
     return fields.get(name, fields.get(f"{name}_base64"))
 
 
@@ -30,7 +30,7 @@ def follow():
         page = f"&page={found['next']}"
     show(settings)
 
-    # The watch begins exactly where the list ends. An idle stream sends a line every five seconds.
+    # The watch starts at the position of the list, so it misses no change. An idle stream sends a line every five seconds.
     with urlopen(f"{URL}/v1/watch?prefix=app/&after={found['position']}", timeout=20) as stream:
         for line in stream:
             if not line.startswith(b"data: ") or not line.endswith(b"\n"):

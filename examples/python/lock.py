@@ -31,7 +31,7 @@ lease = call("POST", "leases", {"ttl": "10s", "key": "locks/report/"})["id"]
 threading.Thread(target=renew, args=[lease], daemon=True).start()
 try:
     lock = call("POST", f"locks/report?lease={lease}&wait=1m", timeout=75)
-    # Pass the token to any other system that the lock protects. It must refuse lower ones than it has seen.
+    # Pass this fencing token to any other system that the lock protects. That system must reject older tokens.
     result = call("POST", "txn", {
         "if": [{"key": lock["key"], "created": lock["token"]}],
         "then": [{"write": {"key": "report/token", "value": str(lock["token"])}}],

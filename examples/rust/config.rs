@@ -1,6 +1,6 @@
 //! Keeps a live copy of the settings below `app/`, and prints it whenever it changes.
 
-#![allow(clippy::print_stdout, reason = "it is a command")]
+#![allow(clippy::print_stdout, reason = "a command-line program")]
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! Takes the lock `report`, and writes a key on the condition that it still holds the lock.
 
-#![allow(clippy::print_stdout, reason = "it is a command")]
+#![allow(clippy::print_stdout, reason = "a command-line program")]
 
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! Machines inside the test's own process.
 
-#![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
+#![allow(clippy::unwrap_used, reason = "test helpers may panic, like tests")]
 
 use std::future::pending;
 use std::sync::mpsc;

@@ -1,6 +1,6 @@
 //! The relays of real machines.
 
-#![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
+#![allow(clippy::unwrap_used, reason = "test helpers may panic, like tests")]
 
 use std::time::Duration;
 

@@ -1,10 +1,10 @@
 //! Checkpoints: snapshots of the state as of one entry, each stored in a single file.
 //!
 //! ```text
-//! DIR/checkpoint            the newest one
-//! DIR/checkpoint.next       one that is being written; never read
-//! DIR/checkpoint.damaged-N  one that cannot be used, set aside for the operator; safe to delete
-//! DIR/checkpoint.older      at an observer: the last one of a history that the cluster has given up
+//! DIR/checkpoint            the newest checkpoint
+//! DIR/checkpoint.next       a checkpoint that is being written; never read
+//! DIR/checkpoint.damaged-N  an unusable checkpoint, set aside for the operator; safe to delete
+//! DIR/checkpoint.older      at an observer: the last checkpoint of a history that the cluster has abandoned
 //! DIR/checkpoint.older-N    the same for the second such history, and so on
 //!
 //! magic 8 bytes "quorckp1" | disk id u128 LE | crc32c of both u32 LE | the parts of a snapshot

@@ -1,6 +1,6 @@
 //! Tests the client against processes that misbehave on purpose.
 
-#![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
+#![allow(clippy::unwrap_used, reason = "test helpers may panic, like tests")]
 
 mod fake;
 

@@ -1,6 +1,6 @@
 //! The macro [`invariant!`](crate::invariant!).
 
-/// Asserts a numbered invariant of the protocol (`docs/internals/protocol.md`), in release builds too.
+/// Asserts a numbered invariant (see "Invariants" in `ARCHITECTURE.md`), in release builds too.
 #[macro_export]
 macro_rules! invariant {
     ($holds:expr, $($why:tt)+) => {

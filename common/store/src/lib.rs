@@ -50,7 +50,7 @@
 //! identifies its author, and [`Store::authorize`] checks the author's permissions against the state to which the entry
 //! is applied.
 //!
-//! # Rules
+//! # Determinism
 //!
 //! The behaviour of [`Store::apply`] depends only on the state and the entry, never on anything that can be tuned.
 //! Changing that behaviour requires a new [state machine version](Store::state_machine_version). The logs in

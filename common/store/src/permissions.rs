@@ -52,7 +52,7 @@ impl Store {
         if rights == Rights::All {
             return Ok(());
         }
-        let name = who.account().expect("only users and observers have limited rights");
+        let name = who.account().expect("only users and observers have limited permissions");
         let is_observer = *who == Principal::Observer;
         let user = LimitedUser { store: self, name: &name, rights, is_observer };
         user.check(action).map_err(|what| match is_observer {

@@ -8,11 +8,11 @@
 //!  0  magic     8 bytes  "QUORATE\n"
 //!  8  version   u16 LE   of the protocol
 //! 10  service   u8       the service that the connection is for
-//! 11  status    u8       from the acceptor: 0 for welcome, or the reason why not; from the dialer: 0
+//! 11  status    u8       from the acceptor: 0 if accepted, or the reason for rejection; from the dialer: 0
 //! 12  flags     u32 LE   see Hello::LOGS_IN and IS_MACHINE; unknown flags are ignored
 //! 16  cluster   u128 LE  zero if it is not known yet
 //! 32  disk      u128 LE  from the dialer: the disk that must answer, zero for any;
-//!                        from the acceptor: its own, zero if it keeps none
+//!                        from the acceptor: its own disk id, zero if it has no disk
 //! ```
 //!
 //! An address does not identify a node. Another process, with an empty or a different disk, may now be listening there,

@@ -23,7 +23,7 @@
 //! # }
 //! # use service::{EchoRequest, EchoResponse};
 //!
-//! // What traces show of a message. The defaults show nothing.
+//! // `Traced` selects the fields that traces show. By default they show none.
 //! impl Traced for EchoRequest {}
 //! impl Traced for EchoResponse {}
 //!
@@ -93,7 +93,7 @@
 //! * `server`: enables the accepting side. A client needs only the dialing side, and builds without this feature.
 //! * `trace`: lets a process be traced.
 //!
-//! # Bounds
+//! # Resource limits
 //!
 //! | resource | limit | behaviour at the limit |
 //! | --- | --- | --- |
@@ -124,7 +124,7 @@
 
 #![cfg_attr(
     not(feature = "server"),
-    expect(dead_code, reason = "the modules of the handshake describe both of its sides")
+    expect(dead_code, reason = "the handshake modules also contain the accepting side")
 )]
 
 pub mod service;

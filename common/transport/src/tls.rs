@@ -397,7 +397,7 @@ impl Loaded {
 }
 
 /// `ring` lacks post-quantum key exchange, but the alternative, `aws-lc-rs`, takes minutes to build.
-#[expect(deprecated, reason = "the replacement needs a C library of its own")]
+#[expect(deprecated, reason = "the alternative to `ring` needs another C library")]
 fn provider() -> Arc<CryptoProvider> {
     let mut provider = ring::default_provider();
     // Omit P-384, which would be preferred, and costs both ends milliseconds for each connection.

@@ -1,6 +1,6 @@
 //! The transport over real sockets.
 
-#![allow(clippy::unwrap_used, reason = "a failed step is a failed test, in helpers too")]
+#![allow(clippy::unwrap_used, reason = "test helpers may panic, like tests")]
 
 use std::time::Duration;
 

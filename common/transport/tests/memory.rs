@@ -1,8 +1,8 @@
 //! Tests the memory use of decoding the largest frames. For each message with a list, the test fills a frame with as
 //! many of the smallest elements as fit.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot make its frames has failed")]
-#![allow(clippy::print_stdout, reason = "the figures are worth reading")]
+#![allow(clippy::unwrap_used, reason = "test helpers may panic, like tests")]
+#![allow(clippy::print_stdout, reason = "the test prints its measurements")]
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_heap_meter::{Counting, measured};

@@ -86,7 +86,7 @@ fn entry(entry: &Entry) -> String {
         Command::Shrink { revision } => format!("shrink r{revision}"),
         Command::Access(changes) => changes.last().map(ToString::to_string).unwrap_or_default(),
         Command::SkipTo { revision } => format!("skip to r{revision}"),
-        Command::RaiseRules { to } => format!("raise the rules to {to}"),
+        Command::RaiseRules { to } => format!("raise the version to {to}"),
     };
     let time = if entry.time.0 > 0 { format!(" at {}", entry.time.0) } else { String::new() };
     let user = entry.author.who.name().map(|user| format!(" by {user}")).unwrap_or_default();

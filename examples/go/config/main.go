@@ -20,7 +20,7 @@ func baseURL() string {
 	return "http://127.0.0.1:4780"
 }
 
-// Bytes that are not UTF-8 come in the fields for base64 instead. This program shows them as they come.
+// Keys and values that are not UTF-8 arrive in the base64 fields instead. This program prints them undecoded.
 type entry struct {
 	Change, Key, Value string
 	KeyBase64          string `json:"key_base64"`
@@ -40,7 +40,7 @@ func get(path string) (io.ReadCloser, error) {
 	return response.Body, nil
 }
 
-// list fills settings, and returns the position at which a watch continues the list.
+// list fills settings, and returns the position from which to watch for later changes.
 func list(settings map[string]string) (string, error) {
 	for query := ""; ; {
 		body, err := get("kv?prefix=app/" + query)

@@ -70,7 +70,7 @@ func report() error {
 	if err := call("POST", "locks/report?wait=1m&lease="+lease.ID, nil, &lock); err != nil {
 		return err
 	}
-	// Pass the token to any other system that the lock protects. It must refuse lower ones than it has seen.
+	// Pass this fencing token to any other system that the lock protects. That system must reject older tokens.
 	txn := object{
 		"if":   []object{{"key": lock.Key, "created": lock.Token}},
 		"then": []object{{"write": object{"key": "report/token", "value": fmt.Sprint(lock.Token)}}},

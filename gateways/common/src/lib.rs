@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!  node ──▶ feed ──▶ index ──▶ mailbox ──▶ subscriber ──▶ a client's connection
-//!    └──────────── the past, for one watch ──────┘
+//!    └──────────── history, for one watch ───────┘
 //! ```
 //!
 //! A [`Subscriber`] holds the watches of one consumer. A watch is *live* while it is in the feed's index: the feed then

@@ -18,7 +18,7 @@ class Machine:
         self.server = f"{self.address}:4747"
         self.endpoint = f"http://{self.address}:2379"
         self.process = None
-        # `cat` keeps the namespace, and ends with this program. Its echo shows that the namespace exists.
+        # `cat` keeps the namespace alive, and exits with this program. Its echo shows that the namespace exists.
         self.keeper = subprocess.Popen(["unshare", "--net", "cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         self.keeper.stdin.write(b"\n")
         self.keeper.stdin.flush()
@@ -39,7 +39,7 @@ class Cluster(contextlib.ExitStack):
         super().__init__()
         self.quorate = quorate
         ip("link set lo up")
-        # Without an address of its own, a bridge takes that of a port, and changes it when ports are added.
+        # Without its own MAC address, a bridge uses that of a port, and changes it when ports are added.
         ip("link add bridge address 02:00:00:00:00:01 type bridge")
         ip(f"address add {HUB}/24 dev bridge")
         ip("link set bridge up")
@@ -59,7 +59,7 @@ class Cluster(contextlib.ExitStack):
         ))
 
     def coordinator(self):
-        """Waits until all three machines serve."""
+        """Waits until all three machines are ready."""
         pid = coordinator_pid(self.quorate, self.servers)
         return next(machine for machine in self.machines if machine.process.pid == pid)
 

@@ -1,4 +1,4 @@
-"""What the trials of Patroni, Vault, CoreDNS and Kubernetes share."""
+"""Helpers for the tests of Patroni, Vault, CoreDNS and Kubernetes."""
 
 import contextlib
 import http.client
@@ -10,7 +10,7 @@ import sys
 import time
 
 CLIENT = pathlib.Path(sys.argv[0]).stem.removesuffix("_client")
-# What a call raises if the server is away, or refuses it.
+# The exceptions that a call raises if the server is unreachable or rejects the call.
 FAILURES = (AssertionError, OSError, http.client.HTTPException)
 
 
@@ -19,7 +19,7 @@ def say(text):
 
 
 def until(what, condition, timeout=90):
-    """Returns the first true result of the condition. A call that fails in it counts as false."""
+    """Polls the condition, and returns its first true result. A failed call counts as false."""
     deadline = time.monotonic() + timeout
     while True:
         trouble = "not yet"
@@ -33,7 +33,7 @@ def until(what, condition, timeout=90):
 
 
 def wait(what, condition, timeout=90):
-    """As `until`, and says how long it took."""
+    """Like `until`, but also prints how long the wait took."""
     begin = time.monotonic()
     result = until(what, condition, timeout)
     say(f"{what} after {time.monotonic() - begin:.1f} s")
@@ -82,6 +82,6 @@ def call(method, url, body=None, headers=None, timeout=60):
 
 
 def coordinator_pid(quorate, servers):
-    """Waits until the cluster is healthy, so that it can lose the coordinator."""
+    """Waits until the cluster is healthy, and so tolerates the failure of the coordinator."""
     status = until("Quorate is healthy", lambda: run(quorate, "status", "--server", servers, "-o", "json"))
     return next(node["pid"] for node in json.loads(status)["nodes"] if node["role"] == "coordinator")

@@ -1,7 +1,7 @@
 """Kubernetes' API server and its controllers, which keep their state in Quorate.
 
 Objects of many kinds are created, listed in pages, watched, changed with conditions and deleted. A deployment gets its
-replica set and pods. Then come kills of Quorate's coordinator, a partition, and more Secrets than fit into 128 MiB.
+replica set and pods. The test then kills Quorate's coordinator, partitions it, and stores over 128 MiB of Secrets.
 """
 
 import base64
@@ -77,7 +77,7 @@ class ApiServer:
             with request("GET", self.url + path, headers=self.headers) as response:
                 return response.status == 429 or response.status >= 500
         except ConnectionResetError:
-            # That is how it ends some requests that time out.
+            # The API server ends some timed-out requests this way.
             return True
 
     def is_ready(self):
@@ -86,7 +86,7 @@ class ApiServer:
         return True
 
     def set(self, path, value):
-        """Changes the value of a ConfigMap. Repeating that is no further change."""
+        """Sets the value of a ConfigMap. The call is idempotent."""
         headers = {**self.headers, "Content-Type": "application/merge-patch+json"}
         return call("PATCH", self.url + path, {"data": {"value": str(value)}}, headers)
 
@@ -194,7 +194,7 @@ def kills_and_compaction(cluster, api):
         errors = []
         for step in range(50):
             if step == 10:
-                # From another thread, so that it can hit a change under way.
+                # Kill from another thread, so that the kill can hit a write in flight.
                 threading.Timer(random.uniform(0, 0.02), victim.process.kill).start()
             value += 1
             begin = time.monotonic()
@@ -222,7 +222,7 @@ def kills_and_compaction(cluster, api):
     until("the API server compacts", is_compacted)
     api.set(path, value + 1)
     watch.expect(range(value + 2))
-    say("the watch goes on after a compaction")
+    say("the watch continues after a compaction")
 
 
 def with_controllers(cluster):

@@ -34,7 +34,7 @@ class Vault:
             "api_addr": self.url,
             "cluster_addr": f"https://127.0.0.1:{port + 1}",
             "disable_mlock": True,
-            # So that every read reaches Quorate.
+            # Disable the cache, so that every read reaches Quorate.
             "disable_cache": True,
         }))
 
@@ -47,7 +47,7 @@ class Vault:
         return call(method, f"{self.url}/v1/{path}", body, {"X-Vault-Token": Vault.token})
 
     def active(self):
-        """The address of the active server, as this one knows it."""
+        """Returns the address of the active server, according to this server."""
         return self.call("GET", "sys/leader")["leader_address"]
 
     def write(self, name):
@@ -82,7 +82,7 @@ with contextlib.ExitStack() as processes:
     active_since = second.call("GET", "sys/leader")["active_time"]
     os.kill(coordinator_pid(quorate, servers), signal.SIGKILL)
     wait("the coordinator was killed, and the secrets are read", lambda: second.has("before") and second.has("between"))
-    # For longer than the lock lasts without renewal. Any error ends the test.
+    # Keep checking for longer than the lock's TTL. Any error fails the test.
     written, end = 0, time.monotonic() + 1.5 * LOCK_TTL
     while time.monotonic() < end:
         second.write(f"after-{written}")

@@ -256,7 +256,7 @@ pub(crate) fn deleted(
     pb::DeleteRangeResponse { header, deleted: signed(count), prev_kvs }
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "for `map`")]
+#[expect(clippy::needless_pass_by_value, reason = "the signature must fit `map`")]
 pub(crate) fn key_value(item: Item) -> pb::KeyValue {
     pb::KeyValue {
         key: item.key.as_bytes().to_vec(),

@@ -2,7 +2,7 @@
 //! deployed ledgers would fail their audit. `UPDATE_GOLDENFILES=1` writes missing files, and never changes an existing
 //! one.
 
-#![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
+#![allow(clippy::unwrap_used, reason = "test helpers may panic, like tests")]
 
 use std::fs;
 use std::path::Path;

@@ -46,7 +46,7 @@ class Brokers(contextlib.ExitStack):
         ))
 
     def coordinator(self):
-        """Waits until all three machines serve."""
+        """Waits until all three machines are ready."""
         pid = coordinator_pid(self.quorate, self.servers)
         return next(machine for machine in self.machines if machine.process.pid == pid)
 

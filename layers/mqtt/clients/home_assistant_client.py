@@ -1,6 +1,6 @@
-"""Home Assistant discovers a heater through the broker. Then the heater's machine is killed, and then its own.
+"""Home Assistant discovers a heater through the broker. The test kills the heater's machine, then Home Assistant's.
 
-Both take one address, so each has a proxy that connects to the first machine that is up.
+Both clients accept only one broker address, so each has a proxy that connects to the first machine that is up.
 """
 
 import contextlib
@@ -54,7 +54,7 @@ class Proxy(socketserver.ThreadingTCPServer):
 
 
 class Heater(mqtt.Client):
-    """A thermometer and a switch. Its will is delayed, so a move to another machine does not show."""
+    """A thermometer and a switch. Its will is delayed, so reconnecting to another machine does not publish the will."""
 
     def __init__(self, port):
         super().__init__(mqtt.CallbackAPIVersion.VERSION2, "heater", protocol=mqtt.MQTTv5)
@@ -82,7 +82,7 @@ class Heater(mqtt.Client):
 
 
 class HomeAssistant:
-    """Its REST API, as its first user."""
+    """Home Assistant's REST API, logged in as the first user."""
 
     def __init__(self):
         until("Home Assistant answers", lambda: call("GET", f"{URL}/api/onboarding"), timeout=600)

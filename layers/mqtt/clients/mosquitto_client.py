@@ -1,4 +1,4 @@
-"""mosquitto_pub, mosquitto_sub and mosquitto_rr, used as their manual pages show. Each use is at the next machine."""
+"""mosquitto_pub, mosquitto_sub and mosquitto_rr, used as their manual pages show. Calls rotate through the machines."""
 
 import itertools
 import os
@@ -25,7 +25,7 @@ class Listener:
         assert any(line.startswith("Subscribed") for line in self.process.stdout), "it has not subscribed"
 
     def lines(self):
-        """What it prints until it ends, without the debug output."""
+        """Returns the subscriber's output until it exits, without the debug lines."""
         lines = [line.rstrip("\n") for line in self.process.stdout if not line.startswith("Client ")]
         assert self.process.wait() == 0, lines
         return lines
@@ -63,7 +63,7 @@ def both_versions(version):
     pub("-t lamps/porch -n -r -q 1")
     expect(sub("-t lamps/# -v -C 1"), ["lamps/shed off"])
 
-    # A persistent session gets what it has missed.
+    # A persistent session receives the messages that it missed.
     session = f"-c -i sleeper-{version} -q 2 -t mail"
     sub(f"{session} -E")
     pub("-t mail -q 2 -l", "one\ntwo\n")

@@ -10,7 +10,7 @@ const certs = process.env.CERTS;
 const read = (name) => fs.readFileSync(`${certs}/${name}.pem`);
 const tls = certs ? { ca: read("ca"), cert: read("cert"), key: read("key") } : {};
 
-// A client at the next machine. `expect` takes its next message.
+// Connects a client to the next machine in rotation. `expect` consumes the client's next message.
 async function connect(scheme, options) {
   ports.push(ports.shift());
   const client = mqtt.connect(`${scheme}://127.0.0.1:${ports[0]}`, { ...tls, reconnectPeriod: 0, ...options });
@@ -71,7 +71,7 @@ async function version5(scheme) {
 }
 
 async function main() {
-  // Node also ends if all connections close while a promise waits.
+  // Node.js also exits if all connections close while a promise is pending.
   process.exitCode = 1;
   const schemes = certs ? ["mqtts", "wss"] : ["mqtt", "ws"];
   for (const scheme of schemes) {

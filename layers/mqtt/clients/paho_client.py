@@ -22,7 +22,7 @@ TIMEOUT = 60
 
 
 class Device(mqtt.Client):
-    """A client at the next machine. What its callbacks get is put into queues."""
+    """A client of the next machine in rotation. Its callbacks put their arguments into queues."""
 
     def __init__(self, protocol, transport, session="", will=None):
         is_v5 = protocol == mqtt.MQTTv5

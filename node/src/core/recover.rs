@@ -54,7 +54,7 @@ mod tests {
         let known = vec![LogOp::DurableApplied(v(1, 2))];
         let rebase = |to| Some(vec![LogOp::Rebase(to)]);
         let table = [
-            (v(1, 0), &[1, 1, 1][..], v(1, 2), Some(known), "the log goes on from it"),
+            (v(1, 0), &[1, 1, 1][..], v(1, 2), Some(known), "the log continues from it"),
             (v(0, 0), &[1, 1], v(0, 0), Some(Vec::new()), "all of it is in the log"),
             (v(1, 5), &[1, 1], v(1, 3), None, "the log begins too late"),
             (v(1, 5), &[1, 1], v(0, 0), None, "there is no checkpoint"),

@@ -7,12 +7,12 @@
 //! ```text
 //! new [node=n2] [base=1.3] [log="1.4..1.5,2.6"] [applied=] [promised=e1/n1] [incarnation=inc1]
 //!     [remembered=] [needs-copy=] [marked=] [unknown=]
-//!                                 what it found; `remembered`: the checkpoint that the log has
-//!                                 recorded; `unknown`: it never registered
+//!                                 starts a node with this disk state; `remembered`: the checkpoint recorded
+//!                                 in the log; `unknown`: the node has never registered
 //! registered [newest=e3/n1] [active="e3/n1 n1,n2,n3"] [nodes="n1,n2"] [incarnation=inc1] [marked=]
 //! prepare CALL e4/n3 [incarnation=]
 //! append CALL e3/n1 prev=3.6 [3.7..3.8] [committed=3.6] [round=] [incarnation=]
-//!     [full=]                     `full`: our log has no room
+//!     [full=]                     `full`: our log has no space left
 //! committed 3.6                   a gateway knows that this entry is committed
 //! pull CALL e4/n1 after=3.5 [incarnation=]
 //! copy-from CALL e3/n1 source=n3 [differs=] [incarnation=]
@@ -22,7 +22,7 @@
 //! refused NODE
 //! appoint CALL e4/n2 MEMBER... [active="n1,n2"] [incarnation=] [cluster=]
 //! announce e4/n1 MEMBER..., activated e4/n1 MEMBER... [incarnation=], survey CALL
-//! set NAME VALUE                  a setting, by the server
+//! set NAME VALUE                  the server changes a setting
 //! wait MS                         ticks every 10 ms
 //! stop, state
 //! ```

@@ -3,8 +3,8 @@
 //! ```text
 //! magic "QGRP"          4
 //! checksum u32          4   crc32c of everything after it, to the end of the group
-//! salt u64              8   the segment's
-//! sequence u64          8   one higher than that of the group before
+//! salt u64              8   the salt of the segment
+//! sequence u64          8   the sequence number of the previous group, plus one
 //! length of items u32   4
 //! length of batches u32 4
 //! items                     postcard, one for each op, in order

@@ -24,7 +24,7 @@
 //! id at that point. The header is synced before the file gets its `log-` name, so a `log-` file without a valid header
 //! was corrupted later. The encodings are in `segment.rs` and `group.rs`.
 //!
-//! # What counts at open
+//! # Recovery rules
 //!
 //! 1. Segments form a *chain*: each header identifies the previous segment. Files outside the chain are ignored.
 //! 2. A segment's header contains the sequence number of its first group, so it also determines where the groups of the
@@ -41,7 +41,7 @@
 //!    the lost-data mark.
 //! 8. If a segment between two others is missing, someone has removed it, and opening fails.
 //!
-//! # Why stale bytes are never taken for a group
+//! # Why stale bytes are never mistaken for a group
 //!
 //! Segment numbers only increase, and the salt is a hash of the disk id and the segment number. Groups that remain from
 //! a reused file's earlier contents therefore have the wrong salt.

@@ -1,6 +1,6 @@
 //! Recovers the contents of a log directory, without changing it.
 //!
-//! The rules are in [`super`] ("What counts at open").
+//! See "Recovery rules" in [`super`].
 
 use std::io;
 

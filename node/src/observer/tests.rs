@@ -7,13 +7,13 @@
 //!
 //! ```text
 //! source ENTRIES... [committed=] [base=] [incarnation=] [cluster=] [coordinator=n1] [raise=1.4] [prefix=] [small-pages=]
-//!                               a new node with this log; `raise`: that entry raises the rules;
-//!                               `prefix`: of the values, so that equal ids give other fingerprints;
+//!                               a new node with this log; `raise`: that entry raises the state machine version;
+//!                               `prefix`: a prefix for the values, so that equal ids give different fingerprints;
 //!                               `access=1.4`: the entries from there on add roles
-//! gone                          no node answers any more
+//! gone                          all nodes stop responding
 //! answer [age=MS|none] [waited=MS]     the node answers the oldest call; its state has this age
-//! follow                        the same, until the observer has nothing more to fetch
-//! lose, unsent                  the oldest call fails, and may have run, or has not
+//! follow                        repeats `answer` until the observer has nothing more to fetch
+//! lose, unsent                  the oldest call fails: after it may have run (`lose`), or before it was sent
 //! read CALL [majority=], write CALL
 //! coordinator applied|other|lose|unsent    the outcome of the oldest forwarded call
 //! disk full|free, wait MS, stop, restart, state

@@ -3,7 +3,7 @@
 //! ```text
 //! DIR/node         the identity of the node: a line of text with a checksum, replaced as a whole
 //! DIR/lock         locked while a process uses the directory
-//! DIR/revoked      the serials of revoked certificates, one a line
+//! DIR/revoked      the serial numbers of revoked certificates, one per line
 //! DIR/log/         the log
 //! DIR/checkpoint*  the state: see `checkpoint.rs`
 //! ```

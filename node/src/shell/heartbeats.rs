@@ -313,7 +313,7 @@ mod tests {
         assert_eq!(beats.beat(), None);
         pace(Duration::from_secs(60));
         beats.publish(Some(beat()));
-        assert_eq!(beats.beat(), Some(beat()), "it goes on");
+        assert_eq!(beats.beat(), Some(beat()), "the heartbeats continue");
     }
 
     #[test]

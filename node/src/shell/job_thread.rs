@@ -86,7 +86,7 @@ mod tests {
         .unwrap();
         thread.take(1);
         let input = inputs.blocking_recv().unwrap();
-        let Input::Failed(error) = input else { panic!("the node goes on") };
+        let Input::Failed(error) = input else { panic!("the node did not fail") };
         assert!(error.to_string().contains("the log thread panicked"), "{error}");
     }
 

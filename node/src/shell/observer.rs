@@ -1,8 +1,8 @@
 //! An observer's part of the shell: the main loop and the calls around its [driver](crate::observer).
 //!
 //! ```text
-//! DIR/observer                its identity, in the format of a node's
-//! DIR/cluster                 what it last knew of the nodes and the settings
+//! DIR/observer                the observer's identity, in the same format as a node's
+//! DIR/cluster                 the last known nodes and settings
 //! DIR/lock, DIR/revoked       as for a node
 //! DIR/checkpoint*             the state: see `checkpoint.rs`
 //! ```

@@ -7,7 +7,7 @@
 //! ```text
 //! cluster N                     N nodes, registered and active as e2 (as e1 for one)
 //! founded SERVER…               a new registry whose servers have nodes beside them
-//! rebuilt [n1=1.5 …]            a registry that was rebuilt from nodes that hold this much
+//! rebuilt [n1=1.5 …]            a registry that was rebuilt from nodes with these log positions
 //! register DISK_ID [address=A] [as=n1 position=1.2 promised=e1/n1 incarnation=inc0 cluster=7
 //!                             marked=] [process=9] [gone=]
 //! report EPOCH REPORTER VOTE    resign EPOCH NODE [leaving=]

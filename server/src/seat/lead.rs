@@ -86,8 +86,8 @@ impl Seat {
         let changed =
             state.seats.keys().filter(|disk_id| !lead.seats.contains_key(disk_id)).count()
                 + lead.seats.keys().filter(|disk_id| !state.seats.contains_key(disk_id)).count();
-        invariant!(changed <= 1, "seats change one at a time");
-        invariant!(state.seats.contains_key(&record.disk_id), "a leader has a seat");
+        invariant!(changed <= 1, "registry members change one at a time");
+        invariant!(state.seats.contains_key(&record.disk_id), "a leader is a registry member");
         let number = if lead.core.is_none() { 0 } else { record.step().number + 1 };
         record.accept(Step { ballot: lead.ballot, number }, Some(state));
         lead.writing = Some(ticket);

@@ -373,7 +373,7 @@ fn a_promise_that_comes_late_counts_for_no_later_ballot() {
     assert_eq!(seat.record().promised.number, 6);
     // The state in a late promise may be outdated.
     answer(&mut seat, late[0], PeerResponse::Promised(None));
-    assert!(matches!(seat.role, Role::Candidate(_)), "it goes on asking");
+    assert!(matches!(seat.role, Role::Candidate(_)), "the candidate keeps asking");
     answer(&mut seat, asked[0], PeerResponse::Promised(None));
     assert!(matches!(seat.role, Role::Leader(_)));
 }

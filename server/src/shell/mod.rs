@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   callers ──▶ connection tasks ──▶ inbox ─┐                ┌─▶ replies ──▶ callers
-//!   peers  ──▶ call tasks ──▶ answers ──────┤                ├─▶ calls to nodes and other seats
+//!   peers  ──▶ call tasks ──▶ answers ──────┤                ├─▶ calls to nodes and other servers
 //!   disk thread ──▶ done ───────────────────┼──▶ seat.step ──┤
 //!   interval ──▶ tick ──────────────────────┘                └─▶ records ──▶ disk thread
 //! ```

@@ -42,7 +42,7 @@ fn result(done: &OperationResult) -> String {
 fn got(got: &GetResult) -> String {
     let more = if got.more { " and more" } else { "" };
     let count = got.count.map(|count| format!(" of {count}")).unwrap_or_default();
-    let next = got.next.as_ref().map(|key| format!(", go on from {key}")).unwrap_or_default();
+    let next = got.next.as_ref().map(|key| format!(", continue from {key}")).unwrap_or_default();
     format!("got [{}]{more}{count}{next}", items(&got.items))
 }
 

@@ -22,7 +22,7 @@
 //! the result. Nothing here is simulated: see `testing/sim` for that.
 
 #![allow(clippy::unwrap_used, reason = "a helper fails its test by panicking")]
-#![allow(clippy::print_stderr, reason = "the logs of a failed test are for people")]
+#![allow(clippy::print_stderr, reason = "a failed test prints its logs")]
 
 mod wait;
 

@@ -5,13 +5,13 @@
 //! thousands of faults a minute. The seed determines the whole run, so it is enough to replay a failure.
 //!
 //! ```text
-//!  plan ──▶ world ──▶ server:  a seat of the registry with its core, a disk of its own
+//!  plan ──▶ world ──▶ server:  a registry member with its core and its own disk
 //!             │  ╲
 //!             │   ╲──▶ host:    node core + coordinator core + log over a torn disk + state
 //!             │    ╲
 //!             ├─ net ╲─▶ client: an application over the client library's state machine
 //!             └─ faults
-//!  every answer, log write, applied entry and new coordinator ──▶ check: one property a file
+//!  every answer, log write, applied entry and new coordinator ──▶ check: one file per property
 //! ```
 //!
 //! * `quotas`: checks quotas, for single clusters and for shards.

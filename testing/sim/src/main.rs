@@ -1,5 +1,5 @@
 //! `quorate-sim`: runs seeds and reports violations.
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a command line")]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "a command-line program")]
 
 use std::ops::Range;
 use std::path::PathBuf;

@@ -8,8 +8,8 @@
 //! unauthenticated client attacks the coordinator's machine. The table shows Bob's errors and latencies, and the
 //! largest memory growth of any machine. The last row is not an attack: root deletes a million keys.
 
-#![allow(clippy::unwrap_used, reason = "it stops at the first surprise")]
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "its figures are for people")]
+#![allow(clippy::unwrap_used, reason = "the benchmark panics at the first error")]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "the benchmark prints its results")]
 
 mod attackers;
 

@@ -12,8 +12,8 @@
 //! Tests run one at a time, since failure detection needs timely answers and machines may have few cores. They wait for
 //! conditions, with a timeout, and sleep only where the passing of time is what they test.
 
-#![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
-#![allow(clippy::print_stderr, reason = "figures and logs of a test that failed are for people")]
+#![allow(clippy::unwrap_used, reason = "test helpers may panic, like tests")]
+#![allow(clippy::print_stderr, reason = "the tests print measurements and logs")]
 
 mod cluster;
 mod load;

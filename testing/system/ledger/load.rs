@@ -49,7 +49,7 @@ impl Load {
     #[track_caller]
     pub(crate) fn expect_progress(&self) {
         let wanted = self.counter.acknowledged.load(SeqCst) + 10;
-        wait_until("writes go on", || {
+        wait_until("writes continue", || {
             assert!(!self.thread.is_finished(), "the load has failed");
             self.counter.acknowledged.load(SeqCst) >= wanted
         });

@@ -2,7 +2,7 @@
 //!
 //! They run `quorate ledger`, so they need both programs: `cargo test --workspace --test ledger`.
 
-#![allow(clippy::unwrap_used, clippy::print_stderr, reason = "a test's helpers are test code")]
+#![allow(clippy::unwrap_used, clippy::print_stderr, reason = "test helpers may panic, like tests")]
 
 mod parties;
 mod load;

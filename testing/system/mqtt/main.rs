@@ -1,6 +1,6 @@
 //! Tests of the MQTT broker, with real processes.
 
-#![allow(clippy::unwrap_used, clippy::print_stderr, reason = "a test's helpers are test code")]
+#![allow(clippy::unwrap_used, clippy::print_stderr, reason = "test helpers may panic, like tests")]
 
 mod brokers;
 mod device_commands;

@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! QUORATE_NETWORK=1 cargo test --test network                   # each scenario once; a part of .ci/long
-//! QUORATE_NETWORK=1 cargo test --test network -- promise        # those with this word in their name; the gate
+//! QUORATE_NETWORK=1 cargo test --test network -- promise        # scenarios whose name has this word; part of .ci/run
 //! QUORATE_NETWORK=long cargo test --release --test network      # seed after seed, for 20 minutes
 //! ```
 //!
@@ -26,8 +26,8 @@
 //! * [`mqtt`]: the scenarios of the MQTT broker; [`devices`]: their devices.
 //! * [`observers`]: observers behind a slow link.
 
-#![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
-#![allow(clippy::print_stderr, reason = "figures and logs are for people")]
+#![allow(clippy::unwrap_used, reason = "test helpers may panic, like tests")]
+#![allow(clippy::print_stderr, reason = "the tests print measurements and logs")]
 
 mod address;
 mod cluster;

@@ -38,7 +38,7 @@ impl Writer {
     #[track_caller]
     fn progress(&self) {
         let wanted = self.written.load(Ordering::Relaxed) + 10;
-        wait_until("writes go on", || {
+        wait_until("writes continue", || {
             assert!(!self.thread.is_finished(), "a write has failed");
             self.written.load(Ordering::Relaxed) >= wanted
         });
@@ -64,7 +64,7 @@ fn a_cluster_grows_from_one_machine_to_five_loses_any_two_and_shrinks_again() {
     for size in [3, 5] {
         fleet.start(size - 2, size, &[]);
         fleet.start(size - 1, size, &[]);
-        wait_until("the seats are missed", || {
+        wait_until("the registry members are reported missing", || {
             stdout(&fleet.run(&["status"]))
                 .contains("--cluster lists machines that are not registry members")
         });
@@ -179,7 +179,7 @@ fn a_witness_holds_a_seat_and_no_data() {
     fleet.start(0, 3, &[]);
     fleet.start(1, 3, &["--witness", "--mqtt", "127.0.0.1:0"]);
     fleet.start(2, 3, &[]);
-    wait_until("one may be lost", || fleet.status()["may_lose"] == 1);
+    wait_until("the cluster tolerates one failure", || fleet.status()["may_lose"] == 1);
     assert!(fleet.log(1).contains("--mqtt has no effect"));
     let status = fleet.run_ok(&["status"]);
     assert!(status.contains("2 machines with data and 1 witness"), "{status}");
@@ -192,7 +192,7 @@ fn a_witness_holds_a_seat_and_no_data() {
         fleet.kill(machine);
         writer.progress();
         fleet.start(machine, 3, if machine == 1 { &["--witness"] } else { &[] });
-        wait_until("one may be lost", || fleet.status()["may_lose"] == 1);
+        wait_until("the cluster tolerates one failure", || fleet.status()["may_lose"] == 1);
     }
     writer.finish(&fleet);
 

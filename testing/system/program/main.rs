@@ -12,7 +12,7 @@
 //! * [`wrong_turns`]: common mistakes, and the hints for them; [`mistakes`]: quoting, prompts and `undo`.
 //! * [`tidy`], [`layers`]: rules about the source text; [`frozen`]: the formats of the releases.
 
-#![allow(clippy::unwrap_used, clippy::print_stderr, reason = "a test's helpers are test code")]
+#![allow(clippy::unwrap_used, clippy::print_stderr, reason = "test helpers may panic, like tests")]
 
 mod source;
 

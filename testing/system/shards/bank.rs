@@ -224,7 +224,7 @@ impl Scene {
     /// Waits until each actor has succeeded once more.
     fn wait_for_all(&self, threads: &[ScopedJoinHandle<'_, ()>]) {
         for (index, before) in self.counts().into_iter().enumerate() {
-            wait_until(&format!("{:?} goes on", ACTORS[index]), || {
+            wait_until(&format!("{:?} continues", ACTORS[index]), || {
                 assert!(!threads.iter().any(ScopedJoinHandle::is_finished), "an actor has failed");
                 self.counts()[index] > before
             });
@@ -281,7 +281,7 @@ async fn follow(mut changes: Changes, first: Vec<Item>, last: impl Future<Output
         tokio::select! {
             items = &mut last, if goal.is_none() => goal = Some(by_key(items)),
             next = timeout(TIMEOUT, changes.next()) => {
-                for change in next.expect("the watch goes on").unwrap() {
+                for change in next.expect("the watch continues").unwrap() {
                     let before = &copy[&change.key];
                     let item = change.item.unwrap();
                     let is_next = item.changes == before.changes + 1;

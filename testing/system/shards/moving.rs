@@ -14,7 +14,7 @@ use crate::cluster::Cluster;
 async fn next(changes: &mut Changes, count: usize) -> Vec<String> {
     let mut seen = Vec::new();
     while seen.len() < count {
-        let next = timeout(TIMEOUT, changes.next()).await.expect("the watch goes on").unwrap();
+        let next = timeout(TIMEOUT, changes.next()).await.expect("the watch continues").unwrap();
         seen.extend(next.into_iter().map(|change| match change.item {
             Some(item) => format!("{}={}", change.key, item.value.escaped()),
             None => change.key.to_string(),

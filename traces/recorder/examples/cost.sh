@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# What tracing costs: traces/recorder/examples/cost.sh [instructions | throughput]
+# Measures the overhead of tracing: traces/recorder/examples/cost.sh [instructions | throughput]
 #
 #   instructions   a call over a connection, counted by callgrind: with the feature left out, built in
 #                  and off, and on
@@ -10,7 +10,7 @@ cd "$(dirname "$0")/../../.."
 scratch="$(mktemp -d)"
 trap 'rm -rf "$scratch"' EXIT
 
-# Instructions per call. The difference of two runs cancels out the start.
+# Instructions per call. Subtracting two runs cancels out the startup cost.
 instructions() {
     local few=2000 many=12000 counts=()
     for calls in "$few" "$many"; do

@@ -5,8 +5,8 @@
 //! DIR/node-1, DIR/node-2, ...       data
 //! DIR/node-1.log, ...               logs
 //! DIR/observer-1, observer-1.log    the same for observers
-//! DIR/shard-2, shard-3, ...         the further shards, each laid out like DIR
-//! DIR/addresses.json                the addresses of a shard, which the map has: it gets them again if they are free
+//! DIR/shard-2, shard-3, ...         the additional shards, each laid out like DIR
+//! DIR/addresses.json                a shard's addresses, as in the shard map; reused at the next start if free
 //! ```
 //!
 //! With `--temporary`, data and logs are in a temporary directory, which is removed when the cluster stops.

@@ -37,7 +37,7 @@ pub use watch::{Interrupted, Poll, Watcher};
 /// The access to the shards for one client request. Each method retries until the request's deadline.
 #[expect(
     async_fn_in_trait,
-    reason = "each user knows the type, and so whether its futures are Send"
+    reason = "callers know the concrete type, and so whether its futures are Send"
 )]
 pub trait Shards {
     /// The client's copy of the map.

@@ -19,7 +19,7 @@ use crate::units::{self, SIZES};
 pub const ANSWER_BYTES_MAX: usize = 16 << 20;
 
 /// The approximate maximum number of record bytes that the conditions and reads of one transaction may scan, whether or
-/// not they are returned. Looking up a record counts as well: see `docs/internals/guarantees.md`.
+/// not they are returned. Looking up a record counts as well: see G-10 in `docs/internals/guarantees.md`.
 pub const SCANNED_BYTES_MAX: u64 = 512 << 20;
 
 /// The maximum number of leases per user. Root has no limit.

@@ -1,8 +1,8 @@
 //! The script commands that set the author, and that change users and roles.
 //!
 //! ```text
-//! by machine | unknown | stranger
-//! by NAME [password=REVISION]       by default with the password that the user has now
+//! by machine | unknown | stranger   `stranger` is an unauthenticated client
+//! by NAME [password=REVISION]       by default with the user's current password
 //! by NAME cert=MS                   with the certificate that was issued at that time
 //!
 //! access on | off

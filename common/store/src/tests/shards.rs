@@ -2,17 +2,17 @@
 //! such a prefix go to the first.
 //!
 //! ```text
-//! add SHARD, sync SHARD [stale=]        the first adds a shard; gives it the map and the users (`stale`: the last copy again)
-//! prepare ATTEMPT HOME [born=]          sends the transaction that `if` and `then` have built
-//! decide ATTEMPT OTHER… [born=]         the same as a `Commit`
+//! add SHARD, sync SHARD [stale=]        adds a shard; sends it the map and the users (`stale`: repeats the last copy)
+//! prepare ATTEMPT HOME [born=]          prepares the transaction built by `if` and `then`; HOME is the deciding shard
+//! decide ATTEMPT OTHER… [born=]         sends that transaction as a `Commit`; OTHER are the other participants
 //! finish ATTEMPT [commit=], resolve ATTEMPT [born=], forget ATTEMPT
-//! order KEYS TO, cancel                 at the source
-//! plan [bytes=], reserve, give, take [number=], drop     the steps of the source's last plan, each at its shard
-//! claim                                 tells the first shard what this one owns
+//! order KEYS TO, cancel                 orders or cancels a move, at the source shard
+//! plan [bytes=], reserve, give, take [number=], drop     the steps of the source's last plan, each run at its shard
+//! claim                                 reports this shard's ranges to the first shard
 //! retire, remove-shard SHARD, resume KEYS…
-//! wipe                                  the shard loses everything
+//! wipe                                  deletes all data of the shard
 //! peek KEYS                             a weak read
-//! shard, tenures KEYS                   prints what a client learns
+//! shard, tenures KEYS                   prints the shard's status, or the tenures of these keys
 //! ```
 
 use std::collections::BTreeMap;

@@ -79,7 +79,7 @@ impl fmt::Display for Endpoint {
     }
 }
 
-#[expect(deprecated, reason = "the replacement of `ring` needs a C library of its own")]
+#[expect(deprecated, reason = "the alternative to `ring` needs another C library")]
 fn connector(Certificates { authority, client }: Certificates<'_>) -> Result<TlsConnector, String> {
     let mut roots = RootCertStore::empty();
     if roots.add_parsable_certificates(read_certificates(authority)?).0 == 0 {

@@ -1,7 +1,7 @@
 //! The files and processes of a ledger on this machine.
 //!
 //! ```text
-//! DIR/ledger.json, administrator.key      its file, and the key that commands here sign with
+//! DIR/ledger.json, administrator.key      the ledger file, and the key that signs local commands
 //! DIR/machine-1, machine-1.log, ...       data and logs
 //! ```
 

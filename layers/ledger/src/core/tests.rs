@@ -1,11 +1,11 @@
 //! Runs the golden scripts in `testscripts`: four machines, a spare (`n5`) and clients, on a network without delay.
 //!
 //! ```text
-//! write KEY VALUE | read KEY | allow | revoke | replace SEAT     begins a call; by=alice, weak=, to="1,2"
+//! write KEY VALUE | read KEY | allow | revoke | replace SEAT     starts a call; by=alice, weak=, to="1,2"
 //! resend             sends the last signed request again, to n1
-//! run MS             lets time pass, and prints blocks, evidence and the ends of calls; votes= prints those too
-//! drop KIND          loses prevotes, precommits, proposals or all from now on; from="1,2" to=3. heal ends that
-//! kill N | start N   start takes blocks=COUNT to lose the later ones, and full= for a state that answers differently
+//! run MS             advances time, and prints blocks, evidence and call results; votes= also prints votes
+//! drop KIND          drops prevotes, precommits, proposals or all messages until `heal`; from="1,2" to=3
+//! kill N | start N   start takes blocks=COUNT to lose later blocks, and full= for a state with different results
 //! lie N HOW | status
 //! ```
 

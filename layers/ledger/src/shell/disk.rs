@@ -1,12 +1,12 @@
 //! The data directory of a machine.
 //!
 //! ```text
-//! key          its secret key; from the first start on, also its ledger
-//! blocks       every decided block with its certificate, for ever
-//! votes        the inputs of the newest heights: what it needs so as never to vote twice
-//! checkpoint   the state after some block; only for a fast start
-//! ledger.json  the newest file, if there was a replacement: after lost blocks it still says where the others are
-//! evidence     what it has caught other machines at
+//! key          the machine's secret key and, after the first start, the ledger that it belongs to
+//! blocks       every decided block with its certificate; never truncated
+//! votes        the consensus inputs of the newest heights, which keep the machine from voting twice
+//! checkpoint   the state after some block; used only to speed up a restart
+//! ledger.json  the newest ledger file, after a replacement; locates the other machines if blocks are lost
+//! evidence     proof of misbehaviour by other machines
 //! ```
 //!
 //! Lost or damaged blocks are fetched again from the other machines. `votes` cannot be recovered in that way, so the

@@ -3,8 +3,8 @@
 //! ```text
 //! mqtt/head                          Head
 //! mqtt/log/NUMBER                    a message
-//! mqtt/prefix                        what comes before a topic in its key; it never changes
-//! mqtt/router                        nothing; attached to the router's lease
+//! mqtt/prefix                        the key prefix of all topics; never changes
+//! mqtt/router                        empty; attached to the router's lease
 //! mqtt/session/USER\0CLIENT\0a       Online; attached to the gateway's lease
 //!                          \0b       SessionRecord
 //!                          \0c       Progress

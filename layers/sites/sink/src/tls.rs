@@ -55,7 +55,7 @@ impl TlsOptions {
             };
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trusted.iter().cloned());
-        #[expect(deprecated, reason = "the replacement needs a C library of its own")]
+        #[expect(deprecated, reason = "the alternative to `ring` needs another C library")]
         let provider = ring::default_provider();
         let algorithms = provider.signature_verification_algorithms;
         let verifier = Verifier { check: self.check, trusted, roots, algorithms };

@@ -30,7 +30,7 @@ pub(crate) async fn wait_until(
         processes.check()?;
         if began.elapsed() > START_TIMEOUT {
             let why = answer.map_or_else(|error| format!("{error:#}"), |_| "not yet".to_owned());
-            bail!("it does not serve after {} s: {why}", START_TIMEOUT.as_secs());
+            bail!("the store is still unavailable after {} s: {why}", START_TIMEOUT.as_secs());
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }

@@ -36,7 +36,7 @@ impl Epochs {
         let seats: BTreeSet<DiskId> = state.seats.keys().copied().collect();
         let changed = seats.symmetric_difference(&self.seats).count();
         self.wrong.unless(self.seats.is_empty() || changed <= 1, || {
-            format!("the seats change by {changed} at once, to {seats:?}")
+            format!("{changed} registry members change at once, to {seats:?}")
         });
         self.seats = seats;
         if let Some(proposed) = &state.proposed {
@@ -63,7 +63,7 @@ impl Epochs {
     pub(crate) fn appointed(&mut self, view: &View) {
         let same = self.issued.get(&view.epoch).is_none_or(|issued| issued == view);
         self.wrong.unless(same && self.newest >= view.epoch, || {
-            format!("{view} is appointed, but no majority of the seats has its epoch on disk")
+            format!("{view} is appointed, but no majority of the registry has its epoch on disk")
         });
     }
 

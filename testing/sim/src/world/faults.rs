@@ -51,7 +51,7 @@ impl World {
         let seat = self.random_seat();
         self.kill_server(seat, 5);
         let Self { servers, rng, .. } = self;
-        servers.get_mut(&seat).expect("seats are never removed").change_disk(rng);
+        servers.get_mut(&seat).expect("servers are never removed").change_disk(rng);
         true
     }
 

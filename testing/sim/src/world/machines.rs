@@ -127,7 +127,7 @@ impl World {
     }
 
     pub(crate) fn server(&mut self, seat: u32) -> &mut Server {
-        self.servers.get_mut(&seat).expect("seats are never removed")
+        self.servers.get_mut(&seat).expect("servers are never removed")
     }
 
     pub(crate) fn start_server(&mut self, seat: u32) {
@@ -136,7 +136,7 @@ impl World {
         }
         let now = self.scheduler.now();
         let Self { servers, rng, .. } = self;
-        let server = servers.get_mut(&seat).expect("seats are never removed");
+        let server = servers.get_mut(&seat).expect("servers are never removed");
         if !server.is_up() {
             server.start(now, rng);
             let life = server.life;
@@ -146,7 +146,7 @@ impl World {
 
     pub(crate) fn kill_server(&mut self, seat: u32, away_ms: u64) -> bool {
         let Self { servers, rng, written, checks, .. } = self;
-        let server = servers.get_mut(&seat).expect("seats are never removed");
+        let server = servers.get_mut(&seat).expect("servers are never removed");
         if !server.is_up() {
             return false;
         }

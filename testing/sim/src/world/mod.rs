@@ -395,7 +395,7 @@ impl World {
             Due::ServerDisk { seat, life } => {
                 self.when_server_awake(seat, life, Due::ServerDisk { seat, life }, |world| {
                     let Self { servers, written, checks, scheduler, .. } = world;
-                    let server = servers.get_mut(&seat).expect("seats are never removed");
+                    let server = servers.get_mut(&seat).expect("servers are never removed");
                     let out = server.disk_done(scheduler.now(), written, checks);
                     world.carry_out_server(seat, out);
                 });

@@ -150,7 +150,7 @@ impl World {
         for seat in 1..=self.plan.seats {
             self.kill_server(seat, 5);
             let Self { servers, rng, .. } = self;
-            servers.get_mut(&seat).expect("seats are never removed").lose_disk(rng);
+            servers.get_mut(&seat).expect("servers are never removed").lose_disk(rng);
         }
         self.written = Written::default();
         self.checks.registry_lost();

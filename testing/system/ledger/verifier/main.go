@@ -2,7 +2,7 @@
 //
 //	verifier LEDGER-FILE RECEIPT
 //
-// It shows that the formats are the standard ones. It counts the machines that the file has now, and needs 2f+1.
+// This shows that the formats are standard. It requires signatures from 2f+1 of the machines in the current ledger file.
 package main
 
 import (

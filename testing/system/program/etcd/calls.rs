@@ -90,7 +90,7 @@ impl<Req: Message + 'static, Resp: Message + Default + 'static> Exchange<Req, Re
     }
 
     pub(super) async fn next(&mut self) -> Resp {
-        self.try_next().await.unwrap().expect("the stream goes on")
+        self.try_next().await.unwrap().expect("the stream continues")
     }
 }
 

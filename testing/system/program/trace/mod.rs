@@ -84,7 +84,7 @@ impl Drop for Stop<'_> {
 fn kill_two(dir: &Path, answers: &AtomicUsize) -> BTreeSet<String> {
     let wait_for_progress = || {
         let before = answers.load(Ordering::Relaxed);
-        wait_until("the load goes on", || answers.load(Ordering::Relaxed) >= before + SOME);
+        wait_until("the load continues", || answers.load(Ordering::Relaxed) >= before + SOME);
     };
     let mut killed = Vec::new();
     for _ in 0..2 {

@@ -3,7 +3,7 @@
 //! Without Chromium, the tests are skipped, except in the gate: see [`quorate_harness::skip`]. `QUORATE_BROWSER_PATH`
 //! selects another browser. The screenshots are saved in `target/tmp/view/`.
 
-#![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
+#![allow(clippy::unwrap_used, reason = "test helpers may panic, like tests")]
 
 mod cluster;
 

@@ -1,7 +1,7 @@
 //! The frozen logs: for each state machine version, encoded entries with their results and fingerprints.
 //!
 //! ```text
-//! rules-1.txt    the limits that decide answers, then one line for each entry: FRAME RESULT FINGERPRINT
+//! rules-1.txt    the limits that affect results, then one line for each entry: FRAME RESULT FINGERPRINT
 //! ```
 //!
 //! The test reads only the frozen file, so no change to a script or an encoding can hide a change to `apply`. A log is

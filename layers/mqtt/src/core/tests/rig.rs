@@ -196,7 +196,7 @@ impl Rig {
             }
             Err(_) => {
                 self.gateways.remove(name);
-                self.output.push(format!("{name}: cannot go on after a gap in its feed"));
+                self.output.push(format!("{name}: cannot continue after a gap in its feed"));
             }
         }
         1

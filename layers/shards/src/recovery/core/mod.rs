@@ -43,7 +43,7 @@ const SYNC_INTERVAL: Millis = Millis(30_000);
 /// The calls and the clock that the task needs.
 #[expect(
     async_fn_in_trait,
-    reason = "each user knows the type, and so whether its futures are Send"
+    reason = "callers know the concrete type, and so whether its futures are Send"
 )]
 pub trait Host {
     /// Queries the local node, which is the coordinator.

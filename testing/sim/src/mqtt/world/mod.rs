@@ -186,7 +186,7 @@ impl World {
         let gauges = || self.gateways.iter().filter_map(Gateway::gauges);
         let connections: usize = gauges().map(|it| it.connections).sum();
         let verdict = if self.cluster.store.revision() != settled {
-            Err("the brokers go on writing".to_owned())
+            Err("the brokers keep writing".to_owned())
         } else if connections != self.devices.iter().filter(|it| it.is_accepted).count() {
             Err(format!("the brokers still have {connections} connections"))
         } else if gauges().any(|it| it.unrouted + it.queued_bytes + it.log_bytes > 0) {

@@ -97,13 +97,13 @@ async fn drive(cluster: &mut Cluster, run: &Rc<Run>, mut rng: SeededRng, faults:
         }
     }
     for round in 0..faults {
-        in_time("writes go on", run.more_writes(100)).await;
+        in_time("writes continue", run.more_writes(100)).await;
         if round.is_multiple_of(4) {
             in_time("a flood is written", clients::flood(run, &mut rng)).await;
         }
         fault(cluster, run, round, &mut rng).await;
     }
-    in_time("writes go on", run.more_writes(100)).await;
+    in_time("writes continue", run.more_writes(100)).await;
     run.is_ending.set(true);
     in_time("the clients end", try_join_all(clients)).await.unwrap();
     in_time("the last writes are made", clients::write_last(run)).await;
