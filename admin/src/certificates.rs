@@ -20,8 +20,8 @@ use rcgen::{
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SerialNumber,
 };
 use x509_cert::Certificate;
-use x509_cert::ext::pkix::SubjectAltName;
 use x509_cert::ext::pkix::name::GeneralName;
+use x509_cert::ext::pkix::{AuthorityKeyIdentifier, SubjectAltName};
 
 use crate::AdminError;
 
@@ -114,17 +114,70 @@ pub fn issue(
             directory.display()
         )));
     }
+    let key = authority_key(authority)?;
     create_directory(&directory)?;
-    sign(authority, &directory, (&owner, serial), also, days)?;
+    write(&directory, AUTHORITY, &read_authority(authority, AUTHORITY)?)?;
+    sign(key, &directory, (&owner, serial), also, days)?;
     Ok(Issued { directory, owner, serial })
 }
 
 /// Replaces the key and certificate in `directory`. The serial stays, so that revoking a certificate also revokes the
-/// copies from before its renewal.
+/// copies from before its renewal. Refuses a certificate that another authority issued.
 pub fn renew(authority: &Path, directory: &Path, days: u32) -> Result<(), AdminError> {
     let (owner, serial) =
         read_certificate(&directory.join(CERTIFICATE)).map_err(AdminError::invalid)?;
-    sign(authority, directory, (&owner, serial), &other_names(directory)?, days)
+    let key = authority_key(authority)?;
+    let ours = read_authority(authority, AUTHORITY)?;
+    let trusted = fs::read_to_string(directory.join(AUTHORITY)).unwrap_or_default();
+    let is_ours = match issuer_key_id(directory)? {
+        Some(id) => id == self::authority()?.key_identifier(&key),
+        // The certificate does not identify its issuer, so go by the authority that its directory trusts.
+        None => trusted.trim() == ours.trim(),
+    };
+    if !is_ours {
+        return Err(AdminError::invalid(format!(
+            "cannot renew {}: the certificate authority in {} did not issue this certificate. Specify \
+             the directory of its issuer with --authority, or create a new certificate with `quorate \
+             certs issue`",
+            directory.display(),
+            authority.display()
+        )));
+    }
+    let also = other_names(directory)?;
+    // During a rotation, the file also contains a second authority, which must stay trusted.
+    if !trusted.contains(ours.trim()) {
+        write(directory, AUTHORITY, &ours)?;
+    }
+    sign(key, directory, (&owner, serial), &also, days)
+}
+
+/// The identifier of the key that signed the certificate in `directory`, if the certificate includes one.
+fn issuer_key_id(directory: &Path) -> Result<Option<Vec<u8>>, AdminError> {
+    let chain = read_chain(directory)?;
+    let extension =
+        chain.first().and_then(|it| it.tbs_certificate.get::<AuthorityKeyIdentifier>().ok()?);
+    Ok(extension.and_then(|(_, it)| it.key_identifier).map(|id| id.as_bytes().to_vec()))
+}
+
+fn read_chain(directory: &Path) -> Result<Vec<Certificate>, AdminError> {
+    let text = fs::read(directory.join(CERTIFICATE)).map_err(AdminError::invalid)?;
+    Certificate::load_pem_chain(&text).map_err(AdminError::invalid)
+}
+
+fn authority_key(authority: &Path) -> Result<KeyPair, AdminError> {
+    KeyPair::from_pem(&read_authority(authority, AUTHORITY_KEY)?).map_err(AdminError::invalid)
+}
+
+/// Reads a file in the directory of an authority.
+fn read_authority(authority: &Path, name: &str) -> Result<String, AdminError> {
+    let path = authority.join(name);
+    fs::read_to_string(&path).map_err(|error| {
+        AdminError::invalid(format!(
+            "cannot read {}: {error}; create a certificate authority with `quorate certs init`, or \
+             specify its directory with --authority",
+            path.display()
+        ))
+    })
 }
 
 /// Returns whether `name` is in Quorate's own domain. Such names are reserved because they identify the holder.
@@ -134,8 +187,7 @@ fn is_reserved(name: &str) -> bool {
 
 /// Returns the additional host names and addresses in a certificate: those that follow the name of its directory.
 fn other_names(directory: &Path) -> Result<Vec<String>, AdminError> {
-    let text = fs::read(directory.join(CERTIFICATE)).map_err(AdminError::invalid)?;
-    let chain = Certificate::load_pem_chain(&text).map_err(AdminError::invalid)?;
+    let chain = read_chain(directory)?;
     let names = chain.first().and_then(|it| it.tbs_certificate.get::<SubjectAltName>().ok()?);
     let names = names.into_iter().flat_map(|(_, names)| names.0).filter_map(|name| match name {
         GeneralName::DnsName(name) => Some(name.to_string()).filter(|it| !is_reserved(it)),
@@ -158,23 +210,12 @@ fn random<const N: usize>() -> Result<[u8; N], AdminError> {
 
 /// Writes a new key and certificate for a user, an observer or a machine.
 fn sign(
-    authority_dir: &Path,
+    authority_key: KeyPair,
     directory: &Path,
     (owner, serial): (&Principal, Serial),
     also: &[String],
     days: u32,
 ) -> Result<(), AdminError> {
-    let read = |name| {
-        let path = authority_dir.join(name);
-        fs::read_to_string(&path).map_err(|error| {
-            AdminError::invalid(format!(
-                "cannot read {}: {error}; create a certificate authority with `quorate certs init`, or \
-                 specify its directory with --authority",
-                path.display()
-            ))
-        })
-    };
-    let authority_key = KeyPair::from_pem(&read(AUTHORITY_KEY)?).map_err(AdminError::invalid)?;
     let issuer = Issuer::new(authority()?, authority_key);
     let name = name_of(directory)?;
     let names = match owner.name() {
@@ -203,7 +244,6 @@ fn sign(
     let key = new_key()?;
     let certificate = params.signed_by(&key, &issuer).map_err(AdminError::unavailable)?;
     // Write the certificate last: running processes reload when it changes, and need the new key by then.
-    write(directory, AUTHORITY, &read(AUTHORITY)?)?;
     write(directory, KEY, &key.serialize_pem())?;
     write(directory, CERTIFICATE, &certificate.pem())
 }
@@ -304,5 +344,29 @@ mod tests {
             assert_eq!(name_of(&dir.path().join(path)).unwrap(), "machine-1", "{path}");
         }
         assert!(name_of(Path::new("/")).is_err());
+    }
+
+    #[test]
+    fn only_the_issuer_renews_a_certificate_and_a_second_authority_stays_trusted() {
+        let dir = tempfile::tempdir().unwrap();
+        let [old, new] = ["old", "new"].map(|name| dir.path().join(name));
+        init(&old).unwrap();
+        init(&new).unwrap();
+        // With zero days, the certificate expires immediately.
+        let directory = issue(&new, "db", &[], CertificateHolder::Machine, 0).unwrap().directory;
+        let files =
+            || [AUTHORITY, KEY, CERTIFICATE].map(|name| fs::read(directory.join(name)).unwrap());
+        let both = [&old, &new].map(|it| read_authority(it, AUTHORITY).unwrap()).concat();
+        fs::write(directory.join(AUTHORITY), &both).unwrap();
+        let before = files();
+
+        let refusal = renew(&old, &directory, 1).unwrap_err().to_string();
+        assert!(refusal.contains("--authority"), "{refusal}");
+        assert_eq!(files(), before);
+
+        renew(&new, &directory, 1).unwrap();
+        let [trusted, _, certificate] = files();
+        assert_eq!(trusted, both.as_bytes());
+        assert_ne!(certificate, before[2]);
     }
 }
