@@ -33,7 +33,7 @@ const IS_OFF: &str = "warning: access control is off, so users and roles have no
 
 pub(crate) async fn user(command: UserCommand, args: &OperatorArgs) -> Result<Code, Failure> {
     let target = ClusterTarget::with_login(&args.connect)?;
-    let users = Users { client: target.connect(args.timeout).await?, timeout: args.timeout };
+    let users = Users::connect_to(&target, args.timeout).await?;
     let role = |UserRole { name: user, role }, has| AccessChange::SetRole { user, role, has };
     match command {
         UserCommand::Add(login) => {
@@ -130,23 +130,39 @@ pub(crate) async fn auth(command: AuthCommand, args: &OperatorArgs) -> Result<Co
         }
         AuthCommand::Disable => {
             users.change(vec![AccessChange::Switch { on: false }]).await?;
-            print_message("access control is off: every client that can connect has full access");
+            print_message(who_has_access(users.has_tls));
         }
         AuthCommand::Status => print_data(if users.is_on().await? { "on\n" } else { "off\n" })?,
     }
     Ok(Code::Done)
 }
 
+/// Describes who can use a cluster whose access control is off.
+fn who_has_access(has_tls: bool) -> &'static str {
+    match has_tls {
+        true => {
+            "access control is off: every client with a certificate or a password has full access; \
+             unauthenticated clients are still rejected"
+        }
+        false => "access control is off: every client that can connect has full access",
+    }
+}
+
 /// The users and roles of a cluster.
 struct Users {
     client: Router,
+    has_tls: bool,
     timeout: Duration,
 }
 
 impl Users {
     async fn connect(args: &OperatorArgs) -> Result<Self, Failure> {
-        let client = ClusterTarget::with_login(&args.connect)?.connect(args.timeout).await?;
-        Ok(Self { client, timeout: args.timeout })
+        Self::connect_to(&ClusterTarget::with_login(&args.connect)?, args.timeout).await
+    }
+
+    async fn connect_to(target: &ClusterTarget, timeout: Duration) -> Result<Self, Failure> {
+        let client = target.connect(timeout).await?;
+        Ok(Self { client, has_tls: target.credentials.tls.is_some(), timeout })
     }
 
     fn read_options(&self) -> ReadOptions {
@@ -326,4 +342,15 @@ fn list(users: &[(Name, User)], roles: &[(Name, Role)]) -> String {
         }
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disabling_access_control_admits_everybody_only_without_tls() {
+        assert!(who_has_access(false).contains("every client that can connect"));
+        assert!(who_has_access(true).contains("unauthenticated clients are still rejected"));
+    }
 }
