@@ -192,10 +192,14 @@ async fn node_statuses(
                 (node, status)
             }
         };
+        // A server does not report whether it is a witness, and a node that is merely down must never be skipped.
         let status = status.map_err(|why| {
             Failure::unavailable(format!(
-                "the node at {address} does not answer ({why}); start it, or list only the other \
-                 machines and lose any data that only this node has"
+                "the node at {address} does not answer ({why}).\nIf that machine is a witness, it has \
+                 no node: keep it in --server, and list the machines that store data as arguments: \
+                 `quorate rebuild --server {} ADDR...`.\nOtherwise, start the node. If you leave it out \
+                 of the arguments instead, any data that only this node has is lost",
+                target.addresses.join(",")
             ))
         })?;
         if status.cluster.is_some() && !rebuild::has_restarted(&status) {

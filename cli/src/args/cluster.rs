@@ -101,8 +101,8 @@ fn parse_machine(text: &str) -> Result<Machine, String> {
 
 #[derive(Debug, Args)]
 pub(crate) struct Rebuild {
-    /// The machines whose node data has survived. List every machine of the cluster to avoid losing data [default: the
-    /// addresses in --server]
+    /// The machines whose node data has survived. List every machine that stores data, to avoid losing any. Do not list
+    /// a witness [default: the addresses in --server]
     #[arg(value_name = "ADDR")]
     pub(crate) machines: Vec<String>,
     /// Do not ask for confirmation
