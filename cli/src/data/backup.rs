@@ -109,8 +109,9 @@ async fn write(client: &Router, args: args::Backup, is_plain: bool) -> Result<()
     if !is_plain && prefix.is_empty() && !backup.has_settings() {
         print_message(match backup.has_users() {
             true => {
-                "warning: the backup contains users and roles, but no settings, because the registry \
-                 leader did not answer"
+                "warning: the backup contains users and roles, but no settings and no certificate \
+                 revocations for machines or root, because the registry leader did not answer; after a \
+                 restore, apply the settings and revoke those certificates again"
             }
             false => {
                 "warning: the backup contains no users, roles or settings; to include them, log in as root"

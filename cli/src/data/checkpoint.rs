@@ -95,8 +95,9 @@ fn backup(named: &Path, args: &Backup, is_plain: bool) -> Result<(), Failure> {
     }
     if has_setup && news.is_none() {
         print_message(
-            "warning: the backup contains users and roles, but no settings, because the observer's \
-             settings file was not found next to the checkpoint",
+            "warning: the backup contains users and roles, but no settings and no certificate \
+             revocations for machines or root, because the observer's settings file was not found \
+             next to the checkpoint",
         );
     }
     if dir.join("log").is_dir() {
