@@ -73,7 +73,7 @@ impl Core {
             |node| election.answers.get(&node).copied().flatten().is_some_and(Fitness::counts);
         let has_enough =
             members.filter(counts).len() >= needed && machines.filter(counts).len() >= copies;
-        let way_out = if has_enough { String::new() } else { Self::way_out(&machines, is_there) };
+        let way_out = if has_enough { String::new() } else { self.way_out(&machines, is_there) };
         let voters = some_of(needed, &members);
         format!("an election, which needs responses from {voters}{in_all}: {answers}{way_out}")
     }
@@ -83,7 +83,7 @@ impl Core {
         let members = &active.members;
         if self.is_silent(members) {
             let needed = members.takeover_quorum();
-            let way_out = Self::way_out(members, |node| self.is_in_contact(node));
+            let way_out = self.way_out(members, |node| self.is_in_contact(node));
             return Some(format!("{} to come back{way_out}", some_of(needed, members)));
         }
         if !self.is_in_contact(active.coordinator) {
@@ -109,7 +109,7 @@ impl Core {
         self.is_silent(&alone).then(|| {
             let needed = members.takeover_quorum();
             let reports = self.reports.as_ref().map_or(0, |reports| reports.votes.len());
-            let way_out = Self::way_out(members, |node| self.is_in_contact(node));
+            let way_out = self.way_out(members, |node| self.is_in_contact(node));
             format!(
                 "the coordinator, {coordinator}, to come back, or for {needed} votes to replace it \
                  ({reports} so far){way_out}"
@@ -118,11 +118,27 @@ impl Core {
     }
 
     /// Returns advice for the operator about members that do not return.
-    fn way_out(members: &Members, is_there: impl Fn(NodeId) -> bool) -> String {
+    fn way_out(&self, members: &Members, is_there: impl Fn(NodeId) -> bool) -> String {
         let away: Members = members.iter().filter(|node| !is_there(*node)).collect();
         let away = if away.is_empty() { members } else { &away };
-        let away = names(away);
-        format!("; restart {away}: the data is still on disk; if that is impossible, {ABANDON}")
+        let replaced = away.filter(|node| self.has_other_disk(node));
+        let stopped = away.filter(|node| !replaced.contains(node));
+        let mut steps = Vec::new();
+        if !stopped.is_empty() {
+            steps.push(format!("restart {}: the data is still on disk", names(&stopped)));
+        }
+        if !replaced.is_empty() {
+            let disks =
+                if replaced.len() == 1 { "its original disk" } else { "their original disks" };
+            steps.push(format!("bring back {} with {disks}", names(&replaced)));
+        }
+        format!("; {}; if that is impossible, {ABANDON}", steps.join("; "))
+    }
+
+    /// Whether a node with another disk has registered or responded at the address of `node`.
+    fn has_other_disk(&self, node: NodeId) -> bool {
+        let answer = self.election.as_ref().and_then(|it| *it.answers.get(&node)?);
+        self.state.directory.is_replaced(node) || answer == Some(Fitness::Replaced)
     }
 }
 
