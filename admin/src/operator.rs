@@ -42,6 +42,11 @@ pub struct ClusterStatus {
     pub server: Result<(String, ServerStatus), NoServer>,
     /// The responding servers whose `--cluster` list contains no other server.
     pub alone_in_list: Vec<String>,
+    /// The servers that answered and have no registry on their disk.
+    pub without_registry: Vec<String>,
+    /// The addresses at which a process is running but the connection was rejected, for example because a certificate
+    /// has expired.
+    pub rejected: Vec<String>,
     /// Every known node, whether given by the user or reported by another process.
     pub nodes: Vec<NodeReport>,
     /// The given addresses that did not answer, and why. Each may belong to a server or a node.
@@ -152,6 +157,12 @@ impl<'a> Operator<'a> {
                 break;
             }
         }
+        let is_rejection =
+            |why: &CallError| matches!(why, CallError::Rejected(ConnectError::Rejected(_)));
+        let rejected = silent.iter().filter(|(_, why)| is_rejection(why));
+        let rejected = rejected.map(|(address, _)| address.clone()).collect();
+        let empty = servers.iter().filter(|(_, status)| status.nodes.is_empty());
+        let without_registry = empty.map(|(_, status)| status.address.clone()).collect();
         // An unresponsive address belongs to a node if another process reports it as one.
         let (nodes, silent): (BTreeMap<_, _>, BTreeMap<_, _>) =
             silent.into_iter().partition(|(address, _)| named.contains_key(address));
@@ -177,6 +188,8 @@ impl<'a> Operator<'a> {
             cluster,
             server,
             alone_in_list,
+            without_registry,
+            rejected,
             nodes: report(statuses, &named),
             silent,
             is_outside,

@@ -4,6 +4,7 @@
 //! includes every node known from a responding process, the given addresses, or the members of the view.
 //!
 //! * `reach`: decides whether an unresponsive node is down or only unreachable from this client.
+//! * `obstacle`: machines that are running but cannot take part, so that starting them is no remedy.
 //! * `margin`: how many failures the cluster tolerates, and what an operator should fix.
 //! * `backlog`: cursors and devices that lag behind.
 //! * `observers`: the progress of each observer.
@@ -11,6 +12,7 @@
 //! * `json`: the JSON form of the report.
 
 mod reach;
+mod obstacle;
 mod margin;
 mod backlog;
 mod observers;
@@ -34,6 +36,7 @@ use crate::{ClusterStatus, NodeReport};
 
 pub use margin::Warning;
 pub use observers::{Observer, ObserverState};
+pub use obstacle::Obstacle;
 pub use reach::{CHECK_NETWORK, Reach};
 pub use shards::{ShardHealth, ShardsHealth};
 

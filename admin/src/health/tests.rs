@@ -47,6 +47,8 @@ fn health(active: Option<View>, proposed: Option<View>, nodes: Vec<NodeReport>) 
         cluster,
         server,
         alone_in_list: Vec::new(),
+        without_registry: Vec::new(),
+        rejected: Vec::new(),
         nodes,
         silent: Default::default(),
         is_outside: false,
@@ -105,6 +107,8 @@ fn every_member_is_listed_and_a_returning_one_is_joining() {
         cluster,
         server,
         alone_in_list: Vec::new(),
+        without_registry: Vec::new(),
+        rejected: Vec::new(),
         nodes,
         silent,
         is_outside: false,
@@ -435,4 +439,26 @@ fn an_observer_alone_says_whether_it_follows() {
     assert_eq!((following.outage(), following.warnings().len()), (None, 0));
     assert_eq!((following.found.nodes.len(), following.observers[0].lag), (1, None));
     assert_eq!(alone(Some("nobody listens")).outage().as_deref(), Some("nobody listens"));
+}
+
+#[test]
+fn lost_disks_are_diagnosed_only_if_too_many_servers_report_an_empty_registry() {
+    let seat = |host| SeatStatus { address: format!("{host}:4747"), heard: true, votes: false };
+    let server = ServerStatus {
+        servers: ["a", "b", "c"].map(seat).to_vec(),
+        nodes: [(NodeId(1), Registration::default())].into_iter().collect(),
+        waiting_for: Some("the servers to elect a leader".to_owned()),
+        ..ServerStatus::default()
+    };
+    let mut health = health(None, None, Vec::new());
+    health.found.server = Ok(("a:4747".to_owned(), server));
+    assert_eq!(health.majority_remedy(), None);
+
+    health.found.without_registry.push("b:4747".to_owned());
+    assert_eq!(health.obstacle_at("b:4748"), Some(Obstacle::EmptyDisk));
+    assert_eq!(health.obstacle_at("c:4748"), None);
+    assert_eq!(health.majority_remedy(), None);
+
+    health.found.without_registry.push("c:4747".to_owned());
+    assert!(health.majority_remedy().unwrap().contains("data-lost.md"));
 }

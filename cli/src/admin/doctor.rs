@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use quorate_admin::health::{CHECK_NETWORK, Health, Reach, ShardsHealth, Warning};
+use quorate_admin::health::{CHECK_NETWORK, Health, Obstacle, Reach, ShardsHealth, Warning};
 use quorate_admin::{Access, NoServer, NodeReport, Operator};
 use quorate_client::router::{Level, ReadOptions, Router, ShardId};
 use quorate_client::{ConnectError, Error};
@@ -14,11 +14,12 @@ use quorate_protocol::settings::Settings;
 use quorate_protocol::shard::Site;
 use quorate_protocol::units::counted;
 
-use super::machine_table::WARN_DAYS;
+use super::machine_table::certificate_expiry;
 use super::{observers, upgrade, zones};
 use quorate_cli_common::args::OperatorArgs;
-use quorate_cli_common::connect::ClusterTarget;
+use quorate_cli_common::connect::{ClusterTarget, data_dir};
 use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::local::runtime::RuntimeFile;
 use quorate_cli_common::output::{print_data, print_message};
 
 /// The maximum acceptable clock difference. More makes logs hard to compare and certificates expire early.
@@ -104,13 +105,16 @@ async fn check_machines(
     } else if let Some(why) = outage.as_ref().filter(|_| !health.is_of_observers()) {
         let waits = health.server().and_then(|server| server.waiting_for.as_deref());
         let waits = waits.map(|what| format!("the cluster is waiting for {what}"));
-        let remedy = waits.unwrap_or_else(|| "start the machines that do not answer".to_owned());
-        findings.push(bad(format!("the cluster is unavailable: {why}"), &remedy));
+        let remedy = health.majority_remedy().or(waits.as_deref());
+        let remedy = remedy.unwrap_or("start the machines that do not answer");
+        findings.push(bad(format!("the cluster is unavailable: {why}"), remedy));
     }
     findings.extend(cluster_findings(health));
     findings.extend(zone_findings(client, health, timeout).await?);
     let settings = Operator::new(client).settings(timeout).await.unwrap_or_else(|why| {
-        let remedy = if health.may_lack_route() {
+        let remedy = if health.majority_remedy().is_some() {
+            "fix the problem above"
+        } else if health.may_lack_route() {
             CHECK_NETWORK
         } else {
             "start a majority of the machines"
@@ -132,7 +136,7 @@ async fn check_machines(
             Err(why) => Err(why.clone()),
         };
         match answer {
-            Err(why) => findings.push(silence(health, node, &name, &why)),
+            Err(why) => findings.push(silence(target, health, node, &name, &why)),
             Ok((status, (metrics, clock_ms))) => {
                 findings.extend(node_findings(&name, status, &metrics, clock_ms, &settings));
                 if has_reported(&metrics) {
@@ -275,17 +279,34 @@ fn security(target: &ClusterTarget, health: &Health) -> Option<Finding> {
 
 /// Returns the finding for an unresponsive node. Suggests removing the node only if the cluster itself considers it
 /// down.
-fn silence(health: &Health, report: &NodeReport, name: &str, why: &str) -> Finding {
+fn silence(
+    target: &ClusterTarget,
+    health: &Health,
+    report: &NodeReport,
+    name: &str,
+    why: &str,
+) -> Finding {
     let what = format!("{name} does not answer: {why}");
     // The servers know all machines, and can change the membership, only while they have a leader.
     let has_leader = health.server().is_some_and(|server| !server.is_leaderless());
+    if report.node.is_none() && has_leader && !health.may_lack_route() {
+        return bad(what, "this address is not part of the cluster; remove it from --server");
+    }
+    if let Some(obstacle) = health.obstacle_at(&report.address) {
+        let remedy = match obstacle {
+            Obstacle::EmptyDisk => {
+                "the machine is running, but has lost its registry files; it cannot join until the \
+                 registry has a leader"
+            }
+            Obstacle::Rejected => {
+                "the machine is running, but the connection was rejected; fix the cause, such as an \
+                 expired certificate"
+            }
+        };
+        return bad(what, remedy);
+    }
     let Some(node) = report.node else {
-        let is_foreign = has_leader && !health.may_lack_route();
-        let remedy = "this address is not part of the cluster; remove it from --server";
-        return bad(
-            what,
-            if is_foreign { remedy } else { "start the machine, or check the network" },
-        );
+        return bad(what, "start the machine, or check the network");
     };
     match health.reach(node) {
         Reach::Unreachable => bad(
@@ -295,14 +316,22 @@ fn silence(health: &Health, report: &NodeReport, name: &str, why: &str) -> Findi
             CHECK_NETWORK,
         ),
         Reach::Answers | Reach::Unknown => bad(what, CHECK_NETWORK),
-        Reach::Down if has_leader && health.is_heard(node) == Some(false) => bad(
-            what,
-            "start the machine (in a local cluster, with `quorate up restart`); if it is permanently \
-             lost, use `quorate machine replace` or `quorate machine remove`; see \
-             docs/runbooks/machine-down.md",
-        ),
+        Reach::Down if has_leader && health.is_heard(node) == Some(false) => {
+            let how = if is_run_by_up(target) { " with `quorate up restart`" } else { "" };
+            let remedy = format!(
+                "start the machine{how}; if it is permanently lost, use `quorate machine replace` or \
+                 `quorate machine remove`; see docs/runbooks/machine-down.md"
+            );
+            bad(what, &remedy)
+        }
         Reach::Down => bad(what, "start the machine, or check the network"),
     }
+}
+
+/// Whether `target` is the cluster that `quorate up` runs in this directory.
+fn is_run_by_up(target: &ClusterTarget) -> bool {
+    let runtime = RuntimeFile::read(&data_dir()).ok().flatten();
+    runtime.is_some_and(|it| it.addresses().iter().any(|at| target.addresses.contains(at)))
 }
 
 /// Whether all servers and nodes are on this machine, where connections need no encryption.
@@ -340,7 +369,9 @@ fn has_reported(metrics: &Metrics) -> bool {
 }
 
 fn servers(health: &Health) -> Finding {
-    let start = "start a majority of the machines, or check the network";
+    let start = health
+        .majority_remedy()
+        .unwrap_or("start a majority of the machines, or check the network");
     match &health.found.server {
         Err(why @ NoServer::OnlyNodes) => {
             bad(why.to_string(), "specify the addresses of the servers with --server")
@@ -352,6 +383,9 @@ fn servers(health: &Health) -> Finding {
         Ok((_, server)) if server.is_leaderless() => {
             let waiting = server.waiting_for.as_deref().unwrap_or_default();
             let what = format!("the registry has no leader; the servers are waiting for {waiting}");
+            if let Some(remedy) = health.majority_remedy() {
+                return bad(what, remedy);
+            }
             // A missing response does not prove that a machine is lost. It may be unreachable or have an expired
             // certificate.
             bad(
@@ -451,9 +485,9 @@ fn node_findings(
     settings: &Settings,
 ) -> Vec<Finding> {
     let mut findings = Vec::new();
-    if let Some(days) = status.certificate_days().filter(|days| *days < WARN_DAYS) {
+    if let Some(expiry) = certificate_expiry(status) {
         findings.push(bad(
-            format!("{name}: the TLS certificate expires in {days}", days = counted(days, "day")),
+            format!("{name}: the TLS certificate {expiry}"),
             "run `quorate certs renew`, and copy the new files to the machine",
         ));
     }

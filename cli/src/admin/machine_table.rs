@@ -4,7 +4,7 @@
 //! or only one of the two. The table shows a machine under its server's address, which is the one in `--cluster`.
 
 use quorate_admin::NodeReport;
-use quorate_admin::health::{Health, Reach};
+use quorate_admin::health::{Health, Obstacle, Reach};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::registry::SeatStatus;
@@ -14,7 +14,7 @@ use quorate_protocol::view::node_beside;
 use quorate_cli_common::output::table;
 
 /// Warn about certificates that expire within this many days.
-pub(super) const WARN_DAYS: u64 = 30;
+const WARN_DAYS: u64 = 30;
 
 /// The state of a machine that does not answer, unless this client's network may be the cause.
 const DOWN: &str = "down";
@@ -101,6 +101,10 @@ fn node_row(health: &Health, report: &NodeReport) -> Row {
     let row = Row { node: report.node, ..Row::bare(&address_of(health, report), DOWN, None) };
     let mut notes = registry_notes(health, report);
     let Ok(status) = &report.status else {
+        if health.obstacle_at(&row.address) == Some(Obstacle::EmptyDisk) {
+            notes.push("running, but has lost its registry files".to_owned());
+            return Row { state: "joining", notes, ..row };
+        }
         let state = match report.node.map(|node| health.reach(node)) {
             Some(Reach::Unreachable) => "unreachable from here",
             Some(Reach::Unknown) => "unknown",
@@ -167,13 +171,20 @@ fn registry_notes(health: &Health, report: &NodeReport) -> Vec<String> {
     notes
 }
 
+/// Says when the node's certificate expires, if that is soon. The text continues "the certificate".
+pub(super) fn certificate_expiry(status: &NodeStatus) -> Option<String> {
+    let days = status.certificate_days().filter(|days| *days < WARN_DAYS)?;
+    Some(match days {
+        0 if status.certificate_valid_s == Some(0) => "has expired".to_owned(),
+        0 => "expires in less than a day".to_owned(),
+        _ => format!("expires in {}", counted(days, "day")),
+    })
+}
+
 fn node_notes(health: &Health, status: &NodeStatus) -> Vec<String> {
     let mut notes = Vec::new();
-    if let Some(days) = status.certificate_days().filter(|days| *days < WARN_DAYS) {
-        notes.push(format!(
-            "certificate expires in {days}; run `quorate certs renew`",
-            days = counted(days, "day")
-        ));
+    if let Some(expiry) = certificate_expiry(status) {
+        notes.push(format!("certificate {expiry}; run `quorate certs renew`"));
     }
     if status.lost_data {
         notes.push("lost acknowledged data".to_owned());
@@ -224,6 +235,8 @@ mod tests {
             cluster: None,
             server: Ok(("a:4747".to_owned(), server)),
             alone_in_list: Vec::new(),
+            without_registry: Vec::new(),
+            rejected: Vec::new(),
             nodes,
             silent: silent.iter().map(|at| ((*at).to_owned(), String::new())).collect(),
             is_outside: false,
@@ -259,5 +272,19 @@ mod tests {
         let nodes = vec![node(1, "a", None), node(2, "b", Some(Role::Member))];
         let wanted = ["n1 a:4748 down - -", "n2 b:4748 up member 1.2.3", "- s:4747 up server -"];
         assert_eq!(lines(&["s"], nodes, &[]), wanted);
+    }
+
+    #[test]
+    fn a_certificate_never_expires_in_0_days() {
+        let day = 24 * 3_600;
+        for (seconds, wanted) in [
+            (0, Some("has expired")),
+            (day - 1, Some("expires in less than a day")),
+            (day, Some("expires in 1 day")),
+            (WARN_DAYS * day, None),
+        ] {
+            let status = NodeStatus { certificate_valid_s: Some(seconds), ..NodeStatus::default() };
+            assert_eq!(certificate_expiry(&status).as_deref(), wanted);
+        }
     }
 }

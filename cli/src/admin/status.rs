@@ -150,8 +150,9 @@ fn summary(health: &Health, machines: &[Row]) -> String {
         lines.push(format!("mqtt    {}", health.mqtt_addresses().join(", ")));
         lines.push(format!("devices {}", describe_devices(devices)));
     }
-    if health.outage().is_some() && !health.is_unknown() && down > 0 {
-        lines.push(format!("to do   {RESTART}"));
+    if health.outage().is_some() && !health.is_unknown() {
+        let remedy = health.majority_remedy().or((down > 0).then_some(RESTART));
+        lines.extend(remedy.map(|remedy| format!("to do   {remedy}")));
     }
     lines.extend(health.one_copy_risk().map(|risk| format!("risk    {risk}")));
     lines.extend(health.warnings().iter().map(|what| format!("warning {what}")));
@@ -299,6 +300,8 @@ mod tests {
                 .map(|status| ("127.0.0.1:4747".to_owned(), status))
                 .map_err(NoServer::Unreachable),
             alone_in_list: Vec::new(),
+            without_registry: Vec::new(),
+            rejected: Vec::new(),
             nodes: Vec::new(),
             silent: Default::default(),
             is_outside: false,

@@ -109,6 +109,8 @@ mod tests {
             cluster: None,
             server: Err(NoServer::OnlyNodes),
             alone_in_list: Vec::new(),
+            without_registry: Vec::new(),
+            rejected: Vec::new(),
             nodes: (1..).zip(known).map(report).collect(),
             silent: Default::default(),
             is_outside: false,

@@ -86,4 +86,11 @@ fn an_expired_machine_is_not_ready_and_doctor_suggests_no_rebuild() {
         assert!(!said.contains("rebuild"), "{said}");
         said.contains("the registry has no leader") && said.contains("certs renew")
     });
+
+    // All machines are still running, so starting them is no remedy.
+    issue_until(&authority, &authority.join("m2"), MACHINE_NAME, past);
+    wait_until("doctor blames only the certificates", || {
+        let said = stdout(&fleet.run(&["doctor", "--tls", "quorate-certs/root"]));
+        said.contains("no server answers") && said.contains("expired") && !said.contains("start ")
+    });
 }

@@ -203,6 +203,62 @@ fn a_witness_holds_a_seat_and_no_data() {
 }
 
 #[test]
+fn rebuild_explains_how_to_leave_out_a_witness() {
+    let mut fleet = Fleet::new(3);
+    let options: [&[&str]; 3] = [&[], &[], &["--witness"]];
+    for (machine, options) in options.iter().enumerate() {
+        fleet.start(machine, 3, options);
+    }
+    wait_until("the cluster tolerates a failure", || fleet.status()["may_lose"] == 1);
+    fleet.run_ok(&["write", "k", "v"]);
+    for machine in 0..3 {
+        fleet.kill(machine);
+        std::fs::remove_dir_all(fleet.dir().join(format!("data-{machine}/server"))).unwrap();
+    }
+    for (machine, options) in options.iter().enumerate() {
+        fleet.start(machine, 3, options);
+    }
+    wait_until("rebuild refuses to skip the witness", || {
+        stderr(&fleet.run(&["rebuild", "--yes"])).contains("machines that store data as arguments")
+    });
+    let rebuild = ["rebuild", "--yes", &fleet.addresses[0], &fleet.addresses[1]];
+    wait_until("rebuild succeeds", || fleet.run(&rebuild).status.success());
+    assert_eq!(fleet.run_ok(&["read", "k", "--timeout", "30s"]), "v\n");
+}
+
+#[test]
+fn machines_that_run_with_empty_disks_are_not_reported_as_down() {
+    let mut fleet = Fleet::founded(3);
+    for machine in [1, 2] {
+        fleet.kill(machine);
+        fleet.wipe(machine);
+    }
+    for machine in [1, 2] {
+        fleet.start(machine, 3, &[]);
+    }
+    for command in ["status", "doctor"] {
+        wait_until("the advice is the runbook for lost disks", || {
+            let said = stdout(&fleet.run(&[command]));
+            let is_wrong = [" down ", "start the machine", "start a majority"]
+                .iter()
+                .any(|wrong| said.contains(wrong));
+            said.contains("docs/runbooks/data-lost.md") && !is_wrong
+        });
+    }
+}
+
+#[test]
+fn doctor_does_not_suggest_quorate_up_for_a_real_cluster() {
+    let mut fleet = Fleet::founded(3);
+    fleet.kill((fleet.coordinator() + 1) % 3);
+    wait_until("doctor reports the machine as down", || {
+        let said = stdout(&fleet.run(&["doctor", "--timeout", "1s"]));
+        assert!(!said.contains("quorate up"), "{said}");
+        said.contains("machine-down.md")
+    });
+}
+
+#[test]
 fn a_full_store_says_so_and_takes_writes_again_after_a_delete() {
     let fleet = Fleet::founded(1);
     std::fs::write(fleet.dir().join("value"), vec![b'x'; 1 << 20]).unwrap();
@@ -247,6 +303,11 @@ fn an_upgrade_is_finished_with_all_machines_and_a_weak_backup_needs_only_one() {
     });
     let saved = fleet.run(&["backup", "weak", "--level", "weak"]);
     assert!(saved.status.success(), "{}", stderr(&saved));
+    // The registry leader may still answer for a moment.
+    wait_until("the backup warns that it lacks the revocations", || {
+        let saved = fleet.run(&["backup", "later", "--level", "weak", "--force"]);
+        stderr(&saved).contains("no certificate revocations")
+    });
     assert!(fleet.run_ok(&["verify", "weak"]).starts_with("complete: 1 key "));
 }
 
