@@ -10,6 +10,7 @@ use crate::layer::Assembly;
 pub(crate) fn start_http(
     address: &str,
     (origins, mut hosts): (Vec<String>, Vec<String>),
+    cluster_name: Option<String>,
     assembly: &Assembly<'_>,
     cluster: KnownCluster,
 ) -> Result<(), Error> {
@@ -26,6 +27,7 @@ pub(crate) fn start_http(
         progress: process.progress(),
         origins,
         hosts,
+        cluster_name,
     };
     let connect = assembly.connector();
     process.spawn("http", move || async move {

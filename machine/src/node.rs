@@ -23,6 +23,8 @@ pub struct NodeOptions {
     pub http_origins: Vec<String>,
     /// The host names under which the HTTP API accepts changes without TLS, in lower case.
     pub http_hosts: Vec<String>,
+    /// The cluster name that the dashboard shows instead of the cluster id.
+    pub cluster_name: Option<String>,
     /// The address for etcd's API, as `HOST:PORT`.
     pub etcd: Option<String>,
     /// The size of a log segment. Tests make it small.
@@ -38,6 +40,7 @@ impl Default for NodeOptions {
             http: None,
             http_origins: Vec::new(),
             http_hosts: Vec::new(),
+            cluster_name: None,
             etcd: None,
             log_segment_bytes: LOG_SEGMENT_BYTES_DEFAULT,
             layers: Vec::new(),
@@ -85,7 +88,7 @@ pub(crate) fn run(
     }
     if let Some(address) = &options.http {
         let allowed = (options.http_origins, options.http_hosts);
-        gateways::start_http(address, allowed, &assembly, cluster.clone())?;
+        gateways::start_http(address, allowed, options.cluster_name, &assembly, cluster.clone())?;
     }
     if let Some(address) = &options.etcd {
         gateways::start_etcd(address, &assembly, cluster.clone())?;

@@ -9,6 +9,7 @@
 //! * `backlog`: cursors and devices that lag behind.
 //! * `observers`: the progress of each observer.
 //! * `shards`: the other shards, if the cluster is a shard.
+//! * `address`: the address that identifies a machine.
 //! * `json`: the JSON form of the report.
 
 mod reach;
@@ -17,6 +18,7 @@ mod margin;
 mod backlog;
 mod observers;
 mod shards;
+mod address;
 mod json;
 
 use std::time::{Duration, Instant};

@@ -9,7 +9,6 @@ use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::registry::SeatStatus;
 use quorate_protocol::units::counted;
-use quorate_protocol::view::node_beside;
 
 use quorate_cli_common::output::table;
 
@@ -98,7 +97,7 @@ fn seats(health: &Health) -> &[SeatStatus] {
 }
 
 fn node_row(health: &Health, report: &NodeReport) -> Row {
-    let row = Row { node: report.node, ..Row::bare(&address_of(health, report), DOWN, None) };
+    let row = Row { node: report.node, ..Row::bare(&health.machine_address(report), DOWN, None) };
     let mut notes = registry_notes(health, report);
     let Ok(status) = &report.status else {
         if health.obstacle_at(&row.address) == Some(Obstacle::EmptyDisk) {
@@ -118,20 +117,6 @@ fn node_row(health: &Health, report: &NodeReport) -> Row {
     notes.extend(node_notes(health, status));
     let (state, role) = state_and_role(health, report.node, status);
     Row { state, role, version: Some(status.version.clone()), notes, ..row }
-}
-
-/// The address of the server on this node's machine, or that of the node if it runs separately.
-fn address_of(health: &Health, report: &NodeReport) -> String {
-    // Prefer the registered address. The report may have the client address, which has no server on the adjacent port.
-    let registered = report.node.and_then(|node| health.server()?.nodes.get(&node));
-    let own = registered.map_or(&report.address, |known| &known.address);
-    let seated = seats(health).iter().map(|seat| &seat.address);
-    let seatless =
-        health.server().into_iter().flat_map(|it| it.applicants.iter().chain(&it.listed));
-    let unknown = health.found.nodes.iter().filter(|it| it.node.is_none() && it.status.is_err());
-    let silent = unknown.map(|it| &it.address).chain(health.found.silent.keys());
-    let mut servers = seated.chain(seatless).chain(silent);
-    servers.find(|server| node_beside(server).as_ref() == Some(own)).unwrap_or(own).clone()
 }
 
 /// The state and the role of a node that answers.

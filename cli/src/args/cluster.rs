@@ -31,6 +31,9 @@ pub(crate) struct NodeOptions {
     #[arg(long, env = "QUORATE_HTTP_HOST", value_name = "NAME,...", value_delimiter = ',')]
     #[arg(value_parser = quorate_http::parse_host)]
     pub(crate) http_host: Vec<String>,
+    /// The cluster name that this machine's dashboard shows, such as `production`. The default is the cluster id
+    #[arg(long, env = "QUORATE_CLUSTER_NAME", value_name = "NAME")]
+    pub(crate) cluster_name: Option<String>,
     /// Serve the etcd v3 API at this address, such as 127.0.0.1:2379
     #[arg(long, env = "QUORATE_ETCD", value_name = "ADDR")]
     pub(crate) etcd: Option<String>,

@@ -128,6 +128,7 @@ fn node_options(args: &args::NodeOptions) -> NodeOptions {
         http: args.http.as_deref().map(|at| with_port(at, quorate_http::PORT)),
         http_origins: args.http_origin.clone(),
         http_hosts: args.http_host.clone(),
+        cluster_name: args.cluster_name.clone(),
         etcd: args.etcd.as_deref().map(|at| with_port(at, ETCD_PORT)),
         log_segment_bytes: args.log_segment_bytes,
         layers: layers(args),

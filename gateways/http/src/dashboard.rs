@@ -30,7 +30,7 @@ use quorate_transport::sync::Mutex;
 use serde_json::Value as Json;
 use tokio::time::timeout;
 
-use self::charts::{Charts, Sample};
+use self::charts::{Charts, Sample, TimeRange};
 use self::events::Events;
 use crate::caller::Caller;
 use crate::problem::{Code, Problem};
@@ -65,6 +65,7 @@ impl Recorder {
 /// The state of all machines, for the dashboard.
 pub(crate) async fn cluster(
     caller: Caller,
+    uri: Uri,
     axum::Extension(recorder): axum::Extension<Arc<Recorder>>,
 ) -> impl IntoResponse {
     let client = &caller.client;
@@ -73,20 +74,26 @@ pub(crate) async fn cluster(
     let nodes = health.found.nodes.iter();
     let mut all = health.json();
     all["metrics"] = nodes.map(|it| sample.get(&it.address).map(metrics::as_json)).collect();
+    for (index, node) in health.found.nodes.iter().enumerate() {
+        all["nodes"][index]["machine_address"] = health.machine_address(node).into();
+    }
+    all["name"] = to_json(&caller.gateway.config.cluster_name);
     all["outage"] = to_json(health.outage());
     if let Some(shards) = ShardsHealth::take(client, &health, CLUSTER_TIMEOUT).await {
         shards.put(&mut all);
     }
     all["events"] = recorder.events.lock().json();
     // The charts are built from metrics, which not every user may see.
-    all["points"] = to_json((!sample.is_empty()).then(|| recorder.charts.lock().json()));
+    let range = TimeRange::named(parameters(&uri)["range"].as_str());
+    all["points"] = to_json((!sample.is_empty()).then(|| recorder.charts.lock().json(range)));
+    all["range_ms"] = range.length_ms.into();
     respond(&all)
 }
 
 /// Returns the data for any section other than the cluster overview, including the sections that layers add.
 pub(crate) async fn section(caller: Caller, uri: Uri) -> Result<impl IntoResponse, Problem> {
     let _turn = caller.gateway.surveys.acquire().await;
-    let late = |_| Problem::new(Code::Unavailable, "the cluster took too long");
+    let late = |_| Problem::new(Code::Unavailable, "the cluster did not respond in time");
     let found = timeout(REQUEST_TIMEOUT, read(&caller, &uri)).await.map_err(late)??;
     Ok(respond(&found.ok_or_else(|| Problem::new(Code::NotFound, "there is no such section"))?))
 }
@@ -99,14 +106,17 @@ async fn read(caller: &Caller, uri: &Uri) -> Result<Option<Json>, Error> {
         "/api/users" => admin::users(client).await?,
         "/api/settings" => admin::settings(client).await?,
         path => {
-            let query = uri.query().unwrap_or_default();
-            let parameters: Json = form_urlencoded::parse(query.as_bytes()).collect();
+            let parameters = parameters(uri);
             let mut extensions = caller.gateway.config.extensions.iter();
             let reading = extensions.find_map(|it| it.read(client, path, &parameters));
             let Some(reading) = reading else { return Ok(None) };
             reading.await?
         }
     }))
+}
+
+fn parameters(uri: &Uri) -> Json {
+    form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()).collect()
 }
 
 fn respond(json: &Json) -> impl IntoResponse + use<> {

@@ -39,6 +39,8 @@ pub struct Config {
     pub origins: Vec<String>,
     /// The host names of this port, as [`parse_host`](crate::parse_host) returns them.
     pub hosts: Vec<String>,
+    /// The cluster name that the dashboard shows instead of the cluster id.
+    pub cluster_name: Option<String>,
 }
 
 pub(crate) struct Gateway {

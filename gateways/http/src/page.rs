@@ -20,6 +20,7 @@ const FILES: &[(&str, &str)] = files![
     "main.js",
     "ui.js",
     "store.js",
+    "banner.js",
     "picture.js",
     "chart.js",
     "value.js",

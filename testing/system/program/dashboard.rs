@@ -26,7 +26,7 @@ impl Machines {
         let mut fleet = Fleet::new(3);
         let http = [(); 3].map(|()| free_address());
         for (machine, http) in http.iter().enumerate() {
-            fleet.start(machine, 3, &["--http", http]);
+            fleet.start(machine, 3, &["--http", http, "--cluster-name", "production"]);
         }
         wait_until("all are members", || fleet.status()["members"] == json!([1, 2, 3]));
         Self { fleet, http }
@@ -212,19 +212,31 @@ fn the_dashboard_shows_a_takeover_and_then_an_outage() {
     let browser = &mut browser;
     until(browser, "document.querySelectorAll('.node.good, .node.lead').length == 3");
     until(browser, "document.querySelector('.curve')");
-    see(browser, ".summary", "Any 1 machine may be lost");
+    see(browser, ".summary", "Tolerates 1 failure");
+    see(browser, "#name", "production");
+    // The table has the addresses of `quorate status`, which are those in `--cluster`.
+    for address in &machines.fleet.addresses {
+        see(browser, "td", address);
+    }
+    see(browser, ".plot", "5 min ago");
+    press(browser, ".ranges button", "1 hour");
+    see(browser, ".plot", "1 h ago");
 
-    let takeovers = "document.querySelector('#events').innerText.split('took over from').length";
+    let takeovers = "document.querySelector('#events').innerText.split('as coordinator').length";
     let before = browser.run(takeovers);
     machines.fleet.kill(coordinator);
     until(browser, &format!("{takeovers} > {before}"));
-    see(browser, ".node.bad", "does not answer");
-    see(browser, ".summary", "No machine may be lost");
-    see(browser, "#servers", "(does not answer)");
+    see(browser, ".node.bad", "not responding");
+    see(browser, ".summary", "Cannot tolerate a failure");
+    see(browser, "#servers", "(not responding)");
 
     machines.fleet.kill(3 - coordinator);
-    see(browser, "#alarm.bad", "The cluster does not serve");
-    see(browser, "#events", "Outage: the cluster stopped serving");
+    see(browser, "#alarm.bad", "The cluster is unavailable");
+    for machine in [1, 2] {
+        see(browser, "#alarm li", &machines.fleet.addresses[machine]);
+    }
+    see(browser, "#alarm li", "quorate doctor");
+    see(browser, "#events", "Outage: the cluster became unavailable");
     until(browser, "!document.querySelector('.node.good, .node.lead')");
     for scheme in ["light", "dark"] {
         set_color_scheme(browser, scheme);
@@ -236,7 +248,7 @@ fn the_dashboard_shows_a_takeover_and_then_an_outage() {
     assert!(browser.problems().is_empty(), "{:#?}", browser.problems());
 
     machines.fleet.kill(0);
-    see(browser, "#alarm.bad", "This machine does not answer");
+    see(browser, "#alarm.bad", "This machine is not responding");
 }
 
 #[test]
@@ -334,6 +346,29 @@ fn the_dashboard_browses_and_edits_keys() {
     assert_eq!(problems.collect::<Vec<_>>(), [&Json::Null; 0]);
 }
 
+#[test]
+fn the_dashboard_hides_internal_keys_until_they_are_requested() {
+    let (cluster, http) = up();
+    // The folder `a/` has only internal keys, and more of them than one request lists.
+    for at in 0..110 {
+        request(&http, &format!("PUT /v1/kv/a/{at}.spool"), "", "");
+    }
+    run_ok(cluster.dir(), &["write", "web/cafe", "1", "--ttl", "1h"]);
+    let elect = ["elect", "scheduler", "--value", "worker-7", "--", "sleep", "60"];
+    let mut leader = quorate(cluster.dir(), &elect).spawn().unwrap();
+    let candidates = || request(&http, "GET /v1/kv?prefix=elections/", "", "");
+    wait_until("the election has a leader", || candidates().contains("worker-7"));
+    if let Some(browser) = &mut open(&http, "keys") {
+        see(browser, "#name", "cluster ");
+        let tree = "document.querySelector('.tree')?.textContent";
+        until(browser, &format!("{tree} === 'web/'"));
+        press(browser, "label", "Show internal keys");
+        until(browser, &format!("{tree} === 'a/elections/web/'"));
+    }
+    leader.kill().unwrap();
+    leader.wait().unwrap();
+}
+
 /// Connects with MQTT 3.1.1 and a persistent session, and subscribes with QoS 1.
 fn device(address: &str, client_id: &str, filter: &str) -> TcpStream {
     let text = |it: &str| [&[0, it.len() as u8], it.as_bytes()].concat();
@@ -423,7 +458,7 @@ fn the_dashboards_of_a_machine_and_of_its_observer_show_the_observer() {
     browser.call("Page.navigate", &json!({ "url": format!("http://{at_observer}/") }));
     see(browser, ".summary", "This is an observer");
     fleet.kill(0);
-    see(browser, "#alarm.bad", "This observer does not follow the cluster");
+    see(browser, "#alarm.bad", "This observer is not following the cluster");
     see(browser, "#observers td", "behind");
     save_picture(browser, "observer");
     observer.wait().unwrap();

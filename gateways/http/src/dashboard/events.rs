@@ -55,8 +55,8 @@ impl Events {
     fn observe_nodes(&mut self, answers: BTreeMap<NodeId, bool>) {
         for (node, now) in &answers {
             match (self.answers.get(node), now) {
-                (Some(true), false) => self.add("warn", format!("{node} stopped answering")),
-                (Some(false), true) => self.add("good", format!("{node} answers again")),
+                (Some(true), false) => self.add("warn", format!("{node} stopped responding")),
+                (Some(false), true) => self.add("good", format!("{node} is responding again")),
                 _ => {}
             }
         }
@@ -65,8 +65,11 @@ impl Events {
 
     fn observe_service(&mut self, serves: bool, at_ms: u64) {
         let (stopped, again) = match self.is_of_observer {
-            true => ("This observer stopped following the cluster", "This observer follows again"),
-            false => ("Outage: the cluster stopped serving", "The cluster serves again"),
+            true => (
+                "This observer stopped following the cluster",
+                "This observer is following the cluster again",
+            ),
+            false => ("Outage: the cluster became unavailable", "The cluster is available again"),
         };
         match (self.service, serves) {
             (Service::Starting, true) => self.service = Service::Serving,
@@ -77,7 +80,7 @@ impl Events {
             (Service::Out { since_ms }, true) => {
                 self.service = Service::Serving;
                 let seconds = at_ms.saturating_sub(since_ms).div_ceil(1_000);
-                self.add("good", format!("{again}, after about {seconds} s"));
+                self.add("good", format!("{again} after about {seconds} s"));
             }
             _ => {}
         }
@@ -93,7 +96,10 @@ impl Events {
         let before = self.view.replace(new.clone());
         let Some(before) = before.filter(|before| before.epoch != new.epoch) else { return };
         if before.coordinator != new.coordinator {
-            self.add("info", format!("{} took over from {}", new.coordinator, before.coordinator));
+            self.add(
+                "info",
+                format!("{} replaced {} as coordinator", new.coordinator, before.coordinator),
+            );
         }
         let without = |members: &Members, others: &Members| {
             let left = members.iter().filter(|node| !others.contains(*node));
@@ -102,10 +108,10 @@ impl Events {
         let left = without(&before.members, &new.members);
         let joined = without(&new.members, &before.members);
         if !left.is_empty() {
-            self.add("info", format!("{left} left"));
+            self.add("info", format!("{left} left the active members"));
         }
         if !joined.is_empty() {
-            self.add("info", format!("{joined} joined"));
+            self.add("info", format!("{joined} joined the active members"));
         }
     }
 
@@ -142,7 +148,14 @@ mod tests {
         events.observe_view(view(2, 2, &[2, 3]));
         events.observe_view(view(3, 2, &[1, 2, 3]));
         let entries: Vec<_> = events.entries.iter().map(|it| it.what.as_str()).collect();
-        assert_eq!(entries, ["n1 joined", "n1 left", "n2 took over from n1"]);
+        assert_eq!(
+            entries,
+            [
+                "n1 joined the active members",
+                "n1 left the active members",
+                "n2 replaced n1 as coordinator"
+            ]
+        );
     }
 
     #[test]
@@ -152,8 +165,10 @@ mod tests {
             events.observe_service(serves, second * 1_000);
         }
         let entries: Vec<_> = events.entries.iter().map(|it| it.what.as_str()).collect();
-        let expected =
-            ["The cluster serves again, after about 2 s", "Outage: the cluster stopped serving"];
+        let expected = [
+            "The cluster is available again after about 2 s",
+            "Outage: the cluster became unavailable",
+        ];
         assert_eq!(entries, expected);
     }
 }

@@ -1,9 +1,10 @@
-// The frame of the dashboard: navigation, the state of the cluster, and one poll for all sections.
+// The frame of the dashboard: the navigation, and one poll that all sections share.
 //
-// A section exports `{ id, title, open }`. `open(root, parameters)` fills `root`, and returns `update(cluster)`. That is
-// called after each poll with the answer of /api/cluster, and never twice at once. If it throws, the page shows why.
+// A section exports `{ id, title, open }`. `open(root, parameters)` fills `root` and returns `update(cluster)`. The frame
+// calls `update` with the response of /api/cluster after each poll, never concurrently. If it throws, the page shows the error.
 
-import { ask, h, sentence } from './ui.js'
+import { showCluster, showError } from './banner.js'
+import { ask, h, sentence, urlParameters } from './ui.js'
 import cluster from './sections/cluster.js'
 import keys from './sections/keys.js'
 import leases from './sections/leases.js'
@@ -19,13 +20,13 @@ let latest = null
 let refresh = () => {}
 
 function navigate() {
-  const [id, query] = location.hash.slice(1).split('?')
+  const [id] = location.hash.slice(1).split('?')
   const section = SECTIONS.find(it => it.id === id) ?? SECTIONS[0]
   $('sections').replaceChildren(...SECTIONS.map(it =>
     h('a', { href: '#' + it.id, 'aria-current': it === section && 'page' }, it.title)))
   const problem = h('p.problem', { hidden: true }), root = h('div.section.' + section.id)
   $('main').replaceChildren(problem, root)
-  const update = section.open(root, new URLSearchParams(query))
+  const update = section.open(root, urlParameters())
   let busy = false
   refresh = async () => {
     if (busy || !latest) return
@@ -42,36 +43,17 @@ function navigate() {
   refresh()
 }
 
-function showState(tone, label, alarm) {
-  $('state').className = 'pill ' + tone
-  $('state').textContent = label
-  document.title = tone === 'good' ? 'Quorate' : `${label} · Quorate`
-  $('alarm').hidden = !alarm
-  $('alarm').className = tone
-  // A screen reader announces each change, so leave the same text alone.
-  if (alarm && $('alarm').textContent !== alarm.join('')) {
-    $('alarm').replaceChildren(h('strong', alarm[0]), h('span', alarm[1]))
-  }
-}
-
 async function poll() {
   try {
-    latest = await ask('cluster')
+    latest = await ask('cluster', { range: urlParameters().get('range') ?? '' })
     document.body.classList.remove('stale')
-    const [warning] = latest.warnings
-    if (!latest.serves && latest.only_observers) showState('bad', 'Behind', ['This observer does not follow the cluster', sentence(latest.outage)])
-    else if (!latest.serves) showState('bad', 'Outage', ['The cluster does not serve', sentence(latest.outage)])
-    else if (warning) showState('warn', 'Needs attention', ['The cluster serves, but needs attention', sentence(warning)])
-    else showState('good', latest.only_observers ? 'Following' : 'Serving')
+    showCluster(latest)
     refresh()
   } catch (error) {
     document.body.classList.add('stale')
-    if (error.status === 401) {
-      // Asking again would open the browser's login dialog again and again.
-      return showState('warn', 'Not logged in', ['Reload the page to log in', sentence(error.message)])
-    }
-    const why = error.status ? sentence(error.message) : 'The cluster may still serve: try the dashboard of another machine.'
-    showState('bad', 'No connection', ['This machine does not answer, so the page is out of date', why])
+    showError(error)
+    // Each further request would open the browser's login dialog again.
+    if (error.status === 401) return
   }
   setTimeout(poll, POLL_MS)
 }

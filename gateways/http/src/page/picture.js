@@ -1,4 +1,4 @@
-// The picture of the cluster: its nodes on a ring, and the heartbeats between them.
+// The diagram of the cluster: the nodes on a ring, and the heartbeats between them.
 
 import { svg } from './ui.js'
 
@@ -6,11 +6,11 @@ const WIDTH = 440, HEIGHT = 300
 
 export const nameOf = node => node.role === 'observer' ? 'obs' : node.id ? 'n' + node.id : '?'
 
-// The tone and the words for a node. During an outage, no node looks healthy.
+// Returns the colour and the label for a node. During an outage, no node is shown as healthy.
 export function stateOf(node, cluster) {
-  if (!node.reachable) return { tone: 'bad', label: 'does not answer' }
+  if (!node.reachable) return { tone: 'bad', label: 'not responding' }
   if (node.role === 'observer') return { tone: cluster.serves ? 'good' : 'warn', label: 'observer' }
-  if (!cluster.serves) return { tone: 'warn', label: 'not serving' }
+  if (!cluster.serves) return { tone: 'warn', label: 'unavailable' }
   if (node.role === 'coordinator') return { tone: 'lead', label: 'coordinator' }
   if (node.role === 'member') return { tone: 'good', label: 'member' }
   return { tone: 'warn', label: node.role === 'learner' ? 'catching up' : node.role }
@@ -22,7 +22,7 @@ export function picture(cluster) {
     const angle = 2 * Math.PI * at / nodes.length + (nodes.length === 2 ? Math.PI / 2 : 0)
     return { node, x: Math.sin(angle), y: -Math.cos(angle) }
   })
-  // An odd ring is not as deep as it is high, so centre what is there.
+  // A ring with an odd number of nodes is not symmetric from top to bottom, so centre the nodes instead of the ring.
   const ys = ring.map(it => it.y), middle = (Math.min(...ys) + Math.max(...ys)) / 2
   const places = ring.map(({ node, x, y }) =>
     ({ node, x: Math.round(WIDTH / 2 + x * 140), y: Math.round(HEIGHT / 2 + (y - middle) * (nodes.length === 3 ? 115 : 95)) }))

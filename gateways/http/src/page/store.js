@@ -1,15 +1,17 @@
-// Reads and changes keys through the HTTP API. A key need not be UTF-8, so here it is a string with one character for each byte.
+// Reads and changes keys through the HTTP API. A key need not be UTF-8, so this module represents it as a string with one character per byte.
 
 import { call } from './ui.js'
 
-// How many keys and folders of one level are shown.
+// The maximum number of keys and folders that one level of the tree shows.
 const ENTRIES_MAX = 200
-// How many keys one read of a level fetches. The next read skips the rest of a folder.
+// The maximum number of internal keys that are skipped while listing one level.
+const HIDDEN_MAX = 2000
+// The number of keys that one request fetches.
 const PAGE_KEYS = 100
 const CHANGES_MAX = 50
-// Longer values are cut, and cannot be edited.
+// Longer values are truncated, and cannot be edited.
 const VALUE_CHARS_MAX = 128 << 10
-// Longer values are cut in the history.
+// Longer values are truncated in the history.
 const OLD_VALUE_CHARS_MAX = 16 << 10
 
 const bytesOf = key => Uint8Array.from(key, letter => letter.charCodeAt(0))
@@ -19,21 +21,37 @@ const keyOf = item => item.key != null ? keyOfText(item.key) : atob(item.key_bas
 const encode = key => key.replace(/[^\w/-]/g, letter => '%' + letter.charCodeAt(0).toString(16).padStart(2, '0'))
 const read = async path => (await call('v1/' + path)).json()
 
-// The keys and folders directly below a prefix. A folder ends with a slash.
-export async function level(prefix) {
+// Whether Quorate's own commands maintain this key. The store does not mark such keys, so this goes by their names: a
+// lock or an election has keys `NAME/LEASE` that are attached to that lease, and a spool keeps its position in `KEY.spool`.
+function isInternal(key, lease) {
+  // The key ends with the lease id in hexadecimal. The API writes the id in decimal, after the letter `l`.
+  const [, hex] = key.match(/\/([0-9a-f]+)$/) ?? []
+  const isInQueue = hex != null && lease === `l${BigInt('0x' + hex)}`
+  return isInQueue || key.endsWith('.spool')
+}
+
+// Lists the keys and folders directly below a prefix. A folder ends with a slash. Unless `withInternal` is set, the
+// list omits internal keys, and folders that contain nothing else.
+export async function level(prefix, withInternal) {
   const entries = []
-  for (let from = prefix; entries.length <= ENTRIES_MAX;) {
+  let from = prefix, hidden = 0
+  while (entries.length <= ENTRIES_MAX && hidden <= HIDDEN_MAX) {
     const page = await read(`kv?prefix=${encode(prefix)}&from=${encode(from)}&keys_only=true&limit=${PAGE_KEYS}`)
-    for (const whole of page.items.map(keyOf)) {
+    for (const item of page.items) {
+      const whole = keyOf(item)
+      if (!withInternal && isInternal(whole, item.lease)) {
+        hidden += 1
+        continue
+      }
       const slash = whole.indexOf('/', prefix.length), folder = slash >= 0, key = folder ? whole.slice(0, slash + 1) : whole
       if (entries.at(-1)?.key !== key) entries.push({ key, folder, name: textOfKey(key.slice(prefix.length)) })
     }
-    if (!page.next) break
-    // The digit 0 is the byte after the slash.
-    const last = entries.at(-1)
-    from = last.folder ? last.key.slice(0, -1) + '0' : last.key + '\0'
+    if (!page.next) return { entries: entries.slice(0, ENTRIES_MAX), more: entries.length > ENTRIES_MAX, hidden: hidden > 0 }
+    // If the page ends in a folder that is already listed, skip the rest of the folder. The digit 0 is the byte after the slash.
+    const lastKey = keyOf(page.items.at(-1)), listed = entries.at(-1)
+    from = listed?.folder && lastKey.startsWith(listed.key) ? listed.key.slice(0, -1) + '0' : lastKey + '\0'
   }
-  return { entries: entries.slice(0, ENTRIES_MAX), more: entries.length > ENTRIES_MAX }
+  return { entries: entries.slice(0, ENTRIES_MAX), more: true, hidden: hidden > 0 }
 }
 
 function itemOf(change, charsMax) {
@@ -46,7 +64,7 @@ function itemOf(change, charsMax) {
   }
 }
 
-// The key as it is now, or `null`, and its last changes.
+// Returns the current version of a key (`null` if it does not exist) and its most recent changes.
 export async function history(key) {
   const { changes, more, compacted } = await read(`history?key=${encode(key)}&limit=${CHANGES_MAX}`)
   return {
@@ -56,7 +74,7 @@ export async function history(key) {
   }
 }
 
-// Whether the key still has this revision. That is cheaper than reading its history.
+// Checks whether the key still has this revision, which is cheaper than reading its history.
 export async function isUnchanged(key, revision) {
   const answer = await call(`v1/kv?key=${encode(key)}`, { method: 'HEAD' }).catch(() => null)
   return answer?.headers.get('ETag')?.endsWith(`"${revision}"`)

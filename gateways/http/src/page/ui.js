@@ -1,4 +1,4 @@
-// What all sections share: elements, formats, and calls. Data only ever becomes text nodes, never markup.
+// Helpers for all sections: building elements, formatting and HTTP requests. Data always becomes text nodes, never markup.
 
 const TIMEOUT_MS = 8000
 
@@ -13,7 +13,7 @@ function build(create, selector, parts) {
     }
     for (const [name, value] of Object.entries(part)) {
       if (name.startsWith('on')) element[name] = value
-      // The content policy forbids the attribute, but not the object.
+      // The content security policy forbids the `style` attribute, but allows the `style` object.
       else if (name === 'style') Object.assign(element.style, value)
       else if (value !== false) element.setAttribute(name, value)
     }
@@ -21,13 +21,13 @@ function build(create, selector, parts) {
   return element
 }
 
-// `h('a.big', { href }, 'text')`: a tag with classes, then attributes and children. `null` and `false` are left out.
+// Builds an element from a tag with classes, attributes and children: `h('a.big', { href }, 'text')`. Skips `null` and `false`.
 export const h = (selector, ...parts) => build(tag => document.createElement(tag), selector, parts)
 export const svg = (selector, ...parts) =>
   build(tag => document.createElementNS('http://www.w3.org/2000/svg', tag), selector, parts)
 
-// Replaces the children only if they differ, so that selections and animations survive a poll. Not for elements whose
-// handlers change while their markup stays the same.
+// Replaces the children only if they differ, so that selections and animations survive a poll. Do not use it for elements
+// whose event handlers change while their markup stays the same.
 export function fill(element, ...children) {
   const fresh = h('div', ...children)
   if (fresh.innerHTML !== element.innerHTML) element.replaceChildren(...fresh.childNodes)
@@ -61,17 +61,20 @@ export const duration = us => scaled(us, [[1e3, 'ms'], [1e6, 's'], [6e7, 'min'],
 // The newest revision that any node has applied.
 export const revisionOf = cluster => Math.max(0, ...cluster.nodes.map(node => node.revision ?? 0))
 
-// Changes when a key of any shard does.
+// Returns a string that changes whenever a key changes in any shard.
 export const revisionsOf = cluster => [revisionOf(cluster), ...(cluster.shards ?? []).map(it => it.revision)].join()
 
-// Throws an error with the HTTP `status`, or without one if there was no answer.
+// The parameters in the page's URL, such as `range` in `#cluster?range=1h`.
+export const urlParameters = () => new URLSearchParams(location.hash.split('?')[1])
+
+// Sends an HTTP request. On failure, throws an error with the HTTP `status`, which is missing if there was no response.
 export async function call(path, options) {
   const answer = await fetch(path, { ...options, signal: AbortSignal.timeout(TIMEOUT_MS) })
   if (answer.ok) return answer
-  // The error of a proxy is not JSON.
+  // An error response from a proxy may not be JSON.
   const problem = await answer.json().catch(() => ({ detail: answer.statusText }))
   throw Object.assign(new Error(problem.detail), { status: answer.status })
 }
 
-// Reads one of the dashboard's private paths.
+// Fetches JSON from one of the dashboard's private paths below /api.
 export const ask = async (path, parameters = {}) => (await call(`api/${path}?${new URLSearchParams(parameters)}`)).json()

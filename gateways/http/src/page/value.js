@@ -1,18 +1,18 @@
-// Shows values, and the differences between two.
+// Renders a value, and the differences between two values.
 
 import { count, h } from './ui.js'
 
 const TOKEN = /"(?:[^"\\]|\\.)*"|[{}[\],:]|[^\s"{}[\],:]+/g
 const CONTEXT_LINES = 2
-// The comparison takes this many steps at most. Beyond it, all lines between the first and last change count as changed.
+// The maximum number of steps of a comparison. In larger values, all lines between the first and last change count as changed.
 const CELLS_MAX = 250_000
-// Deeper levels are not indented further, or a hostile value would take gigabytes.
+// The maximum depth of indentation. Without a limit, a deeply nested value could use gigabytes of memory.
 const INDENT_MAX = 20
-// Colours take an element for each token, so longer values go without.
+// Syntax highlighting needs one element per token, so longer values are not highlighted.
 const COLOURED_CHARS_MAX = 20_000
 // Longer JSON is not indented: the browser lays out every line, and 128 KiB can make 60,000.
 const INDENTED_LINES_MAX = 5000
-// A history has up to 50 differences, each with an element for each line.
+// The maximum number of lines in one diff. A history has up to 50 diffs, and each line is an element.
 const DIFF_LINES_MAX = 100
 
 export function isJson(text) {
@@ -37,7 +37,7 @@ function indent(text) {
   }).join('')
 }
 
-// An item's value as text. Bytes that are not UTF-8 are shown in hexadecimal.
+// Returns an item's value as text. Bytes that are not UTF-8 are shown in hexadecimal.
 function textOf(item) {
   if (item.value != null) return isJson(item.value) ? indent(item.value) : item.value
   const hex = [...atob(item.value_base64)].map(byte => byte.charCodeAt(0).toString(16).padStart(2, '0'))
@@ -56,7 +56,7 @@ export function value(item) {
   return element
 }
 
-// The lines that differ between two items, either of which may be missing, with a few lines around them.
+// Renders the lines that differ between two items, with a few lines of context. Either item may be missing.
 export function differences(before, after) {
   const lines = compare(...[before, after].map(item => item ? textOf(item).split('\n') : []))
   if (lines.every(([kind]) => kind === 'same')) return h('p.dim', 'No visible difference.')
@@ -67,7 +67,7 @@ export function differences(before, after) {
     hidden > 0 && h('div.gap', `⋯ and ${count(hidden, 'more line')}`))
 }
 
-// Pairs of a kind and a line, by the longest common subsequence.
+// Compares two lists of lines by their longest common subsequence. Returns `[kind, line]` pairs.
 function compare(before, after) {
   const head = [], tail = [], middle = []
   while (head.length < before.length && before[head.length] === after[head.length]) head.push(['same', before[head.length]])

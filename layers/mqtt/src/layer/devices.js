@@ -1,8 +1,9 @@
-// MQTT: who is online and what waits, for administrators; and the live messages, with the rights of the user.
+// The Devices page. Administrators see the MQTT sessions. Every user sees the live messages that they have permission to read.
 
 import { ask, bytes, card, count, empty, fill, h, number, pill, table, time } from '../ui.js'
 
-// Listing the sessions reads the whole message log. So wait at least this long, and ten times as long as it took.
+// Listing the sessions reads the whole message log. The page therefore waits at least this long between listings, and at
+// least ten times as long as the last listing took.
 const PAUSE_MS = 2000
 const MESSAGES_MAX = 200
 
@@ -18,7 +19,7 @@ function open(root, parameters) {
       fill(sessions, listSessions(await ask('devices'), cluster))
     } catch (error) {
       if (error.status !== 403) throw error
-      fill(sessions, empty('Only administrators see this.'))
+      fill(sessions, empty('Only administrators can see the devices.'))
       dueAt = Infinity
     } finally {
       dueAt = Math.max(dueAt, performance.now() + Math.max(PAUSE_MS, 10 * (performance.now() - begun)))
@@ -31,25 +32,25 @@ function listSessions(found, cluster) {
   const { sessions, log } = found
   if (!found.count) {
     return cluster.mqtt
-      ? empty('No device is online, and none has a session. They connect to ', h('code', cluster.mqtt.addresses.join(', ')), '.')
-      : empty('No device has a session. Machines take MQTT clients with ', h('code', 'quorate serve --mqtt ADDR'), '.')
+      ? empty('No device is online or has a session. Devices connect to ', h('code', cluster.mqtt.addresses.join(', ')), '.')
+      : empty('No device has a session. To accept MQTT clients, start the machines with ', h('code', 'quorate serve --mqtt ADDR'), '.')
   }
   const facts = [['Online', number(found.online)], ['Offline', number(found.count - found.online)],
-    ['Messages waiting', number(log.messages)], ['Messages lost', number(log.cut)]]
+    ['Messages queued', number(log.messages)], ['Messages lost', number(log.cut)]]
   const subscriptions = it => it.subscription_count
     ? [it.subscriptions.map(({ filter }) => h('div', h('code', filter))),
       it.subscription_count > it.subscriptions.length && h('span.dim', `and ${number(it.subscription_count - it.subscriptions.length)} more`)]
     : '–'
   const waiting = it => [h('span', it.waiting_messages ? `${count(it.waiting_messages, 'message')}, ${bytes(it.waiting_bytes)}` : '–'),
-    it.may_have_lost && pill('bad', 'may have lost some')]
+    it.may_have_lost && pill('bad', 'may have lost messages')]
   const rows = sessions.map(it => [
     h('b', it.client_id), it.user ?? '–', it.online ? pill('good', 'online') : pill('info', 'offline'), it.node ?? '–',
     it.since_ms ? time(it.since_ms) : '–', subscriptions(it), waiting(it)])
   return [
     h('dl', facts.map(([name, value]) => h('div', h('dt', name), h('dd', value)))),
-    table(['Client', 'User', 'State', 'Machine', 'Since', 'Subscriptions', 'Waiting'], rows),
+    table(['Client', 'User', 'State', 'Machine', 'Since', 'Subscriptions', 'Queued'], rows),
     found.count > sessions.length &&
-      h('p.note', `These are ${sessions.length} of ${number(found.count)} sessions. `, h('code', 'quorate device list'), ' shows all.'),
+      h('p.note', `Showing ${sessions.length} of ${number(found.count)} sessions. `, h('code', 'quorate device list'), ' lists all of them.'),
   ]
 }
 
@@ -67,18 +68,18 @@ function liveMessages(filter) {
   }
   const form = h('form.tools', { onsubmit }, input, h('button', 'Filter'), pause)
   async function update() {
-    // A filter that was refused stays refused. Another one opens the section anew.
+    // Do not retry a rejected filter. Entering another filter reopens the section.
     if (isPaused || !problem.hidden) return
     try {
       const found = await ask('messages', after == null ? { filter } : { filter, after })
       after = found.revision
       list.dataset.after = after
-      list.prepend(...found.messages.map(row), ...found.skipped ? [h('li.message.dim', 'Too many to show: some are left out.')] : [])
+      list.prepend(...found.messages.map(row), ...found.skipped ? [h('li.message.dim', 'Some messages were skipped because too many arrived at once.')] : [])
       while (list.children.length > MESSAGES_MAX) list.lastChild.remove()
       quiet.hidden = list.children.length > 0
     } catch (error) {
       if (error.status !== 400 && error.status !== 403) throw error
-      problem.textContent = error.status === 403 ? `Choose a filter for topics that you may read: ${error.message}.` : `Not a valid filter: try home/+/state or home/#.`
+      problem.textContent = error.status === 403 ? `Choose a filter for topics that you have permission to read: ${error.message}.` : `Invalid topic filter. Try home/+/state or home/#.`
       problem.hidden = false
       quiet.hidden = true
     }

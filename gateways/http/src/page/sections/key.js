@@ -1,15 +1,15 @@
-// One key: its value, its history, and the editor. An edit applies only if the key is still as the user saw it.
+// The pane for one key: its value, its history and the editor. Each edit is a compare-and-swap on the revision that the user saw.
 
 import * as store from '../store.js'
 import { bytes, count, empty, fill, h, pill, sentence, time } from '../ui.js'
 import { differences, isJson, value } from '../value.js'
 
-// `select(key)` is called when a key was created.
+// The pane calls `select(key)` after the user has created a key.
 export function keyPane(select) {
   const head = h('div'), body = h('div'), past = h('div', { id: 'history' })
   // `item` is `undefined` until the key was read, and `null` if it does not exist.
   let key = null, title, item, editing = false, failed = false, reads = 0
-  fill(body, empty('Choose a key to see its value and its history.'))
+  fill(body, empty('Select a key to see its value and its history.'))
 
   function show(chosen) {
     key = chosen
@@ -52,10 +52,10 @@ export function keyPane(select) {
       pill('info', item.value == null ? 'binary' : isJson(item.value) ? 'JSON' : 'text'),
       item.expires && pill('warn', 'has a lease'),
       h('span', `revision ${item.revision}`), item.time && time(item.time), h('span', count(item.writes, 'write')),
-      h('span', bytes(item.bytes) + (item.cut ? ', shown in part' : ''))), value(item))
+      h('span', bytes(item.bytes) + (item.cut ? ', truncated' : ''))), value(item))
   }
 
-  // A form that calls `change()`, which has the condition that the key has this revision.
+  // Shows a form that calls `change()` on submit. The change succeeds only if the key still has `revision`.
   function form({ fields, action, note, revision, change, done, cancel = view }) {
     editing = true
     const problem = h('p.problem', { hidden: true, role: 'alert' })
@@ -85,7 +85,7 @@ export function keyPane(select) {
     const text = textArea(value)
     head.replaceChildren(h('h2.path', title))
     form({
-      fields: text, action: 'Save', note: `Only if the key is still at revision ${revision}.`,
+      fields: text, action: 'Save', note: `Applies only if the key is still at revision ${revision}.`,
       revision, change: () => store.write(key, revision, { value: text.value }), done: reload,
     })
   }
@@ -93,7 +93,7 @@ export function keyPane(select) {
   function remove(seen) {
     head.replaceChildren(h('h2.path', title))
     form({
-      fields: value(seen), action: 'Delete', note: `Only if the key is still at revision ${seen.revision}.`,
+      fields: value(seen), action: 'Delete', note: `Applies only if the key is still at revision ${seen.revision}.`,
       revision: seen.revision, change: () => store.remove(key, seen.revision), done: reload,
     })
   }
@@ -103,7 +103,7 @@ export function keyPane(select) {
     head.replaceChildren(h('h2.path', title))
     form({
       fields: differences(item, old), action: 'Restore', revision, done: reload,
-      note: item ? `Only if the key is still at revision ${revision}.` : 'Only if the key still does not exist.',
+      note: item ? `Applies only if the key is still at revision ${revision}.` : 'Applies only if the key still does not exist.',
       change: () => store.write(key, revision, old),
     })
   }
@@ -116,12 +116,12 @@ export function keyPane(select) {
     head.replaceChildren(h('h2', 'New key'))
     fill(past)
     form({
-      fields: [name, text], action: 'Create', note: 'Only if the key does not exist.', revision: 0,
+      fields: [name, text], action: 'Create', note: 'Applies only if the key does not exist.', revision: 0,
       change: () => store.write(store.keyOfText(name.value), 0, { value: text.value }),
       done: () => select(store.keyOfText(name.value)),
       cancel() {
         fill(head)
-        fill(body, empty('Choose a key to see its value and its history.'))
+        fill(body, empty('Select a key to see its value and its history.'))
       },
     })
   }
@@ -130,20 +130,20 @@ export function keyPane(select) {
 }
 
 function explain(error, revision) {
-  if (!error.status) return 'There was no answer, so the change may or may not have been applied. Check the history.'
+  if (!error.status) return 'There was no response, so the change may or may not have been applied. Check the history.'
   if (error.status !== 412) return sentence(error.message)
-  if (!revision) return 'Not applied: this key exists already.'
-  return 'Not applied: the key has changed in the meantime. The history below shows how. Cancel to start from the new value.'
+  if (!revision) return 'Not applied: this key already exists.'
+  return 'Not applied: the key was changed after you opened it. See the history below, then cancel to start again from the new value.'
 }
 
 function drawHistory({ now, changes, more }, restore) {
-  // The page has only a part of a long value, and a value that was meant to expire must not come back permanently.
+  // A truncated value cannot be restored. Neither can a value with a lease, because the restored key would never expire.
   const isRestorable = old => old && old.revision !== now?.revision && !old.cut && !old.expires
   const drawChange = ({ revision, time: written, user, item }, at) => {
     const before = changes[at + 1]?.item, isNew = item?.writes === 1
     return h('li', h('p.facts', h('b', !item ? 'Deleted' : isNew ? 'Created' : 'Changed'),
       user && h('span', 'by ', h('b', user)), h('span', `revision ${revision}`), written && time(written),
-      (item?.cut || before?.cut) && h('span', 'compared in part'),
+      (item?.cut || before?.cut) && h('span', 'only the start is compared'),
       isRestorable(item) && h('button.restore', { onclick: () => restore(item) }, 'Restore this version')),
     before || isNew ? differences(before, item) : item && value(item))
   }

@@ -1,10 +1,10 @@
-// Who holds each lock or leads each election, the leases behind them, and the cursors that readers hold.
+// The Locks page: the holders of locks, the leaders of elections, cursors and leases.
 
 import { ask, bytes, card, duration, empty, fill, h, number, pill, revisionOf, table, time } from '../ui.js'
 
-// A lease without keys changes no revision, so look again after this time anyway.
+// A lease without keys does not change the revision, so the page also refreshes at this interval.
 const REFRESH_MS = 5000
-// Each lease takes a call, so do not look at every poll of a busy cluster.
+// The minimum time between refreshes. Reading each lease takes one call, which is too costly for every poll.
 const PAUSE_MS = 2000
 
 const keyLink = key => h('a.mono', { href: '#keys?' + new URLSearchParams({ key }) }, key)
@@ -29,20 +29,20 @@ function open(root) {
       it.key_count > it.keys.length && h('span.dim', `and ${number(it.key_count - it.keys.length)} more`)]
     fill(leases, found.leases.length
       ? table(['Lease', 'Time to live', 'Keys'], found.leases.map(it => [h('code', it.id), duration(it.ttl_ms * 1000), keys(it)]))
-      : empty('There are no leases. ', h('code', 'quorate write KEY VALUE --ttl 1m'), ' makes one.'),
+      : empty('There are no leases. ', h('code', 'quorate write KEY VALUE --ttl 1m'), ' creates one.'),
     found.count > found.leases.length &&
-      h('p.note', `These are ${found.leases.length} of ${number(found.count)} leases. Locks of the others are not listed.`))
+      h('p.note', `Showing ${found.leases.length} of ${number(found.count)} leases, and only the locks that use these leases.`))
   }
 }
 
 function listCursors({ cursors, count }, limit) {
   if (!count) return empty('This user has no cursors.')
   const history = it => [h('span', `${bytes(it.history_bytes)} of ${bytes(limit)}`),
-    it.lost ? pill('bad', 'has lost changes') : it.history_bytes > limit / 2 && pill('warn', 'far behind')]
+    it.lost ? pill('bad', 'missed changes') : it.history_bytes > limit / 2 && pill('warn', 'far behind')]
   return [
-    table(['Name', 'Keys', 'Reader', 'Last set', 'Revisions behind', 'History held'], cursors.map(it => [h('b', it.name),
-      h('code', it.keys), it.held ? pill('good', 'runs') : pill('info', 'away'), time(it.set_at_ms), number(it.behind), history(it)])),
-    count > cursors.length && h('p.note', `These are the ${cursors.length} of ${number(count)} cursors that are furthest behind.`),
+    table(['Name', 'Keys', 'Reader', 'Last updated', 'Revisions behind', 'History retained'], cursors.map(it => [h('b', it.name),
+      h('code', it.keys), it.held ? pill('good', 'running') : pill('info', 'not running'), time(it.set_at_ms), number(it.behind), history(it)])),
+    count > cursors.length && h('p.note', `Showing the ${cursors.length} of ${number(count)} cursors that are furthest behind.`),
   ]
 }
 

@@ -1,11 +1,11 @@
-// The settings in force.
+// The Settings page: the cluster's current settings and their defaults.
 
 import { ask, fill, h, pill, table } from '../ui.js'
 
 function open(root) {
   const list = h('div')
   root.append(h('section.card', h('div.head', h('h2', 'Settings'),
-    h('span.dim', 'Change one with ', h('code', 'quorate settings set NAME VALUE'))), list))
+    h('span.dim', 'Change a setting with ', h('code', 'quorate settings set NAME VALUE'))), list))
   return async () => {
     const rows = (await ask('settings')).map(it => [
       h('code', it.name),

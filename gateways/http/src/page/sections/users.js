@@ -1,4 +1,4 @@
-// Users, what their roles allow, and quotas. For administrators.
+// The Users page: users, roles and quotas. Only administrators can see it.
 
 import { ask, bytes, card, empty, fill, h, pill, table } from '../ui.js'
 
@@ -13,29 +13,29 @@ function open(root) {
   let denied = null
   root.append(card('Users', users), card('Roles', roles), card('Quotas', quotas))
   return async cluster => {
-    // Each refusal is a line in the audit log, so ask only once.
+    // Each denied request adds a line to the audit log, so do not retry.
     if (denied) throw denied
     const found = await ask('users').catch(error => {
       if (error.status === 403) denied = error
       throw error
     })
-    const rolesOf = user => user.name === 'root' ? 'may do everything'
+    const rolesOf = user => user.name === 'root' ? 'all permissions'
       : user.roles.length ? user.roles.map(role => pill('info', role)) : h('span.dim', 'none')
     fill(users, found.users.length
-      ? table(['User', 'Logs in with', 'Roles'],
+      ? table(['User', 'Authentication', 'Roles'],
         found.users.map(user => [h('b', user.name), user.password ? 'password' : 'certificate', rolesOf(user)]))
       : empty('There are no users. ', h('code', 'quorate user add NAME'), ' adds one.'),
     h('p.note', cluster.access_control ? 'Access control is on.' : 'Access control is off.'))
-    const rightsOf = role => role.grants.length
+    const permissionsOf = role => role.grants.length
       ? role.grants.map(grant => h('div', grant.rights, ' ', h('code', grant.keys)))
-      : role.name === 'root' ? 'everything' : 'nothing'
+      : role.name === 'root' ? 'all' : 'none'
     fill(roles, found.roles.length
-      ? table(['Role', 'Rights'], found.roles.map(role => [h('b', role.name), rightsOf(role)]))
+      ? table(['Role', 'Permissions'], found.roles.map(role => [h('b', role.name), permissionsOf(role)]))
       : empty('There are no roles.'))
     fill(quotas, found.quotas?.length
-      ? table(['Prefix', 'Keys', 'Used', 'Limit', 'Full'], found.quotas.map(quotaRow))
+      ? table(['Prefix', 'Keys', 'Used', 'Limit', 'Usage'], found.quotas.map(quotaRow))
       : found.quotas ? empty('There are no quotas. ', h('code', 'quorate quota set PREFIX SIZE'), ' sets one.')
-        : empty('The usage is unknown while a part of the cluster is unavailable.'))
+        : empty('Quota usage is unknown while part of the cluster is unavailable.'))
   }
 }
 
