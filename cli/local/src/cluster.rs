@@ -251,7 +251,7 @@ impl Cluster {
         command.arg("--data").arg(files.join(&name)).args(["--log", &self.runtime.log]);
         if let Some(dir) = &self.runtime.trace {
             let shard = self.runtime.shard.map(|it| format!("shard-{it}-")).unwrap_or_default();
-            command.arg("--trace").arg(dir).args(["--trace-name", &format!("{shard}{name}")]);
+            command.arg("--trace").arg(dir).args(["--trace-name", &format!("{shard}n{slot}")]);
         }
         // Each additional shard has its own etcd ports: 2381 for the second, 2383 for the third. Only the first shard
         // runs MQTT.

@@ -124,12 +124,12 @@ fn a_trace_shows_both_phases_of_a_transaction_on_one_timeline() {
     let mut timeline = String::new();
     wait_until("the trace has the last step", || {
         timeline = stdout(&cluster.run(&["trace", "explain", traces, "--key", "b/k"]));
-        timeline.contains("s1.1 received the reply finish from s2.1")
+        timeline.contains("s1 received finish reply from s2")
     });
     let steps = [
-        "s2.1 received the message prepare from client",
-        "s1.1 received the message commit from client",
-        "s2.1 received the message finish from s1.1",
+        "s2 received prepare message from client",
+        "s1 received commit message from client",
+        "s2 received finish message from s1",
     ];
     let places = steps.map(|step| timeline.find(step).unwrap_or_else(|| panic!("{timeline}")));
     assert!(places.is_sorted(), "{timeline}");
@@ -140,7 +140,7 @@ fn a_trace_shows_both_phases_of_a_transaction_on_one_timeline() {
         timeline = stdout(&cluster.run(&["trace", "explain", traces, "--key", "a/alone"]));
         timeline.contains("fsync")
     });
-    assert!(!timeline.contains("  s2.1 "), "{timeline}");
+    assert!(!timeline.contains("  s2 "), "{timeline}");
     let elections = cluster.run_ok(&["trace", "explain", traces, "--election"]);
     assert!(!elections.contains("took over") && !elections.contains("rpc=shard."), "{elections}");
     let page = dir.path().join("page.html");

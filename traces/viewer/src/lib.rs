@@ -42,8 +42,8 @@
 //! let mut text = Vec::new();
 //! explain(&trace, &Question::Key("k".to_owned()), &mut text)?;
 //! let text = String::from_utf8(text)?;
-//! assert!(text.contains("alice.1 sent the message greet to bob.1"));
-//! assert!(text.contains("concurrent with 1: neither knew of the other"));
+//! assert!(text.contains("alice sent greet message to bob"));
+//! assert!(text.contains("(concurrent with 1)"));
 //! # Ok(())
 //! # }
 //! ```

@@ -32,7 +32,7 @@ struct Seen<'a> {
     spans: usize,
 }
 
-/// Checks a whole file. Returns how many slices, arrows and spans it has.
+/// Checks a whole file. Returns how many slices (not counting the overview), arrows and spans it has.
 pub fn check(file: &str) -> (usize, usize, usize) {
     let file: Value = serde_json::from_str(file).expect("it is JSON");
     let events = file["traceEvents"].as_array().expect("an object with a list of events");
@@ -51,7 +51,8 @@ pub fn check(file: &str) -> (usize, usize, usize) {
         // The slices in this file do not overlap.
         assert!(slices.is_sorted_by(|a, b| a.1 <= b.0), "no slice runs into the next");
     }
-    (seen.slices.values().map(Vec::len).sum(), seen.ends.len(), seen.spans)
+    let slices = events.iter().filter(|event| event["ph"] == "X" && event["cat"] != "overview");
+    (slices.count(), seen.ends.len(), seen.spans)
 }
 
 impl<'a> Seen<'a> {
@@ -87,7 +88,9 @@ impl<'a> Seen<'a> {
                 text(&event["args"], "name");
                 self.tracks.insert(track);
             }
-            "process_sort_index" => assert!(event["args"]["sort_index"].is_u64()),
+            "process_sort_index" | "thread_sort_index" => {
+                assert!(event["args"]["sort_index"].is_u64())
+            }
             other => panic!("viewers warn of the metadata {other}"),
         }
     }

@@ -107,7 +107,7 @@ fn kill_two(dir: &Path, answers: &AtomicUsize) -> BTreeSet<String> {
         wait_until("it is a member again", is_member);
     }
     wait_for_progress();
-    killed.iter().map(|node| format!("node-{node}.1")).collect()
+    killed.iter().map(|node| format!("n{node}.1")).collect()
 }
 
 fn status(dir: &Path) -> Json {
@@ -145,7 +145,7 @@ fn every_process_has_a_log_and_no_clock_has_a_gap() {
     let logs = logs::read(&run.dir().join("traces"));
     logs::check(&logs);
     let hosts: BTreeSet<&str> = logs.keys().map(String::as_str).collect();
-    for host in ["node-1.1", "node-2.1", "node-3.1", "node-4.1"] {
+    for host in ["n1.1", "n2.1", "n3.1", "n4.1"] {
         assert!(hosts.contains(host), "{host} is not among {hosts:?}");
     }
     assert!(hosts.iter().any(|host| host.starts_with("up-")), "{hosts:?}");
@@ -210,12 +210,12 @@ fn explain_and_why_describe_requests_and_elections() {
     let run = run();
     let (story, _) = run.trace(&["explain", "traces", "--key", "own/1"]);
     for part in [
-        "sent the message write to node-",
+        "sent write message to n",
         "— order: ",
-        "sent the message append to node-",
+        "sent append message to n",
         "— fsync: ",
         "— commit: ",
-        "sent the reply write to client-",
+        "sent write reply to client-",
     ] {
         assert!(story.contains(part), "no {part} in\n{story}");
     }
@@ -227,10 +227,10 @@ fn explain_and_why_describe_requests_and_elections() {
     let (story, _) = run.trace(&["explain", "traces", "--election"]);
     for part in [
         " was killed\n",
-        " voted for node-",
-        " appointed node-",
-        " took over from node-",
-        "sent the message report_coordinator to server-",
+        " voted for n",
+        " appointed n",
+        " took over from n",
+        "sent report_coordinator message to server@n",
         "— the coordinator is silent",
         "— an election begins",
         "— appointed: ",
@@ -242,24 +242,24 @@ fn explain_and_why_describe_requests_and_elections() {
     // These events belong to the server, whichever process it runs in.
     for kind in ["— an election begins", "— appointing: ", "— view active: "] {
         let mut lines = story.lines().filter(|line| line.contains(kind));
-        assert!(lines.all(|line| line.contains("  server-")), "{kind} in\n{story}");
+        assert!(lines.all(|line| line.contains("  server@n")), "{kind} in\n{story}");
     }
 
     let (slow, _) = run.trace(&["why", "traces", "--key", "own/1", "--limit", "3"]);
     assert_eq!(slow.lines().count(), 3, "{slow}");
     for line in slow.lines() {
-        assert!(line.starts_with("write own/1, ") && line.contains("s: "), "{line}");
+        assert!(line.starts_with("write own/1 took ") && line.contains("s: "), "{line}");
     }
-    assert!(slow.contains(" for the disk of node-") || slow.contains(" in node-"), "{slow}");
+    assert!(slow.contains(" syncing the log on n") || slow.contains(" processing on n"), "{slow}");
 
-    let none = quorate(run.dir(), &["trace", "why", "traces/node-1.1.govec"]).output().unwrap();
+    let none = quorate(run.dir(), &["trace", "why", "traces/n1.1.govec"]).output().unwrap();
     assert_eq!(none.status.code(), Some(1), "{}", stderr(&none));
     assert!(stderr(&none).contains("the client also runs with --trace"), "{}", stderr(&none));
 
     let args = ["trace", "explain", "traces", "--key", "nobody's"];
     let none = quorate(run.dir(), &args).output().unwrap();
     assert_eq!(none.status.code(), Some(1), "{}", stderr(&none));
-    assert!(stdout(&none).contains("Keys in it: "), "{}", stdout(&none));
+    assert!(stdout(&none).contains("Keys in the trace: "), "{}", stdout(&none));
 }
 
 #[test]
@@ -312,7 +312,7 @@ fn the_page_shows_a_real_run() {
     // The page begins with a list of incidents. A click selects the event.
     let timeline = stage.run("document.getElementById('timeline').textContent");
     let timeline = timeline.as_str().unwrap();
-    for part in ["write own/1", "was killed", " took over from node-"] {
+    for part in ["write own/1", "was killed", " took over from n"] {
         assert!(timeline.contains(part), "no {part} in {timeline}");
     }
     stage.run("document.querySelector('#timeline [data-goto]').click()");
@@ -347,7 +347,7 @@ fn the_page_shows_a_real_run() {
     let of_key = keys.iter().filter(|key| *key == "own/1").count();
     assert_eq!(stage.state()["matched"], of_key);
     let lanes = stage.state()["lanes"].as_u64().unwrap();
-    stage.run("quorate.hide('hosts', 'node-4')");
+    stage.run("quorate.hide('hosts', 'n4')");
     assert!(stage.state()["lanes"].as_u64().unwrap() < lanes);
     stage.run("quorate.reset()");
 
@@ -358,7 +358,7 @@ fn the_page_shows_a_real_run() {
 fn check_background_and_requests(stage: &mut Stage, events: usize) {
     let lanes = stage.run("document.getElementById('lanes').textContent");
     let lanes = lanes.as_str().unwrap();
-    assert!(lanes.contains("server-") && lanes.contains("killed"), "{lanes}");
+    assert!(lanes.contains("server@n") && lanes.contains("killed"), "{lanes}");
     assert!(stage.state()["shown"].as_u64().unwrap() < events as u64);
     stage.run("document.getElementById('background').click()");
     stage.until(&format!("quorate.state().shown === {events}"));

@@ -1,11 +1,14 @@
 //! Finds background traffic: the messages that a cluster exchanges whether or not anything happens.
 
+use std::collections::HashMap;
+
 use quorate_traces::level::Level;
 
 use crate::read::{EventRef, NO_EVENT, Trace};
 
 /// The polling RPCs. Events of level `trace`, such as heartbeats, also count as polls.
-const POLLS: &[&str] = &["check_in", "metrics", "progress", "register", "status"];
+const POLLS: &[&str] =
+    &["check_in", "metrics", "nodes", "progress", "register", "report_live", "status"];
 
 /// The number of events before a refusal that are searched for its request. A server refuses immediately, so the
 /// request is close by.
@@ -20,6 +23,9 @@ pub(super) fn background(trace: &Trace) -> Vec<bool> {
         if let Some(request) = refused_request(trace, refusal) {
             all[request as usize] = true;
         }
+    }
+    for index in repeated_acknowledgements(trace) {
+        all[index as usize] = true;
     }
     // If one end of a message is background, so is the other.
     for (index, event) in trace.events.iter().enumerate() {
@@ -45,10 +51,33 @@ fn is_poll(event: EventRef<'_>) -> bool {
     let is_between_servers = event.text().contains("rpc=seat.");
     let is_lookup = matches!(event.kind(), "coordinator" | "committed");
     let is_wait_of_up = is_lookup && event.process().role == "up";
+    let is_caller =
+        event.receives_reply() || (event.sends() && event.text().contains("dir=request"));
+    let is_lookup_of_machine = is_lookup && is_caller && event.process().address.is_some();
+    let is_empty_append = event.kind() == "append" && event.text().contains(" entries=0");
+    let is_poll_of_layer = event.kind() == "read" && event.text().contains(r"key=\xff\xff~layer/");
     event.level() == Level::Trace
+        || is_lookup_of_machine
+        || is_empty_append
+        || is_poll_of_layer
         || is_between_servers
         || is_wait_of_up
         || POLLS.contains(&event.kind())
+}
+
+/// Returns the replies to `append` that acknowledge the same entry as the sender's previous reply. An idle coordinator
+/// keeps sending empty appends, and these are the replies to them.
+fn repeated_acknowledgements(trace: &Trace) -> Vec<u32> {
+    let mut acknowledged = HashMap::new();
+    let mut repeated = Vec::new();
+    for event in trace.events().filter(|event| event.kind() == "append") {
+        let (Some(send), Some(held)) = (event.from(), event.field("held")) else { continue };
+        let link = (&send.process().host, &event.process().host);
+        if acknowledged.insert(link, held.clone()) == Some(held) {
+            repeated.push(event.index());
+        }
+    }
+    repeated
 }
 
 /// Returns whether the event is a refusal by a server that is not the leader. Callers ask all servers, so most

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 
 use super::background::background;
 use super::clocks::{Counts, with_clocks};
-use super::lanes::lane_host;
+use super::lanes::{lane_host, run_name};
 use super::question::{Question, select_events};
 use super::timeline::incidents;
 use crate::read::{EventRef, Finding, FindingKind, Trace, duration, plural};
@@ -67,8 +67,8 @@ fn write_events(
     let Some(&first) = events.first() else {
         let is_old = |it: &Finding| matches!(it.kind, FindingKind::LeftOut | FindingKind::LostHead);
         let is_whole = !trace.findings.iter().any(is_old);
-        let part = if is_whole { "this trace" } else { "what is left of this trace" };
-        writeln!(out, "There is no event of {title} in {part}.")?;
+        let part = if is_whole { "This trace" } else { "The remaining part of this trace" };
+        writeln!(out, "{part} has no events for {title}.")?;
         if let Some(hint) = hint(trace, question) {
             writeln!(out, "{hint}")?;
         }
@@ -80,16 +80,20 @@ fn write_events(
     let last = trace.events[events[events.len() - 1] as usize].at;
     writeln!(
         out,
-        "Timeline of {title}: {} in {}, {} long.",
+        "Timeline of {title}: {} in {} over {}.",
         plural(events.len(), "event"),
         plural(processes.len(), "process"),
         duration(last - zero)
     )?;
     if hidden > 0 {
         let hidden = plural(hidden, "event");
-        writeln!(out, "Not listed: {hidden} of background traffic (--background lists them).")?;
+        writeln!(out, "Omitted: {hidden} of background traffic. Use --background to list them.")?;
     }
-    writeln!(out, "It begins {} after the trace does.\n", duration(zero))?;
+    writeln!(
+        out,
+        "Times are relative to the first event, {} after the start of the trace.\n",
+        duration(zero)
+    )?;
     if *question == Question::Elections {
         write_incidents(trace, zero, &mut out)?;
     }
@@ -120,12 +124,7 @@ fn write_events(
             numbers.sort();
             let numbers: Vec<_> = numbers.iter().map(ToString::to_string).collect();
             let more = if concurrent.len() > CONCURRENT_MAX { " and more" } else { "" };
-            writeln!(
-                out,
-                "      {:>11}  (concurrent with {}{more}: neither knew of the other)",
-                "",
-                numbers.join(", ")
-            )?;
+            writeln!(out, "      {:>11}  (concurrent with {}{more})", "", numbers.join(", "))?;
         }
         before.push((number, index));
     }
@@ -165,11 +164,11 @@ fn hint(trace: &Trace, question: &Question) -> Option<String> {
             let keys: BTreeSet<&str> = keys.map(|key| trace.symbols.get(key)).collect();
             let some: Vec<_> = keys.iter().take(8).copied().collect();
             let more = if keys.len() > some.len() { ", …" } else { "" };
-            (!some.is_empty()).then(|| format!("Keys in it: {}{more}", some.join(", ")))
+            (!some.is_empty()).then(|| format!("Keys in the trace: {}{more}", some.join(", ")))
         }
         Question::Request(_) => {
             let request = trace.events.iter().find_map(|event| event.request)?;
-            Some(format!("Requests are named like this: {}", trace.symbols.get(request)))
+            Some(format!("Example of a request id in the trace: {}", trace.symbols.get(request)))
         }
         Question::Elections => None,
     }
@@ -220,34 +219,38 @@ fn sentence(trace: &Trace, event: EventRef<'_>, receipts: &BTreeMap<u32, Vec<u32
     }
     let about = if about.is_empty() { String::new() } else { format!(": {}", about.join(", ")) };
     let what = match event.field("dir").as_deref() {
-        Some("reply") => "the reply",
-        _ => "the message",
+        Some("reply") => "reply",
+        _ => "message",
     };
     if let Some(send) = event.from() {
         let took = duration(event.at_ns() - send.at_ns());
         return format!(
-            "received {what} {kind} from {}, {took} after it was sent{about}",
+            "received {kind} {what} from {}, {took} in transit{about}",
             lane_host(send)
         );
     }
     if event.receives() {
         let from = event.field("from").unwrap_or_default();
         let from = from.rsplit_once(':').map_or(from.as_str(), |(host, _)| host);
-        return format!(
-            "received {what} {kind} from {from}, but no log says that it was sent{about}"
-        );
+        return format!("received {kind} {what} from {from} (the send is not in the trace){about}");
     }
     if event.sends() {
         let receipts = receipts.get(&event.index()).map_or(&[][..], Vec::as_slice);
         let mut to: Vec<_> = receipts.iter().map(|&index| lane_host(trace.event(index))).collect();
         let arrived = !to.is_empty();
         to.dedup();
-        let to = if arrived { to.join(", ") } else { event.field("to").unwrap_or_default() };
+        let to = if arrived { to.join(", ") } else { addressee(trace, event) };
         let to = if to.is_empty() { to } else { format!(" to {to}") };
-        let lost = if arrived { "" } else { ", and no log says that it arrived" };
-        return format!("sent {what} {kind}{to}{about}{lost}");
+        let lost = if arrived { "" } else { " (the receive is not in the trace)" };
+        return format!("sent {kind} {what}{to}{lost}{about}");
     }
     format!("— {}{about}", kind.replace('_', " "))
+}
+
+/// The process that a send event is addressed to. Empty if the event does not say.
+fn addressee(trace: &Trace, send: EventRef<'_>) -> String {
+    let to = send.field("to").unwrap_or_default();
+    trace.processes.iter().find(|process| process.host == to).map_or(to, run_name)
 }
 
 fn write_reached(
@@ -258,23 +261,20 @@ fn write_reached(
     mut out: impl Write,
 ) -> io::Result<()> {
     let origin = trace.events[first as usize].process as usize;
-    writeln!(out, "\nWhen other processes learned of the first event:")?;
+    writeln!(
+        out,
+        "\nThe earliest point at which the first event could affect each other process:"
+    )?;
     let mut by_time: Vec<_> = reached.iter().map(|(&process, &index)| (index, process)).collect();
     by_time.sort_by_key(|&(index, _)| (trace.events[index as usize].at, index));
     for (index, process) in by_time {
         let event = trace.event(index);
-        let host = &trace.processes[process].host;
-        writeln!(
-            out,
-            "  {:>11}  {host}, by {} (its event {})",
-            offset(event.at_ns() - zero),
-            event.kind(),
-            event.count()
-        )?;
+        let host = run_name(&trace.processes[process]);
+        writeln!(out, "  {:>11}  {host}, through {}", offset(event.at_ns() - zero), event.kind())?;
     }
     let never: Vec<_> = (0..trace.processes.len())
         .filter(|process| *process != origin && !reached.contains_key(process))
-        .map(|process| trace.processes[process].host.as_str())
+        .map(|process| run_name(&trace.processes[process]))
         .collect();
     if !never.is_empty() {
         writeln!(out, "  never: {}", never.join(", "))?;

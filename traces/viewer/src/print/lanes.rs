@@ -36,25 +36,32 @@ pub(super) fn is_of_server(event: EventRef<'_>) -> bool {
     }
 }
 
-/// The name of a machine's server: `server-2` for `node-2`, `server@10.0.0.2:4747` for `machine@10.0.0.2:4747`.
+/// The name of a machine's server: `server@n2` for `n2`, `server@10.0.0.2:4747` for `machine@10.0.0.2:4747`.
 pub(super) fn server_name(machine: &str) -> String {
-    match (machine.strip_prefix("node-"), machine.strip_prefix("machine@")) {
-        (Some(number), _) => format!("server-{number}"),
-        (None, address) => format!("server@{}", address.unwrap_or(machine)),
+    format!("server@{}", machine.strip_prefix("machine@").unwrap_or(machine))
+}
+
+/// The label of a process, with the number of its run after a restart: `n2`, or `n2 (run 2)`.
+pub(super) fn run_name(process: &Process) -> String {
+    let label = &process.label;
+    match (process.run, process.host.split_once('~')) {
+        // Another process has the same name and run.
+        (run, Some((_, duplicate))) => format!("{label}.{run}~{duplicate}"),
+        (1, None) => label.clone(),
+        (run, None) => format!("{label} (run {run})"),
     }
 }
 
-/// Returns the name of the node or server in which an event happened: `node-2` or `server-2`.
+/// The node or server in which an event happened: `n2` or `server@n2`.
 pub(super) fn lane_name(event: EventRef<'_>) -> String {
-    name_in(event, |process| &process.name)
+    name_in(event, event.process().label.clone())
 }
 
-/// Like [`lane_name`], with the number of the run: `server-2.1`.
+/// Like [`lane_name`], with the number of the run after a restart: `server@n2 (run 2)`.
 pub(super) fn lane_host(event: EventRef<'_>) -> String {
-    name_in(event, |process| &process.host)
+    name_in(event, run_name(event.process()))
 }
 
-fn name_in(event: EventRef<'_>, name: fn(&Process) -> &String) -> String {
-    let name = name(event.process());
-    if is_of_server(event) { server_name(name) } else { name.clone() }
+fn name_in(event: EventRef<'_>, name: String) -> String {
+    if is_of_server(event) { server_name(&name) } else { name }
 }

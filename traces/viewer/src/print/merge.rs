@@ -1,15 +1,20 @@
 //! One trace of all processes, for Chrome and Perfetto.
 //!
+//! An overview comes first. Below it, the runs of a restarted process share one group of tracks, and background traffic
+//! has a track and a category of its own, so that its arrows can be hidden.
+//!
 //! Each process has a track `events`, with a short slice for every event in its log. A server that shares its process
 //! with a node has a second track, `server`. Arrows lead from the slice of a send to the slice of its receipt, because
 //! viewers draw arrows only between slices. Every span has a unique id, so that viewers keep spans apart.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::io::{self, Write};
 
 use serde_json::{Map, Value, json};
 
-use super::lanes::is_of_server;
+use super::background::background;
+use super::lanes::{is_of_server, run_name};
+use super::overview::{Period, overview};
 use super::page::Micros;
 use crate::read::{EventRef, Finding, NO_EVENT, SpanEvent, Trace};
 
@@ -21,6 +26,9 @@ const EVENTS_TRACK: u64 = 1;
 
 /// The track of the events of a server that shares its process with a node.
 const SERVER_TRACK: u64 = 2;
+
+/// The track of a process's background traffic.
+const BACKGROUND_TRACK: u64 = 3;
 
 /// The track of a process's first thread.
 const THREADS_FROM: u64 = 10;
@@ -47,19 +55,11 @@ pub struct Merged {
 /// # Errors
 /// Fails if `out` cannot be written.
 pub fn merge(trace: &Trace, out: impl Write) -> io::Result<Merged> {
-    let mut writer = MergeWriter { out, first: true, merged: Merged::default(), next_id: 1 };
+    let group_of = groups(trace);
+    let mut writer =
+        MergeWriter { out, first: true, merged: Merged::default(), next_id: 1, group_of };
     write!(writer.out, "{{\"displayTimeUnit\":\"ns\",\"traceEvents\":[")?;
-    for (number, process) in trace.processes.iter().enumerate() {
-        let about = [process.node.as_deref(), Some(process.role.as_str())];
-        let about: Vec<_> = about.into_iter().flatten().filter(|word| !word.is_empty()).collect();
-        let name = format!("{} {}", process.host, about.join(" "));
-        writer.metadata(number, 0, "process_name", &json!({ "name": name.trim_end() }))?;
-        writer.metadata(number, 0, "process_sort_index", &json!({ "sort_index": number }))?;
-        writer.metadata(number, EVENTS_TRACK, "thread_name", &json!({ "name": "events" }))?;
-        if process.events.clone().any(|index| is_of_server(trace.event(index as u32))) {
-            writer.metadata(number, SERVER_TRACK, "thread_name", &json!({ "name": "server" }))?;
-        }
-    }
+    writer.overview(trace)?;
     writer.events(trace)?;
     writer.spans(trace)?;
     let MergeWriter { mut out, merged, .. } = writer;
@@ -68,12 +68,29 @@ pub fn merge(trace: &Trace, out: impl Write) -> io::Result<Merged> {
     Ok(Merged { processes: trace.processes.len(), ..merged })
 }
 
+/// For each process, returns the process whose tracks it uses. A run continues the tracks of the previous run with the
+/// same label, unless the two overlap in time.
+fn groups(trace: &Trace) -> Vec<usize> {
+    let mut group_of: Vec<usize> = Vec::new();
+    for (number, process) in trace.processes.iter().enumerate() {
+        let start_ns = trace.events[process.events.start].at;
+        let previous = number.checked_sub(1).filter(|&previous| {
+            let has_ended = trace.last_at(previous) + SLICE_NS_MAX <= start_ns;
+            has_ended && trace.processes[previous].label == process.label
+        });
+        group_of.push(previous.map_or(number, |previous| group_of[previous]));
+    }
+    group_of
+}
+
 struct MergeWriter<W> {
     out: W,
     first: bool,
     merged: Merged,
     /// The id of the next span.
     next_id: u64,
+    /// See [`groups`].
+    group_of: Vec<usize>,
 }
 
 /// An open span: its id in the merged trace, and the fields that its end entry must repeat.
@@ -89,7 +106,8 @@ impl<W: Write> MergeWriter<W> {
     fn entry(&mut self, phase: char, process: usize, track: u64, at_ns: i64) -> io::Result<()> {
         let comma = if self.first { "" } else { "," };
         self.first = false;
-        let pid = process + 1;
+        // The overview has the number after the last process.
+        let pid = self.group_of.get(process).unwrap_or(&process) + 1;
         let ts = Micros(at_ns);
         write!(self.out, "{comma}\n{{\"ph\":\"{phase}\",\"pid\":{pid},\"tid\":{track},\"ts\":{ts}")
     }
@@ -99,7 +117,46 @@ impl<W: Write> MergeWriter<W> {
         write!(self.out, ",\"name\":\"{what}\",\"args\":{args}}}")
     }
 
+    fn name_process(&mut self, process: usize, name: &str, order: usize) -> io::Result<()> {
+        self.metadata(process, 0, "process_name", &json!({ "name": name }))?;
+        self.metadata(process, 0, "process_sort_index", &json!({ "sort_index": order }))
+    }
+
+    fn name_track(&mut self, process: usize, track: u64, name: &str) -> io::Result<()> {
+        self.metadata(process, track, "thread_name", &json!({ "name": name }))?;
+        self.metadata(process, track, "thread_sort_index", &json!({ "sort_index": track }))
+    }
+
+    fn overview(&mut self, trace: &Trace) -> io::Result<()> {
+        let process = trace.processes.len();
+        let tracks = overview(trace, &self.group_of);
+        if !tracks.is_empty() {
+            self.name_process(process, "Overview", 0)?;
+        }
+        for (track, (name, periods)) in (1..).zip(tracks) {
+            self.name_track(process, track, &name)?;
+            for Period { name, colour, start_ns, end_ns } in periods {
+                self.entry('X', process, track, start_ns)?;
+                write!(
+                    self.out,
+                    ",\"dur\":{},\"cat\":\"overview\",\"cname\":\"{colour}\",\"name\":{}}}",
+                    Micros(end_ns - start_ns),
+                    json!(name)
+                )?;
+            }
+        }
+        Ok(())
+    }
+
     fn events(&mut self, trace: &Trace) -> io::Result<()> {
+        for (number, process) in trace.processes.iter().enumerate() {
+            if self.group_of[number] == number {
+                self.name_process(number, &run_name(process), number + 1)?;
+                self.name_track(number, EVENTS_TRACK, "events")?;
+            }
+        }
+        let is_background = background(trace);
+        let mut named = BTreeSet::new();
         let mut arrows: Vec<(u32, u32)> = Vec::new();
         for (index, event) in (0..).zip(&trace.events) {
             if event.from != NO_EVENT {
@@ -114,7 +171,14 @@ impl<W: Write> MergeWriter<W> {
             let last = trace.processes[process].events.end - 1 == index as usize;
             let next = if last { i64::MAX } else { trace.events[index as usize + 1].at };
             let long = next.saturating_sub(at).min(SLICE_NS_MAX);
-            let track = if is_of_server(event) { SERVER_TRACK } else { EVENTS_TRACK };
+            let (track, name) = match (is_background[index as usize], is_of_server(event)) {
+                (true, _) => (BACKGROUND_TRACK, "background"),
+                (false, true) => (SERVER_TRACK, "server"),
+                (false, false) => (EVENTS_TRACK, "events"),
+            };
+            if track != EVENTS_TRACK && named.insert((self.group_of[process], track)) {
+                self.name_track(process, track, name)?;
+            }
             self.entry('X', process, track, at)?;
             write!(
                 self.out,
@@ -151,9 +215,10 @@ impl<W: Write> MergeWriter<W> {
         self.entry(phase, process, track, at_ns)?;
         let name = send.field("rpc").unwrap_or_else(|| send.kind().to_owned());
         let binding = if phase == 'f' { ",\"bp\":\"e\"" } else { "" };
+        let category = if track == BACKGROUND_TRACK { "background" } else { "message" };
         write!(
             self.out,
-            "{binding},\"id\":{},\"cat\":\"message\",\"name\":{}}}",
+            "{binding},\"id\":{},\"cat\":\"{category}\",\"name\":{}}}",
             receipt + 1,
             json!(name)
         )

@@ -3,6 +3,7 @@
 
 mod lanes;
 mod background;
+mod overview;
 mod merge;
 mod shiviz;
 mod clocks;

@@ -6,9 +6,9 @@ use std::io::{self, Write};
 use serde_json::{Value, json};
 
 use super::background::background;
-use super::lanes::{is_of_server, server_name};
+use super::lanes::{is_of_server, run_name, server_name};
 use super::timeline::{killed, timeline};
-use crate::read::Trace;
+use crate::read::{Chapter, Trace};
 
 /// Stores every string once.
 #[derive(Default)]
@@ -93,6 +93,8 @@ pub fn page(trace: &Trace, title: &str, mut out: impl Write) -> io::Result<()> {
         }
     });
     column(&mut out, "timeline", timeline)?;
+    let chapters = trace.chapters.iter().map(|it| chapter(trace, it, &positions));
+    column(&mut out, "chapters", chapters)?;
     let findings = trace.findings.iter().chain(&of_spans).map(|finding| json!(finding.text));
     column(&mut out, "findings", findings)?;
     column(&mut out, "kinds", kinds.texts.iter().map(|text| json!(text)))?;
@@ -124,8 +126,8 @@ impl Lanes {
             }
             of_event.push(*servers.entry(own).or_insert_with(|| {
                 let mut server = described[own].clone();
-                server["name"] = server_name(&trace.processes[own].host).into();
-                server["host"] = server_name(&trace.processes[own].name).into();
+                server["name"] = server_name(&run_name(&trace.processes[own])).into();
+                server["host"] = server_name(&trace.processes[own].label).into();
                 server["role"] = "server".into();
                 server["node"] = Value::Null;
                 server["first"] = 1.into();
@@ -137,14 +139,29 @@ impl Lanes {
     }
 }
 
+/// `positions` has the index in the document of each event of the trace.
+fn chapter(trace: &Trace, chapter: &Chapter, positions: &[u32]) -> Value {
+    let rows = chapter.rows.iter().filter_map(|row| {
+        let tone = format!("{:?}", row.tone).to_lowercase();
+        Some(json!([positions[row.event.index_in(trace)?], row.text, tone]))
+    });
+    json!({
+        "title": chapter.title,
+        "introduction": chapter.introduction,
+        "lines": chapter.lines,
+        "rows": rows.collect::<Vec<_>>(),
+    })
+}
+
 fn process(trace: &Trace, process: &crate::read::Process, was_killed: bool) -> Value {
     let micros = |index: usize| trace.events[index].at as f64 / 1e3;
     json!({
         "begin": micros(process.events.start),
         "end": micros(process.events.end - 1),
         "killed": was_killed,
-        "name": process.host,
-        "host": process.name,
+        "name": run_name(process),
+        "host": process.label,
+        "log": process.host,
         "run": process.run,
         "role": process.role,
         "node": process.node,

@@ -150,9 +150,9 @@ fn the_clocks_of_an_intact_trace_do_not_change() {
 fn an_unknown_key_or_request_gets_a_hint() {
     let trace = Scene::write().load();
     let text = explained(&trace, &Question::Key("other".to_owned()));
-    assert_eq!(text, "There is no event of the key \"other\" in this trace.\nKeys in it: k\n");
+    assert_eq!(text, "This trace has no events for the key \"other\".\nKeys in the trace: k\n");
     let text = explained(&trace, &Question::Request("r".to_owned()));
-    assert!(text.contains("Requests are named like this: c1..0.1"), "{text}");
+    assert!(text.contains("Example of a request id in the trace: c1..0.1"), "{text}");
 }
 
 #[test]
@@ -184,7 +184,7 @@ fn an_impossible_time_does_not_stretch_the_trace() {
     let found = trace.findings().iter().map(ToString::to_string).collect::<Vec<_>>();
     assert_eq!(found.len(), 1, "{found:?}");
     assert!(
-        found[0].starts_with("node-3.1: 1 event has an impossible time (the first at count 2)")
+        found[0].starts_with("node-3.1: 1 event has an impossible time (the first is event 2)")
     );
 
     // Test two machines whose clocks say 1970: one with messages in both directions, and one without.

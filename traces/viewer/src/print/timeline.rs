@@ -88,7 +88,7 @@ pub fn slowest_requests(
         let steps = request.steps(trace).into_iter();
         let steps = steps.filter(|(_, ns)| ns * SHOWN_DIVISOR >= took);
         let steps: Vec<_> = steps.map(|(what, ns)| format!("{} {what}", duration(ns))).collect();
-        writeln!(out, "{}, {}: {}", request.name(trace), duration(took), steps.join(", "))?;
+        writeln!(out, "{} took {}: {}", request.name(trace), duration(took), steps.join(", "))?;
     }
     Ok(requests.len())
 }
@@ -197,19 +197,19 @@ impl Request {
     fn steps(&self, trace: &Trace) -> Vec<(String, i64)> {
         let events = self.events(trace);
         let name = |index: u32| {
-            trace.processes[trace.events[index as usize].process as usize].name.as_str()
+            trace.processes[trace.events[index as usize].process as usize].label.as_str()
         };
         let mut steps = BTreeMap::new();
         if self.begin != self.first {
             let ns = trace.event(self.first).at_ns() - trace.event(self.begin).at_ns();
-            steps.insert("to reach the coordinator".to_owned(), ns);
+            steps.insert("finding the coordinator".to_owned(), ns);
         }
         let mut index = self.last;
         while index != self.first {
             let event = trace.event(index);
             let sent = trace.events[index as usize].from;
             let (before, what) = if events.contains(&sent) {
-                (sent, format!("from {} to {}", name(sent), name(index)))
+                (sent, format!("in transit from {} to {}", name(sent), name(index)))
             } else {
                 let is_sync = event.kind() == "fsync";
                 // An fsync does not wait for replies.
@@ -220,11 +220,9 @@ impl Request {
                     break;
                 };
                 let what = match (is_sync, event.sends() && trace.event(before).sends()) {
-                    (true, _) => format!("for the disk of {}", name(index)),
-                    (_, true) if name(index) == name(self.first) => {
-                        "until it was asked again".to_owned()
-                    }
-                    _ => format!("in {}", name(index)),
+                    (true, _) => format!("syncing the log on {}", name(index)),
+                    (_, true) if name(index) == name(self.first) => "waiting to retry".to_owned(),
+                    _ => format!("processing on {}", name(index)),
                 };
                 (before, what)
             };
@@ -243,7 +241,7 @@ fn lifetimes(trace: &Trace) -> Vec<TimelineEntry> {
     let processes = trace.processes.iter().zip(killed(trace));
     for (process, was_killed) in processes.filter(|(process, _)| process.address.is_some()) {
         let mut add = |index: usize, what: &str| {
-            let text = format!("{} {what}", process.name);
+            let text = format!("{} {what}", process.label);
             all.push(TimelineEntry::incident(index as u32, text));
         };
         if process.lost_head == 0 {
@@ -252,7 +250,7 @@ fn lifetimes(trace: &Trace) -> Vec<TimelineEntry> {
         let what = match (process.lost_tail, was_killed) {
             (false, _) => "stopped",
             (true, true) => "was killed",
-            (true, false) => "still runs, or was killed",
+            (true, false) => "is still running or was killed",
         };
         add(process.events.end - 1, what);
     }
@@ -286,7 +284,7 @@ fn elections(trace: &Trace) -> Vec<TimelineEntry> {
         let name_of = |node: String| {
             let named = trace.processes.iter().filter(|it| it.node.as_ref() == Some(&node));
             let process = named.min_by_key(|it| it.cluster != event.process().cluster);
-            process.map_or_else(|| node.clone(), |process| process.name.clone())
+            process.map_or_else(|| node.clone(), |process| process.label.clone())
         };
         let (round, text) = match event.kind() {
             "report_coordinator" => {
@@ -320,7 +318,7 @@ fn takeovers(trace: &Trace) -> Vec<TimelineEntry> {
         let Some(before) = before else { continue };
         let before = &trace.processes[before as usize];
         let silent = event.at_ns() - trace.events[before.events.end - 1].at;
-        let text = format!("{} took over from {}", event.process().name, before.name);
+        let text = format!("{} took over from {}", event.process().label, before.label);
         let took_ns = (silent > 0).then_some(silent);
         all.push(TimelineEntry { took_ns, ..TimelineEntry::incident(event.index(), text) });
     }

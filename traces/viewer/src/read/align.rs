@@ -59,15 +59,11 @@ impl fmt::Display for Alignment {
         for clock in &self.clocks {
             write!(f, "{:width$}  ", clock.name)?;
             if clock.reference == clock.name {
-                writeln!(
-                    f,
-                    "the clock that others are measured against ({})",
-                    plural(clock.hosts.len(), "process")
-                )?;
+                writeln!(f, "reference clock ({})", plural(clock.hosts.len(), "process"))?;
                 continue;
             }
             let sign = if clock.offset_ns < 0 { "" } else { "+" };
-            write!(f, "{sign}{} to {}", duration(clock.offset_ns), clock.reference)?;
+            write!(f, "{sign}{} relative to {}", duration(clock.offset_ns), clock.reference)?;
             match (clock.least_ns, clock.most_ns) {
                 (Some(least), Some(most)) => {
                     let range = most.saturating_sub(least).max(0);
@@ -84,7 +80,7 @@ impl fmt::Display for Alignment {
                 (Some(least), None) => {
                     writeln!(f, ", at least {}: messages went one way only", duration(least))?;
                 }
-                (None, None) => writeln!(f, ": no messages to measure it by")?,
+                (None, None) => writeln!(f, ": unknown, because no messages were exchanged")?,
             }
         }
         Ok(())
@@ -109,8 +105,8 @@ pub(crate) fn align(trace: &mut Trace) {
     let mut bounds = collect(trace, &clock_of);
     let names = names(trace, &clock_of, clocks);
     for host in separated {
-        let text = "its messages contradict the clock that the processes of its machine share: its \
-         times are aligned separately";
+        let text = "the message times of this process contradict its machine's clock, so the process \
+         is aligned separately";
         trace.findings.push(Finding::of(FindingKind::Alignment, &host, text));
     }
     loosen(&mut bounds, clocks, &names, &mut trace.findings);
@@ -253,8 +249,8 @@ fn loosen(bounds: &mut Bounds, clocks: usize, names: &[String], findings: &mut V
     }
     for ((a, b), by) in loosened {
         let text = format!(
-            "the messages between {} and {} contradict each other by {}: a clock drifts or was \
-            set; times of the two can only be compared to that precision",
+            "the messages between {} and {} contradict each other by {}: a clock drifted or was \
+            changed, so their times are only comparable to that precision",
             names[a],
             names[b],
             duration(by)

@@ -1,6 +1,6 @@
 //! Joins segments into processes, and pairs receipts with their sends.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::finding::{Finding, FindingCount, FindingKind, plural, plural_are};
 use super::interner::Symbol;
@@ -23,6 +23,7 @@ pub(crate) fn join(segments: Vec<Segment>, data: LogData, limits: &Limits) -> Tr
         start_unix_ns: 0,
         spans: Vec::new(),
         limits: *limits,
+        chapters: Vec::new(),
     };
     let mut by_host: BTreeMap<String, Vec<Segment>> = BTreeMap::new();
     for segment in segments.into_iter().filter(|segment| !segment.events.is_empty()) {
@@ -39,6 +40,7 @@ pub(crate) fn join(segments: Vec<Segment>, data: LogData, limits: &Limits) -> Tr
             trace.add_process(shown, segments);
         }
     }
+    trace.label_nodes();
     trace.pair();
     trace.report_clusters();
     trace
@@ -91,6 +93,12 @@ fn split_host(host: &str) -> (String, u32) {
     (name.to_owned(), number)
 }
 
+/// Whether Quorate chose this name: `machine@10.0.0.2:4747`, or `n2` for the second machine of `quorate up`.
+fn is_default_name(name: &str) -> bool {
+    let is_numbered = name.strip_prefix('n').is_some_and(|number| number.parse::<u32>().is_ok());
+    is_numbered || name.starts_with("machine@") || name.starts_with("node@")
+}
+
 impl Trace {
     fn add_process(&mut self, host: String, mut segments: Vec<Segment>) {
         let key = |segment: &Segment| (segment.events[0].count, segment.events[0].unix_ns);
@@ -128,14 +136,17 @@ impl Trace {
         if copies > 0 {
             report(
                 FindingKind::Mixed,
-                format!("{} in several files, and shown once", plural_are(copies, "event")),
+                format!(
+                    "{} in several files; each is shown only once",
+                    plural_are(copies, "event")
+                ),
             );
         }
         if misplaced.total > 0 {
             report(
                 FindingKind::Edited,
                 format!(
-                    "{} out of order (the first has count {}): left out; was the log edited?",
+                    "{} out of order and ignored (the first is event {}); was the log edited?",
                     plural_are(misplaced.total, "event"),
                     misplaced.first
                 ),
@@ -146,8 +157,8 @@ impl Trace {
             report(
                 FindingKind::Edited,
                 format!(
-                    "{missing} of its events are missing from the middle of its log (the first \
-                    gap is {range}); was it edited?"
+                    "{missing} events are missing from the middle of the log (the first \
+                    gap is {range}); was the log edited?"
                 ),
             );
         }
@@ -174,7 +185,7 @@ impl Trace {
         }
         if wrong.total > 0 {
             let text = format!(
-                "{} {} an impossible time (the first at count {}); was the log edited?",
+                "{} {} an impossible time (the first is event {}); was the log edited?",
                 plural(wrong.total, "event"),
                 if wrong.total == 1 { "has" } else { "have" },
                 wrong.first
@@ -185,7 +196,7 @@ impl Trace {
         let backwards = pairs.filter(|pair| pair[1].unix_ns < pair[0].unix_ns).count();
         if backwards > 0 {
             let events = plural(backwards, "event");
-            let text = format!("its own time runs backwards at {events}: its clock was set");
+            let text = format!("the time goes backwards at {events}; the system clock was changed");
             self.findings.push(Finding::of(FindingKind::Contradiction, host, text));
         }
     }
@@ -207,6 +218,7 @@ impl Trace {
         let lost_tail = torn || !stopped;
         let mut process = Process {
             host,
+            label: name.clone(),
             name,
             run,
             role: String::new(),
@@ -244,7 +256,7 @@ impl Trace {
         }
         if lost_head > 0 {
             let text = format!(
-                "its first {} gone (older files are removed)",
+                "the first {} missing, because old trace files are deleted",
                 plural_are(lost_head as usize, "event")
             );
             process.add_note(&text);
@@ -252,9 +264,29 @@ impl Trace {
         }
         if !stopped {
             // This is not a finding, because it applies to every process of a running cluster.
-            process.add_note("its log ends without a stop event: it still runs, or was killed");
+            process
+                .add_note("the log has no stop event: the process is still running or was killed");
         }
         process
+    }
+
+    /// Labels each node that has a default name with its node id. Node ids are unique only within a cluster, so a trace of
+    /// several clusters keeps its names.
+    fn label_nodes(&mut self) {
+        let clusters = self.processes.iter().filter_map(|process| process.cluster.as_ref());
+        if clusters.filter(|id| !id.is_empty()).collect::<BTreeSet<_>>().len() > 1 {
+            return;
+        }
+        let mut ids = BTreeMap::new();
+        for process in self.processes.iter_mut().filter(|it| is_default_name(&it.name)) {
+            // A run that ended before it registered gets the id of the previous run.
+            if let Some(id) = &process.node {
+                ids.insert(process.name.clone(), id.clone());
+            }
+            if let Some(id) = ids.get(&process.name) {
+                process.label.clone_from(id);
+            }
+        }
     }
 
     /// Finds the send of every receipt.
@@ -303,7 +335,7 @@ impl Trace {
         for (process, messages) in impossible {
             let host = &self.processes[process].host;
             let text = format!(
-                "it received {} that it sent itself later (the first at count {})",
+                "the process received {} from itself before sending (the first is event {})",
                 plural(messages.total, "message"),
                 messages.first
             );
@@ -351,7 +383,7 @@ impl Trace {
         for (&symbol, &messages) in missing {
             let host = self.symbols.get(symbol).to_owned();
             let text = format!(
-                "there is no log of it, but others received {} from it; add its trace directory",
+                "this process sent {}, but its log is missing; add its trace directory",
                 plural(messages, "message")
             );
             self.findings.push(Finding::of(FindingKind::MissingProcess, &host, text));
@@ -361,7 +393,7 @@ impl Trace {
             let process = &mut self.processes[sender];
             process.lost_tail = true;
             let text = format!(
-                "the end of its log is gone: it ends at count {last}, but others know of count \
+                "the end of the log is missing: it ends at event {last}, but other logs refer to event \
                 {highest} ({})",
                 plural(messages, "message")
             );

@@ -76,7 +76,7 @@ pub(crate) fn find_files(dirs: &[PathBuf], limits: &Limits, findings: &mut Vec<F
     }
     if found.left_out > 0 {
         let files = plural_are(found.left_out, "file");
-        let text = format!("{files} left out: at most {FILES_MAX} are read at once");
+        let text = format!("{files} ignored, because at most {FILES_MAX} files can be read");
         findings.push(Finding::new(FindingKind::LeftOut, text));
     }
     found.spans.sort();
@@ -87,8 +87,8 @@ pub(crate) fn find_files(dirs: &[PathBuf], limits: &Limits, findings: &mut Vec<F
     if total > limits.log_bytes_max {
         keep_newest(&mut found.logs, limits.log_bytes_max);
         let text = format!(
-            "these logs have {total} bytes, more than the {} that are read at once: the oldest \
-            are left out",
+            "the logs have {total} bytes, more than the limit of {}; the oldest events \
+            are ignored",
             limits.log_bytes_max
         );
         findings.push(Finding::new(FindingKind::LeftOut, text));
@@ -164,7 +164,7 @@ pub(crate) fn read_log(log: &LogFile, data: &mut LogData) -> Vec<Segment> {
     }
     if bad_lines.total > 0 {
         let text = format!(
-            "{name}: {} not part of an event (the first is line {}): left out; was the file \
+            "{name}: {} not part of an event (the first is line {}) and ignored; was the file \
             edited?",
             plural_are(bad_lines.total, "line"),
             bad_lines.first
@@ -176,7 +176,7 @@ pub(crate) fn read_log(log: &LogFile, data: &mut LogData) -> Vec<Segment> {
         data.findings.push(Finding::new(FindingKind::Edited, text));
     }
     if torn {
-        let text = format!("{name}: its last event is incomplete: left out");
+        let text = format!("{name}: the last event is incomplete and is ignored");
         data.findings.push(Finding::new(FindingKind::Torn, text));
     }
     segments

@@ -19,11 +19,13 @@ mod align;
 mod order;
 mod spans;
 mod finding;
+mod chapter;
 
 use std::ops::Range;
 use std::path::PathBuf;
 
 pub use align::{Alignment, Clock};
+pub use chapter::{Chapter, DiagramRow, EventId, Tone};
 pub use finding::{Finding, FindingKind};
 pub use line::FieldIter;
 
@@ -52,8 +54,8 @@ impl Default for Limits {
 pub enum LoadError {
     /// No directory holds a log with an event.
     #[error(
-        "there is no trace in {dirs}: no file *.govec there holds an event{reasons}; traces are \
-        written by processes that are started with --trace DIR"
+        "there is no trace in {dirs}: no *.govec file contains an event{reasons}; to record a \
+        trace, start each process with --trace DIR"
     )]
     Nothing {
         /// The directories.
@@ -85,6 +87,7 @@ pub struct Trace {
     /// The span files, sorted by process and then by time.
     pub(crate) spans: Vec<SpanFile>,
     pub(crate) limits: Limits,
+    pub(crate) chapters: Vec<Chapter>,
 }
 
 /// One process of a trace.
@@ -95,6 +98,8 @@ pub struct Process {
     pub host: String,
     /// The name without the number of its run: `node-1`.
     pub name: String,
+    /// The name to show to people. For a node, this is normally its id as in `quorate status`, such as `n1`.
+    pub label: String,
     /// The number of this run among the starts under this name: 2 for `node-1.2`.
     pub run: u32,
     /// The role of the process: `node`, `server` or `client`.
@@ -171,6 +176,12 @@ impl Trace {
         order::order(&mut trace);
         trace.spans = spans::open(&files.spans, &mut trace);
         Ok(trace)
+    }
+
+    /// Adds chapters, in the order of time. The web page then opens on the first chapter.
+    #[must_use]
+    pub fn with_chapters(self, chapters: Vec<Chapter>) -> Self {
+        Self { chapters, ..self }
     }
 
     /// The processes, sorted by name.

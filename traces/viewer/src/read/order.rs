@@ -36,7 +36,7 @@ pub(crate) fn order(trace: &mut Trace) {
     for (process, moved) in moved {
         let host = &trace.processes[process as usize].host;
         let text = format!(
-            "{} moved by up to {}, to come after their causes",
+            "{} moved by up to {} so that effects follow their causes",
             plural(moved.events, "event"),
             duration(moved.farthest_ns)
         );
@@ -45,8 +45,8 @@ pub(crate) fn order(trace: &mut Trace) {
     for (process, receipts) in detached {
         let host = &trace.processes[process as usize].host;
         let text = format!(
-            "{} in a causal cycle (the first at count {}); shown without arrows",
-            plural(receipts.total, "receipt"),
+            "{} in a causal cycle (the first is event {}); shown without arrows",
+            plural(receipts.total, "receive event"),
             receipts.first
         );
         trace.findings.push(Finding::of(FindingKind::Contradiction, host, text));
@@ -218,12 +218,12 @@ fn verify(trace: &mut Trace) {
         }
     }
     for (found, what) in [
-        (backwards, "its vector clock goes backwards at"),
-        (incomplete, "its vector clock lacks counts of a sender at"),
+        (backwards, "the vector clock goes backwards at"),
+        (incomplete, "the vector clock lacks entries from the sender's clock at"),
     ] {
         for (process, events) in found {
             let text = format!(
-                "{what} {} (the first at count {}); was the log edited?",
+                "{what} {} (the first is event {}); was the log edited?",
                 plural(events.total, "event"),
                 events.first
             );

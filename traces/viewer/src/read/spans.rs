@@ -65,13 +65,13 @@ pub(crate) fn open(paths: &[(PathBuf, usize)], trace: &mut Trace) -> Vec<SpanFil
                         files.push(SpanFile { path: path.clone(), process, start_unix_ns });
                     }
                     None => {
-                        let text = "there are spans of it, but no log: they are left out";
+                        let text = "this process has spans but no log, so its spans are ignored";
                         findings.push(Finding::of(FindingKind::MissingProcess, &host, text));
                     }
                 }
             }
             Ok(None) => {
-                let text = format!("{} does not name its process: left out", path.display());
+                let text = format!("{} has no process name and is ignored", path.display());
                 findings.push(Finding::new(FindingKind::Edited, text));
             }
             Err(error) => findings.push(Finding::unreadable(path, &error)),
@@ -123,8 +123,8 @@ impl SpanFile {
             Ok(0) => None,
             Ok(bad) => {
                 let text = format!(
-                    "{}: {} not an entry: left out (if the process was killed, its last line is \
-                    incomplete)",
+                    "{}: {} not a valid entry and ignored (a killed process leaves an incomplete \
+                    last line)",
                     self.path.file_name().unwrap_or_default().to_string_lossy(),
                     plural_are(bad, "line")
                 );
@@ -237,8 +237,10 @@ impl Trace {
             all.extend(unfinished.map(|begin| Span::of(process, begin, last, false)));
         }
         if left_out > 0 {
-            let text =
-                format!("{} left out: at most {max} are shown", plural_are(left_out, "span"));
+            let text = format!(
+                "{} omitted, because the page shows at most {max}",
+                plural_are(left_out, "span")
+            );
             findings.push(Finding::new(FindingKind::LeftOut, text));
         }
         let order = |span: &Span| (span.start_ns, span.process);

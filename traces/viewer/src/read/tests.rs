@@ -64,7 +64,7 @@ fn a_clock_that_was_set_is_reported() {
     });
     let trace = scene.load();
     let text = trace.findings().iter().map(|finding| format!("{finding}\n")).collect::<String>();
-    assert!(text.contains("b.1: its own time runs backwards at 1 event"), "{text}");
+    assert!(text.contains("b.1: the time goes backwards at 1 event"), "{text}");
     for event in trace.events() {
         assert!(event.from().is_none_or(|send| send.at_ns() < event.at_ns()));
     }
@@ -116,7 +116,7 @@ fn a_torn_log_loses_its_last_event_and_is_marked() {
         assert_eq!(kinds(&trace), [FindingKind::Torn], "{cut}");
         assert_eq!(trace.events.len(), events - 1, "{cut}");
         assert!(process(&trace, "node-3.1").lost_tail);
-        assert!(trace.findings()[0].text.contains("node-3.1.govec: its last event is incomplete"));
+        assert!(trace.findings()[0].text.contains("node-3.1.govec: the last event is incomplete"));
     }
 }
 
@@ -126,7 +126,7 @@ fn a_process_that_was_killed_is_marked() {
     scene.edit("node-1", |lines| lines[..lines.len() - 2].to_vec());
     let trace = scene.load();
     assert_eq!(kinds(&trace), [], "it may still run");
-    assert!(process(&trace, "node-1.1").note.contains("still runs, or was killed"));
+    assert!(process(&trace, "node-1.1").note.contains("is still running or was killed"));
 }
 
 #[test]
@@ -135,7 +135,10 @@ fn messages_from_a_lost_tail_are_counted() {
     scene.edit("node-1", |lines| lines[..6].to_vec());
     let trace = scene.load();
     let text = trace.findings().iter().map(|finding| format!("{finding}\n")).collect::<String>();
-    assert!(text.contains("it ends at count 3, but others know of count 9 (3 messages)"), "{text}");
+    assert!(
+        text.contains("it ends at event 3, but other logs refer to event 9 (3 messages)"),
+        "{text}"
+    );
 }
 
 #[test]
@@ -145,7 +148,10 @@ fn a_lost_head_is_marked() {
     let trace = scene.load();
     let finding = only(&trace);
     assert_eq!(finding.kind, FindingKind::LostHead);
-    assert_eq!(finding.text, "node-1.1: its first 2 events are gone (older files are removed)");
+    assert_eq!(
+        finding.text,
+        "node-1.1: the first 2 events are missing, because old trace files are deleted"
+    );
     assert_eq!(process(&trace, "node-1.1").lost_head, 2);
 }
 
@@ -168,7 +174,7 @@ fn causes_are_inferred_through_a_missing_process() {
     std::fs::remove_file(scene.dir().join("node-1.1.govec")).unwrap();
     let trace = scene.load();
     let finding = only(&trace);
-    let text = "node-1.1: there is no log of it, but others received 3 messages from it";
+    let text = "node-1.1: this process sent 3 messages, but its log is missing";
     assert!(finding.text.starts_with(text), "{finding}");
     // The nodes still follow the client, and the client the node that answered it.
     let inferred: Vec<usize> = trace.inferred.values().map(Vec::len).collect();
@@ -216,7 +222,7 @@ fn an_edited_log_is_not_taken_for_a_torn_one() {
         "{text}"
     );
     let text = &trace.findings()[1].text;
-    assert!(text.contains("missing from the middle of its log (the first gap is 4)"), "{text}");
+    assert!(text.contains("missing from the middle of the log (the first gap is 4)"), "{text}");
 }
 
 #[test]
@@ -228,7 +234,10 @@ fn an_impossible_clock_is_reported() {
     });
     let trace = scene.load();
     let text = &trace.findings()[0].text;
-    assert!(text.contains("node-1.1: its vector clock lacks counts of a sender at"), "{text}");
+    assert!(
+        text.contains("node-1.1: the vector clock lacks entries from the sender's clock at"),
+        "{text}"
+    );
     assert_eq!(trace.findings()[0].kind, FindingKind::Contradiction);
 }
 

@@ -1,13 +1,13 @@
-// The space-time diagram: draws the lanes in a window of time. Where single events would touch, it draws a
-// density.
+// Draws the space-time diagram for a time window. Where individual events would overlap, a lane shows their
+// density as bars instead.
 
-const AXIS = 30; // pixels on top, for the times
+const AXIS = 30; // the height of the time axis, in pixels
 const LANE_MIN = 26;
 const LANE_MAX = 120;
-const DOTS_MAX = 14000; // single events on the screen; lanes with more than their share are densities
-const ARROWS_MAX = 3000; // messages on the screen
-const LANDMARKS_MAX = 300; // events of a kind with at most this many are visible even in a density
-const WINDOW_MIN = 4; // microseconds
+const DOTS_MAX = 14000; // the maximum number of individual events on screen, divided among the lanes
+const ARROWS_MAX = 3000; // the maximum number of messages on screen
+const LANDMARKS_MAX = 300; // a kind with at most this many events is rare, and is drawn on top of the density bars
+const WINDOW_MIN = 4; // the shortest time window, in microseconds
 
 const COLOURS = [
   "canvas", "ink", "muted", "faint", "ghost", "concurrent", "rule", "accent", "alarm", "past", "future", "past-band", "future-band",
@@ -33,7 +33,7 @@ class Diagram {
     this.resize();
   }
 
-  /** The most frequent calls get a colour each; heartbeats stay in the background. */
+  /** Assigns a colour to each of the most frequent calls. Heartbeats are grey. */
   groupCalls() {
     const { calls, call, background, size, kinds, kindTotals } = this.trace;
     // For each call, how many of its events are not background traffic.
@@ -51,6 +51,7 @@ class Diagram {
       if (background[i]) continue;
       if (kindTotals[this.trace.kind[i]] <= LANDMARKS_MAX || this.trace.level[i] <= 1) this.landmarks.push(i);
     }
+    this.errors = this.landmarks.filter((i) => this.trace.level[i] === 0).slice(0, LANDMARKS_MAX);
     this.landmarkTimes = Float64Array.from(this.landmarks, (i) => this.trace.at[i]);
   }
 
@@ -116,7 +117,7 @@ class Diagram {
     return lane >= 0 && y > AXIS - this.laneHeight && y < this.height + this.laneHeight;
   }
 
-  /** The event to select at a point: the nearest in the lane, preferably one that matches the search. */
+  /** Returns the event to select at a point: the nearest event in that lane, preferring events that match the search. */
   pick(x, y, reach) {
     const n = Math.floor((y - AXIS + this.scroll) / this.laneHeight);
     if (y < AXIS || n < 0 || n >= this.lanes.length) return -1;
@@ -162,6 +163,7 @@ class Diagram {
     this.drawArrows(cone);
     this.drawDots(cone);
     this.drawLandmarks(cone);
+    this.drawErrors();
     this.drawMarks();
     this.drawScrollbar();
     g.restore();
@@ -251,7 +253,7 @@ class Diagram {
     this.context.fill();
   }
 
-  /** Each process's line, from its first event to its last; dashed where a log lost its head or tail. */
+  /** Draws each process's line from its first event to its last. An end is dashed if the log is incomplete there. */
   drawLines() {
     const { context: g, colours, trace } = this;
     const names = [];
@@ -272,7 +274,7 @@ class Diagram {
       g.stroke();
       if (process.lostHead) this.drawLostEnd(from, y, -1);
       if (process.lostTail) this.drawLostEnd(to, y, 1);
-      if (this.lanes[this.laneOf[p]].group.length > 1 && to > 0) names.push([`.${process.run}`, from, to, y]);
+      if (this.lanes[this.laneOf[p]].group.length > 1 && process.run > 1 && to > 0) names.push([`run ${process.run}`, from, to, y]);
     });
     g.fillStyle = colours.muted;
     g.font = `11px ${this.font}`;
@@ -283,7 +285,7 @@ class Diagram {
     }
   }
 
-  /** Marks an end of a line whose log has lost events there: dashes, then a cross. */
+  /** Draws dashes and a cross at the end of a line where events are missing from the log. */
   drawLostEnd(x, y, way) {
     if (x < -40 || x > this.width + 40) return;
     const { context: g, colours } = this;
@@ -417,7 +419,7 @@ class Diagram {
     if (this.selected >= 0) this.drawOwnArrows(this.selected);
   }
 
-  /** The messages of the selected event are always drawn. */
+  /** Draws the messages of the selected event, even if there are too many messages to draw the others. */
   drawOwnArrows(event) {
     const { trace } = this;
     const visible = (i) => this.laneOf[trace.process[i]] >= 0;
@@ -487,7 +489,7 @@ class Diagram {
   /** Draws a send without a known receive: a short dashed line towards its receiver. */
   drawUnreceived(i, x, y, colour) {
     const to = field(this.trace.string(this.trace.text[i]), "to");
-    const lane = this.lanes.findIndex((l) => l.host === to || l.group.some((p) => this.trace.processes[p].name === to));
+    const lane = this.lanes.findIndex((l) => l.host === to || l.group.some((p) => this.trace.processes[p].log === to));
     const way = lane >= 0 && lane < this.laneOf[this.trace.process[i]] ? -1 : 1;
     const { context: g } = this;
     g.strokeStyle = this.colours[colour];
@@ -533,7 +535,7 @@ class Diagram {
     g.font = `11px ${this.font}`;
     g.textAlign = "center";
     g.textBaseline = "alphabetic";
-    // An outline in the colour of the canvas keeps arrows out of the letters.
+    // An outline in the background colour keeps the text readable where arrows cross it.
     Object.assign(g, { strokeStyle: this.colours.canvas, lineWidth: 3, lineJoin: "round" });
     let free = -Infinity;
     for (let k = from; k < to; k++) {
@@ -551,7 +553,7 @@ class Diagram {
     }
   }
 
-  /** Draws rare events and alarms, if the rest of their process is a density. */
+  /** Draws rare events, warnings and errors individually in lanes that otherwise show only density bars. */
   drawLandmarks(cone) {
     const { context: g, trace, landmarks, landmarkTimes, colours } = this;
     const dense = new Set(this.plans.filter((plan) => plan.dense).map((plan) => plan.p));
@@ -581,6 +583,29 @@ class Diagram {
       g.fillStyle = trace.level[i] <= 1 ? colours.alarm : colours.ink;
       g.fillText(text, x, y - this.laneHeight * 0.44 + 11);
       ends.set(p, x + wide + 10);
+    }
+  }
+
+  /** Labels the errors in view. They are drawn last, so that other labels never hide them. */
+  drawErrors() {
+    const { context: g, trace, colours } = this;
+    const ends = new Map();
+    Object.assign(g, { font: `600 11px ${this.font}`, textAlign: "center", textBaseline: "middle" });
+    for (const i of this.errors) {
+      const p = trace.process[i];
+      if (trace.at[i] < this.t0 || trace.at[i] > this.t1 || !this.laneVisible(this.laneOf[p]) || !this.isMatched(i)) continue;
+      const [x, y] = [this.x(trace.at[i]), this.yOf(p)];
+      if (x < (ends.get(p) ?? -Infinity)) continue;
+      const half = g.measureText(this.label(i)).width / 2 + 6;
+      const middle = Math.max(half, Math.min(this.width - half, x));
+      g.fillStyle = colours.alarm;
+      g.beginPath();
+      g.roundRect(middle - half, y - 25, 2 * half, 17, 8);
+      g.fill();
+      g.fillStyle = colours.canvas;
+      g.fillText(this.label(i), middle, y - 16);
+      this.dot(x, y, this.shape(i), "alarm", 4.5);
+      ends.set(p, middle + 2 * half);
     }
   }
 

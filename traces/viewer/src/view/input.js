@@ -1,4 +1,4 @@
-// Pointer, wheel and keys, on the diagram and on the overview.
+// Handles pointer, wheel and keyboard input for the diagram and the overview.
 
 class Input {
   constructor(page) {
@@ -80,7 +80,7 @@ class Input {
     this.page.changed();
   }
 
-  /** Shows a tip for the event that is nearest to the pointer. */
+  /** Shows a tooltip for the event that is nearest to the pointer. */
   point(x, y) {
     const { diagram, trace } = this.page;
     const found = diagram.pick(x, y, 10);
@@ -88,7 +88,7 @@ class Input {
     const tip = $("tip");
     tip.hidden = found < 0;
     if (found < 0) return;
-    const sides = { "-1": "in the past of the selected event", 1: "in the future of the selected event", 2: "concurrent with the selected event" };
+    const sides = { "-1": "a possible cause of the selected event", 1: "a possible effect of the selected event", 2: "concurrent with the selected event" };
     const relation = diagram.selected >= 0 && sides[side(trace, diagram.cone, found)];
     const when = formatTime(trace.at[found], (diagram.t1 - diagram.t0) / 1e4, trace);
     tip.replaceChildren(make("div", {}, make("b", {}, this.page.panel.describe(found)), ` · ${when}`), relation ? make("div", {}, relation) : "", make("p", {}, trace.string(trace.text[found])));
@@ -136,6 +136,7 @@ class Input {
 
   key(event) {
     if (event.ctrlKey || event.metaKey || event.altKey || $("keys").open) return;
+    if (this.page.chapters.current >= 0) return this.page.chapters.key(event);
     const { target } = event;
     const open = document.querySelector(".menu[open]");
     if (event.key === "Escape") {
@@ -149,7 +150,7 @@ class Input {
       return event.preventDefault();
     }
     if (target.matches("input, textarea")) return;
-    // Buttons and menus keep their own keys.
+    // Buttons and menus handle these keys themselves.
     if (target.matches("button, summary") && ["Enter", " "].includes(event.key)) return;
     if (open && open.contains(target)) return;
     const action = this.action(event);

@@ -6,7 +6,7 @@ class Menus {
     this.build();
   }
 
-  /** The names in a facet, and how many events each has. */
+  /** Returns the entries of a filter menu, each with its number of events. */
   names(facet) {
     const { trace } = this.page;
     if (facet === "calls") return trace.calls.map((name, c) => [name, trace.callTotals[c]]).sort((a, b) => b[1] - a[1]);

@@ -11,20 +11,22 @@
 //!   above it.
 //! * `request.js`: finds what each node did for a request.
 //! * `input.js`: pointer, wheel and keyboard input.
+//! * `chapters.js`: the sequence diagrams that the page opens on if the trace has chapters.
 //! * `page.js`: connects the parts, and defines `window.quorate`, through which tests drive the page.
 //!
 //! The document is stored in columns. Events are sorted by `at`, and the events of one process also by its clock:
 //!
 //! ```json
 //! {"title": "…", "start_unix_ns": "1700000000000000000",
-//!  "processes": [{"name": "node-1.2", "host": "node-1", "run": 2, "role": "node", "node": "n1",
+//!  "processes": [{"name": "n1 (run 2)", "host": "n1", "log": "n1.2", "run": 2, "role": "node", "node": "n1",
 //!                 "lostHead": false, "lostTail": true, "killed": true, "note": "", "first": 1,
 //!                 "begin": 0.0, "end": 12.5}],
-//!  "kinds": ["append"], "strings": ["to=node-2.1 rpc=replica.append", "k"],
+//!  "kinds": ["append"], "strings": ["to=n2.1 rpc=replica.append", "k"],
 //!  "events": {"process": [0], "at": [12.5], "kind": [0], "level": [2], "from": [-1],
 //!             "text": [0], "key": [1], "request": [-1], "background": [0]},
 //!  "spans": {"process": [0], "name": [0], "start": [10.0], "end": [14.0], "request": [-1], "text": [0]},
-//!  "timeline": [[0, 3900.0, "write lamp", 0]], "findings": ["…"]}
+//!  "timeline": [[0, 3900.0, "write lamp", 0]], "findings": ["…"],
+//!  "chapters": [{"title": "…", "introduction": "…", "lines": ["…"], "rows": [[0, "append", "plain"]]}]}
 //! ```
 //!
 //! The fields have these meanings:
@@ -52,6 +54,7 @@ const SCRIPTS: &str = concat!(
     include_str!("panel.js"),
     include_str!("menus.js"),
     include_str!("input.js"),
+    include_str!("chapters.js"),
     include_str!("page.js"),
 );
 

@@ -1,5 +1,5 @@
-// The data of the page: the trace in typed arrays, what happened before what, and filters. Nothing here
-// touches the page.
+// The data model: the trace in typed arrays, the happened-before relation, and filters. This file does not
+// use the DOM.
 
 const LEVELS = ["error", "warn", "info", "debug", "trace"];
 
@@ -13,7 +13,7 @@ function lowerBound(list, wanted, from, to) {
   return from;
 }
 
-/** The first index after `from` whose value is not below `limit`. Faster than `lowerBound` if it is near. */
+/** The first index after `from` whose value is not below `limit`. Faster than `lowerBound` if that index is close to `from`. */
 function gallop(list, limit, from, to) {
   let low = from + 1;
   let step = 1;
@@ -26,7 +26,7 @@ function gallop(list, limit, from, to) {
   return lowerBound(list, limit, low, Math.min(high, to));
 }
 
-/** Some of the events, grouped by process, each group in the order of its clock. */
+/** A subset of the events, grouped by process. Each group is in the order of that process's log. */
 class Lists {
   constructor(trace, accept) {
     const { size, process } = trace;
@@ -51,7 +51,7 @@ class Lists {
     }
   }
 
-  /** Where the events of a process in `[t0, t1)` begin and end in the list. */
+  /** Returns the range of list indexes for the events of a process in `[t0, t1)`. */
   range(p, t0, t1) {
     const from = lowerBound(this.times, t0, this.start[p], this.start[p + 1]);
     return [from, lowerBound(this.times, t1, from, this.start[p + 1])];
@@ -69,7 +69,7 @@ class Lists {
   }
 }
 
-/** Messages sorted by the time they were sent, in blocks, so that those in a window are found fast. */
+/** Messages sorted by the time they were sent, in blocks, for fast lookup of the messages in a time window. */
 class Messages {
   static BLOCK = 256;
 
@@ -118,10 +118,10 @@ class Messages {
 }
 
 /**
- * Finds the past and the future of an event. A channel is all messages from one process to another. For each
- * receive it has the latest send that the receiver knows of by then (`reach`), and for each send the earliest
- * receive of this or a later message (`arrives`). A cone then takes a few rounds over the channels, with a binary
- * search each. No causal path needs to visit a process twice, so there are never more rounds than processes.
+ * Computes the causal past and future of an event (its "cone"). A channel holds all messages from one process to another.
+ * For each receive, `reach` is the latest send that the receiver has seen on the channel. For each send, `arrives` is the
+ * earliest receive of that or a later message. Computing a cone takes a few rounds over the channels, with one binary
+ * search per channel. No causal path needs to visit a process twice, so there are never more rounds than processes.
  */
 class Causality {
   constructor(trace) {
@@ -166,8 +166,8 @@ class Causality {
   }
 
   /**
-   * The cone of an event: where its past ends in each process (-1: it has none there), and where its future
-   * begins (the length of the process: none). The event itself is in neither.
+   * Returns the cone of an event. For each process, `past` is the position of the last possible cause (-1 if none), and
+   * `future` is that of the first possible effect (the number of events if none). The event itself is in neither.
    */
   cone(event) {
     const { process, position, length } = this.trace;
@@ -187,13 +187,13 @@ class Causality {
       future[c.receiver] = c.arrives[k];
       return c.receiver;
     });
-    // In its own process, the past ends before the event, and the future begins after it.
+    // In the event's own process, the past ends before the event, and the future begins after it.
     past[own] -= 1;
     future[own] += 1;
     let before = 0;
     let after = 0;
     for (let p = 0; p < this.count; p++) {
-      // Logs that contradict each other can put an event on both sides. It counts as past.
+      // Logs that contradict each other can put an event on both sides. Such an event counts as past.
       future[p] = Math.max(future[p], past[p] + 1);
       before += past[p] + 1;
       after += length[p] - future[p];
@@ -201,7 +201,7 @@ class Causality {
     return { event, past, future, before, after, concurrent: this.trace.size - 1 - before - after };
   }
 
-  /** Repeats a step over the channels of every process that it has changed. */
+  /** Applies `step` to the channels of `first`, and then to those of each process that a step has changed. */
   spread(first, channels, step) {
     const waiting = [first];
     while (waiting.length) {
@@ -213,7 +213,7 @@ class Causality {
   }
 }
 
-/** On which side of a cone an event is: -1 past, 0 the event itself, 1 future, 2 concurrent. */
+/** Returns the side of a cone that an event is on: -1 past, 0 the event itself, 1 future, 2 concurrent. */
 function side(trace, cone, event) {
   if (event === cone.event) return 0;
   const p = trace.process[event];
@@ -221,21 +221,22 @@ function side(trace, cone, event) {
   return trace.position[event] >= cone.future[p] ? 1 : 2;
 }
 
-/** The document, checked and in typed arrays. */
+/** The trace document, validated and converted to typed arrays. */
 class Trace {
   constructor(doc) {
     const columns = doc.events || {};
     const size = (columns.process || []).length;
     for (const name of ["process", "at", "kind", "level", "from", "text", "key", "request"]) {
-      if ((columns[name] || []).length !== size) throw new Error(`the column "${name}" of the events has another length`);
+      if ((columns[name] || []).length !== size) throw new Error(`the column "${name}" of the events has the wrong length`);
     }
     this.size = size;
     this.processes = doc.processes || [];
     this.kinds = doc.kinds || [];
     this.strings = doc.strings || [];
     this.findings = doc.findings ? [...doc.findings] : [];
-    /** The timeline: `[event, microseconds or null, text]`, and for a request its answer. */
+    /** Each entry is `[event, microseconds or null, text]`. An entry for a request also has the event of its answer. */
     this.timeline = doc.timeline || [];
+    this.chapters = doc.chapters || [];
     this.startMicros = BigInt(doc.start_unix_ns || 0) / 1000n;
     this.process = Uint16Array.from(columns.process || []);
     this.at = Float64Array.from(columns.at || []);
@@ -278,9 +279,9 @@ class Trace {
     this.end = new Float64Array(count).fill(-Infinity);
     for (let i = 0; i < this.size; i++) {
       const p = this.process[i];
-      if (p >= count) throw new Error(`event ${i} names a process that is not there`);
+      if (p >= count) throw new Error(`event ${i} refers to a process that does not exist`);
       this.position[i] = this.length[p]++;
-      // Within a process time never runs backwards, whatever its clock did.
+      // Keep the times within a process monotonic, even if its system clock jumped back.
       this.at[i] = Math.max(this.at[i], this.end[p]);
       this.begin[p] = Math.min(this.begin[p], this.at[i]);
       this.end[p] = this.at[i];
@@ -295,7 +296,7 @@ class Trace {
       to = Math.max(to, this.end[p]);
     }
     for (let s = 0; s < size; s++) {
-      if (this.spans.process[s] >= count) throw new Error(`span ${s} names a process that is not there`);
+      if (this.spans.process[s] >= count) throw new Error(`span ${s} refers to a process that does not exist`);
       from = Math.min(from, start[s]);
       to = Math.max(to, end[s]);
     }
@@ -320,10 +321,10 @@ class Trace {
       this.nextReceive[i] = this.firstReceive[s];
       this.firstReceive[s] = i;
     }
-    if (wrong) this.findings.push(`${wrong} receives name a send that is not in this page; they are drawn without an arrow`);
+    if (wrong) this.findings.push(`${wrong} receive events refer to a send event that is not in this page; they are drawn without an arrow`);
   }
 
-  /** Finds the sends and receives. If the other end is not in the trace, only the fields `to` and `from` tell. */
+  /** Finds the sends and receives. If the other end is not in the trace, only the fields `to` and `from` identify a message. */
   classify() {
     this.sends = new Uint8Array(this.size);
     this.receives = new Uint8Array(this.size);
@@ -335,7 +336,7 @@ class Trace {
     }
   }
 
-  /** Names the call of each event after its `rpc=`, or else its kind. Colours and the calls filter use it. */
+  /** Names the call of each event after its `rpc=`, or else its kind. The colours and the Calls menu use these names. */
   nameCalls() {
     const names = new Map();
     const ofText = new Int32Array(this.strings.length).fill(-2);
@@ -378,7 +379,7 @@ class Trace {
     return index >= 0 ? this.strings[index] : "";
   }
 
-  /** The count of an event in its process's clock. If the first events are lost, it starts above 1. */
+  /** Returns the number of an event in its process's vector clock. The numbers start above 1 if the first events are missing. */
   countOf(p, position) {
     return position + (this.processes[p].first || 1);
   }
@@ -401,7 +402,7 @@ function field(text, name) {
   return text.slice(from, end < 0 ? text.length : end);
 }
 
-/** An event's text as fields and free text: `[{name, value}]`, the free text under the name "". */
+/** Parses an event's text into `[{name, value}]`. Any free text gets the name "". */
 function fields(text) {
   const found = [];
   const words = [];
@@ -445,7 +446,7 @@ function escaped(text) {
   return text.replace(/[.+?^${}()|[\]\\]/g, "\\$&");
 }
 
-/** Keys and requests must match as a whole, with `*` for anything. Everything else may match in part. */
+/** Keys and requests must match exactly, with `*` as a wildcard. Other fields match substrings. */
 function pattern({ field: name, value }) {
   const whole = name === "key" || name === "request";
   const source = whole ? `^${escaped(value).replaceAll("*", ".*")}$` : escaped(value).replaceAll("*", "\\*");
@@ -454,8 +455,8 @@ function pattern({ field: name, value }) {
 
 /**
  * Finds the events to show, and those that match the search. `hidden` has the hosts, kinds, calls and levels to
- * leave out, and `quiet` leaves out background traffic. A long search pauses every few milliseconds for the page,
- * and gives up if it is `stale()`.
+ * leave out, and `quiet` leaves out background traffic. A long search yields to the browser every few milliseconds,
+ * and returns null once `stale()` is true.
  */
 async function filtered(trace, query, hidden, quiet, stale) {
   const terms = parseQuery(query);
@@ -530,7 +531,7 @@ async function termTest(trace, term, stale) {
   return (i) => has(trace.text[i]) || has(trace.key[i]) || has(trace.request[i]) || hosts[trace.process[i]] || kinds[trace.kind[i]];
 }
 
-/** The lines of the diagram: one for each run, or if `folded`, as few for each host as do not overlap. */
+/** Returns the lanes of the diagram: one per run. If `folded`, the runs of a host share a lane unless they overlap in time. */
 function makeLanes(trace, hiddenHosts, folded) {
   const rank = { server: 0, node: 1, machine: 1, coordinator: 1, client: 3 };
   const natural = new Intl.Collator("en", { numeric: true });
@@ -566,7 +567,7 @@ function formatTime(t, step, trace) {
   return `${(t / micros).toFixed(Math.min(9, decimals))} ${unit}`;
 }
 
-/** Formats a length of time. */
+/** Formats a duration. */
 function duration(micros) {
   const size = Math.abs(micros);
   if (size < 1e3) return `${Number(micros.toPrecision(3))} µs`;

@@ -1,6 +1,6 @@
 // The overview below the diagram: the whole trace, with the window of the diagram marked.
 
-/** Every process is a thin row of densities, drawn once for each filter and size. */
+/** Shows the event density of each process as a thin row. The rows are redrawn only when the filter or the size changes. */
 class Overview {
   constructor(canvas, diagram) {
     this.canvas = canvas;

@@ -1,4 +1,4 @@
-// The page: its window of time, its filter and its selection. Tests drive it through `window.quorate`.
+// The state of the page: the visible time window, the filter and the selection. Tests control the page through `window.quorate`.
 
 class Page {
   constructor(trace) {
@@ -14,15 +14,16 @@ class Page {
     this.fit(false);
     this.relayout();
     this.panel = new Panel(this);
+    this.chapters = new Chapters(this);
     new Menus(this);
     new Input(this);
     this.listen();
     this.panel.show();
   }
 
-  // ---- the window of time
+  // ---- the time window
 
-  /** Everything, with a margin. */
+  /** The time window that shows the whole trace, with a margin. */
   get whole() {
     const { first, last } = this.trace;
     const margin = Math.max(WINDOW_MIN, (last - first) * 0.015);
@@ -75,7 +76,7 @@ class Page {
     this.glide(t0 + by, t1 + by);
   }
 
-  /** Moves no more than is needed to see an event. */
+  /** Scrolls an event into view, unless it is already visible. */
   reveal(event, smooth) {
     const { diagram, trace } = this;
     const { t0, t1 } = diagram;
@@ -100,7 +101,7 @@ class Page {
     return !this.background && this.trace.backgroundTotal > 0;
   }
 
-  /** Selects the answer to a request, and zooms to the request, with the nodes that synced after the answer. */
+  /** Selects the answer to a request, and zooms to the request. The window includes nodes that synced after the answer. */
   showRequest(first, answer) {
     const { at } = this.trace;
     this.select(answer, { reveal: false });
@@ -130,7 +131,7 @@ class Page {
     this.glide(from - margin, to + margin);
   }
 
-  // ---- drawing, once a frame at most
+  // ---- drawing, at most once per frame
 
   changed() {
     if (!this.frame) this.frame = requestAnimationFrame(() => this.paint());
@@ -173,7 +174,7 @@ class Page {
     this.changed();
   }
 
-  /** The hosts that have nothing but hidden background traffic. */
+  /** Returns the hosts whose events are all hidden background traffic. */
   idleHosts() {
     const { processes, process, background, size } = this.trace;
     if (!this.quiet) return [];
@@ -191,16 +192,16 @@ class Page {
     const items = diagram.lanes.map((lane) => {
       const members = lane.members.map((p) => trace.processes[p]);
       const folded = lane.group.length > 1 && lane.members.length > 1;
-      const fate = members.some((m) => m.killed) ? "killed" : members.some((m) => m.lostHead) && "start lost";
+      const fate = members.some((m) => m.killed) ? "killed" : members.some((m) => m.lostHead) && "start missing";
       const last = members.at(-1);
-      const about = [lane.first && (last.node || last.role), folded && `${members.length} runs`].filter(Boolean).join(" · ");
+      const about = [lane.first && [last.node, last.role].find((word) => word && !lane.host.startsWith(word)), folded && `${members.length} runs`].filter(Boolean).join(" · ");
       const title = members
-        .map((m) => [m.name, m.role, m.node, m.lostHead && "its beginning is lost", m.killed && "killed", m.note].filter(Boolean).join(" · "))
+        .map((m) => [m.name, m.role, m.log && `log ${m.log}`, m.lostHead && "the start of the log is missing", m.killed && "killed", m.note].filter(Boolean).join(" · "))
         .join("\n");
       return make(
         "li",
         { title, class: lane.first ? null : "again", "data-host": lane.host },
-        make("b", {}, lane.first ? lane.host : `.${members[0].run}`),
+        make("b", {}, lane.first ? lane.host : `run ${members[0].run}`),
         make("small", {}, fate && make("span", { class: "fate" }, fate), fate && about && " · ", about),
       );
     });
@@ -225,10 +226,9 @@ class Page {
     const cone = diagram.cone;
     const parts = [];
     if (cone) {
-      const names = [["past", cone.before], ["future", cone.after], ["concurrent", cone.concurrent]];
-      for (const [name, n] of names) parts.push(make("span", {}, swatch(name), `${name} ${number.format(n)}`));
+      parts.push(...coneLegend(cone));
     } else if (diagram.stats.arrowsHidden && diagram.stats.densities) {
-      parts.push(make("span", {}, make("i", { class: "swatch bars" }), "many events; zoom in for messages"));
+      parts.push(make("span", {}, make("i", { class: "swatch bars" }), "event density; zoom in to see messages"));
     } else {
       for (const c of diagram.byCount) {
         const colour = diagram.callColour[c];
@@ -266,7 +266,7 @@ class Page {
     this.saveAddress();
   }
 
-  /** Puts `name:value` into the search, in place of what it has for that field. */
+  /** Adds `name:value` to the search, replacing any other term for that field. */
   setTerm(name, value) {
     const kept = parseQuery(this.query)
       .filter((term) => term.field !== name)
@@ -313,7 +313,7 @@ class Page {
     this.changed();
   }
 
-  /** Selects the next event that matches, from the selected one or the edge of the window. */
+  /** Selects the next matching event, starting from the selected event or from the edge of the window. */
   step(way, sameProcess = false) {
     const { diagram, trace } = this;
     const { matched } = diagram.lists;
@@ -426,12 +426,13 @@ class Page {
     this.changed();
   }
 
-  // ---- the address, which contains the view, so that it can be shared
+  // ---- the URL, which stores the current view so that it can be shared
 
   saveAddress() {
     if (!this.ready) return;
     const { diagram } = this;
     const parts = new URLSearchParams();
+    if (this.chapters.all.length) parts.set("chapter", this.chapters.current < 0 ? "none" : this.chapters.current + 1);
     if (diagram.selected >= 0) parts.set("select", diagram.selected);
     if (this.query) parts.set("filter", this.query);
     for (const [facet, set] of Object.entries(this.hidden)) if (set.size) parts.set(`hide-${facet}`, [...set].join(","));
@@ -446,7 +447,7 @@ class Page {
       try {
         history.replaceState(null, "", `#${parts}`);
       } catch {
-        // The page may not be allowed to change its address, and works without.
+        // The browser may forbid changing the URL. The page still works.
       }
     }, 200);
   }
@@ -465,6 +466,7 @@ class Page {
     const event = Number(parts.get("select") ?? -1);
     if (Number.isInteger(event) && event >= 0 && event < this.trace.size) this.select(event);
     else this.panel.show();
+    this.chapters.open(Number(parts.get("chapter") ?? 1) - 1);
     this.ready = true;
   }
 }
@@ -478,7 +480,7 @@ function testInterface(page) {
     clear: () => page.select(-1),
     /** Resolves when the filter has been applied. */
     filter: (query) => page.filter(query),
-    /** `hide("calls", "beat")`, `hide("hosts", "node-1", false)`. */
+    /** `hide("calls", "beat")`, `hide("hosts", "n1", false)`. */
     hide: (facet, name, hidden = true) => page.hide(facet, name, hidden),
     reset: () => page.reset(),
     window: (t0, t1) => {
@@ -488,12 +490,12 @@ function testInterface(page) {
     fit: () => page.fit(false),
     theme: (name) => page.theme(name),
     draw: () => page.paint(),
-    /** Where an event is drawn, in pixels of the window. */
+    /** Returns the position of an event in the browser window, in pixels. */
     where: (event) => {
       const box = $("plot").getBoundingClientRect();
       return { x: box.left + diagram.x(trace.at[event]), y: box.top + diagram.yOf(trace.process[event]) };
     },
-    /** past, self, future or concurrent: how an event is shaded; null while nothing is. */
+    /** Returns how an event is highlighted: "past", "self", "future" or "concurrent". Returns null without a selection. */
     shade: (event) => {
       const cone = diagram.cone;
       return cone && { "-1": "past", 0: "self", 1: "future", 2: "concurrent" }[side(trace, cone, event)];

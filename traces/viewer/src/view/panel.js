@@ -1,4 +1,4 @@
-// The panel: the selected event, its clock and messages; the spans of its request; the findings.
+// The details panel: the selected event with its vector clock and messages, the spans of its request, and warnings.
 
 const $ = (id) => document.getElementById(id);
 const number = new Intl.NumberFormat("en");
@@ -18,6 +18,8 @@ function make(tag, attributes = {}, ...children) {
 }
 
 const swatch = (name) => make("i", { class: `swatch ${name}` });
+const coneLegend = (cone) => [["past", "possible causes", cone.before], ["future", "possible effects", cone.after], ["concurrent", "concurrent", cone.concurrent]]
+  .map(([colour, name, total]) => make("span", {}, swatch(colour), `${name} ${number.format(total)}`));
 const SPANS_MAX = 80;
 
 class Panel {
@@ -26,7 +28,7 @@ class Panel {
     this.findingsShown = false;
   }
 
-  /** `store.write send`, `store.write receive`, or the kind of a local event. */
+  /** Describes an event: `store.write send`, `store.write receive`, or the kind of a local event. */
   describe(i) {
     const { trace } = this.page;
     const call = trace.calls[trace.call[i]];
@@ -62,9 +64,9 @@ class Panel {
   summary() {
     const { trace } = this.page;
     const facts = [
-      ["begins", trace.wallTime(trace.first)],
-      ["lasts", duration(trace.last - trace.first)],
-      ["holds", `${count(trace.size, "event")}, ${count(trace.messageTotal, "message")}, ${count(trace.spans.size, "span")}`],
+      ["start", trace.wallTime(trace.first)],
+      ["duration", duration(trace.last - trace.first)],
+      ["contents", `${count(trace.size, "event")}, ${count(trace.messageTotal, "message")}, ${count(trace.spans.size, "span")}`],
     ];
     if (this.page.quiet) facts.push(["hidden", `${count(trace.backgroundTotal, "event")} of background traffic`]);
     const timeline = trace.timeline.map(([event, took, text, answer]) => {
@@ -74,11 +76,11 @@ class Panel {
       return make("li", {}, make("button", { type: "button", title, "data-goto": event, "data-answer": answer, onclick }, ...parts));
     });
     return [
-      timeline.length ? make("h2", {}, "What happened") : "",
+      timeline.length ? make("h2", {}, "Summary") : "",
       make("ul", { class: "events", id: "timeline" }, ...timeline),
-      make("h2", {}, "The whole trace"),
+      make("h2", {}, "Trace"),
       make("dl", { class: "facts" }, ...facts.flatMap(([name, value]) => [make("dt", {}, name), make("dd", {}, value)])),
-      make("p", { class: "note" }, "Select an event to see what could have caused it, and what it could have caused."),
+      make("p", { class: "note" }, "Select an event to highlight its possible causes and effects."),
     ];
   }
 
@@ -87,34 +89,33 @@ class Panel {
     const p = trace.process[i];
     const process = trace.processes[p];
     const parts = [
-      make("button", { type: "button", class: "link back", onclick: () => this.page.select(-1) }, "‹ What happened"),
+      make("button", { type: "button", class: "link back", onclick: () => this.page.select(-1) }, "‹ Summary"),
       make("h2", {}, this.describe(i)),
-      make("p", { class: "where" }, [process.name, process.node, LEVELS[trace.level[i]]].filter(Boolean).join(" · ")),
+      make("p", { class: "where" }, [process.name, process.node !== process.host && process.node, LEVELS[trace.level[i]]].filter(Boolean).join(" · ")),
       make("p", { class: "where", title: trace.wallTime(trace.at[i]) }, `${formatTime(trace.at[i], 1, trace)} · ${trace.wallTime(trace.at[i]).slice(11)}`),
       process.note ? make("p", { class: "note" }, process.note) : "",
       this.stepTable(i),
       this.fieldList(i),
     ];
-    const cones = [["past", cone.before], ["future", cone.after], ["concurrent", cone.concurrent]];
-    parts.push(make("div", { class: "cone" }, ...cones.map(([name, n]) => make("span", {}, swatch(name), `${name} ${number.format(n)}`))));
+    parts.push(make("div", { class: "cone" }, ...coneLegend(cone)));
     if (trace.from[i] >= 0) {
       parts.push(make("h3", {}, "Received from"), make("ul", { class: "events", id: "came" }, make("li", {}, this.eventButton(trace.from[i], i))));
-    } else if (trace.isReceive(i)) parts.push(make("p", { class: "note" }, "Its send is not in the trace."));
+    } else if (trace.isReceive(i)) parts.push(make("p", { class: "note" }, "The send event of this message is not in the trace."));
     const led = [];
     for (let r = trace.firstReceive[i]; r >= 0; r = trace.nextReceive[r]) led.push(make("li", {}, this.eventButton(r, i)));
-    if (led.length) parts.push(make("h3", {}, "Led to"), make("ul", { class: "events", id: "led" }, ...led));
-    else if (trace.isSend(i)) parts.push(make("p", { class: "note" }, "Its receipt is not in the trace."));
+    if (led.length) parts.push(make("h3", {}, "Received by"), make("ul", { class: "events", id: "led" }, ...led));
+    else if (trace.isSend(i)) parts.push(make("p", { class: "note" }, "The receive event of this message is not in the trace."));
     const own = trace.all.start[p] + trace.position[i];
     const neighbour = (k, name) => {
       const there = k >= trace.all.start[p] && k < trace.all.start[p + 1];
       return make("button", { type: "button", disabled: !there, onclick: () => this.page.follow(trace.all.events[k]) }, name);
     };
-    parts.push(make("div", { class: "steps" }, neighbour(own - 1, "‹ before it here"), neighbour(own + 1, "after it here ›"), make("button", { type: "button", onclick: () => this.page.zoomToSelected() }, "Zoom to it")));
-    parts.push(make("h3", {}, "Clock"), this.clockList(i, cone));
+    parts.push(make("div", { class: "steps" }, neighbour(own - 1, "‹ Previous"), neighbour(own + 1, "Next ›"), make("button", { type: "button", onclick: () => this.page.zoomToSelected() }, "Zoom to event")));
+    parts.push(make("h3", {}, "Vector clock"), this.clockList(i, cone));
     return parts;
   }
 
-  /** For an event of a request: when each node took each step, counted from the first of them. */
+  /** For an event of a request, builds a table of when each node took each step, relative to the first step. */
   stepTable(event) {
     const { trace } = this.page;
     const rows = stepsOf(trace, event);
@@ -163,7 +164,7 @@ class Panel {
 
   // ---- spans
 
-  /** The request of the selected event, or else the one that the search names, or -1. */
+  /** The request of the selected event, or else the request in the search, or -1. */
   currentRequest() {
     const { selected, lists } = this.page.diagram;
     const { request, strings } = this.page.trace;
@@ -235,7 +236,7 @@ class Panel {
     const many = total > SPANS_MAX ? `${some} ${number.format(total)}` : "";
     const head = ofRequest ? make("h3", {}, "Request ", make("small", {}, `${trace.strings[request]} ${many}`)) : make("h3", {}, "Spans in view ", make("small", {}, many || total || ""));
     const parts = [head];
-    if (!total) parts.push(make("p", { class: "note" }, ofRequest ? "No spans of this request." : "None."));
+    if (!total) parts.push(make("p", { class: "note" }, ofRequest ? "This request has no spans." : "None."));
     else {
       parts.push(make("div", { class: "scale" }, make("span", {}, ofRequest ? "0" : ""), make("span", {}, duration(to - from))));
       parts.push(make("ul", { class: "gantt", id: "gantt", "data-total": total }, ...found.map((s) => this.spanRow(s, from, to))));
@@ -285,6 +286,6 @@ class Panel {
     this.findingsShown = true;
     const list = make("ul", {}, ...findings.map((text) => make("li", {}, text)));
     const few = findings.length <= 3;
-    $("findings").replaceChildren(make("details", { open: few }, make("summary", {}, count(findings.length, "finding")), list));
+    $("findings").replaceChildren(make("details", { open: few }, make("summary", {}, count(findings.length, "warning")), list));
   }
 }

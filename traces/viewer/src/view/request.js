@@ -1,10 +1,10 @@
-// What each node did for a request. Once a write is ordered, events name a range of log entries instead of the
-// request. Only ranges of the entry's own epoch count: a later coordinator may reuse its index.
+// Finds the steps that each node took for a request. After a write is ordered, events refer to a range of log entries
+// instead of the request. Only ranges of the entry's own epoch count: a later coordinator may reuse its index.
 
 const STEPS = ["append", "sync", "commit", "confirm", "answer"];
-const STEP_SEARCH_MAX = 20000; // events that are searched, in either direction
+const STEP_SEARCH_MAX = 20000; // the maximum number of events to search in each direction
 
-/** `EPOCH.INDEX` in a field, as two numbers. Both are NaN if there is no such field. */
+/** Parses a field of the form `EPOCH.INDEX` into two numbers. Both are NaN if there is no such field. */
 function entryId(text, name) {
   const [epoch, index] = (field(text, name) ?? "none").split(".");
   return [Number(epoch), Number(index)];
@@ -26,7 +26,7 @@ function stepsOf(trace, event) {
 function writeSteps(trace, event, note) {
   const kind = (i) => trace.kinds[trace.kind[i]];
   let order = -1;
-  // If a request was ordered again after a takeover, the last time counts.
+  // If a request was ordered again after a takeover, use the last ordering.
   for (let i = Math.max(0, event - STEP_SEARCH_MAX); i < Math.min(trace.size, event + STEP_SEARCH_MAX); i++) {
     if (trace.request[i] === trace.request[event] && kind(i) === "order") order = i;
   }
@@ -47,7 +47,7 @@ function writeSteps(trace, event, note) {
   }
 }
 
-/** For the answer to a read: the nodes whose confirmation arrived between the request and that answer. */
+/** Given the answer to a read, notes the nodes whose confirmation arrived between the request and that answer. */
 function readSteps(trace, answer, note) {
   const reply = trace.from[answer];
   const isReply = (i) => field(trace.string(trace.text[i]), "dir") === "reply";

@@ -1,6 +1,6 @@
-// The marks of events are drawn once, and copied from then on.
+// The symbols for events. Each symbol is drawn once into a sprite, and then copied.
 
-/** A disc, ring, diamond or bare dot of an event. */
+/** Draws a disc, ring, diamond or plain dot on a new canvas. */
 function makeSprite(shape, colour, ground, size, ratio) {
   const sprite = document.createElement("canvas");
   const side = Math.ceil((size + 2) * 2 * ratio);
@@ -32,7 +32,7 @@ function makeSprite(shape, colour, ground, size, ratio) {
   return sprite;
 }
 
-/** A colour as a pixel: a little-endian word. */
+/** Converts a CSS colour to a pixel, as a little-endian 32-bit word. */
 function toPixel(colour) {
   const [r, g, b, a = 1] = colour.match(/[\d.]+/g).map(Number);
   return ((Math.round(a * 255) << 24) | (b << 16) | (g << 8) | r) >>> 0;

@@ -94,8 +94,8 @@ fn a_message_whose_other_end_is_missing_is_still_a_message() {
     document["events"]["from"][receipt] = (-1).into();
     stage.show(&document.to_string(), "");
     for (event, kind, note) in [
-        (send, " send", "Its receipt is not in the trace."),
-        (receipt, " receive", "Its send is not in the trace."),
+        (send, " send", "The receive event of this message is not in the trace."),
+        (receipt, " receive", "The send event of this message is not in the trace."),
     ] {
         stage.run(&format!("quorate.select({event})"));
         let title = stage.run("document.querySelector('#event h2').textContent");
@@ -222,7 +222,7 @@ fn damaged_documents_are_shown_as_far_as_possible() {
     }
     assert_eq!(stage.run("document.querySelectorAll('img').length"), 0);
     let findings = stage.run("document.getElementById('findings').textContent");
-    assert!(findings.as_str().unwrap().contains("2 receives name a send"), "{findings}");
+    assert!(findings.as_str().unwrap().contains("2 receive events refer to a send"), "{findings}");
     assert_eq!(stage.run("performance.getEntriesByType('resource').length"), 0, "no network");
 }
 
