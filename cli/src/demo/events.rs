@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_trace_viewer::Trace;
-use quorate_trace_viewer::read::EventRef;
+use quorate_trace_viewer::read::{EventId, EventRef};
 use quorate_transport::trace_context;
 
 /// The kind of the event that [`mark`] records.
@@ -15,6 +15,11 @@ const BEFORE_MARK_NS: i64 = 2_000_000_000;
 /// Records in the trace that a step begins.
 pub(super) fn mark(title: &str) {
     tracing::info!(title, "{MARK}");
+    flush();
+}
+
+/// Writes the buffered events of the demo's own client to the trace.
+pub(super) fn flush() {
     if let Some(recorder) = trace_context::recorder() {
         recorder.flush();
     }
@@ -24,12 +29,15 @@ pub(super) fn mark(title: &str) {
 #[derive(Debug)]
 pub(super) struct Events(pub(super) Vec<Event>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Event {
+    pub(super) id: EventId,
     pub(super) at_ns: i64,
     /// The node on which the event happened, such as `n1`. Empty for other processes.
     pub(super) node: String,
     pub(super) kind: String,
+    /// True if the event is the arrival of a message from a traced process.
+    pub(super) is_received: bool,
     /// The node that sent the message, if the event is the receipt of one.
     pub(super) sender: Option<String>,
     pub(super) fields: BTreeMap<String, String>,
@@ -58,7 +66,9 @@ impl Event {
     fn of(event: EventRef<'_>) -> Self {
         let fields = event.fields().map(|(name, value)| (name.to_owned(), value.into_owned()));
         Self {
+            id: event.id(),
             at_ns: event.at_ns(),
+            is_received: event.from().is_some(),
             node: event.process().node.clone().unwrap_or_default(),
             kind: event.kind().to_owned(),
             sender: event.from().and_then(|send| send.process().node.clone()),
@@ -74,6 +84,11 @@ impl Event {
     /// Returns whether the event sends or receives one direction of an RPC. `dir` is `request` or `reply`.
     pub(super) fn is_call(&self, rpc: &str, dir: &str) -> bool {
         self.field("rpc") == rpc && self.field("dir") == dir
+    }
+
+    /// The index of the log entry in a field such as `version=1.2`.
+    pub(super) fn index(&self, field: &str) -> Option<u64> {
+        self.field(field).split_once('.')?.1.parse().ok()
     }
 
     /// The time since an earlier event, in words.

@@ -2,37 +2,54 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_trace_viewer::read::DiagramRow;
+
+use super::diagrams;
 use super::events::{Event, Events};
 
-/// The lines that describe a step, or the name of what is still missing from the trace.
-pub(super) type Narration = Result<Vec<String>, &'static str>;
+/// The description of a step, or the name of the event that the trace does not show yet.
+pub(super) type Narration = Result<Description, &'static str>;
+
+/// One step in words, and as a sequence diagram.
+#[derive(Debug)]
+pub(super) struct Description {
+    pub(super) lines: Vec<String>,
+    pub(super) rows: Vec<DiagramRow>,
+}
 
 /// Nodes register, and the registry appoints one of them.
 pub(super) fn appointment(events: &Events) -> Narration {
     let nodes = registered(events);
     let all = events.current();
-    let (before, serving, _) = split(all, "a coordinator that serves", |it| it.kind == "serving")?;
+    let (before, serving, _) = split(all, "an active coordinator", |it| it.kind == "serving")?;
     let appointed = appointment_of(before, serving)?;
     let beats = all.iter().filter(|it| it.field("rpc") == "heartbeat.beat");
     let heard: BTreeSet<_> = beats.filter_map(|it| Some((&it.node, it.sender.as_ref()?))).collect();
     if heard.len() < nodes.len() * nodes.len().saturating_sub(1) {
         return Err("heartbeats between all nodes");
     }
-    Ok(vec![
-        format!("{} registered, and each hears the heartbeats of all others.", list(nodes)),
+    // The last node may register after the first coordinator has become active.
+    let mut rows = diagrams::view_change(&all[..=before.len()], None);
+    for late in all[before.len()..].iter().filter(|it| it.kind == "registered") {
+        rows.extend(diagrams::view_change(std::slice::from_ref(late), None));
+    }
+    let lines = vec![
+        format!("{} registered, and they exchange heartbeats.", list(nodes)),
         format!(
-            "The registry appointed {}, which began to serve {} later.",
+            "The registry appointed {}, which started accepting requests {} later.",
             serving.node,
             serving.since(appointed)
         ),
-    ])
+    ];
+    Ok(Description { lines, rows })
 }
 
-/// A write is sent to all nodes, synced, and acknowledged.
-pub(super) fn write(events: &Events) -> Narration {
-    let (_, order, rest) = split(events.current(), "the write", |it| it.kind == "order")?;
+/// A write or a delete is sent to all `running` nodes, synced, and acknowledged. `action` is the client's command.
+pub(super) fn change(events: &Events, action: &str, running: usize) -> Narration {
+    let what = action.split(' ').next().unwrap_or(action);
+    let (_, order, rest) = split(events.current(), "the new log entry", |it| it.kind == "order")?;
     let coordinator = order.node.as_str();
-    let covers = |it: &Event, field| index(it.field(field)) >= index(order.field("version"));
+    let covers = |it: &Event, field| it.index(field) >= order.index("version");
     let holders = |events: &'_ [Event]| -> BTreeSet<String> {
         let here = events.iter().filter(|it| it.node == coordinator);
         here.filter_map(|it| match it.kind.as_str() {
@@ -44,60 +61,61 @@ pub(super) fn write(events: &Events) -> Narration {
     };
     let (before, _, _) =
         split(rest, "the commit", |it| it.kind == "commit" && covers(it, "version"))?;
-    let (_, reply, _) = split(rest, "the answer", |it| it.is_call("store.write", "reply"))?;
+    let (_, reply, _) =
+        split(rest, "the response", |it| it.is_call(&format!("store.{what}"), "reply"))?;
     let early = holders(before);
     let all = holders(rest);
-    if all.len() < registered(events).len() {
-        return Err("that every node has the write on disk");
+    if all.len() < running {
+        return Err("that every running node has the entry on disk");
     }
     let others = all.iter().filter(|node| *node != coordinator);
     let mut lines = vec![
-        format!("{coordinator} put the write into its log, and sent it to {}.", list(others)),
+        format!("{coordinator} appended the {what} to its log and sent it to {}.", list(others)),
         format!(
-            "With the write on the disks of {}, it acknowledged after {}.",
-            list(&early),
-            reply.since(order)
+            "{coordinator} responded after {}, when {} had the {what} on disk.",
+            reply.since(order),
+            list(&early)
         ),
     ];
     if early != all {
-        lines.push(format!("It did not wait for {} to confirm.", list(all.difference(&early))));
+        lines.push(format!("{coordinator} did not wait for {}.", list(all.difference(&early))));
     }
-    Ok(lines)
+    Ok(Description { lines, rows: diagrams::change(events.current(), order, action) })
 }
 
 /// The coordinator compares fingerprints before it answers a read.
 pub(super) fn read(events: &Events) -> Narration {
     let is_answer = |it: &Event| it.is_call("store.read", "reply") && it.field("found") == "true";
-    let (before, reply, _) = split(events.current(), "the answer to the read", is_answer)?;
+    let (before, reply, _) = split(events.current(), "the response to the read", is_answer)?;
     let coordinator = &reply.node;
     let is_here = |it: &Event, rpc| it.node == *coordinator && it.is_call(rpc, "request");
     let (_, request, during) = split(before, "the read", |it| is_here(it, "store.read"))?;
     let (_, asked, _) = split(during, "a read round", |it| is_here(it, "replica.confirm"))?;
     let answers = fingerprints(during, coordinator, asked.field("round"));
     let (fingerprint, agreeing) = most_common(&answers).ok_or("a node that confirms the read")?;
-    Ok(vec![
+    let lines = vec![
         format!("{coordinator} asked the other nodes for the fingerprint of their data."),
-        format!("{} answered {fingerprint}.", list(&agreeing)),
+        format!("{} returned {fingerprint}.", list(&agreeing)),
         format!(
-            "With {coordinator}, {} of {} nodes agreed, so it replied after {}.",
+            "Including {coordinator}, {} of {} nodes agreed, so {coordinator} responded after {}.",
             agreeing.len() + 1,
             registered(events).len(),
             reply.since(request)
         ),
-    ])
+    ];
+    Ok(Description { lines, rows: diagrams::read(events.current(), asked.field("round")) })
 }
 
 /// The node `liar` has a different fingerprint from the other nodes, and receives a snapshot of their state.
 pub(super) fn repair(events: &Events, liar: &str) -> Narration {
     let all = events.current();
-    let is_verdict =
-        |it: &Event| it.kind.starts_with("its_state_differs") && it.field("node") == liar;
-    let (before, verdict, rest) = split(all, "that the false data was found", is_verdict)?;
+    let is_verdict = |it: &Event| it.kind == "outvoted_a_node" && it.field("node") == liar;
+    let (before, verdict, rest) = split(all, "that the corrupt data was detected", is_verdict)?;
     let is_vote = |it: &&Event| it.sender.as_deref() == Some(liar) && !it.field("state").is_empty();
-    let lie = before.iter().rfind(is_vote).ok_or("the false fingerprint")?;
+    let lie = before.iter().rfind(is_vote).ok_or("the fingerprint of the corrupt data")?;
     let answers = fingerprints(all, &lie.node, lie.field("round"));
     let honest = answers.into_iter().filter(|(_, state)| *state != lie.field("state")).collect();
-    let (truth, agreeing) = most_common(&honest).ok_or("a node with the true fingerprint")?;
+    let (truth, agreeing) = most_common(&honest).ok_or("a node with the correct fingerprint")?;
     let of_liar = |it: &Event, kind| it.node == liar && it.kind == kind;
     let (_, copy, rest) = split(rest, "a copy of the data", |it| of_liar(it, "copying_a_state"))?;
     let (_, copied, rest) =
@@ -107,20 +125,21 @@ pub(super) fn repair(events: &Events, liar: &str) -> Narration {
         answers.len() > 1 && answers.values().all(|state| *state == vote.field("state"))
     };
     let healed = rest.iter().filter(is_vote).find(agrees).ok_or("that the node agrees again")?;
-    Ok(vec![
+    let lines = vec![
         format!(
-            "{liar} answered with the fingerprint {}, but {} with {truth}.",
+            "{liar} returned the fingerprint {}, but {} returned {truth}.",
             lie.field("state"),
             list(agreeing)
         ),
         format!(
-            "{} sided with the majority, and {liar} copied the data from {} in {}.",
+            "{} used the majority's value, and {liar} copied the correct data from {} in {}.",
             verdict.node,
             copy.field("from_"),
             copied.since(copy)
         ),
-        format!("Now {liar} answers {}, like the others.", healed.field("state")),
-    ])
+        format!("Now {liar} returns {}, like the other nodes.", healed.field("state")),
+    ];
+    Ok(Description { lines, rows: diagrams::repair(all, lie, healed) })
 }
 
 /// The coordinator `killed` falls silent, the nodes vote, and the registry appoints the winner.
@@ -132,28 +151,25 @@ pub(super) fn election(events: &Events, killed: &str) -> Narration {
     let is_vote =
         |it: &&Event| it.kind == "the_coordinator_is_silent" && it.at_ns <= appointed.at_ns;
     let first_vote = before.iter().find(is_vote).ok_or("a vote")?;
-    let is_beat = |it: &&Event| it.node == killed && it.kind == "beat" && it.field("of") == killed;
-    let last_beat = events.0.iter().rfind(is_beat).ok_or("a heartbeat of the old coordinator")?;
+    let last_beat = last_heartbeat(events, killed).ok_or("a heartbeat of the old coordinator")?;
     let mut voters: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for vote in before.iter().filter(is_vote) {
         voters.entry(vote.field("vote")).or_default().insert(&vote.node);
     }
     let votes = voters.iter().map(|(choice, nodes)| format!("{} voted for {choice}", list(nodes)));
     let lowest = registered(events).into_iter().find(|node| *node != killed);
-    let rank = if lowest == Some(&serving.node) { ", the lowest id that is left" } else { "" };
-    Ok(vec![
+    let rank = if lowest == Some(&serving.node) { ", the lowest remaining id" } else { "" };
+    let lines = vec![
         format!(
-            "{} after the last heartbeat of {killed}, {} reported it to the registry.",
+            "{} after the last heartbeat of {killed}, {} reported the failure to the registry.",
             first_vote.since(last_beat),
             first_vote.node
         ),
         format!("{}.", votes.collect::<Vec<_>>().join("; ")),
-        format!(
-            "The registry appointed {}{rank}. It served {} after the kill.",
-            serving.node,
-            serving.since(&all[0])
-        ),
-    ])
+        format!("The registry appointed {}{rank}.", serving.node),
+        format!("The cluster was available again {} after the kill.", serving.since(&all[0])),
+    ];
+    Ok(Description { lines, rows: diagrams::view_change(&all[..=before.len()], Some(last_beat)) })
 }
 
 /// The node `killed` is reported, and the registry agrees to a view without it.
@@ -169,16 +185,19 @@ pub(super) fn removal(events: &Events, killed: &str) -> Narration {
     }
     let proposal = before.iter().rfind(|it| it.kind == "proposing_other_members");
     let proposal = proposal.ok_or("a proposal to remove the node")?;
-    let (_, serving, _) = split(rest, "service without the node", |it| it.kind == "serving")?;
-    Ok(vec![
-        format!("{} reported that {killed} is silent.", list(reporters)),
+    let (_, serving, later) = split(rest, "an active coordinator", |it| it.kind == "serving")?;
+    let rows =
+        diagrams::view_change(&all[..all.len() - later.len()], last_heartbeat(events, killed));
+    let lines = vec![
+        format!("{} reported that the heartbeats of {killed} had stopped.", list(reporters)),
+        format!("{} asked the registry to remove {killed}.", proposal.node),
         format!(
-            "{} asked the registry to remove it. {} after the kill, the members were {}.",
-            proposal.node,
+            "{} after the kill, the members were {}.",
             serving.since(&all[0]),
             list(members(view))
         ),
-    ])
+    ];
+    Ok(Description { lines, rows })
 }
 
 /// Splits `events` at the first `wanted` event, into the events before it, the event itself and the events after it.
@@ -226,9 +245,10 @@ fn members(event: &Event) -> Vec<&str> {
     inside.unwrap_or_default().split_whitespace().collect()
 }
 
-/// The index of an entry such as `1.2`.
-fn index(entry: &str) -> Option<u64> {
-    entry.split_once('.')?.1.parse().ok()
+/// The last heartbeat that a node sent.
+fn last_heartbeat<'a>(events: &'a Events, node: &str) -> Option<&'a Event> {
+    let is_sent = |it: &&Event| it.node == node && !it.is_received;
+    events.0.iter().filter(is_sent).rfind(|it| it.kind == "beat" && it.field("of") == node)
 }
 
 /// Formats a list of nodes as `n1, n2 and n3`.
@@ -251,8 +271,8 @@ mod tests {
                 at_ns: ms * 1_000_000,
                 node: words[0].to_owned(),
                 kind: words[1].to_owned(),
-                sender: None,
                 fields: fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
+                ..Event::default()
             }
         };
         Events(lines.iter().zip(0..).map(event).collect())
@@ -272,15 +292,16 @@ mod tests {
     #[test]
     fn an_election_is_told_as_it_happened() {
         let expected = [
-            "2.0 ms after the last heartbeat of n1, n3 reported it to the registry.",
+            "2.0 ms after the last heartbeat of n1, n3 reported the failure to the registry.",
             "n2 and n3 voted for n2.",
-            "The registry appointed n2, the lowest id that is left. It served 4.0 ms after the kill.",
+            "The registry appointed n2, the lowest remaining id.",
+            "The cluster was available again 4.0 ms after the kill.",
         ];
-        assert_eq!(election(&events(&ELECTION), "n1").unwrap(), expected);
+        assert_eq!(election(&events(&ELECTION), "n1").unwrap().lines, expected);
 
         let other = [&ELECTION[..6], &["n3 appointing node=n3", "n3 serving"]].concat();
-        let lines = election(&events(&other), "n1").unwrap();
-        assert!(lines[2].starts_with("The registry appointed n3. "), "{lines:?}");
+        let lines = election(&events(&other), "n1").unwrap().lines;
+        assert_eq!(lines[2], "The registry appointed n3.");
     }
 
     #[test]
@@ -292,13 +313,13 @@ mod tests {
             ("beat", "a heartbeat of the old coordinator"),
         ] {
             let lines: Vec<_> = ELECTION.into_iter().filter(|it| !it.contains(left_out)).collect();
-            assert_eq!(election(&events(&lines), "n1"), Err(missing));
+            assert_eq!(election(&events(&lines), "n1").err(), Some(missing));
         }
     }
 
     #[test]
     fn an_earlier_step_does_not_count() {
         let later = events(&[&ELECTION[..], &["client step"]].concat());
-        assert_eq!(election(&later, "n1"), Err("a new coordinator"));
+        assert_eq!(election(&later, "n1").err(), Some("a new coordinator"));
     }
 }

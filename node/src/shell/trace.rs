@@ -85,7 +85,7 @@ impl Probe for Timeline {
             }
             Effect::DiscardState => {
                 tracing::error!(
-                    "the state is damaged; discarding it and copying a snapshot from a peer"
+                    "state differs from the majority or is damaged; replacing it with a snapshot"
                 );
             }
             Effect::Appointed(appointment) => {
@@ -135,8 +135,7 @@ impl Probe for Timeline {
                 self.answered(*call);
             }
             CoordinatorEffect::CopyFrom { to, order } if order.differs => {
-                tracing::error!(node = %to, "its state differs from the majority's; replacing \
-                    this node's state with a snapshot");
+                tracing::error!(node = %to, "outvoted a node; its state differs and will be replaced");
             }
             CoordinatorEffect::AskServer(RegistryRequest::ProposeMembers { proposal }) => {
                 tracing::info!(members = %proposal.members, "proposing other members");

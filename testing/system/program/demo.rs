@@ -4,9 +4,12 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::Command;
 
+use quorate_harness::traces::chrome_rules;
+use quorate_harness::traces::stage::Stage;
 use quorate_harness::{quorate, stderr, stdout};
 use regex::Regex;
 use rustix::process::{Pid, Signal, getuid, kill_process};
+use serde_json::{Value as Json, json};
 
 /// The demo, with its temporary directory in `dir`.
 fn demo(dir: &Path) -> Command {
@@ -45,21 +48,72 @@ fn the_demo_shows_every_step_and_leaves_only_its_timelines() {
         found.unwrap_or_else(|| panic!("no {pattern} in:\n{text}"))
     };
     find("n1, n2, n3 and n4 registered");
-    find(r"on the disks of n\d.* and n\d, it acknowledged");
+    find(r"when n\d.* and n\d had the write on disk");
+    find(r"> delete colour\n.*\n.* had the delete on disk(?s:.*)> read colour: \(no such key\)");
     find(r"n\d.* voted for n\d");
-    find(r"reported that n\d is silent");
-    let truth = find(r"answered (\w{8})\.");
-    let outvoted = find(r"the fingerprint (\w{8}), but .* with (\w{8})\.");
+    find(r"reported that the heartbeats of n\d had stopped");
+    let truth = find(r"returned (\w{8})\.");
+    let outvoted = find(r"the fingerprint (\w{8}), but .* returned (\w{8})\.");
     assert_ne!(outvoted[1], outvoted[2]);
     assert_eq!(outvoted[2], truth[1]);
-    assert_eq!(find(r"Now n\d answers (\w{8})")[1], truth[1]);
+    assert_eq!(find(r"Now n\d returns (\w{8})")[1], truth[1]);
     assert_eq!(text.matches("> read colour: blue").count(), 4, "{text}");
 
     let timeline = find(r"load (\S+) in chrome://tracing");
     let timeline = Path::new(&timeline[1]);
-    serde_json::from_slice::<serde_json::Value>(&std::fs::read(timeline).unwrap()).unwrap();
+    check_timeline(&std::fs::read_to_string(timeline).unwrap());
+    check_page(&timeline.with_extension("html"), &find(r"> stop (n\d)")[1]);
     assert_eq!(names(timeline.parent().unwrap()), ["timeline.html", "timeline.json", "trace"]);
     assert_eq!(processes_in(dir.path()), 0);
+}
+
+/// The Chrome timeline has an overview with the steps, and one group of tracks for each node, however often it restarted.
+fn check_timeline(text: &str) {
+    chrome_rules::check(text);
+    let timeline: Json = serde_json::from_str(text).unwrap();
+    let events = timeline["traceEvents"].as_array().unwrap();
+    let processes = events.iter().filter(|event| event["name"] == "process_name");
+    let processes: Vec<_> = processes.map(|event| &event["args"]["name"]).collect();
+    assert_eq!(processes, ["Overview", "client", "n1", "n2", "n3", "n4"]);
+    for name in ["2. A write goes to every node", "coordinator"] {
+        assert!(events.iter().any(|it| it["cat"] == "overview" && it["name"] == name), "{name}");
+    }
+}
+
+/// The page opens on the chapters. Each has a short diagram, whose rows lead to the whole run.
+fn check_page(page: &Path, forged: &str) {
+    let Some(mut stage) = Stage::new() else { return };
+    stage.browser.open(page, "");
+    assert_eq!(stage.run("document.querySelector('#chapter h2').checkVisibility()"), true);
+    let chapters = stage.run(
+        "[...document.querySelectorAll('#contents button')].map((chapter) => {
+           chapter.click();
+           return [...document.querySelectorAll('.sequence button')].map((row) => row.ariaLabel);
+         })",
+    );
+    let chapters: Vec<Vec<String>> = serde_json::from_value(chapters).unwrap();
+    let expected = [
+        "accepts requests",
+        "to client: OK",
+        "to client: blue",
+        &format!("{forged}: differs from the majority"),
+        "to registry: vote for n",
+        "to registry: propose the members",
+        ": delete colour",
+    ];
+    assert_eq!(chapters.len(), expected.len());
+    for (rows, expected) in chapters.iter().zip(expected) {
+        assert!(rows.iter().any(|row| row.contains(expected)), "no {expected} in {rows:#?}");
+        assert!(rows.len() < 60, "{rows:#?}");
+    }
+
+    stage.run("document.querySelector('.sequence button').click()");
+    assert_eq!(stage.run("document.getElementById('chapters').hidden"), true);
+    assert_ne!(stage.state()["selected"], -1);
+    stage.run("quorate.clear(); quorate.filter('kind:differs')");
+    stage.run("quorate.fit(); document.getElementById('next').click()");
+    let place = stage.run("document.querySelector('#event .where').textContent.split(' ')[0]");
+    assert_eq!(place, json!(forged), "the whole run also has the label on the forged node");
 }
 
 #[test]
