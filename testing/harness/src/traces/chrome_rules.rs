@@ -89,7 +89,7 @@ impl<'a> Seen<'a> {
                 self.tracks.insert(track);
             }
             "process_sort_index" | "thread_sort_index" => {
-                assert!(event["args"]["sort_index"].is_u64())
+                assert!(event["args"]["sort_index"].is_u64());
             }
             other => panic!("viewers warn of the metadata {other}"),
         }
