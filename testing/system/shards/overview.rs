@@ -78,7 +78,7 @@ fn a_shard_that_is_down_is_named_with_all_that_waits_for_it() {
     browser.call("Page.navigate", &json!({ "url": format!("http://{http}/") }));
     wait_until("the dashboard shows the shards", || {
         let card = browser.run("document.getElementById('shards')?.innerText ?? ''");
-        ["down", "moves c/..c0 to shard 2"].iter().all(|it| card.as_str().unwrap().contains(it))
+        ["down", "moving c/..c0 to shard 2"].iter().all(|it| card.as_str().unwrap().contains(it))
     });
     assert!(
         browser.run("document.getElementById('alarm').innerText").to_string().contains("hard 2")
