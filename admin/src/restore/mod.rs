@@ -18,15 +18,16 @@ use quorate_client::router::command::{
     Command, Compare, Get, Item, Operation, Put, Range, Relation, Target, Txn,
 };
 use quorate_client::router::{ChangeOptions, ReadOptions, Refused, Router};
-use quorate_client::{Error, Key, LeaseId, Revision};
+use quorate_client::{Error, Key, LeaseId, Revision, Value};
 use quorate_protocol::jump;
 use quorate_protocol::metrics::now_ms;
+use quorate_protocol::settings::Patterns;
 use quorate_protocol::time::Timestamp;
 use quorate_protocol::units::counted;
 use quorate_transport::boxed;
 
 use crate::backup::{BackupSetup, Ttls, left_out};
-use crate::{AdminError, ErrorKind, Progress, shards};
+use crate::{AdminError, ErrorKind, Operator, Progress, shards};
 use setup::Setup;
 
 pub use leases::{LeasePlacement, grant_leases};
@@ -42,6 +43,9 @@ const READS_MAX: usize = 64;
 /// The maximum time for a raised limit to reach the coordinator. Refused writes are retried during this time.
 pub const SETTINGS_DELAY: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The maximum time that an import waits for the settings, which it needs only to report invalid keys early.
+const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Makes the revision of one cluster or shard [jump] past both its current revision and `old`. This discards its
 /// history.
@@ -62,6 +66,17 @@ pub async fn jump_past(
     });
     let options = ChangeOptions::default().timeout(timeout);
     shard.command(Command::SkipTo { revision }, options).await.map(drop)
+}
+
+/// Checks that a cluster with these patterns would accept a key and its value. The error gives the reason if not.
+pub fn check_accepted(key: &Key, value: &Value, patterns: &Patterns) -> Result<(), String> {
+    if key.is_system() {
+        return Err(
+            r"the key is refused: the prefix \xff\xff is reserved for system keys".to_owned()
+        );
+    }
+    patterns.check_key(key).map_err(|why| format!("the key is refused: {why}"))?;
+    patterns.check_value(value).map_err(|why| format!("the value is refused: {why}"))
 }
 
 /// The destination and the options of a restore.
@@ -105,10 +120,7 @@ impl Restore<'_> {
     #[boxed(?Send)]
     pub async fn run(&self, opened: &File, file: &Path) -> Result<(), AdminError> {
         let mut checked = RestoreSource::new(opened, file)?;
-        let mut all = 0;
-        while checked.next_key(file)?.is_some() {
-            all += 1;
-        }
+        let all = self.validate(&mut checked, file).await?;
         self.check_empty(&self.range).await?;
         let is_new_cluster =
             self.existing != Existing::Overwrite && self.is_empty(&Range::all()).await?;
@@ -168,6 +180,34 @@ impl Restore<'_> {
             None => {}
         }
         Ok(())
+    }
+
+    /// Reads the whole file, and returns its number of keys. Fails if the cluster would refuse a key of an export. A
+    /// backup is not checked that way, because it can bring its own limits.
+    async fn validate(&self, source: &mut RestoreSource, file: &Path) -> Result<u64, AdminError> {
+        let mut patterns = None;
+        if matches!(source, RestoreSource::Plain(..)) {
+            // An import also works while the registry is down. The coordinator then reports an invalid key later.
+            let settings = Operator::new(self.client).settings(SETTINGS_TIMEOUT).await;
+            patterns = settings.ok().and_then(|settings| Patterns::compile(&settings).ok());
+        }
+        let mut count = 0;
+        while let Some(put) = source.next_key(file)? {
+            count += 1;
+            let is_wanted = count > self.skip && self.range.contains(&put.key);
+            if is_wanted && let Some(patterns) = &patterns {
+                let value = put.value.unwrap_or_default();
+                check_accepted(&put.key, &value, patterns).map_err(|why| {
+                    AdminError::refused(format!(
+                        "key number {count} of {} ({:.100}) cannot be imported, so nothing was written; {why}\n\
+                         remove that line, or change the setting with `quorate settings set`",
+                        file.display(),
+                        put.key.to_string()
+                    ))
+                })?;
+            }
+        }
+        Ok(count)
     }
 
     fn report(&self, Counts { written, kept, changed }: &Counts, (verb, details): (&str, String)) {

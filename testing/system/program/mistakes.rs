@@ -71,6 +71,20 @@ fn an_import_ignores_no_field() {
 }
 
 #[test]
+fn an_import_identifies_a_refused_key_before_it_writes_anything() {
+    let fleet = Fleet::founded(1);
+    // The refused key is in the second batch.
+    let keys = (0..600).map(|number| format!("key{number}")).chain(["long".repeat(500)]);
+    let lines: String =
+        keys.map(|key| format!("{}\n", json!({ "key": key, "value": "" }))).collect();
+    std::fs::write(fleet.dir().join("keys"), lines).unwrap();
+    let said = stderr(&fleet.run(&["import", "keys"]));
+    assert!(said.contains("key number 601 of keys") && said.contains("key_bytes_max"), "{said}");
+    assert_eq!(fleet.run_ok(&["list", "--count"]), "0\n");
+    fleet.run_ok(&["import", "keys", "--prefix", "key"]);
+}
+
+#[test]
 fn a_password_can_be_replaced_in_a_full_store() {
     let fleet = Fleet::founded(1);
     let user = |command, name, password| {

@@ -17,12 +17,12 @@ use futures::{StreamExt as _, stream};
 use quorate_admin::Operator;
 use quorate_admin::json::BytesField;
 use quorate_admin::restore::{
-    BATCH_BYTES, BATCH_KEYS, LeasePlacement, SETTINGS_DELAY, grant_leases,
+    BATCH_BYTES, BATCH_KEYS, LeasePlacement, SETTINGS_DELAY, check_accepted, grant_leases,
 };
 use quorate_client::router::Router;
 use quorate_client::router::command::Range;
 use quorate_client::{Key, LeaseId, Revision};
-use quorate_etcd::source::{Certificates, Endpoint, EtcdSource, SourceError, SourceKey};
+use quorate_etcd::source::{Certificates, Endpoint, EtcdSource, SourceError};
 use quorate_protocol::settings::Patterns;
 use quorate_protocol::time::Millis;
 use quorate_protocol::units::counted;
@@ -200,7 +200,7 @@ async fn read(
     while let Some(page) = pages.next().await.map_err(explain)? {
         let mut accepted = Vec::new();
         for found in page {
-            match check(&found, patterns) {
+            match check_accepted(&found.key, &found.value, patterns) {
                 Ok(()) => accepted.push(found),
                 Err(why) => refused.add(&found.key, why),
             }
@@ -216,17 +216,6 @@ async fn read(
     // come first.
     spool.keys.sort_by_key(|key| (leases.get(&key.lease).map(Reverse), key.lease));
     Ok(Snapshot { revision: pages.revision(), spool, leases, expired, refused })
-}
-
-/// Checks that this cluster would accept a key and its value. The error gives the reason if not.
-fn check(SourceKey { key, value, .. }: &SourceKey, patterns: &Patterns) -> Result<(), String> {
-    if key.is_system() {
-        return Err(
-            r"the key is refused: the prefix \xff\xff is reserved for system keys".to_owned()
-        );
-    }
-    patterns.check_key(key).map_err(|why| format!("the key is refused: {why}"))?;
-    patterns.check_value(value).map_err(|why| format!("the value is refused: {why}"))
 }
 
 /// Returns the TTL of each lease of these keys that still exists.
