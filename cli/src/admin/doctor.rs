@@ -147,8 +147,9 @@ async fn check_machines(
         }
     }
     findings.extend(match versions.len() {
-        0 | 1 if health.is_of_observers() => None,
-        0 | 1 => Some(good("all reachable nodes run the same version".to_owned())),
+        0 => None,
+        1 if health.is_of_observers() => None,
+        1 => Some(good("all reachable nodes run the same version".to_owned())),
         _ => Some(bad(
             format!("nodes run different versions: {}", versions.join(", ")),
             "upgrade the older nodes, because a release is compatible only with the previous and the \

@@ -90,7 +90,9 @@ fn tip_for(error: &clap::Error) -> Option<&'static str> {
         }
         // In `write k -v`, clap takes -v for a flag.
         ErrorKind::MissingRequiredArgument if error.to_string().contains("<KEY> <VALUE>\n") => {
-            Some("for a value that starts with a dash, put @= before it: @=-v")
+            Some(
+                "to read the value from standard input, pass -; for a value that starts with a dash, put @= before it: @=-v",
+            )
         }
         ErrorKind::MissingRequiredArgument if is_among(command, "watch history delete") => {
             Some("specify a key, or use --prefix app/ for all keys with a prefix")
@@ -138,6 +140,7 @@ fn argument_tip(command: &str, typed: &str) -> Option<&'static str> {
         ("read", _) if !is_option => {
             "`read` takes one key; for several keys, use `list PREFIX` or `txn`"
         }
+        ("delete", _) if !is_option => "`delete` takes one key; for several keys, use `txn`",
         ("watch", "--rev") => "to watch from an earlier revision, use --after REVISION",
         ("delete", "--recurse" | "--recursive" | "-r") => {
             "to see which keys have a prefix, use `delete --prefix PREFIX --dry-run`"

@@ -172,8 +172,11 @@ pub(super) async fn change(
     };
     let why = match &found {
         _ if is_lost => LOCK_LOST.to_owned(),
-        Some(item) => format!("not done: {key} is at revision {}", item.modified),
-        None => format!("not done: {key} does not exist"),
+        Some(item) => format!(
+            "the condition was not met: {key} was last written at revision {}",
+            item.modified
+        ),
+        None => format!("the condition was not met: {key} does not exist"),
     };
     let revision = found.map(|item| item.modified.0);
     let key = BytesField::new("key", key.as_bytes());

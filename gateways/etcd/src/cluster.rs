@@ -174,7 +174,7 @@ pub(crate) async fn add(
     _: Arc<Caller>,
     _: pb::MemberAddRequest,
 ) -> Result<pb::MemberAddResponse, Status> {
-    Err(not_needed("not supported: a new machine joins the cluster automatically when it starts"))
+    Err(not_needed("not supported: start the new machine, then run `quorate machine add`"))
 }
 
 pub(crate) async fn update(

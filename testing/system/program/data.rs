@@ -30,7 +30,10 @@ fn conditions_lists_history_transactions_and_the_shell() {
     run_ok(dir, &["write", "lamp", "on", "--if-absent"]);
     let revision = json(&cluster, &["read", "lamp"])[0]["revision"].as_u64().unwrap();
     let (code, _, said) = run(&cluster, &["write", "lamp", "off", "--if-absent"]);
-    assert_eq!((code, said), (6, format!("not done: lamp is at revision {revision}\n")));
+    assert_eq!(
+        (code, said),
+        (6, format!("the condition was not met: lamp was last written at revision {revision}\n"))
+    );
     assert_eq!(run(&cluster, &["write", "lamp", "off", "--if-value", "off"]).0, 6);
     assert_eq!(run(&cluster, &["delete", "none", "--if-revision", "7"]).0, 6);
     run_ok(dir, &["write", "lamp", "off", "--if-revision", &revision.to_string()]);
