@@ -203,7 +203,7 @@ async fn start(
 fn print_addresses(cluster: &Cluster, status: &ClusterStatus) {
     let runtime = &cluster.runtime;
     for node in &runtime.nodes {
-        let name = node.id.map_or_else(|| "node".to_owned(), |id| format!("node {}", id.0));
+        let name = node.id.map_or_else(|| "node".to_owned(), |id| id.to_string());
         print_message(&format!("{name:7} {}  process {}", node.server, node.process.pid));
     }
     for ObserverEntry { slot, address, process } in &runtime.observers {

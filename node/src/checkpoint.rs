@@ -242,7 +242,7 @@ mod tests {
             let mut pieces = 0;
             while let Some(rest) = replaced.shrink() {
                 replaced = rest;
-                pieces = pieces + 1;
+                pieces += 1;
             }
             assert_eq!(load(dir.path(), MINE).unwrap().unwrap().keys(), 3);
             (pieces, old.metadata().unwrap().len())

@@ -184,7 +184,7 @@ impl Report {
         let keys = plan.keys;
         let bytes = plan.value_bytes;
         let requests = match plan.workload {
-            Workload::Transfer => format!("{keys}", keys = counted(keys, "key")),
+            Workload::Transfer => counted(keys, "key"),
             _ => {
                 format!("{reads}% reads, {keys}, {bytes}-byte values", keys = counted(keys, "key"))
             }

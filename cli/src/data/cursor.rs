@@ -107,7 +107,7 @@ async fn take(
     match client.try_cursor(name.as_str(), range.clone().into(), ttl).await {
         Ok(Some(reader)) => return Ok(reader),
         Ok(None) => {
-            print_message(&format!("the cursor {name} is in use by another reader; standing by"))
+            print_message(&format!("the cursor {name} is in use by another reader; standing by"));
         }
         // The next attempt waits out an outage, and returns any other error.
         Err(_) => {}

@@ -117,10 +117,10 @@ impl SharedBeats {
         drop(own);
         match (changed, is_alive) {
             (true, false) => {
-                tracing::warn!(?silent_for, "the node's main loop is stalled; pausing heartbeats")
+                tracing::warn!(?silent_for, "the node's main loop is stalled; pausing heartbeats");
             }
             (true, true) => {
-                tracing::warn!("the node's main loop is running again; resuming heartbeats")
+                tracing::warn!("the node's main loop is running again; resuming heartbeats");
             }
             (false, _) => {}
         }

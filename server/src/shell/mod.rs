@@ -448,7 +448,7 @@ impl Shell {
             _ if before == now => return,
             (Logged::Follows, _) => info!("this server leads: it is now the registry leader"),
             (_, Logged::Follows) => {
-                info!("this server no longer leads: it is not the registry leader any more")
+                info!("this server no longer leads the registry");
             }
             (Logged::Leads(_), Logged::LeadsWithoutView) => {
                 warn!("no view: the operator ran abandon-data");

@@ -42,7 +42,7 @@ impl<'a> BackupFile<'a> {
             Some((_, file)) => file.write_all(lines),
             None => io::stdout().write_all(lines),
         };
-        progress(&format!("{keys}", keys = counted(keys, "key")));
+        progress(&counted(keys, "key"));
         written.map_err(|error| self.cannot(&error))
     }
 

@@ -95,12 +95,12 @@ impl Digest {
 
     fn add(&mut self, other: Self) {
         self.hash = self.hash.wrapping_add(other.hash);
-        self.bytes = self.bytes + other.bytes;
+        self.bytes += other.bytes;
     }
 
     fn remove(&mut self, other: Self) {
         self.hash = self.hash.wrapping_sub(other.hash);
-        self.bytes = self.bytes - other.bytes;
+        self.bytes -= other.bytes;
     }
 }
 

@@ -108,7 +108,7 @@ impl Runner {
             self.calls.clear();
             self.update_report(|report| {
                 report.status = None;
-                report.replays = report.replays + 1;
+                report.replays += 1;
             });
             self.disk.remove_checkpoint()?;
         }
@@ -176,7 +176,7 @@ impl Runner {
         let number = file.number();
         match (file.seat_of(&key), file.seat_ever_of(&key)) {
             (Some(seat), _) => {
-                info!(file = number, %seat, "this machine is a voting member of the ledger")
+                info!(file = number, %seat, "this machine is a voting member of the ledger");
             }
             (None, Some(_)) => {
                 warn!(file = number, "this machine was replaced; stop it, and destroy its key");

@@ -355,7 +355,7 @@ fn append(mirror: &Mirror, head: &mut Head, operations: &mut Vec<Operation>) {
         if count >= ROUTED_MAX || is_too_large {
             return;
         }
-        head.last = head.last + 1;
+        head.last += 1;
         head.routed = message.place;
         operations.push(Operation::Put(Put::of(
             records::log_key(head.last),
@@ -389,7 +389,7 @@ fn cut(mirror: &Mirror, mut surplus: usize, before: Timestamp, head: &mut Head) 
         surplus = surplus.saturating_sub(message.content.bytes());
         through = number;
         if sweeper::needed_by(mirror, number, message).next().is_some() {
-            head.cut = head.cut + 1;
+            head.cut += 1;
             head.cut_through = number;
         }
     }

@@ -51,7 +51,8 @@ impl LocalClock {
                 // Only the process itself raises its own count. A higher one comes from another
                 // process of the same name.
                 Some(entry) if entry.host == *host => {
-                    if index != self.own && entry.count < count {
+                    let is_newer = index != self.own && entry.count < count;
+                    if is_newer {
                         self.set_count(index, count);
                     }
                 }

@@ -324,7 +324,7 @@ impl Trace {
                     let last = self.events[range.end - 1].count;
                     if count > last {
                         let (messages, highest) = lost_tails.entry(sender).or_default();
-                        *messages = *messages + 1;
+                        *messages += 1;
                         *highest = count.max(*highest);
                     }
                     self.infer_causes(index, &by_host);

@@ -83,8 +83,8 @@ impl Connection {
                 Reason::QuotaExceeded
             } else {
                 shapes.extend(new_shape);
-                count = count + usize::from(is_new);
-                bytes = bytes + more_bytes;
+                count += usize::from(is_new);
+                bytes += more_bytes;
                 let subscription =
                     Subscription { id: subscribe.id, ..self.subscription_of(filter, *options) };
                 subscribing.granted.insert(Arc::from(&**filter), subscription);
