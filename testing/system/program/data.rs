@@ -84,7 +84,10 @@ fn conditions_lists_history_transactions_and_the_shell() {
     assert!(said.ends_with("\n0\n(no such key)\n"), "{said}");
     assert_eq!(output.status.code(), Some(6), "the code of the first failure");
     let errors = stderr(&output);
-    assert!(errors.contains("line 5: not done") && errors.contains("'read'"), "{errors}");
+    assert!(
+        errors.contains("line 5: the condition was not met") && errors.contains("'read'"),
+        "{errors}"
+    );
 }
 
 #[test]

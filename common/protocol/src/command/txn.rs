@@ -174,7 +174,9 @@ impl Txn {
                  one shard",
             )
         } else if self.footprints().any(|it| it.cursor.is_some()) {
-            Some("a cursor must be in the same shard as the keys that are written with it")
+            Some(
+                "the keys of a cursor, and any keys written in the same transaction, must all be in one shard",
+            )
         } else {
             None
         }
