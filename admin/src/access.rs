@@ -32,8 +32,8 @@ impl<'a> Access<'a> {
     }
 
     /// Changes users and roles atomically. The new permissions apply to every request that starts afterwards. The
-    /// exceptions are weak reads and watches on a lagging node, which cannot see anything written after the change
-    /// either.
+    /// exception is a lagging node, which still uses the old permissions for weak reads and watches. Such a node has no
+    /// data that was written after the change.
     pub async fn change(
         self,
         changes: Vec<AccessChange>,
@@ -43,9 +43,9 @@ impl<'a> Access<'a> {
         self.0.command(Command::Access(changes), options).await.map(drop)
     }
 
-    /// Refuses changes that the cluster or one of its shards would not understand. The client must check this because a
-    /// coordinator checks only the version of its own shard, and a release 1.0 coordinator closes the connection
-    /// instead.
+    /// Refuses changes that the cluster or one of its shards would not understand. The client must do this check,
+    /// because a coordinator checks only the version of its own shard. Also, a release 1.0 coordinator closes the
+    /// connection when it receives an unknown change.
     async fn check_versions(self, changes: &[AccessChange]) -> Result<(), Error> {
         let needed = changes.iter().map(AccessChange::since_version).max().unwrap_or(1);
         if needed == 1 {
@@ -158,7 +158,7 @@ impl<'a> Access<'a> {
     }
 }
 
-/// Returns the revision of the first shard up to which this shard's coordinator has copied the users.
+/// Returns how current this shard's copy of the users is, as a revision of the first shard.
 async fn users_at(shard: &Router, timeout: Duration) -> Result<Revision, Error> {
     let found = shard.calls(Level::Majority).shard(within(timeout), shard.acts_for()).await?;
     Ok(found.map_err(Error::Refused)?.map(|status| status.users_at).unwrap_or_default())

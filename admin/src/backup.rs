@@ -104,7 +104,7 @@ impl fmt::Display for AsOf {
     }
 }
 
-/// Returns the suffix of a summary message that says how many keys with a lease were omitted.
+/// Returns the text to append to a summary message if keys with a lease were omitted. The text gives their number.
 #[must_use]
 pub fn left_out(expiring: u64) -> String {
     match expiring {
@@ -123,7 +123,7 @@ pub struct Backup {
     revision: Option<Revision>,
     /// The revision of each shard that holds some of the keys.
     revisions: BTreeMap<ShardId, Revision>,
-    /// The age of the first response, if that was a weak read.
+    /// The age of the data in the first response, if that response came from a weak read.
     age_ms: Option<u64>,
     writer: BackupWriter,
     is_plain: bool,
@@ -245,15 +245,16 @@ impl Backup {
         Ok(())
     }
 
-    /// Reads the TTL of each lease. Call this after the revision is fixed: a missing lease has then expired or been
-    /// revoked since, or belongs to another user.
+    /// Reads the TTL of each lease. Call this only after the backup's revision is fixed. A lease that is missing from
+    /// the result then either belongs to another user, or expired or was revoked after that revision.
     async fn read_leases(&self) -> Result<Ttls, Error> {
         let shards = self.revisions.keys().map(|id| self.client.shard(*id));
         let mut shards = shards.collect::<Result<Vec<_>, _>>()?;
         if shards.is_empty() {
             shards.push(self.client.clone());
         }
-        // Only a coordinator lists leases, and a weak backup must work without one.
+        // Use a short timeout for a backup that uses weak reads. It must work without a coordinator, but only a
+        // coordinator can list leases.
         let is_weak = self.age_ms.is_some();
         let timeout = if is_weak { SETTINGS_TIMEOUT } else { LEASES_TIMEOUT };
         let mut ttls = Ttls::new();

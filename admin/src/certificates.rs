@@ -121,8 +121,8 @@ pub fn issue(
     Ok(Issued { directory, owner, serial })
 }
 
-/// Replaces the key and certificate in `directory`. The serial stays, so that revoking a certificate also revokes the
-/// copies from before its renewal. Refuses a certificate that another authority issued.
+/// Replaces the key and certificate in `directory`. Refuses a certificate that another authority issued. The new
+/// certificate keeps the serial, so revoking it also revokes the versions from before the renewal.
 pub fn renew(authority: &Path, directory: &Path, days: u32) -> Result<(), AdminError> {
     let (owner, serial) =
         read_certificate(&directory.join(CERTIFICATE)).map_err(AdminError::invalid)?;
@@ -144,7 +144,8 @@ pub fn renew(authority: &Path, directory: &Path, days: u32) -> Result<(), AdminE
         )));
     }
     let also = other_names(directory)?;
-    // During a rotation, the file also contains a second authority, which must stay trusted.
+    // While the authority is being rotated, the file also contains a second authority. Do not overwrite the file then,
+    // because both must stay trusted.
     if !trusted.contains(ours.trim()) {
         write(directory, AUTHORITY, &ours)?;
     }
@@ -185,7 +186,8 @@ fn is_reserved(name: &str) -> bool {
     format!(".{}", name.to_ascii_lowercase()).ends_with(".quorate.internal")
 }
 
-/// Returns the additional host names and addresses in a certificate: those that follow the name of its directory.
+/// Returns the additional host names and addresses of the certificate in `directory`. In the certificate, they are
+/// listed after the holder's own name.
 fn other_names(directory: &Path) -> Result<Vec<String>, AdminError> {
     let chain = read_chain(directory)?;
     let names = chain.first().and_then(|it| it.tbs_certificate.get::<SubjectAltName>().ok()?);

@@ -22,7 +22,8 @@ pub fn to_json(value: impl Serialize) -> Json {
     serde_json::to_value(value).expect("output is plain data")
 }
 
-/// A field with bytes, for `#[serde(flatten)]`. If they are not UTF-8, the field is called `NAME_base64`.
+/// A JSON field that holds bytes, for use with `#[serde(flatten)]`. If the bytes are not UTF-8, they are encoded as
+/// Base64 and the field is called `NAME_base64`.
 #[derive(Clone, Debug, Serialize)]
 #[serde(transparent)]
 pub struct BytesField<'a>(BTreeMap<Cow<'static, str>, Cow<'a, str>>);

@@ -123,7 +123,8 @@ pub struct Registry<'a> {
 }
 
 impl<'a> Registry<'a> {
-    /// Connects to all servers that `given` knows of, because the addresses in `given` may be the ones being removed.
+    /// Connects to all servers that the router `given` can discover. Its own addresses are not enough, because they may
+    /// belong to the machines that are being removed.
     pub async fn connect(
         given: &Router,
         has_tls: bool,
@@ -246,8 +247,8 @@ impl<'a> Registry<'a> {
         }))
     }
 
-    /// Reports what happens to the certificate of a removed machine. The machine's own registry revokes it, but the
-    /// registries of other shards must be notified.
+    /// Reports what happens to the certificate of a removed machine. The registry of the machine's own shard revokes
+    /// the certificate automatically, but the registries of other shards must be notified.
     async fn settle(
         &self,
         certificate: Option<Certificate>,
@@ -278,8 +279,8 @@ impl<'a> Registry<'a> {
     #[boxed(?Send)]
     pub async fn replace(&self, old: Machine, new: String) -> Result<(), AdminError> {
         let old = match old {
-            // Either port identifies the machine. If the command is repeated, the registry may no longer know either
-            // one.
+            // The operator can give the address of the machine's server or of its node. If the command is being
+            // repeated, the registry may no longer know either address.
             Machine::Address(address) => {
                 self.status().await?.seat_beside(&address).unwrap_or(address)
             }

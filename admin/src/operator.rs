@@ -51,8 +51,9 @@ pub struct ClusterStatus {
     pub nodes: Vec<NodeReport>,
     /// The given addresses that did not answer, and why. Each may belong to a server or a node.
     pub silent: BTreeMap<String, String>,
-    /// True if the cluster advertises none of the given addresses, for example behind a tunnel or a load balancer. This
-    /// client may then have no route to the advertised addresses. False if no process responded.
+    /// True if the cluster advertises none of the given addresses, for example because the client connects through a
+    /// tunnel or a load balancer. The client may then have no route to the advertised addresses. False if no process
+    /// responded.
     pub is_outside: bool,
 }
 
@@ -75,8 +76,8 @@ enum Probed {
 }
 
 impl Probed {
-    /// Discards a response from another cluster. A given address may have responded before the connection knew its
-    /// cluster id.
+    /// Discards a response that came from another cluster. This check is needed because the connection cannot reject
+    /// other clusters until it knows its own cluster id, and an address may respond before then.
     fn of_cluster(self, address: &str, ours: ClusterId) -> Self {
         let theirs = match &self {
             // A server without a registry reports a provisional id.
@@ -104,8 +105,8 @@ impl<'a> Operator<'a> {
         Self(router)
     }
 
-    /// Asks all servers and nodes for their status, at the same time. A process that does not answer
-    /// within `timeout`, plus the time that a connection takes on this network, is reported as silent.
+    /// Requests the status of all servers and nodes concurrently. A process that does not respond in time is reported
+    /// as silent. The time limit is `timeout` plus the connection setup time on this network.
     pub fn status(self, timeout: Duration) -> BoxFuture<'a, ClusterStatus> {
         Box::pin(self.ask_all(timeout))
     }
@@ -279,8 +280,8 @@ impl<'a> Operator<'a> {
         self.links().node(address).into()
     }
 
-    /// Learns the cluster id before contacting an address that the user did not give, because the process there must
-    /// prove that it belongs to this cluster.
+    /// Learns the cluster id before contacting an address that the user did not give. The id is needed to check that
+    /// the process at that address belongs to this cluster.
     async fn prepare_call(self, address: &str, timeout: Duration) {
         if !self.links().is_machine() && !self.links().given().iter().any(|it| **it == *address) {
             let _ = self.identify(timeout).await;
@@ -362,8 +363,9 @@ impl<'a> Operator<'a> {
         Leader(self).into()
     }
 
-    /// Returns the server addresses to try: the given addresses and the registry members behind them. If all given
-    /// addresses are nodes, returns the servers that those nodes report.
+    /// Returns the server addresses to try. Normally these are the given addresses. If the only given address may be a
+    /// load balancer and its server has no leader, the other registry members are added. If all given addresses are
+    /// nodes, returns the servers that those nodes report.
     async fn servers(self, deadline: Instant) -> Result<Vec<String>, OperatorError> {
         let given: Vec<_> = self.links().given().iter().map(ToString::to_string).collect();
         let nodes = self.known_nodes();
@@ -438,8 +440,8 @@ impl Stub for Leader<'_> {
     }
 }
 
-/// Returns the status of the leader, or else of the most up-to-date server, merged with the reports of the other
-/// servers.
+/// Merges the statuses of all servers into one. The result is based on the leader's status or, without a leader, on
+/// that of the most up-to-date server.
 fn merge(
     mut servers: Vec<(String, ServerStatus)>,
     silent: &BTreeMap<String, CallError>,
@@ -466,7 +468,8 @@ fn merge(
     Some((address, best))
 }
 
-/// Returns the other members of a server's registry, if none of the given addresses is the address of a member.
+/// Returns the addresses of the other registry members that `status` lists. Returns an empty list if `given` already
+/// contains the address of a member.
 fn unnamed_seats(status: &ServerStatus, given: &[String]) -> Vec<String> {
     let seats = status.servers.iter().map(|seat| &seat.address);
     if status.nodes.is_empty() || seats.clone().any(|seat| given.contains(seat)) {
@@ -485,7 +488,8 @@ fn is_outside(
         let names = |(_, it): &(String, ServerStatus)| {
             it.address == *address || it.servers.iter().any(|seat| seat.address == *address)
         };
-        // The registry does not know a server's client address, but it knows that of the node on the same machine.
+        // The registry records client addresses only for nodes. So recognize a server's client address by the node on
+        // the next port.
         let is_beside_node = node_beside(address).is_some_and(|node| nodes.contains_key(&node));
         servers.iter().any(names) || nodes.contains_key(address) || is_beside_node
     };

@@ -18,7 +18,8 @@ use crate::quotas::Quota;
 /// The costliest users and the quotas of a cluster.
 #[derive(Debug, Default)]
 pub struct Usage {
-    /// The users with the highest cost. Each cost is from the node where that user costs most.
+    /// The users with the highest cost. Each node measures cost separately, and this list has each user's maximum over
+    /// all nodes.
     pub costliest: Vec<UserCost>,
     pub quotas: Vec<Quota>,
 }

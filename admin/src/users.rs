@@ -32,7 +32,8 @@ pub async fn change_access(
 
 /// Revokes the certificate of a machine, an observer or root.
 ///
-/// Each shard has its own registry. The client's own shard is updated first, because that works without any node.
+/// Each shard has its own registry, so each must be updated. The client's own shard comes first, because its registry
+/// can be reached even if no node is running.
 pub async fn revoke_at_servers(
     client: &Router,
     serial: Serial,

@@ -110,7 +110,8 @@ fn run(args: &Start) -> Result<Code, Failure> {
         };
         let code = serve(reap, &session, &mut signals).await;
         control::stop(&dir).await?;
-        // If the directory was deleted, `stop` has found no processes: stop those that we started.
+        // Also stop the processes directly. If the directory was deleted, `stop` could not find them in the runtime
+        // file.
         let processes = cluster.runtime.processes().chain(shards.processes());
         control::stop_processes(&processes.copied().collect::<Vec<_>>()).await;
         control::sweep(&dir, scratch.as_deref());
@@ -147,8 +148,8 @@ fn plan(args: &Start) -> Result<(Cluster, u32), Failure> {
     Ok((Cluster::new(dir, RuntimeFile { scratch, ..runtime }, args.launch.detach), nodes))
 }
 
-/// Returns the number of nodes to start, which can include new ones. Starting fewer nodes than exist may leave the
-/// cluster without a majority, so in that case it asks whether to start all.
+/// Returns the number of nodes to start, which can be more than exist. If `wanted` is less than `existing`, asks the
+/// user whether to start all nodes instead, because the cluster might otherwise lack a majority.
 fn choose_nodes(
     wanted: Option<u32>,
     existing: u32,
@@ -256,8 +257,8 @@ fn print_next_step(is_detached: bool, dir: &Path) {
     }
 }
 
-/// Lists the dashboard addresses. The coordinator's comes last, because that is the machine that people kill to see a
-/// failover.
+/// Lists the dashboard addresses. The coordinator's dashboard comes last, because users often kill that machine to try
+/// out a failover.
 fn describe_dashboards(cluster: &Cluster, status: &ClusterStatus) -> String {
     let view = status.server.as_ref().ok().and_then(|(_, server)| server.active.as_ref());
     let mut nodes: Vec<_> = cluster.runtime.nodes.iter().collect();

@@ -12,8 +12,8 @@ use super::event::{CallId, Sequence};
 /// An action that the coordinator asks the shell to perform. Calls to this node itself go to its own replica, in the
 /// same order.
 ///
-/// Each call completes with the event that its variant specifies. After a failure or a timeout, that event has no
-/// `answer`. Calls run detached, and are never dropped before they complete.
+/// Each call produces the event that is named in its variant's documentation. If the call fails or times out, that
+/// event has no `answer`. Calls run in the background, and are never cancelled.
 #[derive(Clone, Debug)]
 pub enum Effect {
     /// Ask a node to promise to follow this coordinator. Answered by `Prepared`.

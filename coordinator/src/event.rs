@@ -75,7 +75,8 @@ pub struct EntryApplied {
     pub cost: u64,
 }
 
-/// A request that is answered once a majority has confirmed that nothing newer is committed elsewhere.
+/// A read-only request. The coordinator answers it once a majority has confirmed that no other coordinator has
+/// committed newer entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Query {
     /// From a client: a read-only transaction.
@@ -83,8 +84,8 @@ pub enum Query {
     /// From a client: get the remaining time of a lease. `renew` first resets the lease to its full TTL.
     KeepAlive { who: Principal, lease: LeaseId, key: Option<Key>, renew: bool },
     /// From a node that serves reads itself: get the entry and fingerprint that a majority holds. Answered by
-    /// [`Effect::Confirm`](super::effect::Effect::Confirm). A node that may count towards a quorum includes the promise
-    /// that it had when it sent the query.
+    /// [`Effect::Confirm`](super::effect::Effect::Confirm). If the sender can count towards a quorum, the query
+    /// contains the sender's id and its promise at the time of sending.
     Confirm(Option<(NodeId, Promise)>),
 }
 

@@ -16,8 +16,8 @@ const SAMPLE_INTERVAL: Millis = Millis(1_000);
 #[derive(Clone, Debug, Default)]
 pub(super) struct History {
     samples: VecDeque<(Moment, Revision)>,
-    /// The sample for the size limit. It is kept separately, because `samples` is always empty if `history_keep` is
-    /// zero.
+    /// The latest sample, used to enforce the history's size limit. It is stored separately because `samples` is always
+    /// empty if `history_keep` is zero.
     size_sample: Option<(Moment, Revision)>,
 }
 

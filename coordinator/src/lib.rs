@@ -109,7 +109,8 @@ pub struct Core {
     leases: Leases,
     history: History,
     membership: Membership,
-    /// The last time that an entry was committed, a lagging member made progress, or there was nothing to wait for.
+    /// The last time that the coordinator made progress or was idle. Progress means that an entry was committed, or
+    /// that a lagging member caught up further.
     progress_at: Moment,
     reported_at: Moment,
     resigned_at: Option<Moment>,
@@ -221,8 +222,8 @@ impl Core {
         replies: Vec<EntryApplied>,
     ) {
         if matches!(self.phase, Phase::Finishing) {
-            // After a restart there may be a long log to apply. This counts as progress, because another node would
-            // take as long.
+            // After a restart, there may be many entries to apply. Applying them counts as progress, because resigning
+            // would not help: another node would take just as long.
             self.progress_at = step.now;
         }
         for lease in self.orderer.applied(step, through, replies, &mut self.shares) {
@@ -304,8 +305,8 @@ impl Core {
         }
     }
 
-    /// Records that a lagging node is catching up. If the node is a member, a commit may depend on it, so this counts
-    /// as progress: any other coordinator would have to wait for it as well.
+    /// Records that a lagging node is catching up. If the node is a member, this counts as progress, because commits
+    /// may be waiting for the node. Resigning would not help, since any other coordinator would have to wait too.
     fn catches_up(&mut self, step: &mut StepContext<'_>, node: NodeId) {
         if !self.view.members.contains(node) {
             return;
@@ -317,9 +318,9 @@ impl Core {
         }
     }
 
-    /// Called when a node has acknowledged an append. If the node is a member that is delaying a read round, it is
-    /// still applying a slow entry. Any other coordinator would have to wait for that as well, so the round does not
-    /// count as stuck.
+    /// Restarts the timeout of read rounds if `node` is a member that has just acknowledged an append but has not
+    /// answered a round. Such a member is alive and is applying a slow entry. The round does not count as stuck,
+    /// because any other coordinator would have to wait too.
     fn note_if_applying(&mut self, now: Moment, node: NodeId) {
         let stream = self.streams.peers.get(&node).filter(|_| self.view.members.contains(node));
         if stream.is_some_and(|it| it.delays_round(now, self.settings.suspect_after_ms))
@@ -329,8 +330,8 @@ impl Core {
         }
     }
 
-    /// Steps down if the local replica has promised to follow another coordinator. The replica's state must no longer
-    /// count, or a read round could miss newer writes.
+    /// Steps down if the local replica has promised to follow another coordinator. This coordinator must stop counting
+    /// the local replica towards quorums, or a read round could miss newer writes.
     fn step_down_if_fenced(&mut self, step: &mut StepContext<'_>) -> bool {
         let promised = step.replica.promised;
         let fenced = !promised.admits(&self.view.promise());
@@ -417,7 +418,7 @@ impl Core {
         self.step_down(None, step.effects);
     }
 
-    /// Whether to send the waiting requests as a batch now.
+    /// Returns whether to send the waiting requests as a batch now.
     ///
     /// Each batch costs every member a sync, so a batch is sent when at least as many requests are waiting as are in
     /// flight. If members are far away and commits are slow, a small batch is also sent once the local log holds all
@@ -542,12 +543,13 @@ impl Core {
         self.view.members.iter().filter(has_room).count() < self.view.members.write_quorum()
     }
 
-    /// Resigns if nothing was committed or no read round finished for `resign_after`, or if the local log does not
-    /// respond. The coordinator resigns even if no member responds, because an election also asks the other nodes and
-    /// may find a majority.
+    /// Resigns if no entry was committed or no read round finished for `resign_after`, or if the local log does not
+    /// respond. Resigning is useful even if no member responds, because the election also involves non-members, and may
+    /// find a majority.
     fn resign_if_stuck(&mut self, step: &mut StepContext<'_>) {
         let own_log = self.streams.peers.get(&self.me).and_then(|stream| stream.waiting_since);
-        // Until the coordinator accepts requests, it is always waiting for something, if only for the local state.
+        // A coordinator that does not accept requests yet never counts as idle. At the least, it is waiting for the
+        // local state to apply entries.
         let all_committed = self.is_serving() && self.orderer.is_all_committed(self.committed);
         if all_committed {
             self.progress_at =
@@ -584,7 +586,8 @@ impl Core {
         }
     }
 
-    /// Stops coordinating. Ordered requests may still be committed; waiting ones are refused.
+    /// Stops coordinating. Requests that are already in the log may still be committed. Requests that are still queued
+    /// are refused.
     fn step_down(&mut self, by: Option<Promise>, effects: &mut Vec<Effect>) {
         if matches!(self.phase, Phase::Idle) {
             return;

@@ -18,8 +18,8 @@ use super::order::BATCH_ENTRIES_MAX;
 use super::takeover::RETRY_INTERVAL;
 use super::{Core, StepContext};
 
-/// A member that acknowledges no append for this multiple of `suspect_after` may be evicted without any reports, even
-/// if its heartbeats arrive.
+/// A member can be evicted if it acknowledges no append for this multiple of `suspect_after`. This applies even if its
+/// heartbeats arrive and no node reports it as silent.
 pub const EVICT_AFTER_SUSPECTS: u64 = 4;
 /// The time that a node must wait after its first eviction before it can become a member again. The delay doubles with
 /// each further eviction.
@@ -40,8 +40,8 @@ struct MemberHistory {
     member_since: Moment,
     /// When the node was last evicted. Acknowledgements from before this time do not show that it is back.
     evicted_at: Option<Moment>,
-    /// Set when the node announces a stop. Until this time, the node is not evicted for silence, provided that it can
-    /// come back.
+    /// The end of the grace period that starts when the node announces a stop. During this period, the node is not
+    /// evicted for being silent, unless another node has replaced it.
     leaving_until: Option<Moment>,
 }
 
@@ -120,7 +120,7 @@ impl Core {
     pub(super) fn leaving(&mut self, now: Moment, node: NodeId, leaving: bool) {
         let history = self.membership.history.entry(node).or_default();
         history.leaving_until = leaving.then(|| now + self.settings.stop_grace_ms);
-        // In both cases, the node has just been heard from.
+        // The node has just sent a heartbeat, so earlier reports of its silence are obsolete.
         self.membership.reports.remove(&node);
     }
 
@@ -150,8 +150,8 @@ impl Core {
         step.effects.push(Effect::AskServer(RegistryRequest::ProposeMembers { proposal }));
     }
 
-    /// Returns the next members: the current ones without the `silent`, marked and removed nodes, plus the nodes that
-    /// are ready. Silent, marked or removed nodes stay only as far as needed to keep the view large enough (INV-12).
+    /// Returns the members of the next view. Drops the `silent`, marked and removed nodes from the current members, and
+    /// adds the nodes that are ready. However, a node is not dropped if the view would become too small (INV-12).
     fn next_members(&self, silent: &Members, now: Moment) -> Members {
         let members = &self.view.members;
         let nodes = &self.membership.nodes;
@@ -178,7 +178,8 @@ impl Core {
         smaller.or_else(|| view_of(members)).unwrap_or_else(|| members.clone())
     }
 
-    /// Whether another member could take over from this coordinator, after its node was removed.
+    /// Returns whether another member is ready to take over. Used when this coordinator's own node has been removed
+    /// from the cluster.
     fn has_successor(&self, now: Moment) -> bool {
         let others = self.view.members.without(self.me);
         others.iter().any(|node| self.is_ready(node, now))
@@ -245,8 +246,9 @@ impl Core {
         if let Ok(view) = answer {
             self.begin_takeover(step, view, self.active.clone());
         } else if let Some((proposal, _)) = &mut self.membership.proposed {
-            // Keep the proposal, so that the next one is delayed, but do not count its evictions. If the response is
-            // lost instead, they may count, because the server may have accepted them.
+            // The server refused the proposal, so its evictions did not happen. Keep the proposal itself, so that the
+            // next proposal is delayed. After a lost response, in contrast, the evictions are kept, because the server
+            // may have accepted them.
             proposal.evicted = Members::default();
         }
     }

@@ -85,7 +85,8 @@ impl Orderer {
         self.waiting.len() > 0 || !self.own.is_empty()
     }
 
-    /// Whether at least as many requests are waiting as are ordered but uncommitted. True if none are uncommitted.
+    /// Returns whether the number of waiting requests is at least the number of uncommitted entries. Always true if all
+    /// entries are committed.
     pub(super) fn has_as_many_as_in_flight(&self, committed: EntryId) -> bool {
         let done = self.ordered.partition_point(|ordered| ordered.entry_id <= committed);
         self.waiting.len() + self.own.len() >= self.ordered.len() - done
@@ -203,7 +204,7 @@ impl Orderer {
         let unknown = || KvResponse::Change(ChangeReply::Unknown);
         effects.extend(calls.map(|call| Effect::Reply { call, reply: unknown() }));
         self.waiting.forget_claims();
-        // Leases are reset to their full TTL, so an expiry that was queued earlier must not revoke one.
+        // Drop the queued lease expiries. They are obsolete, because all leases are reset to their full TTL.
         self.waiting.forget_expiries();
         self.own.clear();
     }
@@ -249,7 +250,8 @@ fn check(
         Command::Txn(txn) => check_txn(txn, patterns)?,
         Command::Layer { txn, .. } => check_layer_txn(txn, patterns)?,
         Command::Shard(command) => command.txn().map_or(Ok(()), |txn| check_txn(txn, patterns))?,
-        // A cursor's lease specifies the start of the cursor's range, which may be the empty key.
+        // The empty key is not checked. The lease of a cursor uses the start of the cursor's range as its key, and that
+        // can be empty.
         Command::Grant { key: Some(key), .. } | Command::Revoke { key: Some(key), .. }
             if !key.is_empty() =>
         {
@@ -268,7 +270,8 @@ fn check(
     if matches!(command, Command::Grant { .. }) {
         check_lease_share(&waiting.author, store, replica.state_bytes_max)?;
     }
-    // A slice can contain a value of the maximum size, and must not be refused.
+    // A slice of a range that moves between shards gets a higher size limit. It can contain a value of the maximum
+    // size, and must not be refused.
     let is_slice = matches!(command, Command::Shard(it) if matches!(**it, ShardCommand::Take(_)));
     if waiting.bytes
         > if is_slice { FRAME_BODY_BYTES_MAX - FRAME_BYTES_ABOUT * 8 } else { COMMAND_BYTES_MAX }
@@ -296,7 +299,8 @@ fn check_lease_share(author: &Author, store: &Store, state_bytes_max: u64) -> Re
     Ok(())
 }
 
-/// Keeps entries out of the log that a node of an older release could not decode.
+/// Refuses a command that needs a newer state machine version than the cluster uses, because nodes of an older release
+/// could not decode its entry.
 fn check_version(author: &Author, command: &Command, store: &Store) -> Result<(), Refused> {
     let changes = if let Command::Access(changes) = command { &changes[..] } else { &[] };
     let of_author = author.who.name().map(Name::since_version);
@@ -318,7 +322,8 @@ pub(super) fn check_txn(txn: &Txn, patterns: &Patterns) -> Result<(), Refused> {
         return Err(invalid(why));
     }
     for footprint in txn.footprints() {
-        // Setting a cursor is the only cursor operation that reads. An operator may still remove a reserved cursor.
+        // Refuse only setting a reserved cursor, so that an operator can still remove such a cursor. Setting is the
+        // only cursor operation with `reads`.
         if footprint.reads && footprint.cursor.is_some_and(CursorName::is_reserved) {
             return Err(invalid(
                 "cursor names that start with 'quorate.' are reserved; choose another name",

@@ -1,16 +1,17 @@
 //! Fair queuing of the changes that are waiting to be ordered, with one queue per user.
 //!
-//! Once an entry is ordered, it must be applied, however long that takes, and all later entries wait for it. So this is
-//! the only place that can prevent one user from stalling the others:
+//! Once an entry is ordered, it must be applied, however long that takes, and all later entries wait for it. So this
+//! queue is the only place that can prevent one user from stalling the others.
 //!
+//! The queue follows these rules:
 //! * Users take turns, one change each.
 //! * Each user has a limited amount of work that is ordered but not yet applied.
-//! * The cost of a range operation is known only after it has run. While other users are active, a user has at most one
-//!   such *costly* change ordered at a time, and none while in [debt](Shares). The user's other changes overtake those
-//!   that are held back.
+//! * The cost of a range operation is known only after it has run, so such a change counts as *costly*. While other
+//!   users are active, a user can have at most one costly change ordered at a time, and none while in [debt](Shares).
+//!   The user's other changes overtake the costly changes that are held back.
 //! * A lease expiry counts as work of the lease's owner. It is ordered before the owner's changes, and is never
 //!   refused.
-//! * An estimate can be too low, because it does not see values that are ordered but not yet applied. So a change that
+//! * A cost estimate can be too low, because it ignores values that are ordered but not yet applied. So a change that
 //!   reads is assumed to read all of its user's large unapplied values. While a user is in debt, each of their changes
 //!   that reads counts as costly.
 
@@ -63,8 +64,8 @@ pub(super) struct Claim {
     is_costly: bool,
     /// The size of the change if it is large, otherwise zero.
     large_bytes: u64,
-    /// The additional cost that the change may incur by reading large values that were not yet in the state when it was
-    /// estimated.
+    /// An extra cost that is reserved in case the change reads large values. The estimate misses values that were
+    /// ordered but not yet applied.
     reserve: u64,
 }
 
@@ -91,7 +92,8 @@ enum TurnOutcome {
     Pass,
 }
 
-/// Invariant: `turns` has each user of `lanes` once. A lane is dropped when it has neither changes nor claims.
+/// The waiting changes of all users. Each user in `lanes` appears exactly once in `turns`. A user's lane is dropped
+/// when it has no changes and no claims.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Queue {
     lanes: BTreeMap<Option<Name>, Lane>,
@@ -191,7 +193,8 @@ impl Queue {
         None
     }
 
-    /// Releases the claim of a change that was applied at the given cost, or that will not be applied here.
+    /// Releases the claim of a change that was applied. If the change was costly, or its actual `cost` was far above
+    /// the estimate, also charges that cost to the user.
     pub(super) fn settle(&mut self, claim: &Claim, cost: u64, shares: &mut Shares, now: Moment) {
         let lane = self.lanes.get_mut(&claim.user).expect("a lane stays while it has claims");
         lane.ordered_cost -= claim.cost + claim.reserve;

@@ -13,13 +13,14 @@ pub const RECENT_BATCHES_MAX: usize = 1 << 14;
 /// The maximum total size of the batches that are kept in memory for lagging streams.
 pub const RECENT_BYTES_MAX: usize = 16 << 20;
 
-/// The number of batches by which the local log may lag before ordering pauses. The other members may form a majority
-/// while the local disk stalls.
+/// Ordering pauses once the local log lags by this many batches. The local log can lag because the other members can
+/// form a majority while the local disk stalls.
 pub const UNLOGGED_BATCHES_MAX: usize = 512;
 /// The number of bytes by which the local log may lag before ordering pauses.
 pub const UNLOGGED_BYTES_MAX: usize = RECENT_BYTES_MAX / 2;
 
-// One more batch must fit, including its last entry, so that every entry that the local log lacks stays in memory.
+// The cache must hold every entry that the local log lacks. So it needs space for the maximum lag plus one more batch,
+// including that batch's last entry.
 const _: () = assert!(UNLOGGED_BYTES_MAX + 2 * BATCH_BYTES_MAX <= RECENT_BYTES_MAX);
 
 /// A batch of entries, encoded once for all receivers and logs. The local replica decodes the entries again to apply
@@ -38,8 +39,8 @@ impl Batch {
     }
 }
 
-/// The newest batches, oldest first. They include every entry that the local log lacks, because the coordinator pauses
-/// ordering in time: see [`Recent::is_too_far_behind`].
+/// The newest batches, oldest first. They always include every entry that the local log lacks, because the coordinator
+/// pauses ordering before such an entry would be dropped. See [`Recent::is_too_far_behind`].
 #[derive(Clone, Debug, Default)]
 pub(super) struct Recent {
     batches: VecDeque<(EntryId, Batch)>,

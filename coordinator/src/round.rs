@@ -5,8 +5,8 @@
 //! two things are certain: a majority holds the same state, and no other coordinator had taken over when the requests
 //! arrived. All requests of the round are then answered from the local state.
 //!
-//! A member that serves reads itself also compares the fingerprints itself. If that member and the coordinator form a
-//! majority, as two of three do, its query needs no separate round.
+//! A member that serves reads locally compares the coordinator's fingerprint with its own. If that member and the
+//! coordinator form a majority, as in a three-member view, the member's query needs no separate round.
 //!
 //! A member whose fingerprint differs from the majority's has a corrupt state, and must replace it with a snapshot from
 //! the coordinator. If the coordinator differs from the majority, it resigns.
@@ -36,8 +36,8 @@ pub const QUERIES_WAITING_MAX: usize = 1 << 16;
 pub const ROUND_QUERIES_MAX: usize = 1_024;
 /// The maximum number of rounds in flight. Requests that arrive in the meantime share the next round.
 pub const ROUNDS_IN_FLIGHT_MAX: usize = 4;
-/// The number of confirmed rounds that are remembered, because the member that responds last may be the one whose state
-/// is corrupt.
+/// The number of confirmed rounds that are remembered. They are needed to check late responses, which may reveal that a
+/// member's state is corrupt.
 pub const ROUNDS_CONFIRMED_MAX: usize = 16;
 /// The longest time between two rounds. A round without requests still detects members whose state is corrupt or
 /// missing.
@@ -71,7 +71,8 @@ pub(super) struct Rounds {
     confirmed: VecDeque<(u64, Fingerprint)>,
     next_number: u64,
     begun_at: Moment,
-    /// The start time of the first round since a round was last decided.
+    /// The start of the current wait for a round to be decided. Set when a round starts, unless it is already set.
+    /// Cleared whenever a round is decided.
     pub(super) unfinished_since: Option<Moment>,
     /// Members that were told to replace their state, and when.
     damaged: BTreeMap<NodeId, Moment>,
@@ -417,8 +418,8 @@ impl Core {
         }
     }
 
-    /// Whether this node and one other form a majority that follows the current view. `ours` is the local replica's
-    /// promise.
+    /// Returns whether the coordinator and `node` form a majority, and both follow the current view. `ours` is the
+    /// local replica's promise, and `theirs` is the promise of `node`.
     fn is_majority_with(&self, (node, theirs): (NodeId, Promise), ours: Promise) -> bool {
         let View { members, .. } = &self.view;
         let both_follow = ours == self.view.promise() && theirs == ours;

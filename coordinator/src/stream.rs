@@ -39,10 +39,11 @@ pub(super) struct Stream {
     /// The last entry that the receiver durably acknowledged to this coordinator.
     pub(super) acked: EntryId,
     pub(super) in_flight: u32,
-    /// The first append of this stream. Earlier appends belong to an earlier stream. The local log may have changed
-    /// since, so their acknowledgements no longer prove anything.
+    /// The sequence number of this stream's first append. Acknowledgements of earlier appends are ignored, because the
+    /// local log may have changed since those appends were sent.
     opened_at: Sequence,
-    /// Responses to appends before this one do not show the stream's current position.
+    /// The sequence number at which the stream last restarted. Responses to earlier appends say nothing about the
+    /// receiver's current position.
     valid_from: Sequence,
     /// When the stream started waiting for an acknowledgement. Other responses do not end the wait.
     pub(super) waiting_since: Option<Moment>,
@@ -55,7 +56,8 @@ pub(super) struct Stream {
     pub(super) full_at: Option<Moment>,
     /// The reason for the receiver's last refusal. `None` once it participates again.
     pub(super) refused: Option<ReplicaRefused>,
-    /// The `committed` of the last append other than a read round, and when that append was sent.
+    /// The commit position that was last sent to the receiver, not counting read rounds. `sent_at` is the time of that
+    /// append.
     pub(super) committed_sent: EntryId,
     pub(super) sent_at: Moment,
 }
@@ -201,8 +203,8 @@ impl Stream {
         self.refused = None;
         self.last_ack = Some(now);
         if !room && !self.restart_unless_superseded(sequence, next) {
-            // The receiver's log is full. Ask again on a later tick whether it has space. It responds to every append,
-            // so it never appears stuck.
+            // The receiver's log is full. Probe again on a later tick to see whether it has space. The receiver still
+            // responds to every append, so it does not appear to be stuck.
             self.full_at = Some(now);
             self.mode = StreamMode::Probing { prev: last, asked: true };
         } else if sequence >= self.valid_from {
@@ -231,9 +233,9 @@ impl Stream {
         news
     }
 
-    /// Restarts the stream with append `next`, because the receiver did not accept append `sequence`. Responses to
-    /// appends still in flight are then ignored. Returns `true` if the stream had already restarted after `sequence`,
-    /// in which case this response must be ignored too.
+    /// Restarts the stream at append `next`, because the receiver did not accept append `sequence`. Responses to the
+    /// appends in flight are ignored from then on. If the stream has already restarted since `sequence`, does nothing
+    /// and returns `true`, and the caller must ignore the response.
     fn restart_unless_superseded(&mut self, sequence: Sequence, next: Sequence) -> bool {
         if sequence < self.valid_from {
             return true;
@@ -251,12 +253,12 @@ impl Stream {
         }
         let prev = log.hint(hint);
         if prev.epoch > hint.epoch {
-            // Our log starts in a later epoch than the one in which the receiver's log ends, so none of our entries can
-            // follow one of its entries.
+            // The local log starts in a later epoch than the receiver's last entry. The two logs have no entry in
+            // common, so the receiver needs a snapshot.
             return self.copy();
         }
-        // If the receiver has just refused the same probe, because it is fetching a snapshot or is overloaded, retry on
-        // a later tick.
+        // If the receiver has just refused the same probe, wait for a later tick before probing again. The receiver may
+        // be fetching a snapshot, or be overloaded.
         let asked = matches!(self.mode, StreamMode::Probing { prev: before, .. } if before == prev);
         self.mode = StreamMode::Probing { prev, asked };
     }

@@ -1,7 +1,7 @@
 //! The in-order streams of appends to each member and learner.
 //!
-//! Each `Stream` tracks one receiver. This module decides what is sent: batches as they are
-//! ordered, feeds from the log, notices of what is committed, read rounds and copy orders.
+//! Each `Stream` tracks one receiver. This module decides what to send to each receiver: new batches, older entries
+//! from the log (feeds), the commit position, read rounds, and orders to start a snapshot transfer.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,8 @@ use super::stream::{Stream, StreamMode};
 
 /// The approximate number of bytes that one feed reads from the log.
 pub const FEED_BYTES_MAX: usize = 2 << 20;
-/// The delay before a copy order is repeated. A node whose snapshot transfer is running ignores the repetition.
+/// The delay before the order to start a snapshot transfer is repeated. A node ignores the repeated order if its
+/// transfer is running.
 pub const COPY_ORDER_INTERVAL: Millis = Millis(2_000);
 
 /// Returns an order to fetch a snapshot from this coordinator. The shell fills in the address. `header` provides the
@@ -185,7 +186,8 @@ impl Streams {
                         step.effects.push(Effect::CopyFrom { to: node, order: copy_order(header) });
                     }
                     if stream.in_flight == 0 {
-                        // The hint in the response shows when the snapshot transfer has finished.
+                        // Send an empty append. The hint in its response shows whether the snapshot transfer has
+                        // finished.
                         self.send_notice(step, node, tail, header);
                     }
                     continue;
@@ -242,8 +244,8 @@ impl Streams {
         }
     }
 
-    /// Opens the stream to the local replica. This stream needs no probe, because the local log is the one being
-    /// replicated.
+    /// Opens the stream to the local replica. This stream needs no probe, because the local log is the coordinator's
+    /// own log.
     pub(super) fn open_own(&mut self, last: EntryId) {
         let next = self.next_sequence;
         let stream = self.peers.entry(self.me).or_insert_with(|| Stream::new(last, next));

@@ -6,7 +6,8 @@
 //!              promised      the best   e hold it  accepts       the barrier
 //! ```
 //!
-//! Here `e` is the proposed view, and `a` the one that was active when `e` was proposed.
+//! Here `e` is the proposed view, and `a` is the view that was active when `e` was proposed. `r(n)` is the takeover
+//! quorum of `n` members, and `w(n)` is the write quorum.
 //!
 //! A membership change follows the same steps under a new epoch. The incumbent finds that its own log is the most up to
 //! date, and pulls nothing. Requests that arrive in the meantime wait.
@@ -52,7 +53,8 @@ pub(super) enum Phase {
         source: NodeId,
         /// The last entry of the source's log.
         target: EntryId,
-        /// The pull starts after this entry, the last one that both logs may have in common.
+        /// The entry after which the pull starts. It is the last entry that the local log and the source's log may have
+        /// in common.
         after: EntryId,
         /// The last of the pulled entries that the local log is currently writing, if any.
         saving: Option<EntryId>,
@@ -268,9 +270,9 @@ impl Core {
             // The local log was fenced in the meantime, and lacks entries that we ordered in an earlier epoch. This
             // barrier does not commit those entries.
             self.orderer.abandon_ordered(step.effects);
-            // Another coordinator may have renewed leases in the meantime, so reset each to its full TTL. If the local
-            // log ends with the last entry that we ordered, there was no other coordinator, and the leases keep
-            // running.
+            // Another coordinator may have renewed leases in the meantime, so reset each lease to its full TTL. This is
+            // unnecessary if the local log ends with this coordinator's last entry, because then there was no other
+            // coordinator.
             self.leases = Leases::default();
         }
         let promised = self.active.filter(|node| self.prepared.contains_key(&node));
@@ -366,7 +368,8 @@ impl Core {
     pub(super) fn tick_takeover(&mut self, step: &mut StepContext<'_>) {
         let is_due = self.retry_at.is_some_and(|at| step.now >= at);
         match self.phase {
-            // Members accept the barrier once their logs have space. Another coordinator would have to wait as well.
+            // Waiting for members with a full log counts as progress, because any other coordinator would have to wait
+            // too. The members accept the barrier once their logs have space.
             Phase::Opening if self.waits_for_room(step.now) => self.barrier_progresses(step),
             Phase::Preparing if is_due => self.prepare_all(step),
             // A snapshot transfer may take a long time. It always ends with `Copied`.

@@ -1,4 +1,4 @@
-//! Runs the golden scripts in `testscripts/`. Each file tests one claim, which is its name.
+//! Runs the golden scripts in `testscripts/`. Each file tests one behaviour, which the file name describes.
 //!
 //! A script simulates all processes around one coordinator, which is n1 by default. The runner simulates the
 //! coordinator's own replica: entries sent to the replica are in its log immediately, are acknowledged by `held n1`,

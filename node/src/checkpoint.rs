@@ -183,14 +183,14 @@ impl Writer {
     }
 }
 
-/// A checkpoint file that a newer one has replaced. Dropping this value frees all of the file's blocks at once. On a
-/// disk that is notified of freed blocks (`discard`), that stalls the log, by a tenth of a second for 250 MiB. Another
+/// A checkpoint file that a newer checkpoint has replaced. Dropping this value frees all of the file's blocks at once.
+/// On a file system that is mounted with `discard`, freeing them stalls the log, by about 0.1 s for 250 MiB. Another
 /// program that is still reading the file sees it truncated.
 pub struct Replaced(File);
 
 impl Replaced {
-    /// Frees part of the file, and returns the remainder. Gives up after an error, and does not truncate a file that
-    /// has a hard link.
+    /// Truncates the file by one step, and returns it if more remains to be freed. Returns `None` after an error. Does
+    /// not truncate a file that still has a hard link.
     pub fn shrink(self) -> Option<Self> {
         let unnamed = self.0.metadata().ok().filter(|it| it.nlink() == 0)?;
         self.0.set_len(unnamed.len().checked_sub(FREE_BYTES)?).ok()?;

@@ -1,9 +1,9 @@
 //! Rebuilds the registry from the nodes' data, after the disks of its servers were lost.
 //!
-//! Every node is asked twice. The first round checks that each node has restarted since the registry was lost. Without
-//! a registry, no coordinator is appointed, so after that round there is no coordinator, and nothing more is committed.
-//! Only the second round shows where each log ends, because a node that was asked early in the first round may since
-//! have accepted more entries from a coordinator that was asked late.
+//! The rebuild queries every node twice. The first round checks that each node has restarted since the registry was
+//! lost. A restarted node cannot be the coordinator, because there is no registry to appoint it. So after the first
+//! round, the logs no longer change. The second round reads where each log ends. The first round cannot do that,
+//! because a coordinator may still have been appending entries while it ran.
 
 use std::collections::BTreeSet;
 

@@ -9,7 +9,8 @@ impl Health {
     /// Returns the address of the server on this node's machine, which is the address in `--cluster`. If the node runs
     /// without a server, returns the node's own address.
     pub fn machine_address(&self, report: &NodeReport) -> String {
-        // The report may contain the node's address for clients. Only its registered address is next to a server's.
+        // Use the node's registered address to find the server on the same machine. The report may contain the node's
+        // client address, which would not match.
         let registered = report.node.and_then(|node| self.server()?.nodes.get(&node));
         let own = registered.map_or(&report.address, |known| &known.address);
         let known_to_registry = self.server().into_iter().flat_map(|server| {

@@ -15,7 +15,8 @@ const NAMED_MAX: usize = 3;
 const LOG_PERCENT_MAX: u64 = 80;
 
 impl Health {
-    /// Returns whether any cursor needs attention. Only then is it worth an RPC to fetch the cursor names.
+    /// Returns whether any cursor needs attention. If none does, the caller can skip the RPC that fetches the cursor
+    /// names.
     pub(super) fn has_late_cursors(&self) -> bool {
         self.newest_state().is_some_and(|it| it.cursors.far_behind > 0 || it.cursors.lost > 0)
     }

@@ -229,7 +229,7 @@ impl Health {
             Some((id, view)) if view.coordinator == id => "coordinator",
             _ if says(Role::TakingOver) => "taking over",
             Some((id, view)) if view.members.contains(id) => "member",
-            // An address from the command line, such as that of a machine that was replaced.
+            // The address came only from the command line. For example, it may belong to a machine that was replaced.
             _ if id.is_none() && status.is_none() => "unknown",
             _ if id.is_some_and(|id| self.is_out_of_reach(id)) => "unknown",
             _ if status.is_none() => "down",

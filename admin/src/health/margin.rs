@@ -75,8 +75,8 @@ impl Health {
         }
     }
 
-    /// Describes the fault tolerance of a cluster that cannot lose an arbitrary machine. It may still tolerate the
-    /// failure of machines that do not vote in the registry.
+    /// Describes the fault tolerance of a cluster in which some machines must not fail. The cluster may still tolerate
+    /// the failure of machines that do not vote in the registry.
     fn tolerance_outside_registry(&self, server: &ServerStatus, view: &View) -> String {
         let votes = |node| {
             let mut voters = server.servers.iter().filter(|seat| seat.votes);
@@ -251,7 +251,8 @@ impl Health {
         votes.saturating_sub(self.seats().len() / 2 + 1)
     }
 
-    /// Returns the number of present members in excess of what a takeover and the required copies need.
+    /// Returns how many present members can fail while enough remain for a takeover and for the required number of
+    /// copies.
     fn spare_nodes(&self, view: &View) -> usize {
         self.spare_of(view, self.present(view).len())
     }
@@ -264,7 +265,7 @@ impl Health {
         present.saturating_sub(needed + self.broken_links(view).len())
     }
 
-    /// Returns the pairs of present members in which at least one suspects the other.
+    /// Returns the pairs of present members in which at least one member suspects that the other has failed.
     fn broken_links(&self, view: &View) -> Vec<(NodeId, NodeId)> {
         let present = self.present(view);
         let suspects =

@@ -1,7 +1,8 @@
 //! Assesses the health of a cluster from the status reports of its processes.
 //!
 //! The epoch and the coordinator come from the newest *active* view that the server or any node reports. The node list
-//! includes every node known from a responding process, the given addresses, or the members of the view.
+//! includes the nodes that any responding process reports, the nodes at the given addresses, and the members of the
+//! view.
 //!
 //! * `reach`: decides whether an unresponsive node is down or only unreachable from this client.
 //! * `obstacle`: machines that are running but cannot take part, so that starting them is no remedy.
@@ -53,7 +54,7 @@ pub struct Health {
     pub view: Option<View>,
     /// The observers that responded, or recently reported to a node that responded.
     pub observers: Vec<Observer>,
-    /// The cursors that the caller may see. Only fetched if one needs attention.
+    /// The cursors that the caller is allowed to see. They are fetched only if a cursor needs attention.
     cursors: Vec<CursorInfo>,
     /// True if this client is outside the cluster's network, or has failed to reach a running node.
     may_lack_route: bool,
@@ -80,9 +81,9 @@ impl Health {
         }
     }
 
-    /// Like [`take`](Self::take), but checks a second time if the cluster still hears from a node that appears to be
-    /// down. The delay is long enough for the cluster to detect a crash. If it still hears from the node, the fault is
-    /// in the network between this client and the node.
+    /// Like [`take`](Self::take), but checks twice if a node appears to be down while the cluster still hears from it.
+    /// The delay between the checks is long enough for the cluster to detect a crash. If the cluster still hears from
+    /// the node afterwards, the fault is in the network between this client and the node.
     #[boxed]
     pub async fn diagnose(client: &Router, timeout: Duration) -> Self {
         // The extra time covers a node that has just crashed: its last message may still be in flight.
@@ -200,9 +201,9 @@ impl Health {
         (seats.len() > 1 && heard * 2 <= seats.len()).then(|| gone(heard, seats.len(), "servers"))
     }
 
-    /// Returns whether this member counts towards write quorums: it is registered, has not lost data, and the
-    /// coordinator does not suspect it. If the member does not respond to this client, the coordinator's opinion
-    /// decides.
+    /// Returns whether this member counts towards write quorums. A member counts if it is registered, has not lost
+    /// data, and is not suspected by the coordinator. If the member does not respond to this client, only the last
+    /// condition is checked.
     fn counts(&self, view: &View, node: NodeId) -> bool {
         let coordinator = self.status_of(view.coordinator);
         !coordinator.is_some_and(|it| it.suspects.contains(&node))

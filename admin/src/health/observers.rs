@@ -138,7 +138,7 @@ impl Health {
         has_only_observers(&self.found)
     }
 
-    /// Returns why none of the responding observers follows the cluster, or `None` if at least one does.
+    /// If no responding observer is following the cluster, returns the reason. Otherwise returns `None`.
     pub(super) fn observers_outage(&self) -> Option<String> {
         let troubles: Option<Vec<_>> = self.observers.iter().map(Observer::trouble).collect();
         troubles?.into_iter().next()
@@ -165,8 +165,8 @@ impl Health {
     }
 }
 
-/// Returns all observers that any process reports, sorted by id. Removes the observers that we queried directly from
-/// the machines in `found`, unless nothing else responded.
+/// Returns all observers that any process reports, sorted by id. Also removes the directly queried observers from the
+/// list of nodes in `found`, unless only observers responded.
 pub(super) fn separate(found: &mut ClusterStatus) -> Vec<Observer> {
     let answers = found.nodes.iter().filter_map(|it| Some((&it.address, it.status.as_ref().ok()?)));
     let nodes = answers.clone().filter(|(_, status)| status.role != Role::Observer);

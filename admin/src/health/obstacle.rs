@@ -1,12 +1,13 @@
-//! Recognizes machines that are running but cannot take part, so that nobody is advised to start them.
+//! Recognizes machines that are running but cannot take part in the cluster, so that the operator is not advised to
+//! start them.
 //!
-//! The evidence is always a response from the machine itself. Silence never counts.
+//! A machine is classified this way only on the basis of its own response, never because it failed to respond.
 
 use quorate_protocol::view::node_beside;
 
 use super::Health;
 
-/// The reason why a running machine is of no use.
+/// The reason why a running machine cannot take part in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Obstacle {
     /// The machine is a registry member, but its server has no registry files, and no leader can send it a copy.
@@ -16,7 +17,7 @@ pub enum Obstacle {
 }
 
 impl Health {
-    /// The obstacle on the machine whose server or node has this address.
+    /// Returns the obstacle, if any, of the machine whose server or node has this address.
     pub fn obstacle_at(&self, address: &str) -> Option<Obstacle> {
         let is_here =
             |at: &String| at == address || node_beside(at).is_some_and(|node| node == address);
@@ -31,7 +32,8 @@ impl Health {
             .then_some(Obstacle::EmptyDisk)
     }
 
-    /// The obstacle that affects so many servers that the others are no majority, even if all of them are started.
+    /// Returns an obstacle that affects too many servers: the unaffected servers could not form a majority even if all
+    /// of them were running.
     fn majority_obstacle(&self) -> Option<Obstacle> {
         let servers: Vec<_> = match self.server() {
             Some(server) if !server.is_leaderless() => return None,

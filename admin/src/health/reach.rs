@@ -1,8 +1,9 @@
 //! Distinguishes a node that is down from a node that this client cannot reach.
 //!
-//! A client that uses the advertised addresses treats an unresponsive node as down immediately, because the cluster
-//! takes a moment to detect a crash. A client that may have no route to the node relies on what the responding
-//! processes hear from it. In both cases, only responding nodes count for [`Health::may_lose`].
+//! If this client connects to the cluster's advertised addresses, it treats an unresponsive node as down immediately.
+//! It does not wait for the cluster, which takes a moment to detect a crash. If this client may have no route to the
+//! node, it checks whether the responding processes still hear from the node. In both cases, only responding nodes
+//! count for [`Health::may_lose`].
 
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
@@ -25,7 +26,8 @@ pub enum Reach {
     /// The node does not respond to this client, but the cluster hears from it.
     Unreachable,
     Down,
-    /// The node does not respond to this client, which may have no route to it, and no responding process knows more.
+    /// The node's state is unknown. It does not respond, but this client may have no route to it. No responding process
+    /// knows whether it is running.
     Unknown,
 }
 
@@ -65,12 +67,12 @@ impl Health {
         if self.leader_hears(node) {
             return Some(true);
         }
-        // The leader learns about the other nodes from the coordinator. Without a coordinator, a lack of news about a
-        // node means little.
+        // The registry leader learns about the other nodes from the coordinator. So a lack of reports shows that a node
+        // is down only while the leader hears from the coordinator.
         if self.view.as_ref().is_some_and(|view| self.leader_hears(view.coordinator)) {
             return Some(false);
         }
-        // Use the server on the same machine as a proxy for the node.
+        // Assume that the node is running if the server on the same machine is running.
         let beside = server.seat_beside(&server.nodes.get(&node)?.address)?;
         server.servers.iter().find(|seat| seat.address == beside).map(|seat| seat.heard)
     }
@@ -106,8 +108,8 @@ impl Health {
         })
     }
 
-    /// Returns whether the only evidence of an outage comes from the one machine that this client reaches through a
-    /// tunnel.
+    /// Returns whether this client may be seeing only a minority of the cluster: it connects through a tunnel, and the
+    /// server that it reaches knows no registry leader.
     fn may_see_a_minority(&self) -> bool {
         self.found.is_outside && self.server().is_some_and(ServerStatus::is_leaderless)
     }

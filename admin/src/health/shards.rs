@@ -39,7 +39,7 @@ pub struct ShardHealth {
     pub health: Health,
     /// `None` if no node reports the shard's status.
     pub status: Option<ShardStatus>,
-    /// The ranges that the shard owns, as reported by the shard, or else according to the map.
+    /// The ranges that the shard owns. If the shard does not report them, they come from the shard map.
     pub ranges: Vec<Range>,
 }
 
@@ -187,7 +187,8 @@ impl ShardHealth {
         let shard = client.shard(id)?;
         let mut health =
             if id == own_id { own.clone() } else { Health::take(&shard, timeout).await };
-        // The addresses of other shards come from the map, so they say nothing about where this client is.
+        // Only the client's own shard shows whether the client is outside the cluster's network. The addresses of other
+        // shards come from the shard map, not from the user.
         health.may_lack_route |= own.may_lack_route;
         let status = match health.newest_state() {
             Some(_) => {

@@ -318,7 +318,7 @@ fn from_outside_a_silent_node_is_judged_by_what_the_cluster_hears() {
             },
             "unknown; unreachable answers unreachable; 0",
         ),
-        // A separate server that has not heard of its nodes since it started.
+        // The server runs separately from the nodes, and has had no report about them since it started.
         (
             &[],
             |it| {
@@ -327,7 +327,8 @@ fn from_outside_a_silent_node_is_judged_by_what_the_cluster_hears() {
             },
             "unknown; unknown unknown unknown; 0",
         ),
-        // A client at the advertised addresses reports a killed machine as down before the other machines notice.
+        // A client that uses the advertised addresses reports a killed machine as down, even before the other machines
+        // notice.
         (&[1, 2], |it| it.is_outside = false, "serving; answers answers down; 0 degraded"),
     ];
     for (row, (answering, change, wanted)) in table.into_iter().enumerate() {

@@ -22,8 +22,8 @@ pub enum LeasePlacement {
     InShard,
 }
 
-/// Grants the leases of these writes, or renews those that exist. If the keys of a lease are in several shards, each of
-/// them gets a lease with that id.
+/// Grants the leases that these writes use, and renews any that already exist. If the keys of a lease are in several
+/// shards, each of those shards gets a lease with the same id.
 pub async fn grant_leases(
     client: &Router,
     (puts, ttls): (&[Put], &Ttls),

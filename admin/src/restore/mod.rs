@@ -272,7 +272,8 @@ impl Restore<'_> {
         self.write_batch((puts, compares), limits_hold, resume).await
     }
 
-    /// Reads the existing keys for these writes, where the result affects what is written or reported.
+    /// Reads the current items for the keys in `puts`. Skips a key if its current item cannot affect what the restore
+    /// writes or reports.
     async fn read_existing(&self, puts: &[Put]) -> Result<BTreeMap<Key, Item>, Error> {
         let needs_all = self.is_dry_run || self.existing == Existing::Keep;
         let may_be_held =
@@ -293,7 +294,7 @@ impl Restore<'_> {
         let first = Get { limit: Some(1), keys_only: true, ..Get::of(range.clone()) };
         let options = ReadOptions::default().timeout(self.timeout);
         match self.client.query(Txn::of([Operation::Get(first)]), options).await {
-            // A user who may restore one prefix need not be allowed to see the others.
+            // A user can have permission to restore one prefix without permission to read other keys.
             Err(Error::Refused(Refused::Denied(_))) if *range != self.range => Ok(false),
             found => Ok(found?.result.item().is_none()),
         }

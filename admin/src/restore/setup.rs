@@ -1,8 +1,9 @@
 //! Restores the contents of a backup other than keys: settings, revoked certificates, users and roles.
 //!
-//! Limits that the backup raises are applied before the keys. All other settings are applied after the keys, because a
-//! key may predate a pattern or a limit that would reject it. Users are restored last, because that may invalidate the
-//! login of the restore itself. Each shard has its own settings, and each receives those of the backup.
+//! Limits that the backup raises are applied before the keys are written. All other settings are applied afterwards,
+//! because the backup can contain keys that its own patterns or limits would now reject. Users are restored last,
+//! because restoring them may invalidate the login that the restore uses. In a sharded cluster, every shard receives
+//! the backup's settings.
 
 use std::time::Duration;
 
@@ -123,8 +124,9 @@ fn bytes_allowed(value: &str) -> u64 {
     units::parse(value, SIZES).filter(|bytes| *bytes > 0).unwrap_or(u64::MAX)
 }
 
-/// Returns the settings that differ, ordered so that each step satisfies the constraints between settings. Settings
-/// that are invalid in every position come last, so that the server reports the reason.
+/// Returns the settings in `wanted` that differ from `now`. They are ordered so that each change satisfies the
+/// constraints between settings. Changes that are invalid in any order come last, and the server then reports why it
+/// refuses them.
 fn steps(mut now: Settings, wanted: &[(String, String)]) -> Vec<&(String, String)> {
     let mut left: Vec<_> =
         wanted.iter().filter(|(name, value)| now.get(name).as_ref() != Ok(value)).collect();

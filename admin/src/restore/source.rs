@@ -19,7 +19,8 @@ use crate::{AdminError, Progress};
 /// A file that can be restored.
 pub enum RestoreSource {
     Backup(BackupReader<BufReader<File>>),
-    /// Lines in the format of `list --json`, without a checksum, and the number of expiring keys skipped so far.
+    /// An export: lines in the format of `list --json`, without a checksum. The second field counts the keys that were
+    /// skipped because they have a lease.
     Plain(Enumerate<io::Split<BufReader<File>>>, u64),
 }
 
@@ -37,8 +38,8 @@ impl RestoreSource {
         })
     }
 
-    /// Passes the keys after the first `skip` to `write`, one transaction at a time, together with the number of keys
-    /// before them. The file must have `all` keys.
+    /// Skips the first `skip` keys, and calls `write` for each batch of the remaining keys. `write` also receives the
+    /// number of keys that precede the batch. `all` is the number of keys in the file.
     pub async fn write_batches<E: From<AdminError>>(
         mut self,
         file: &Path,

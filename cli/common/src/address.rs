@@ -8,7 +8,7 @@ use super::exit::Failure;
 /// The default port of etcd.
 pub const ETCD_PORT: u16 = 2_379;
 
-/// The default port of an observer. It is above those of the machines that `quorate up` starts.
+/// The default port of an observer. It is higher than the ports of the machines that `quorate up` starts.
 pub const OBSERVER_PORT: u16 = 4_770;
 
 /// Parses the address of a server, and adds the default port if there is none.

@@ -67,7 +67,8 @@ pub struct ClusterTarget {
     /// The advice to show if no process responds.
     pub hint: &'static str,
     pub credentials: Credentials,
-    /// Keep trying for the whole timeout even if nothing is listening. By default, that error is reported sooner.
+    /// Whether to keep trying for the whole timeout even if no process is listening. By default, the connection attempt
+    /// fails sooner in that case.
     pub waits_for_listener: bool,
     /// With `--via`, the addresses of the cluster's machines, which can relay to that node.
     pub relays: Vec<String>,
@@ -80,7 +81,8 @@ impl ClusterTarget {
         Self { addresses, hint, credentials, waits_for_listener: false, relays: Vec::new() }
     }
 
-    /// Uses the given addresses, else the cluster in `dir`, else the default.
+    /// Selects the cluster: the given addresses if there are any, otherwise the local cluster in `dir`, otherwise the
+    /// default address.
     ///
     /// An empty `--server` and a stopped cluster in `dir` are errors. Falling back would send the command to a
     /// different cluster.
@@ -127,8 +129,8 @@ impl ClusterTarget {
         Self::with_login_via(connect, None)
     }
 
-    /// Like [`ClusterTarget::with_login`], but `via` replaces the cluster's addresses. The other machines may be
-    /// stopped or unreachable.
+    /// Like [`ClusterTarget::with_login`], but connects to the address `via` instead of the cluster's addresses. This
+    /// works even if the other machines are stopped or unreachable.
     pub fn with_login_via(connect: &ConnectArgs, via: Option<&str>) -> Result<Self, Failure> {
         check_meant_for_cluster(connect)?;
         note_named_cluster(connect);
@@ -237,15 +239,16 @@ fn parse_addresses(texts: &[String]) -> Result<Vec<String>, Failure> {
     texts.map(quorate_client::parse_address).collect::<Result<_, _>>().map_err(Failure::usage)
 }
 
-/// Returns the context to use, if any. Explicit addresses override every context except one given with `--context`, so
-/// that a saved login is never sent to another cluster.
+/// Returns the name of the context to use, if any. If addresses are given explicitly, only a context from the
+/// `--context` option applies. This prevents a saved login from being sent to another cluster.
 fn context_name(connect: &ConnectArgs) -> Result<Option<String>, Failure> {
     let has_addresses = !connect.cluster.server.is_empty();
     match &connect.context {
         Some(name) if !has_addresses || std::env::var("QUORATE_CONTEXT").as_ref() != Ok(name) => {
             Ok(Some(name.clone()))
         }
-        // After `quorate up`, the next write must not go to production.
+        // A local `quorate up` cluster overrides the current context, so that a write meant for it cannot go to
+        // production.
         _ if has_addresses || local_cluster().is_some() => Ok(None),
         _ => Ok(Contexts::load()?.current),
     }

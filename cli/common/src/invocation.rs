@@ -50,7 +50,8 @@ pub fn main<Command>(
     })
 }
 
-/// Returns whether the environment, or a command line that failed to parse, requests JSON output.
+/// Returns whether the environment or the command line requests JSON output. Used when clap has failed to parse the
+/// command line.
 fn asks_for_json(words: &[OsString]) -> bool {
     let words: Vec<_> = words.iter().filter_map(|word| word.to_str()).collect();
     let options = words.split(|word| *word == "--").next().unwrap_or_default();

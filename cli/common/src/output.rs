@@ -173,8 +173,8 @@ pub fn is_at_terminal() -> bool {
     io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
-/// Succeeds if the user confirms. Scripts written for 1.0 do not expect a prompt, so call this only [at a
-/// terminal](is_at_terminal).
+/// Prompts the user, and succeeds if the user confirms. Call this only [at a terminal](is_at_terminal), because scripts
+/// written for 1.0 do not expect a prompt.
 pub fn confirm_at_terminal(question: &str) -> Result<(), Failure> {
     if ask(question)? { Ok(()) } else { Err(Failure::usage("nothing was changed")) }
 }

@@ -26,7 +26,8 @@ pub fn ask_password(prompt: &str, variable: &str) -> Result<String, Failure> {
     let mut silent = found.clone();
     silent.local_modes.remove(LocalModes::ECHO);
     tcsetattr(&stdin, OptionalActions::Flush, &silent).map_err(Failure::usage)?;
-    // Print the prompt only after turning echo off, because earlier input is echoed and then discarded.
+    // Turn echo off before printing the prompt. Any input typed while echo is still on would be shown, and then
+    // discarded.
     print_message(&format!("{prompt}:"));
     let mut password = String::new();
     let read = stdin.lock().read_line(&mut password);

@@ -48,7 +48,8 @@ pub(crate) fn start(
     let stderr = stderr.map_err(Failure::cannot(format!("write the log {}", log.display())))?;
     command.arg("--announce").stdout(Stdio::piped()).stderr(stderr);
     for (name, _) in std::env::vars_os() {
-        // Variables such as QUORATE_DATA are meant for `up`. The children get flags.
+        // Variables such as QUORATE_DATA are meant for `quorate up` itself. Child processes are configured with flags
+        // instead.
         if name.to_string_lossy().starts_with("QUORATE_") {
             command.env_remove(name);
         }

@@ -98,8 +98,8 @@ impl Cluster {
                 Err(failure) => return Err(failure),
             }
         }
-        // If any machine has started, report failures later. `report_failed` discards exited machines, and their errors
-        // have not been read yet.
+        // If any machine has started, report the failures later. Calling `report_failed` now would discard the machines
+        // that have exited, before their errors are read.
         if self.started.is_empty() {
             self.report_failed(std::mem::take(&mut failed))?;
         }
@@ -281,8 +281,8 @@ impl Cluster {
         self.adopt(node, MachineEntry { slot, id, address, server: server.to_owned(), process })
     }
 
-    /// Starts a machine that has one address, and whose id is its `slot`. `command` must take the flags of
-    /// [`Child`](quorate_cli_common::args::Child).
+    /// Starts a machine with a custom `command`, which must accept the flags of
+    /// [`Child`](quorate_cli_common::args::Child). The machine has a single address, and its id equals `slot`.
     pub fn start_other_machine(&mut self, slot: u32, command: Command) -> Result<Process, Failure> {
         let log = self.files().join(format!("machine-{slot}.log"));
         let (started, address) = child::start("machine", slot, command, log, self.detached)?;
@@ -390,7 +390,8 @@ fn dashboard_port(slot: u32) -> Option<u16> {
     ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
 }
 
-/// The port of a gateway. If the first machine has 2379, the second has 12379, and so on.
+/// Returns the gateway port of the machine in `slot`. Ports are 10,000 apart: if the first machine has 2379, the second
+/// has 12379.
 fn gateway_port(first: u16, slot: u32) -> Option<u16> {
     let tens = u16::try_from(slot).ok()?.checked_sub(1)?;
     tens.checked_mul(10_000)?.checked_add(first)

@@ -232,7 +232,8 @@ async fn stop_shard(dir: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Removes the other files of this run. Ignores errors.
+/// Removes the remaining files of a stopped cluster: the lock file, the temporary directory, and `dir` itself if it is
+/// empty. Ignores errors.
 pub fn sweep(dir: &Path, scratch: Option<&Path>) {
     let _ = std::fs::remove_file(dir.join(LOCK));
     if let Some(scratch) = scratch {

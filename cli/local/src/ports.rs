@@ -1,4 +1,5 @@
-//! Chooses the ports of a local cluster: each machine needs one for its server, and the next for its node.
+//! Chooses the ports of a local cluster. Each machine needs two consecutive ports: the first for its server and the
+//! second for its node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -25,8 +26,9 @@ pub async fn lock() -> Option<File> {
     lock_file(&std::env::temp_dir().join(format!("quorate-ports-{user}.lock"))).await.ok()
 }
 
-/// Chooses an address for each server: its previous address, else a default port, else a random port. The default ports
-/// are used only if all of them are free. Otherwise they belong to another cluster, some of whose machines may be down.
+/// Chooses an address for each server. Prefers the server's previous address, then a default port, then a random port.
+/// The default ports are used only if all of them are free. If any is taken, the free ones may belong to the stopped
+/// machines of another cluster.
 pub fn choose(
     nodes: u32,
     before: &BTreeMap<u32, String>,

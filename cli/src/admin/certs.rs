@@ -58,8 +58,8 @@ pub(crate) fn renew(args: &Renew) -> Result<Code, Failure> {
     Ok(Code::Done)
 }
 
-/// Revokes a certificate. The servers store the revocations for machines, observers and root. Those for other users are
-/// stored in the user's record.
+/// Revokes a certificate. The servers store the revoked certificates of machines, observers and root. For any other
+/// user, the revocation is stored in that user's record.
 pub(crate) async fn revoke(args: &Revoke) -> Result<Code, Failure> {
     let timeout = args.operator.timeout;
     let target = ClusterTarget::with_login(&args.operator.connect)?;

@@ -22,7 +22,8 @@ use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::local::runtime::RuntimeFile;
 use quorate_cli_common::output::{print_data, print_message};
 
-/// The maximum acceptable clock difference. More makes logs hard to compare and certificates expire early.
+/// The maximum acceptable clock difference. A larger difference makes logs hard to compare, and can make certificates
+/// expire early.
 const CLOCK_MS_MAX: u64 = 1_000;
 
 /// The minimum disk space that should remain free when the log reaches its maximum size.
@@ -247,7 +248,7 @@ async fn observer_routes(client: &Router, health: &Health, timeout: Duration) ->
         findings.extend(
             match Access::new(&client).check_login(ReadOptions::default().timeout(timeout)).await {
                 Ok(()) => Some(good(format!("{id}: can reach the coordinator"))),
-                // This check requires a login.
+                // The cluster refuses this check without a login. That refusal does not indicate a network problem.
                 Err(Error::Refused(_)) => None,
                 Err(why) => Some(bad(
                     format!("{id}: cannot forward writes or confirm reads: {why}"),

@@ -15,7 +15,7 @@ use quorate_cli_common::output::table;
 /// Warn about certificates that expire within this many days.
 const WARN_DAYS: u64 = 30;
 
-/// The state of a machine that does not answer, unless this client's network may be the cause.
+/// The state shown for a machine that does not respond. It is not used if this client's network may be at fault.
 const DOWN: &str = "down";
 
 /// One machine.
@@ -156,7 +156,8 @@ fn registry_notes(health: &Health, report: &NodeReport) -> Vec<String> {
     notes
 }
 
-/// Says when the node's certificate expires, if that is soon. The text continues "the certificate".
+/// Describes when the node's certificate expires, if that is soon. The result, such as "has expired", is meant to
+/// follow the words "the certificate".
 pub(super) fn certificate_expiry(status: &NodeStatus) -> Option<String> {
     let days = status.certificate_days().filter(|days| *days < WARN_DAYS)?;
     Some(match days {
@@ -177,7 +178,8 @@ fn node_notes(health: &Health, status: &NodeStatus) -> Vec<String> {
     if status.needs_copy && status.node.is_some() {
         notes.push("receiving a snapshot".to_owned());
     }
-    // Report only broken links here. A machine that is down has its own line.
+    // List only suspected nodes that are running, which indicates a broken link. A machine that is down is reported in
+    // its own row.
     let running = health.found.nodes.iter().filter(|it| it.status.is_ok()).filter_map(|it| it.node);
     let silent = running.filter(|node| status.suspects.contains(node));
     let silent: Vec<_> = silent.map(|node| node.to_string()).collect();

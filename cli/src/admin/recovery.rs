@@ -29,11 +29,11 @@ const NEEDS_DIRECT_ROUTE: &str = "this client may see only part of the cluster, 
     through a tunnel or a load balancer; run this command on one of the machines, and list the \
     machines' own addresses in --server";
 
-/// The warning about the data that both commands destroy even if no write is lost.
+/// The warning that `rebuild` and `abandon-data` destroy the history, even if no write is lost.
 const HISTORY_IS_LOST: &str = "The history is also LOST: the old values that `undo` needs, and all \
     changes and events that a watch, a cursor, a sink or the MQTT broker has not read yet.";
 
-/// Gives up the data of the lost majority, and continues with that of one node.
+/// Abandons the data of the lost majority, and restarts the cluster from the data of one node.
 pub(crate) async fn abandon_data(yes: bool, args: &OperatorArgs) -> Result<Code, Failure> {
     let timeout = args.timeout;
     let client = ClusterTarget::with_login(&args.connect)?.connect(timeout).await?;
@@ -59,7 +59,8 @@ pub(crate) async fn abandon_data(yes: bool, args: &OperatorArgs) -> Result<Code,
         )));
     }
     print_message(&what_is_lost(&server));
-    // A new or rebuilt registry has no view yet, but may wait for nodes that never come.
+    // A new or rebuilt registry has no view yet. It can still need this command, because it may be waiting for nodes
+    // that are permanently lost.
     let waits = server.nodes.values().any(|known| known.counted || known.lost_data);
     if server.active.is_none() && !waits {
         return Ok(Code::Done);
@@ -119,8 +120,9 @@ pub(crate) async fn rebuild(args: Rebuild) -> Result<Code, Failure> {
     );
     print_message(HISTORY_IS_LOST);
     confirm(args.yes, "Rebuild the registry?")?;
-    // Send the command last to the servers that know of a cluster. Once no server knows of one, a server next to a new,
-    // empty node creates an empty registry, unless it has already received the command.
+    // The order matters. Servers whose node knows the cluster id must receive the command last, because they keep the
+    // other servers from creating a new cluster. Otherwise, a server next to a new, empty node could create an empty
+    // registry before the command reaches it.
     let knows_cluster = |server: &&String| {
         let node = node_beside(server);
         let of_cluster = statuses.iter().filter(|(_, status)| status.cluster.is_some());
@@ -192,7 +194,8 @@ async fn node_statuses(
                 (node, status)
             }
         };
-        // A server does not report whether it is a witness, and a node that is merely down must never be skipped.
+        // Fail instead of skipping the machine. It may be a witness, but its server does not report that, and a node
+        // that is only down must never be skipped.
         let status = status.map_err(|why| {
             Failure::unavailable(format!(
                 "the node at {address} does not answer ({why}).\nIf that machine is a witness, it has \

@@ -22,7 +22,7 @@ pub(crate) async fn settings(args: args::Settings) -> Result<Code, Failure> {
     Ok(Code::Done)
 }
 
-/// Shows one setting, or all of them, after changing one if asked to.
+/// Changes a setting if `command` asks for that. Then prints one setting or all settings.
 pub(crate) async fn perform(
     client: &Router,
     command: Option<SettingsCommand>,

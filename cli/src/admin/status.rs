@@ -81,7 +81,7 @@ pub(crate) fn print(
 ) -> Result<(), Failure> {
     print_data(match format {
         Format::Json => format!("{}\n", usage.status_json(health, shards)),
-        // The error message already explains this case.
+        // Print nothing if no process responded, because the error message already says so.
         Format::Text if !health.reached() => String::new(),
         Format::Text if health.is_of_observers() => {
             observer_summary(health) + &observers::text(health)
@@ -102,7 +102,8 @@ pub(crate) fn print(
 }
 
 /// Fails if the cluster is unavailable or degraded, so that the exit code works as a health check. A problem in another
-/// shard counts as degraded. So does an available cluster that this client cannot use or cannot confirm to be complete.
+/// shard counts as degraded. The cluster also counts as degraded if this client cannot reach the coordinator, or cannot
+/// confirm that another machine can be stopped.
 pub(crate) fn judge(health: &Health, shards: Option<&ShardsHealth>) -> Result<(), Failure> {
     check_serves(health)?;
     let of_shards = || Some(shards?.warnings().into_iter().next()?.what);

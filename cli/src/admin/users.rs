@@ -71,7 +71,8 @@ pub(crate) async fn user(command: UserCommand, args: &OperatorArgs) -> Result<Co
     Ok(Code::Done)
 }
 
-/// Without TLS, a certificate is useless and a password is not secret.
+/// Checks the login method of a user in a cluster without TLS. Certificates do not work there, and passwords are sent
+/// unencrypted.
 fn check_tls(target: &ClusterTarget, login: &UserLogin) -> Result<(), Failure> {
     if target.credentials.tls.is_some() {
         return Ok(());
@@ -198,8 +199,8 @@ impl Users {
         Ok(())
     }
 
-    /// Returns whether access control is on. Only an administrator can read the switch, so other users get it from the
-    /// node status, which may be stale.
+    /// Returns whether access control is on. Only an administrator can read this from the store. For other users, the
+    /// result comes from a node's status, which may be stale.
     async fn is_on(&self) -> Result<bool, Failure> {
         match Access::new(&self.client).is_on(self.read_options()).await {
             Err(refused @ Error::Refused(_)) => {
@@ -222,7 +223,8 @@ impl Users {
             ))?;
         }
         let password = self.new_password(login).await?;
-        // A full store refuses `AddUser`, but must accept a new password after a leak.
+        // Use `SetPassword` for an existing user. A full store refuses `AddUser`, but it must still be possible to
+        // replace a leaked password.
         let change = match exists {
             true => AccessChange::SetPassword { user: user.clone(), password },
             false => AccessChange::AddUser { user: user.clone(), password },

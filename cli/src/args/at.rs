@@ -7,8 +7,8 @@ use jiff::civil::{DateTime, Time};
 use jiff::{SignedDuration, Timestamp, Zoned};
 use quorate_protocol::units::{self, TIMES};
 
-/// The maximum amount by which the cluster's clock may be ahead of ours. Within it, a time that the cluster printed is
-/// not rejected as being in the future.
+/// The maximum amount by which the cluster's clock is assumed to be ahead of this machine's clock. This tolerance
+/// prevents a time that the cluster printed from being rejected as a future time.
 const CLOCKS_DIFFER: SignedDuration = SignedDuration::from_secs(60);
 
 /// The point in history to read.
@@ -18,8 +18,8 @@ pub(crate) enum At {
     Time(When),
 }
 
-/// A time as the user typed it. It is resolved when the command runs, which in a script is later than when it is
-/// parsed.
+/// A time as the user typed it. It is resolved when the command runs, not when it is parsed, because a script can run
+/// the command much later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum When {
     Ago(Duration),

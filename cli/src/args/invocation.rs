@@ -12,7 +12,7 @@ use quorate_cli_common::invocation::{format_of, options_after_command};
 
 /// Parses all words, including the name of the program. Also returns the format for errors.
 pub(crate) fn parse(words: &[OsString]) -> Result<(Command, Format), clap::Error> {
-    // Only the ledger's program knows its commands.
+    // Pass `help ledger` on to the ledger program, because only that program knows the ledger's commands.
     if let [_, help, ledger, rest @ ..] = words
         && help == "help"
         && ledger == "ledger"

@@ -65,7 +65,8 @@ pub(crate) fn with_tip(mut error: clap::Error) -> clap::Error {
             error.insert(kind, ContextValue::Strings(names));
         }
     }
-    // clap advises `-- --option`, which makes a key of the option. That is almost never what the user wants.
+    // Remove clap's suggestion to write `-- --option`. That would treat the option as a key, which is almost never what
+    // the user wants.
     let is_long_option = context(&error, ContextKind::InvalidArg).starts_with("--");
     if is_long_option && context(&error, ContextKind::Suggested).contains("as a value") {
         error.remove(ContextKind::Suggested);

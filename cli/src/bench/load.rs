@@ -90,7 +90,8 @@ impl Load {
         client.query(Txn::get(key_name(key)), options.timeout(self.plan.timeout)).await.map(drop)
     }
 
-    /// Reads a balance on each side, and moves 1 between them. A missing key has the balance 0.
+    /// Reads one balance from each of the key groups `a` and `b`, and transfers 1 between the two. A missing key has
+    /// the balance 0.
     async fn transfer(&self, client: &Router, random: &mut SeededRng) -> Result<(), Error> {
         let keys = self.plan.keys.div_ceil(2);
         let [a, b] = &["a", "b"].map(|side| format!("{PREFIX}{side}/{:08}", below(random, keys)));
@@ -103,7 +104,7 @@ impl Load {
         ended.map_err(|_| Error::Unavailable { why: "the transfer timed out".to_owned() })?
     }
 
-    /// Spreads the clients of the benchmark, or the keys, over the connections.
+    /// Returns the connection for a benchmark client or key with this number. Connections are assigned round-robin.
     fn client(&self, number: u32) -> &Router {
         &self.clients[number as usize % self.clients.len()]
     }
@@ -283,7 +284,7 @@ mod tests {
         // The second request waits for its due time, and starts at most slightly early.
         let second = run.next_start().await.unwrap();
         assert!(after(8) <= second && second <= after(10), "{:?}", second - run.first);
-        // A stall until after the end delays the other four.
+        // Stall until after the run ends, which delays the remaining four requests.
         std::thread::sleep(Duration::from_millis(70));
         for due in [20, 30, 40, 50] {
             assert_eq!(run.next_start().await, Some(after(due)));

@@ -10,7 +10,7 @@
 //! 4. Measure.
 //! 5. Wait for the requests in flight, whose latency also counts.
 //!
-//! A report always shows percentiles with a mean, and the error count with a throughput.
+//! A report never shows the mean latency without percentiles, or the throughput without the error count.
 
 mod load;
 mod report;

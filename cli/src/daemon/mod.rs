@@ -81,7 +81,8 @@ pub(crate) fn node(args: args::Node) -> Result<Code, Failure> {
     let node = Node {
         listen: with_port(&args.listen, 0),
         address: args.process.advertise.clone(),
-        // Here `--data` is this node's directory, not that of a local `quorate up`.
+        // Do not look for a local `quorate up` cluster in `--data`. For this command, `--data` is the node's own
+        // directory.
         servers: ClusterTarget::find(&args.cluster, &nearest_dir())?.addresses,
         data: args.data,
         relay: !args.relay.no_relay,

@@ -74,7 +74,8 @@ pub(super) fn wait_for_placement(args: &Serve) -> Result<Option<Placement>, Fail
     })
 }
 
-/// The `--cluster` list. Without one, the machine is a cluster of its own, on loopback.
+/// Returns the `--cluster` list. Without that option, returns this machine's loopback address, so that it forms a
+/// single-machine cluster.
 fn listed(args: &Serve) -> Result<Vec<String>, Failure> {
     if !args.cluster.is_empty() {
         return seats(&args.cluster);
@@ -179,8 +180,9 @@ fn find_own(cluster: &[String], is_new: bool, resolve: Resolve<'_>) -> Result<St
             return Err(Failure::usage(why).into());
         }
     }
-    // A name that does not resolve yet, or still has its old address, may be ours. A machine that has run before does not
-    // wait for others, which may be gone permanently.
+    // A name that does not resolve yet, or still resolves to an old address, may belong to this machine. However, a
+    // machine that has run before does not wait for the names of other machines to resolve, because those machines may
+    // be permanently gone.
     let other = found.iter().find_map(|(_, addresses)| addresses.first());
     let waits_for_unresolved = is_new || other.is_none();
     let may_be_ours = |(name, addresses): &&(&String, Vec<_>)| {

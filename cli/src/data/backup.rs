@@ -47,7 +47,7 @@ pub(crate) async fn backup(
     let format = args.common.request.format();
     // Force the write, because two runs within the same second get the same file name.
     write(client, args::Backup { file: file.clone(), force: true, ..args }, false).await?;
-    // A damaged backup must never displace an older one.
+    // Verify the new backup before deleting old backups, so that a damaged backup never replaces a good one.
     verify(&file, format).inspect_err(|_| drop(fs::remove_file(&file)))?;
     delete_older(&directory, &file, keep.into()).map_err(Failure::cannot("delete an old backup"))
 }

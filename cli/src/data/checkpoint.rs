@@ -21,7 +21,8 @@ use quorate_cli_common::output::print_message;
 /// The maximum number of bytes read from the state per page.
 const PAGE_BYTES: u32 = 1 << 20;
 
-/// Runs a `backup` or an `export` that has `--checkpoint`. `None` for all other commands, which need a cluster.
+/// Runs `command` if it is a `backup` or an `export` with `--checkpoint`. Returns `None` for all other commands, which
+/// need a cluster.
 pub(super) fn backup_if_named(command: &Data) -> Option<Result<(), Failure>> {
     let (Data::Backup(args) | Data::Export(args)) = command else { return None };
     let is_plain = matches!(command, Data::Export(_));

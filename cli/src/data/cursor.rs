@@ -60,8 +60,8 @@ pub(crate) async fn watch(
     let range = watched_range(args);
     let signals = Signals::listen(&[Signal::TERM, Signal::INT])?;
     let mut watcher = Watcher { args, name, signals, left: args.limit.unwrap_or(u64::MAX) };
-    // An outage causes a failure only at startup. Acquiring a cursor has no timeout, so first wait for a coordinator
-    // with the command's timeout.
+    // Fail if the cluster is unavailable at startup; later outages are retried. Acquiring a cursor has no timeout, so
+    // first wait for a coordinator with the command's timeout.
     client.connection().committed(args.common.request.timeout).await?;
     loop {
         let mut reader = tokio::select! {
@@ -109,7 +109,7 @@ async fn take(
         Ok(None) => {
             print_message(&format!("the cursor {name} is in use by another reader; standing by"));
         }
-        // The next attempt waits out an outage, and returns any other error.
+        // Ignore the error. The call below waits if the cluster is unavailable, and returns any other error again.
         Err(_) => {}
     }
     client.cursor(name.as_str(), range.clone().into(), ttl).await

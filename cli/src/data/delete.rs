@@ -170,8 +170,8 @@ async fn dry_run(client: &Router, prefix: &str, request: RequestArgs) -> Result<
     Ok(())
 }
 
-/// Shows the first keys and their total number, and asks for confirmation if there are any. Returns conditions that
-/// check that no key has been added since, unless there are too many keys to check.
+/// Shows the first keys and the total number of keys, and asks for confirmation if any exist. Returns conditions that
+/// make the delete fail if a key is added after the prompt. Returns no conditions if there are too many keys to check.
 async fn ask_first(
     client: &Router,
     prefix: &str,

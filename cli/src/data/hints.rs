@@ -10,7 +10,7 @@ use quorate_cli_common::args::Format;
 use quorate_cli_common::exit::Code;
 use quorate_cli_common::output::{CommandOutput, print_message};
 
-/// The timeout for the read behind a hint. A hint is not worth a longer wait.
+/// The timeout for the read that decides whether to print a hint. It is short because hints are optional.
 const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A command on one key, which may have been meant for all keys below it.

@@ -85,7 +85,7 @@ struct ReleasedJson {
     forced: bool,
 }
 
-/// Takes a lock away from its holder, for `lock --break` and `elect --resign`.
+/// Releases a lock that another process holds, for `lock --break` and `elect --resign`.
 async fn take_away(
     client: &Router,
     key: &str,
@@ -200,13 +200,14 @@ async fn report_wait(election: &Election, what: &str, own: &str) -> Infallible {
     std::future::pending().await
 }
 
-/// Replaces this process with the command of `lock`, `elect` or `register`, and has the kernel kill it when its parent
-/// dies. Otherwise the command would keep running after another process gets the lock, or after its key expires.
+/// Replaces this process with the command of `lock`, `elect` or `register`, and asks the kernel to kill the command
+/// when the parent process dies. Otherwise the command would keep running after another process gets the lock, or after
+/// the registered key expires.
 pub(crate) fn held_command(parent: u32, command: &[String]) -> Result<Code, Failure> {
     let (program, rest) = command.split_first().expect("clap requires one");
     set_parent_process_death_signal(Some(Signal::KILL))
         .map_err(Failure::cannot("run a command"))?;
-    // The parent may have died before that call.
+    // The parent may have died before the death signal was set.
     if parent_id() != parent {
         return Err(Failure::unavailable(format!(
             "{program} was not run, because its parent process has exited"
@@ -218,7 +219,7 @@ pub(crate) fn held_command(parent: u32, command: &[String]) -> Result<Code, Fail
 pub(super) struct RunningCommand {
     child: Child,
     /// Whether the command has its own process group, so that signals also reach its children. False on a terminal,
-    /// because only the foreground group may read from it.
+    /// because only the foreground process group can read from the terminal.
     has_group: bool,
     /// Whether the command has been sent a signal. If so, it counts as finished only when its whole process group has
     /// exited.
@@ -256,7 +257,8 @@ impl RunningCommand {
             starter.process_group(0);
         }
         let child = starter.spawn().map_err(|error| {
-            // Mention /proc in the error: if it is not mounted, the missing file is not the user's command.
+            // Mention /proc in the error. If /proc is not mounted, "file not found" would wrongly seem to refer to the
+            // user's command.
             Failure::cannot_run(&format!("{} through /proc/self/exe", command[0]), &error)
         })?;
         Ok(Self { child, has_group, is_signalled: false })
@@ -299,8 +301,8 @@ impl RunningCommand {
     }
 
     fn send(&mut self, signal: Signal) {
-        // A shell exits immediately. Become a subreaper, so that its children are reparented to us and we can wait for
-        // them.
+        // A shell exits on a signal without waiting for its children. Become a subreaper, so that those children are
+        // reparented to this process and it can wait for them.
         self.is_signalled = self.has_group && set_child_subreaper(Some(getpid())).is_ok();
         let id = Pid::from_child(&self.child);
         // Sending fails if the command has already exited.
@@ -357,7 +359,7 @@ async fn list(
     all.retain(|item| {
         let key = item.key.as_bytes();
         let end = key.iter().rposition(|byte| *byte == b'/').unwrap_or(0);
-        // The keys of a lock `a/b` are also below those of `a`.
+        // The keys of the lock `a/b` also start with the prefix of the lock `a`, so exclude them when listing only `a`.
         let is_selected = only.is_none() || end + 1 == within.len();
         is_in_queue(item, &key[..end]) && is_selected
     });

@@ -143,7 +143,7 @@ fn via(client: &Router, command: &Data) -> Result<Router, Failure> {
     command.via().map_or_else(|| Ok(client.clone()), |at| client.via(at).map_err(Failure::usage))
 }
 
-/// If the cluster is unavailable, adds the machines that it is waiting for to the error.
+/// If the cluster is unavailable, adds a hint to the error that lists the machines the cluster is waiting for.
 async fn explain_outage(client: &Router, failure: Failure) -> Failure {
     if !failure.is(Code::Unavailable) && !failure.is(Code::Unknown) {
         return failure;

@@ -141,8 +141,8 @@ impl Registration<'_> {
 
     /// Rewrites the key whenever it is missing or has become permanent. Grants a new lease if the old one was lost.
     async fn keep(&mut self) -> Infallible {
-        // Leave a key that has a different lease alone. Another process registered it, and the two must not overwrite
-        // each other forever.
+        // Do not overwrite a key that has a different lease. Another process registered that key, and the two processes
+        // would overwrite each other forever.
         let is_lost =
             |item: Option<&Item>| item.is_none_or(|it| it.lease == LeaseId::NONE).then_some(());
         let mut is_written = self.lease.is_some();
@@ -151,7 +151,7 @@ impl Registration<'_> {
             if let Some(lease) = self.lease.as_mut().filter(|_| is_written) {
                 tokio::select! {
                     () = lease.ended() => {}
-                    // A user who may only write the key cannot watch it.
+                    // A user who has only write permission cannot watch the key, so errors are ignored.
                     Ok(()) = wait_for_key(self.client, &self.key, is_lost) => is_written = false,
                 }
             }
@@ -174,8 +174,8 @@ impl Registration<'_> {
         }
     }
 
-    /// Returns whether a new lease is needed. Asks the cluster, because leases do not expire while there is no
-    /// coordinator.
+    /// Returns whether a new lease is needed. Asks the cluster instead of trusting the local timer, because leases do
+    /// not expire while there is no coordinator.
     async fn needs_lease(&self) -> bool {
         let Some(lease) = &self.lease else { return true };
         let leases = Leases::of_key(self.client, &self.key);

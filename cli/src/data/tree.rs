@@ -23,7 +23,7 @@ pub(crate) struct Children<'a> {
     client: &'a Router,
     prefix: Key,
     at: Option<Revision>,
-    /// The cross-shard snapshot of the first page, if that came from shards. Takes precedence over `at`.
+    /// The cross-shard snapshot from which the first page was read, if any. Takes precedence over `at`.
     cut: Option<Cut>,
     options: ReadOptions,
     /// The first key of the next page, or `None` after the last page.
@@ -63,7 +63,7 @@ impl<'a> Children<'a> {
             let slash = key.iter().skip(self.prefix.len()).position(|byte| *byte == b'/');
             let length = slash.map_or(key.len(), |at| self.prefix.len() + at + 1);
             let child = Key::from(key[..length].to_vec());
-            // A page that ends with a plain key overlaps the next one by that key.
+            // If a page ends with a key that is not a directory, the next page starts with the same key.
             self.from = if slash.is_some() { end_of(&child) } else { Some(child.clone()) };
             if self.last.as_ref() != Some(&child) {
                 self.last = Some(child.clone());
@@ -106,7 +106,7 @@ fn end_of(prefix: &Key) -> Option<Key> {
     }
 }
 
-/// `directory` is `null` if there is no such key or directory.
+/// The JSON output for one entry of `ls`. `directory` is `null` if there is no such key or directory.
 #[derive(Serialize)]
 struct ChildJson<'a> {
     #[serde(flatten)]

@@ -186,8 +186,9 @@ async fn differences_since(part: &ShardListing, to: Revision) -> Result<Differen
     Ok(differences)
 }
 
-/// Removes and reports the keys that must not be undone, and returns their number. A value whose lease has expired
-/// cannot be restored. Under a prefix, a new key with a lease may be the lock or the registration of a running program.
+/// Removes the keys that must not be undone from `differences`, reports them, and returns their number. There are two
+/// kinds. An old value whose lease has expired cannot be restored. When undoing a prefix, a new key with a lease is
+/// kept, because it may be a running program's lock or registration.
 async fn skip_temporary(
     client: &Router,
     differences: &mut Differences,

@@ -138,7 +138,8 @@ pub(crate) async fn watch(client: &Router, args: args::Watch) -> Result<(), Fail
             }
             continue;
         };
-        // The limit never splits a revision, or resuming with `--after` would skip the rest of that revision.
+        // Print the whole last revision even if that exceeds the limit. Otherwise, resuming with `--after` would skip
+        // the rest of that revision.
         happened.retain(|change| {
             let is_due = left > 0 || change.revision == last;
             if is_due {
@@ -202,7 +203,7 @@ pub(super) fn print(changes: &[KeyChange], request: RequestArgs) -> Result<(), F
     print_data(change_lines(changes, request.format()))
 }
 
-/// One run of the command of `--exec`, for one revision. With `--events`, for one event or change.
+/// One run of the `--exec` command. A run handles one revision or, with `--events`, one event or change.
 pub(super) struct ExecRun<'a> {
     command: &'a str,
     revision: Revision,

@@ -18,7 +18,8 @@ pub(super) fn view_change(events: &[Event], last_beat: Option<&Event>) -> Vec<Di
     killed.into_iter().chain(rows(events, label_view_change)).collect()
 }
 
-/// The diagram of the write or delete that became a log entry at `order`.
+/// Returns the diagram of a write or a delete. `order` is the event in which the coordinator turned it into a log
+/// entry.
 pub(super) fn change(events: &[Event], order: &Event, action: &str) -> Vec<DiagramRow> {
     let entry = order.index("version");
     rows(events, |event| {
@@ -45,7 +46,8 @@ pub(super) fn read(events: &[Event], round: &str) -> Vec<DiagramRow> {
     rows(events, |event| label_round(event, round).or_else(|| label_read(event)))
 }
 
-/// The diagram of a repair. `lie` is the arrival of the false fingerprint, and `healed` that of the first correct one.
+/// Returns the diagram of a repair. `lie` is the event in which the false fingerprint arrived, and `healed` is the
+/// event in which the first correct fingerprint arrived.
 pub(super) fn repair(events: &[Event], lie: &Event, healed: &Event) -> Vec<DiagramRow> {
     rows(events, |event| {
         let is_in_liar = Some(&event.node) == lie.sender.as_ref();
@@ -125,7 +127,7 @@ fn rows(events: &[Event], label: impl Fn(&Event) -> Label) -> Vec<DiagramRow> {
         let Some(label) = label(event).filter(|_| event.is_received || !is_message) else {
             continue;
         };
-        // A node sends each request for the registry to all servers, and the diagram shows them as one.
+        // A node sends each registry request to all servers. The diagram shows those copies as one message.
         let is_to_registry = what(event).0.starts_with("registry.") && what(event).1 == "request";
         let receiver = (!is_to_registry).then_some(&event.node);
         if seen.insert((&event.sender, receiver, label.clone())) {

@@ -9,7 +9,7 @@ use quorate_transport::trace_context;
 /// The kind of the event that [`mark`] records.
 const MARK: &str = "step";
 
-/// The time before its mark that a step may inspect, to find the last heartbeat of a killed node.
+/// How far before a step's start marker events are kept, so that the step can find the last heartbeat of a killed node.
 const BEFORE_MARK_NS: i64 = 2_000_000_000;
 
 /// Records in the trace that a step begins.

@@ -142,7 +142,7 @@ async fn tour(cluster: &mut Cluster, trace: &Path) -> Result<Vec<Chapter>, Failu
     narrator.start(titles::ELECTION)?;
     end_process(cluster, coordinator, Signal::KILL).await?;
     narrator.act(&format!("kill -9 {coordinator}, the coordinator"))?;
-    // Reading the trace takes time, so first wait for the cluster itself.
+    // Wait for a coordinator before polling the trace, because reading the trace is slow.
     client.connection().committed(TIMEOUT).await?;
     narrator.describe(|events| steps::election(events, &coordinator.to_string())).await?;
     let successor = read(&mut narrator, &client, VALUE).await?;

@@ -17,7 +17,7 @@ pub(super) struct Description {
     pub(super) rows: Vec<DiagramRow>,
 }
 
-/// Nodes register, and the registry appoints one of them.
+/// Describes the step in which the nodes register and the registry appoints a coordinator.
 pub(super) fn appointment(events: &Events) -> Narration {
     let nodes = registered(events);
     let all = events.current();
@@ -44,7 +44,8 @@ pub(super) fn appointment(events: &Events) -> Narration {
     Ok(Description { lines, rows })
 }
 
-/// A write or a delete is sent to all `running` nodes, synced, and acknowledged. `action` is the client's command.
+/// Describes how a write or a delete is sent to all `running` nodes, synced, and acknowledged. `action` is the client's
+/// command.
 pub(super) fn change(events: &Events, action: &str, running: usize) -> Narration {
     let what = action.split(' ').next().unwrap_or(action);
     let (_, order, rest) = split(events.current(), "the new log entry", |it| it.kind == "order")?;
@@ -83,7 +84,7 @@ pub(super) fn change(events: &Events, action: &str, running: usize) -> Narration
     Ok(Description { lines, rows: diagrams::change(events.current(), order, action) })
 }
 
-/// The coordinator compares fingerprints before it answers a read.
+/// Describes how the coordinator compares fingerprints before it answers a read.
 pub(super) fn read(events: &Events) -> Narration {
     let is_answer = |it: &Event| it.is_call("store.read", "reply") && it.field("found") == "true";
     let (before, reply, _) = split(events.current(), "the response to the read", is_answer)?;
@@ -106,7 +107,8 @@ pub(super) fn read(events: &Events) -> Narration {
     Ok(Description { lines, rows: diagrams::read(events.current(), asked.field("round")) })
 }
 
-/// The node `liar` has a different fingerprint from the other nodes, and receives a snapshot of their state.
+/// Describes a repair: the node `liar` reports a different fingerprint from the other nodes, and receives a snapshot of
+/// their state.
 pub(super) fn repair(events: &Events, liar: &str) -> Narration {
     let all = events.current();
     let is_verdict = |it: &Event| it.kind == "outvoted_a_node" && it.field("node") == liar;
@@ -142,7 +144,8 @@ pub(super) fn repair(events: &Events, liar: &str) -> Narration {
     Ok(Description { lines, rows: diagrams::repair(all, lie, healed) })
 }
 
-/// The coordinator `killed` falls silent, the nodes vote, and the registry appoints the winner.
+/// Describes an election: the coordinator `killed` stops responding, the nodes vote, and the registry appoints the
+/// winner.
 pub(super) fn election(events: &Events, killed: &str) -> Narration {
     let all = events.current();
     let (before, serving, _) =
@@ -172,7 +175,8 @@ pub(super) fn election(events: &Events, killed: &str) -> Narration {
     Ok(Description { lines, rows: diagrams::view_change(&all[..=before.len()], Some(last_beat)) })
 }
 
-/// The node `killed` is reported, and the registry agrees to a view without it.
+/// Describes a removal: the members report that the node `killed` is silent, and the registry activates a view without
+/// it.
 pub(super) fn removal(events: &Events, killed: &str) -> Narration {
     let all = events.current();
     let is_without = |it: &Event| it.kind == "view_active" && !members(it).contains(&killed);

@@ -18,14 +18,14 @@ use quorate_cli_common::data::words::{last_word, quote, split_words};
 /// The timeout for looking up keys, during which the prompt is frozen. On timeout, no completions are offered.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The maximum number of candidates. Beyond it none are offered, because a subset might share a prefix that the others
-/// lack.
+/// The maximum number of completion candidates. If there are more, none are offered. A truncated list could complete to
+/// a prefix that the omitted keys do not have.
 const CANDIDATES_MAX: usize = 1_000;
 
 pub(crate) struct Completion {
     grammar: Grammar,
     client: Router,
-    /// The prompt has a thread of its own, outside the runtime.
+    /// A handle to the async runtime. It is needed because the prompt runs on a separate thread, outside the runtime.
     runtime: Handle,
 }
 

@@ -212,8 +212,8 @@ fn runs_command(step: &ShellStep) -> bool {
 
 /// Runs a step of a script.
 ///
-/// `lock`, `elect`, `register` and `watch` catch signals, and Tokio never removes signal handlers. After such a step, a
-/// task in `ending` therefore exits the process on a signal, as the default handler would.
+/// Restores the default effect of signals afterwards. `lock`, `elect`, `register` and `watch` install signal handlers,
+/// and Tokio never removes them. So after such a step, a task in `ending` exits the process when a signal arrives.
 async fn perform_in_script(
     session: &ShellSession,
     step: ShellStep,

@@ -60,7 +60,7 @@ impl ShellSession {
                 let stdin_is_free = false;
                 let mut input = Input::take(&command, stdin_is_free)?;
                 input.may_ask = from == InputSource::Prompt && is_at_terminal();
-                // A hint costs a request, which a script should not pay for each missing key.
+                // Show hints only on a terminal. In a script, they would cost an extra request for each missing key.
                 let hint = DirectoryHint::of(&mut command).filter(|_| io::stdin().is_terminal());
                 let reply = answer(&self.client, *command, input).await?;
                 if let Some(reply) = &reply

@@ -1,7 +1,7 @@
 //! The additional shards of `quorate up --shards`. Each is a cluster with its own directory.
 //!
-//! These shards own no keys at first. We cannot guess which keys the user has, and the first shard's etcd and MQTT
-//! ports serve only the keys that it owns.
+//! The additional shards own no keys at first. There are two reasons: the command cannot guess how to split the user's
+//! keys, and the first shard's etcd and MQTT ports serve only the keys that the first shard owns.
 
 use std::time::Duration;
 

@@ -26,7 +26,7 @@ pub enum Effect {
     },
     /// Apply the log to the state, up to this entry. Answered by `Applied`.
     Apply(EntryId),
-    /// Never use the local state again, nor the checkpoints on disk, which may have the same corruption.
+    /// Discard the local state. Also stop using the checkpoints on disk, because they may contain the same corruption.
     DiscardState,
     /// Respond to a coordinator's call.
     Reply(CallId, ReplicaResponse),

@@ -32,8 +32,8 @@ pub enum Event {
         /// ordering.
         room: bool,
     },
-    /// A coordinator has reported this entry as committed, in a response to one of this process's gateways or nearby
-    /// reads.
+    /// A coordinator has reported this entry as committed. The report came in a response to a gateway or a nearby read
+    /// of this process.
     Committed(EntryId),
     /// From a coordinator that is taking over: a request for entries.
     Pull(CallId, Pull),

@@ -62,8 +62,8 @@ impl FailureDetector {
         }
     }
 
-    /// Handles a new view, whose silent members are then reported again. A new member gets the full timeout, because
-    /// the coordinator has just brought it up to date. It must not be evicted for earlier silence.
+    /// Handles a new view. Members that are still silent will be reported again. A new member gets the full timeout,
+    /// because the coordinator has just brought it up to date, and it must not be evicted for earlier silence.
     pub(super) fn view_changed(&mut self, now: Moment, before: &Members, members: &Members) {
         for (node, peer) in &mut self.peers {
             peer.reported_at = None;
@@ -119,8 +119,8 @@ impl FailureDetector {
         }
     }
 
-    /// Returns this node's vote: the node with the lowest id that is believed alive and is within one batch of the
-    /// highest known position.
+    /// Returns the node that this node votes for as coordinator. The candidates are the nodes that appear to be alive
+    /// and whose log is within one batch of the highest known position. The candidate with the lowest id wins.
     fn vote(
         &self,
         now: Moment,

@@ -20,7 +20,8 @@ pub(super) struct Freshness {
 impl Freshness {
     /// Records an append from the coordinator that this node follows.
     pub(super) fn heard(&mut self, now: Moment, append: &Append) {
-        // Before its barrier is committed, a coordinator does not know what earlier ones have committed.
+        // Ignore the append until the coordinator's barrier is committed. Before that, the coordinator does not know
+        // what earlier coordinators have committed.
         if append.committed.epoch == append.promise.epoch {
             self.target.get_or_insert((now, append.committed));
         }

@@ -71,7 +71,7 @@ pub struct Core {
     registered: bool,
     stopping: bool,
     settings_asked_at: Moment,
-    /// When a coordinator last sent an append, or this node last checked in with the server because no append arrived.
+    /// The time of the last append from a coordinator, or of the last check-in with the server, whichever is later.
     wanted_at: Moment,
 }
 
@@ -149,9 +149,9 @@ impl Core {
         Some(since_complete.max(since_majority))
     }
 
-    /// Returns the check-in request for the server, if one is due. This node may have been removed. Or its coordinator
-    /// may have died right after an activation that no other node has heard of, in which case no member would report
-    /// it.
+    /// Returns a check-in request for the server if no append has arrived for a while. The check-in detects two cases.
+    /// This node may have been removed. Or the coordinator may have died right after activating a view that no other
+    /// node knows of, so that no member reports its failure.
     pub(crate) fn check_in(&mut self, now: Moment) -> Option<RegistryRequest> {
         let node = self.node().filter(|_| self.registered)?;
         if now < self.wanted_at + CHECK_IN_AFTER {
@@ -252,7 +252,7 @@ impl Core {
         if self.stopping {
             return Err(AppointRefused::Stopping);
         }
-        // A restarted coordinator never continues its epoch.
+        // A coordinator that has restarted must not resume an epoch that it may have coordinated before.
         let continued = self.replica.may_have_coordinated(view.epoch);
         if continued || !promised.admits(&view.promise()) {
             return Err(AppointRefused::Promised { promised });
@@ -305,8 +305,8 @@ impl Core {
             self.view = view;
         }
         let Some(me) = self.node() else { return };
-        // Keep the lost-data mark while a newer epoch is known. The takeover of that pending view may count this node,
-        // and depend on the data that it lost.
+        // Keep the lost-data mark while this node has promised a newer epoch than the active view's. The takeover for
+        // that epoch may count this node towards its quorum, and would then rely on the lost data.
         let settled = self.view.epoch >= self.replica.promised().epoch;
         if self.registered && settled && self.view.epoch.0 > 0 && !self.view.members.contains(me) {
             self.replica.unmark(effects);
@@ -320,7 +320,8 @@ impl Core {
         }
         if let Some(known) = self.nodes.get_mut(&beat.node) {
             if known.disk_id != beat.disk_id && !known.is_expected() {
-                // A different disk under this node id is not the same node (INV-9).
+                // Ignore the heartbeat. It has a known node id but comes from a different disk, so the sender is not
+                // the same node (INV-9).
                 return;
             }
             if known.address != beat.address || known.disk_id != beat.disk_id {
@@ -329,7 +330,7 @@ impl Core {
                 effects.push(Effect::Peers(self.nodes.clone()));
             }
         } else {
-            // The node registered after this one, and the server has not announced it here yet.
+            // The sender registered after this node did, and the server's announcement of it has not arrived yet.
             let mut nodes = self.nodes.clone();
             let address = beat.address.clone();
             let disk_id = beat.disk_id;

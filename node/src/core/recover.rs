@@ -26,8 +26,8 @@ pub fn reconcile(
         return None;
     }
     if !epochs.holds(applied) {
-        // The log ends before the checkpoint, or has a failed coordinator's entry at that index. Replace it with an
-        // empty log that starts after the checkpoint.
+        // The log does not contain the checkpoint's last entry. Either the log is shorter, or it has an uncommitted
+        // entry from a failed coordinator at that index. Replace it with an empty log that starts after the checkpoint.
         return Some(vec![LogOp::Rebase(applied)]);
     }
     // The process may have ended before the log recorded the checkpoint.

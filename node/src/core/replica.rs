@@ -50,18 +50,19 @@ pub struct Replica {
     durable: EntryId,
     /// The promised epoch at startup. An earlier process may have coordinated that epoch.
     epoch_at_start: Epoch,
-    /// The last applied entry. A node that starts without a state begins at the log's base, which was committed.
+    /// The last applied entry. If the node starts without a state, this is initially the log's base, which is known to
+    /// be committed.
     applied: EntryId,
     /// The last entry of the newest checkpoint. After a snapshot transfer, this may be older than the entry that the
     /// log recorded.
     durable_applied: EntryId,
     /// The last committed entry, according to the coordinator that we promised to follow.
     committed: EntryId,
-    /// The last entry up to which the current coordinator's appends have proved that the two logs match.
+    /// The last entry up to which the local log is known to match the current coordinator's log.
     proven: EntryId,
     /// Set once the node has registered. Replies still wait until the server's response is durable.
     ready: bool,
-    /// Set while a snapshot transfer runs, to the promise under which it was ordered.
+    /// The promise under which the running snapshot transfer was ordered, or `None` if no transfer is running.
     copying: Option<Promise>,
     /// The state is missing or corrupt, and no snapshot transfer is running.
     needs_copy: bool,
@@ -113,8 +114,8 @@ impl Replica {
         self.log.meta.promised
     }
 
-    /// Whether an earlier process of this node may have coordinated this epoch and left entries in logs. If so, this
-    /// process must not coordinate it (INV-1).
+    /// Returns whether this node may have coordinated `epoch` before it restarted. If so, entries of that epoch may
+    /// exist in some logs, and the node must not coordinate the epoch again (INV-1).
     pub(super) fn may_have_coordinated(&self, epoch: Epoch) -> bool {
         epoch <= self.epoch_at_start
     }
@@ -191,8 +192,9 @@ impl Replica {
         self.answer_rounds(effects);
     }
 
-    /// Adds the operation that raises the promise, if the promise is new. A log match that the previous coordinator
-    /// proved does not count for the new one. The caller must [`submit`](Self::submit) the operations.
+    /// Adds the operation that raises the promise to `ops`, if the promise is new. Also resets `proven`, because
+    /// matching the previous coordinator's log says nothing about the new coordinator's log. The caller must
+    /// [`submit`](Self::submit) the operations.
     fn raise_promise(&mut self, promise: Promise, ops: &mut Vec<LogOp>) {
         if promise != self.log.meta.promised {
             assert!(self.log.meta.promised.admits(&promise), "promises rise only (INV-3)");
@@ -225,7 +227,8 @@ impl Replica {
     }
 
     pub(super) fn prepare(&mut self, call: CallId, prepare: Prepare, effects: &mut Vec<Effect>) {
-        // A node with data from an older incarnation holds no entries of this one, which is a valid response too.
+        // A node with data from an older incarnation can still promise. It responds that it has no entries of the new
+        // incarnation.
         let is_outdated = self.incarnation() < prepare.incarnation;
         let incarnation = prepare.incarnation.min(self.incarnation());
         if let Some(refused) = self.refusal(incarnation, prepare.promise) {

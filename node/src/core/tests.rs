@@ -1,4 +1,4 @@
-//! Runs the golden scripts in `testscripts/`. Each file checks one claim, which is its name.
+//! Runs the golden scripts in `testscripts/`. Each file tests one behaviour, which the file name describes.
 //!
 //! A script simulates everything around one node (n2 by default): the server, the coordinators, and the node's log,
 //! state and clock. Calls are named `c1`, `c2`, ..., and so are their responses. An entry is written as `3.6`, and a

@@ -1,8 +1,8 @@
 //! Applies entries to the state, and forwards the results.
 //!
 //! Entries stay in memory from when they are written until they are applied. Entries that were written before the
-//! process started, or while there was no state, are read from the log. Entries that take very long to apply, alone or
-//! together, are applied in slices, with other work in between.
+//! process started, or while there was no state, are read from the log. If an entry or a series of entries takes very
+//! long to apply, the work is split into slices, and other work runs between the slices.
 
 use std::collections::VecDeque;
 
@@ -32,8 +32,8 @@ pub(super) struct Applying {
     /// Frames that were read from the log. Each is decoded just before it is applied, so that it is still in the
     /// processor's cache then.
     read: Bytes,
-    /// The last committed entry at the time when the frames in `read` were requested. Later entries may have been
-    /// replaced since.
+    /// The commit index at the time when the frames in `read` were requested. Frames beyond this index must not be
+    /// applied, because the log may have replaced them since.
     read_through: Index,
     /// The entries that were most recently submitted to the log.
     pub(super) written: VecDeque<Entry>,
@@ -75,9 +75,11 @@ impl Driver {
         })
     }
 
-    /// Whether the log accepts more entries. The size limit is ignored in two cases in which the log cannot be
-    /// shortened yet. After a restart of all nodes, nothing is applied before the first entry of the new epoch. And a
-    /// node without a state needs the whole log before it can fetch a snapshot.
+    /// Returns whether the log accepts more entries. The size limit is ignored in two cases, because the log cannot be
+    /// shortened yet:
+    /// * Nothing has been applied yet. After all nodes restart, applying resumes only with the first entry of the new
+    ///   epoch.
+    /// * The node has no state. It needs the whole log before it can fetch a snapshot.
     pub(super) fn has_room(&self) -> bool {
         let is_within = self.log_bytes <= self.node.settings().log_bytes_max;
         is_within || !self.applying.has_begun || self.store.is_none()

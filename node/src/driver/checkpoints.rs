@@ -1,8 +1,8 @@
 //! Decides when to write a checkpoint and when to shorten the log.
 //!
-//! A checkpoint is due when the log since the last checkpoint is larger than half of the state (on some nodes, up to
-//! three quarters), so that startup never takes much longer than reading the state. The log keeps every entry that the
-//! newest checkpoint lacks, plus a tail for lagging members.
+//! A checkpoint is due when the log written since the last checkpoint exceeds half the size of the state. Some nodes
+//! wait until three quarters, so that checkpoints are staggered. As a result, startup never takes much longer than
+//! reading the state. The log keeps every entry that the newest checkpoint lacks, plus a tail for lagging members.
 
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::time::{Millis, Moment};
@@ -55,7 +55,8 @@ impl Driver {
         let applied = store.applied();
         let log_bytes_max = self.node.settings().log_bytes_max;
         let earliest = LOG_BYTES_MIN.max(store.bytes() as u64 / 2);
-        // Stagger the checkpoints of different nodes, because a commit needs only the disks of a majority.
+        // Stagger the checkpoints of different nodes. A commit needs only a majority of the disks, so one disk that is
+        // busy with a checkpoint does not delay it.
         let turn = self.node.node().map_or(0, |node| u64::from(node.0 % 3));
         let due_at = (earliest + turn * earliest / 4).min(log_bytes_max / 2);
         let is_due = self.checkpoints.log_bytes > due_at || self.log_bytes > log_bytes_max / 2;

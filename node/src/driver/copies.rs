@@ -220,7 +220,7 @@ impl Driver {
 // The receiving side.
 impl Driver {
     pub(super) fn copy_from(&mut self, order: CopyOrder) {
-        // Two states may not fit into memory.
+        // Drop the old state first, because it may not fit into memory together with the new state.
         self.drop_store();
         self.give_up_checkpoint();
         self.state_changed();
@@ -230,7 +230,8 @@ impl Driver {
             // The source's disk id is not known yet. The coordinator will order the transfer again.
             return self.copy_ended(None);
         };
-        // The order has the newest address, and the directory has the disk id.
+        // Prefer the source's address from the order, which is more recent than the directory's. The disk id comes from
+        // the directory.
         let is_named = !order.address.is_empty();
         let address = if is_named { order.address } else { known.address.clone() };
         let disk_id = known.disk_id;

@@ -1,5 +1,5 @@
-//! Carries out the effects of both cores, in order. Calls between the two go through the same queue as those from other
-//! machines.
+//! Performs the effects of the node core and the coordinator core, in order. Calls between the two cores go through the
+//! same queue as calls from other machines.
 
 use bytes::Bytes;
 use quorate_coordinator::effect::Effect as CoordinatorEffect;
@@ -38,7 +38,7 @@ impl Driver {
         let call = CallId(self.next_own_call);
         self.next_own_call += 1;
         self.own_calls.insert(call, then);
-        // Any deadline will do: only `Confirm` uses it, and no node sends that to itself.
+        // The deadline is arbitrary. Only `Confirm` uses a deadline, and a node never sends `Confirm` to itself.
         self.take_replica(call, request, self.now);
     }
 

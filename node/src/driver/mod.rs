@@ -147,7 +147,8 @@ pub struct Driver {
     rules_known: u32,
     /// A reference point that maps a monotonic time to the wall-clock time.
     clock: (Moment, Timestamp),
-    /// When a planned stop started, and, if this node is the coordinator, the epoch that it must hand over first.
+    /// Set during a planned stop. Holds the time at which the stop started and, if this node is the coordinator, the
+    /// epoch that it must hand over.
     stopping: Option<(Moment, Option<Epoch>)>,
     /// Data in memory is corrupt, so the node restarts from the data on disk.
     reopens: bool,
@@ -223,7 +224,8 @@ impl Driver {
     /// Sends the batches and read rounds that are due, and returns the outputs. Call this once no more inputs are
     /// ready, so that batches are as large as possible.
     pub fn settle(&mut self, probe: &mut impl Probe) -> Vec<Output> {
-        // Reset the work budget before and after, so that reads in rounds and other reads cannot starve each other.
+        // Reset the work budget both before and after running the cores. Reads that wait for a round and other reads
+        // then have separate budgets, and cannot starve each other.
         self.begin_turn();
         self.work.push_back(QueuedEvent::Coordinator(CoordinatorEvent::Drained));
         self.run_cores(probe);
@@ -246,7 +248,8 @@ impl Driver {
                 self.reopens = true;
             }
             if self.reopens {
-                // The files on disk are intact, and no consequence of the corruption may be allowed to change them.
+                // Drop all pending work. It may be based on the corrupt state, and must not change the files on disk,
+                // which are intact.
                 return self.work.clear();
             }
             match self.work.pop_front() {
@@ -393,8 +396,8 @@ impl Driver {
         self.store.as_ref()
     }
 
-    /// Returns the state, if it has been up to date at some point since this node started. A state that was only loaded
-    /// from a checkpoint may lack new users, or still contain removed ones.
+    /// Returns the state, but only if it has caught up with the cluster at least once since this node started. Until
+    /// then, the state from the checkpoint may lack new users or still contain removed users.
     #[must_use]
     pub fn caught_up_store(&self) -> Option<&Store> {
         let serves = self.coordinator.as_ref().is_some_and(Coordinator::is_serving);

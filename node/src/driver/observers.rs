@@ -110,7 +110,7 @@ impl Driver {
             let (&oldest, _) = silent.min_by_key(|(_, it)| it.heard_at).ok_or(Refused::Busy)?;
             known.remove(&oldest);
         }
-        // Operators see these texts on their terminals.
+        // Remove control characters and limit the length, because these texts are printed on operators' terminals.
         for text in report.problem.iter_mut().chain([&mut report.address]) {
             *text = text.chars().filter(|it| !it.is_control()).take(TEXT_CHARS_MAX).collect();
         }
@@ -131,7 +131,8 @@ impl Driver {
             // This node has restarted since the observer checked in.
             return self.answer_follow(call, Err(Refused::Behind));
         };
-        // A report is up to a second old, which would look like lag under load.
+        // Update the observer's revision from this call. The revision in its last report can be a second old, so a busy
+        // observer would appear to lag.
         known.report.revision = follow.after.revision;
         if let Some((earlier, ..)) = known.waiting.replace((call, follow, self.now)) {
             self.answer_follow(earlier, Err(Refused::Busy));

@@ -143,8 +143,8 @@ impl Driver {
         Ok((coordinator, store))
     }
 
-    /// Returns one lease with its keys, or all of the caller's leases in order of expiry. Either list may be long, so
-    /// it is charged to the user's share like a read.
+    /// Returns one lease with its keys, or all of the caller's leases in order of expiry. The result can be large, so
+    /// its cost is charged to the user, as for a read.
     fn leases(
         &mut self,
         who: &Principal,

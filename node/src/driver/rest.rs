@@ -16,8 +16,9 @@ impl Driver {
         self.node.settings().heartbeat_ms.times(if serves { 1 } else { 2 })
     }
 
-    /// Whether all nodes are live members, and no precise timeout (for a silent node, a lease or a watch) expires by
-    /// `until`. The shell is responsible for checking waiting calls and recent inputs.
+    /// Returns whether the node can rest until `until`. All nodes must be live members, and no timeout for a silent
+    /// node, a lease or a watch must expire before then. The shell separately checks for waiting calls and recent
+    /// inputs.
     #[must_use]
     pub fn may_rest(&self, until: Moment) -> bool {
         let node = &self.node;
@@ -39,7 +40,8 @@ impl Driver {
 }
 
 impl Input {
-    /// Whether an idle node receives this input regularly, and the input leaves no work for a tick.
+    /// Returns whether this is a periodic input that even an idle node receives, and that needs no follow-up work on
+    /// the next tick.
     #[must_use]
     pub fn is_routine(&self) -> bool {
         match self {

@@ -107,8 +107,8 @@ impl Driver {
     }
 }
 
-/// Whether a command is held back during a pause. Commands that finish a cross-shard transaction are not, because
-/// readers wait for that transaction's locks.
+/// Returns whether a command is held back during a write pause. Commands that finish a cross-shard transaction are
+/// never held back, because the readers are waiting for that transaction to release its locks.
 fn waits_during_pause(command: &Command) -> bool {
     match command {
         Command::Shard(command) => {

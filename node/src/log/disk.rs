@@ -33,9 +33,9 @@ pub const SEGMENT_BYTES_DEFAULT: u64 = 16 << 20;
 /// entry is written.
 const DROPPED_BYTES_MAX: u64 = 48 << 20;
 
-/// The number of zeros that are written after a group that reaches an unwritten part of a new file. The first write to
-/// a block also changes the file's metadata, so the sync takes three writes instead of one. Zeroing ahead means that
-/// only one of many small groups pays this cost.
+/// The number of zero bytes that are written ahead of the groups in a new file. The first write to a block also changes
+/// the file's metadata, so its sync takes three disk writes instead of one. Writing zeros ahead pays that cost once for
+/// many small groups.
 const TOUCH_BYTES: u64 = 256 << 10;
 
 /// The length of a segment for a single large group is rounded up to a multiple of this value.
@@ -129,8 +129,8 @@ impl<F: Files> DiskLog<F> {
         if log.segments.is_empty() || report.rot.is_some() || report.torn_bytes > 0 {
             log.start_segment(0)?;
         }
-        // This must not happen earlier, because only the new segment's header excludes the invalid segments from the
-        // chain.
+        // Set the invalid segments aside only now. Until the new segment's header is written, they are still part of
+        // the chain.
         log.set_aside(&invalid, &others, report.rot.is_some())?;
         Ok((log, report))
     }
@@ -391,8 +391,8 @@ impl<F: Files> DiskLog<F> {
             let name = FileName::Segment(number);
             self.files.remove(&name.to_string()).map_err(|error| at(name, &error))?;
         }
-        // Sync after each segment, so that a crash leaves no gap between segments, and no spare is overwritten under
-        // its old name.
+        // Sync the directory after each dropped segment. Otherwise a crash could leave a gap between segments, or a
+        // reused file could reappear under its old segment name.
         self.files.sync_names()
     }
 }

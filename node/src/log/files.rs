@@ -57,7 +57,7 @@ pub trait LogFile: Send {
     /// Makes all writes durable (fdatasync).
     ///
     /// # Errors
-    /// Fails if the disk fails. Data written since the last sync may then be lost, and another sync proves nothing.
+    /// Fails if the disk fails. Data written since the last sync may then be lost, even if a later sync succeeds.
     fn sync(&self) -> io::Result<()>;
 }
 
@@ -65,8 +65,8 @@ pub trait LogFile: Send {
 #[derive(Debug)]
 pub struct RealFiles {
     path: PathBuf,
-    /// This directory is locked in addition to the data directory, because someone may delete the lock file there, and
-    /// the log thread may outlive the core.
+    /// The open directory, which holds a lock. The lock on the data directory is not enough, because someone could
+    /// delete its lock file, and the log thread can outlive the core.
     directory: fs::File,
 }
 
@@ -114,8 +114,8 @@ impl Files for RealFiles {
             .create_new(true)
             .mode(0o600)
             .open(path)?;
-        // Do not rely on fallocate for this. ZFS does not journal the length that fallocate sets, so a power failure
-        // would truncate a synced file.
+        // Set the length explicitly instead of relying on fallocate. ZFS does not journal the length that fallocate
+        // sets, so a power failure would truncate a synced file.
         file.set_len(bytes)?;
         match retry_on_intr(|| rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, bytes)) {
             // This file system cannot reserve space. If space runs out, a later write fails.

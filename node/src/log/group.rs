@@ -128,7 +128,8 @@ impl Header {
     }
 }
 
-/// Whether an intact group of this segment, with this sequence number or a higher one, starts anywhere in `bytes`.
+/// Searches `bytes` at every offset for an intact group that has this `salt` and a sequence number of at least
+/// `sequence`. Returns whether such a group exists.
 pub(super) fn any_within(bytes: &[u8], salt: u64, sequence: u64) -> bool {
     let mut rest = bytes;
     while let Some(at) = rest.iter().position(|byte| *byte == MAGIC[0]) {

@@ -1,9 +1,9 @@
 //! The write-ahead log, which makes a node's entries and promises durable before they are acknowledged.
 //!
-//! A log holds some metadata ([`Meta`]), and entries with contiguous indexes after its *base*. The base is the last
-//! entry before the log, and counts as held. The log is written in *groups*: [`DiskLog::write`](disk::DiskLog::write)
-//! makes a slice of [`LogOp`]s durable atomically, with one fdatasync. A promise and the entries that raise it
-//! therefore become durable together.
+//! A log holds some metadata ([`Meta`]), and entries with contiguous indexes after its *base*. The base is the entry
+//! just before the first stored entry, and the log is considered to hold it too. The log is written in *groups*:
+//! [`DiskLog::write`](disk::DiskLog::write) makes a slice of [`LogOp`]s durable atomically, with one fdatasync. So if
+//! an append raises the promise, the new promise and the entries become durable together.
 //!
 //! A failed write or sync is never retried. The log refuses every later call, and the caller exits the process. The
 //! next open determines what reached the disk.

@@ -125,8 +125,8 @@ pub(super) fn recover<F: Files>(
 
     let LogState { meta, epochs } = &mut log.index.state;
     let lost = match log.segments.first() {
-        // A log never starts after `durable_applied`. This log has lost the acknowledged group that recorded that
-        // value, or its oldest segments.
+        // An intact log never starts after `durable_applied`. So either the group that recorded a higher
+        // `durable_applied` is lost, or the oldest segments are.
         Some(oldest) if epochs.base() > meta.durable_applied => {
             let file = FileName::Segment(oldest.number).to_string();
             let what =
@@ -141,9 +141,11 @@ pub(super) fn recover<F: Files>(
     };
     log.report.rot = log.report.rot.take().or(bad_header).or(lost);
     if log.report.rot.is_some() {
-        // The next segment's header carries this flag, so it is as durable as the loss.
+        // The flag is written in the next segment's header. That header also makes the truncation permanent, so both
+        // become durable together.
         meta.lost_data = true;
-        // The base never passes `durable_applied`, so the group that recorded the higher value was lost.
+        // The base of an intact log is never beyond `durable_applied`. If it is now, the group that raised
+        // `durable_applied` was lost, so restore the value from the base.
         meta.durable_applied = meta.durable_applied.max(epochs.base());
     }
     numbers.retain(|it| log.segments.binary_search_by_key(it, |valid| valid.number).is_err());
@@ -189,8 +191,8 @@ fn open_segment<F: Files>(
     Ok((Segment { number, file, bytes, used: 0, touched: bytes }, header))
 }
 
-/// Fails if a segment is missing, given the header of the oldest segment in the chain and the numbers of all segments.
-/// Segments are dropped oldest first, so a segment that is missing between two others was not dropped.
+/// Fails if a segment is missing. `oldest` is the header of the oldest segment in the chain, and `numbers` lists all
+/// segment files. Segments are dropped oldest first, so a gap between two segments means that a file was lost.
 fn check_start(
     oldest: Option<&SegmentHeader>,
     numbers: &[u64],
@@ -198,8 +200,8 @@ fn check_start(
 ) -> Result<(), OpenError> {
     let missing = match oldest {
         Some(oldest) if numbers[0] < oldest.number && oldest.previous != 0 => oldest.previous,
-        // An unfinished first start leaves only `new-` files. Any other file shows that a log existed. That log's
-        // newest segment had a higher number than all of these files, and is missing.
+        // There are no segments. An interrupted first start leaves only `new-` files, so any other file proves that a
+        // log existed. In that case, report the number after the highest leftover file as missing.
         None if numbers.is_empty() => {
             let leftovers = others.iter().filter(|name| !matches!(name, FileName::New(_)));
             match leftovers.map(|name| name.number()).max() {
@@ -291,8 +293,8 @@ impl<File: LogFile> RecoveredLog<File> {
             if let LogOp::Append { prev, .. } = op
                 && prev.index < self.index.state.epochs.base().index
             {
-                // The append truncates the log back to an entry in a segment that was dropped later. The log then
-                // starts at that entry. `recover` checks whether it starts too late.
+                // This append truncates the log to an entry whose segment was dropped later. Restart the log at that
+                // entry. `recover` later checks that the log does not start after `durable_applied`.
                 self.index.restart(*prev);
             }
             self.index.apply(op, segment, &mut at)?;

@@ -17,8 +17,8 @@ pub struct LogState {
     pub epochs: EpochIndex,
 }
 
-/// The invariant that an operation violates. During a write, a violation is a bug. In a file, it means that no log
-/// wrote the file.
+/// The invariant that an operation violates. During a write, a violation is a bug. During recovery, it means that the
+/// file was not written by this program.
 pub(crate) type BrokenRule = &'static str;
 
 impl LogState {

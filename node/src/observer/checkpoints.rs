@@ -1,5 +1,5 @@
-//! Periodically writes a checkpoint, and fetches a snapshot from a source whose log does not continue the observer's
-//! state.
+//! Writes periodic checkpoints of an observer's state. Also fetches a snapshot if the source's log lacks the entries
+//! that the observer needs next.
 //!
 //! A snapshot replaces neither the state nor the checkpoint until it is complete. If the snapshot is from a newer
 //! history, the observer's state may contain acknowledged writes that the cluster has abandoned. The observer therefore
@@ -20,11 +20,12 @@ use crate::reader::Reader;
 /// The shortest time between two checkpoints.
 const SAVE_INTERVAL_MIN: Millis = Millis(10_000);
 
-/// A large state is saved less often, so that the disk receives at most about this many bytes per millisecond on
-/// average.
+/// The maximum average write rate of checkpoints, in bytes per millisecond. A large state is saved less often to stay
+/// within it.
 const BYTES_PER_MS: u64 = 1 << 10;
 
-/// A change of users or roles is saved this many times sooner, because a restart must not restore a revoked permission.
+/// After a change to users or roles, the interval between checkpoints is divided by this factor, because a restart
+/// should not restore a revoked permission.
 const ACCESS_SAVE_SPEEDUP: u64 = 10;
 
 #[derive(Debug)]
@@ -102,13 +103,14 @@ impl Driver {
         self.out.push(Output::CheckpointStep(self.checkpoints.number, step));
     }
 
-    /// Whether the state needs saving. A state that was never up to date is not saved, because it would answer weak
-    /// reads after a restart.
+    /// Returns whether the state needs saving. A state that has never caught up is not saved, because the observer
+    /// would serve weak reads from that incomplete state after a restart.
     fn has_unsaved_state(&self) -> bool {
         self.age().is_some() && self.store.applied() != self.checkpoints.saved
     }
 
-    /// Whether a planned stop has nothing left to save. A planned stop does not retry after a failure.
+    /// Returns whether a planned stop has finished saving the state. If a checkpoint has failed, the stop does not
+    /// retry it.
     pub(super) fn is_done_saving(&self) -> bool {
         let Checkpoints { writing, failure, .. } = &self.checkpoints;
         let must_save = self.has_unsaved_state() && failure.is_none();
@@ -147,7 +149,7 @@ impl Driver {
                 self.checkpoints.writing = Some(own);
                 match self.store.part(snapshot, self.part_bytes) {
                     _ if self.store.is_damaged() => self.step(CheckpointStep::GiveUp),
-                    // An observer has no log that competes for the disk.
+                    // Write without pauses, because an observer has no log that competes for the disk.
                     Some(part) => self.step(CheckpointStep::Part { part, urgent: true }),
                     None => self.step(CheckpointStep::End(at)),
                 }

@@ -1,7 +1,8 @@
 //! Follows a source: checks in, asks for entries, applies them, and asks again.
 //!
-//! Any failure ends the current *attempt*, and the next attempt starts with the best source. No response from a source
-//! can end the process or destroy the state, because if the cluster is lost, this may be the last copy of the data.
+//! An *attempt* is the period during which the observer follows one source. Any failure ends the attempt, and the next
+//! attempt chooses the best source again. No response from a source can end the process or destroy the state, because
+//! the observer may hold the last copy of the data if the cluster is lost.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -92,7 +93,8 @@ pub(super) struct Following {
     asked_at: Moment,
     pub(super) timeout: Millis,
     batch_bytes: u32,
-    /// The entries that are not applied yet, and the age that the state will have once they are.
+    /// The received entries that are not applied yet. `aged_then` is the age that the state will have once they are
+    /// applied.
     entries: VecDeque<Entry>,
     aged_then: Option<(Moment, Millis)>,
     progress: ApplyLoop,
@@ -139,8 +141,8 @@ impl Following {
         self.check_in_after = CHECK_IN_INTERVAL_MIN;
     }
 
-    /// Whether the state had been unchanged for longer than `span` when the last call was made. The time of the call
-    /// counts, because its response may have been delayed.
+    /// Returns whether the state had been unchanged for longer than `span` when the last call was sent. Uses the send
+    /// time rather than the current time, because the response may have been delayed.
     fn was_idle_for(&self, span: Millis) -> bool {
         self.asked_at > self.applied_at + span
     }
@@ -220,7 +222,8 @@ impl Driver {
         self.following.find_at = Some(self.now + FIND_INTERVAL);
         match found {
             Ok(addresses) => self.sources.set_found(addresses),
-            // The known nodes may still respond, even if the configured machine is gone.
+            // Ignore the failure while a source is responding. The observer can follow that source even if the
+            // configured address is unreachable.
             Err(_) if self.following.source.as_ref().is_some_and(|it| it.node.is_some()) => {}
             Err(failed) => self.note_problem(failed.into()),
         }
@@ -269,7 +272,8 @@ impl Driver {
         let is_first = source.node.is_none();
         let news = match answer {
             Ok(SourceResponse::CheckIn(Ok(news))) => *news,
-            // The check-in's response may be queued behind a large one. The call for entries has its own timeout.
+            // Ignore the failure of any check-in after the first. Its response may just be queued behind a large batch,
+            // and the call for entries has its own timeout.
             _ if !is_first => return,
             Ok(_) => {
                 return self.fail(Problem::Transient("the source node is not ready".to_owned()));
@@ -328,7 +332,7 @@ impl Driver {
         self.fetch(SourceRequest::Follow { follow }, Purpose::Follow);
     }
 
-    /// Whether the source is the coordinator, although another node could be the source.
+    /// Returns whether the observer is following the coordinator even though another node is available as a source.
     fn follows_coordinator_needlessly(&self) -> bool {
         let (Some(source), Some((coordinator, address))) =
             (&self.following.source, self.coordinator())
@@ -387,7 +391,8 @@ impl Driver {
                 Problem::Transient("the source node has an outdated history".to_owned())
             }
             _ if self.may_copy(&source) => return self.open_copy(),
-            // The source was up to date well after we received our last entry, yet it lacks that entry.
+            // The source lacks the observer's last entry, although the source was up to date long after the observer
+            // received that entry. So the cluster has lost the entry.
             _ if is_current && self.following.was_idle_for(self.source_age_max().times(3)) => {
                 Problem::Permanent(OLDER_HISTORY.to_owned())
             }

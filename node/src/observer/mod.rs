@@ -46,8 +46,8 @@ use sources::Sources;
 
 pub use message::{CallFailed, Input, Output, Purpose};
 
-/// An observer's state may be this much older than a node's before it counts as behind. This gives the observer time to
-/// find another source.
+/// The additional staleness that an observer's state is allowed, compared with a node's, before it counts as behind.
+/// This gives the observer time to find another source.
 const BEHIND_LATER: Millis = Millis(2_500);
 
 /// The initial state of an observer.

@@ -13,8 +13,8 @@ use super::{CallFailed, Driver, Output, Purpose};
 use crate::core::event::CallId;
 use crate::reader::{Answers as _, status_of};
 
-/// An observer that has heard from no node for this long is cut off. It then forwards nothing, so that its clients get
-/// a definite outcome.
+/// An observer counts as cut off after it has heard from no node for this long. It then refuses requests instead of
+/// forwarding them, so that clients know that their requests were not executed.
 const CUT_OFF_AFTER: Millis = Millis(5_000);
 
 /// The timeout for a call to the coordinator. The client then retries, possibly over a new connection.
@@ -78,8 +78,8 @@ impl Driver {
         self.out.answer(call, response);
     }
 
-    /// Whether the observer is cut off. This is also true if nodes respond but the observer cannot follow them, because
-    /// a client would then never see its own writes here.
+    /// Returns whether the observer is cut off from the cluster. An observer that reaches nodes but cannot follow them
+    /// also counts as cut off, because its clients would never be able to read their own writes.
     fn is_cut_off(&self) -> bool {
         let is_silent = self.following.heard_at.is_none_or(|at| self.now >= at + CUT_OFF_AFTER);
         is_silent || self.following.needs_operator()
@@ -118,7 +118,7 @@ impl Driver {
         let Some(forwarded) = self.forwarded.remove(&call) else { return };
         let response = match answer {
             Ok(SourceResponse::Forward(response)) => match response.refused() {
-                // The hint would redirect the client to an address that it may be unable to reach.
+                // Do not pass on the coordinator hint, because the client may be unable to reach that address.
                 Some(Refused::NotCoordinator { .. }) => forwarded.refusal,
                 _ => return self.out.answer(call, *response),
             },
@@ -129,8 +129,8 @@ impl Driver {
         self.out.answer(call, response);
     }
 
-    /// Ends the calls that were forwarded to a replaced coordinator. That coordinator may hang, so the clients should
-    /// retry now.
+    /// Fails the calls that were forwarded to a coordinator that has since been replaced. The old coordinator may never
+    /// respond, so the clients should retry now.
     pub(super) fn coordinator_may_have_changed(&mut self) {
         let coordinator = self.coordinator().map(|(node, _)| node);
         for (call, forwarded) in self.forwarded.extract_if(.., |_, it| Some(it.to) != coordinator) {

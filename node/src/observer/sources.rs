@@ -41,7 +41,7 @@ impl Sources {
         self.failed_at.get(address).is_none_or(|at| now >= *at + AVOIDED_FOR)
     }
 
-    /// The best source that may be called now.
+    /// Returns the address of the best source, or `None` if it failed too recently to be called again.
     pub(super) fn choose(&self, news: &News, now: Moment) -> Option<String> {
         let rank = |node: NodeId| match &news.view {
             Some(view) if view.coordinator == node => 1,

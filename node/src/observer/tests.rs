@@ -1,4 +1,4 @@
-//! Runs the golden scripts in `testscripts/`. Each file checks one claim, which is its name.
+//! Runs the golden scripts in `testscripts/`. Each file tests one behaviour, which the file name describes.
 //!
 //! A script simulates everything around one observer. A real node responds at every address. Check-ins and checkpoint
 //! steps complete immediately, and other calls wait for the script. An entry is written as `1.3`, and a range of

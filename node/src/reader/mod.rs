@@ -46,7 +46,7 @@ pub(crate) struct Reader<'a> {
     pub(crate) me: NodeId,
     /// `None` while the state is missing or corrupt.
     pub(crate) store: Option<&'a Store>,
-    /// The maximum age of the state. Weak reads are refused if this is `None`.
+    /// An upper bound on how stale the state is. Weak reads are refused if this is `None`.
     pub(crate) age: Option<Millis>,
     /// The state is recent enough to authenticate users.
     pub(crate) has_caught_up: bool,
@@ -79,8 +79,8 @@ impl<'a> Reader<'a> {
         Ok(store)
     }
 
-    /// Returns the cursors that the caller may change. The list may be long, so it is charged to the user's share like
-    /// a read.
+    /// Returns the cursors that the caller is allowed to change. The list can be long, so its cost is charged to the
+    /// user, as for a read.
     pub(crate) fn cursors(&mut self, who: &Principal) -> Result<Cursors, Refused> {
         let store = self.store_for(who, Action::Inquire)?;
         self.waiting.shares.admit(store, who, self.now)?;

@@ -44,8 +44,8 @@ pub(crate) struct Reads {
     nearby: Group,
     /// Nearby reads whose call to the coordinator is in flight.
     asked: Option<(NodeId, Group)>,
-    /// The number of the last call. Responses to earlier calls are ignored, because they were confirmed before this
-    /// call's reads arrived.
+    /// The number of the latest call to the coordinator. Responses to earlier calls are ignored, because their
+    /// confirmations may predate the reads that are now waiting.
     last_ask: u64,
     /// Nearby reads that wait for the local state to apply the confirmed entry.
     pub(crate) confirmed: Vec<(Confirmed, Group)>,
@@ -61,7 +61,8 @@ impl Reads {
 }
 
 impl Reader<'_> {
-    /// Handles a weak read, or a read that the coordinator must confirm. After the latter, call [`ask`](Self::ask).
+    /// Handles a weak read or a nearby read. After a nearby read, the caller must call [`ask`](Self::ask) to request
+    /// the coordinator's confirmation.
     pub(crate) fn read(&mut self, call: CallId, who: Principal, read: Read, deadline: Moment) {
         let waiting = WaitingRead { call, who, read, deadline };
         if let Some(refused) = waiting.read.validation_error() {
@@ -86,12 +87,13 @@ impl Reader<'_> {
             Some(_) if self.age.is_none() => {
                 self.refuse_read(waiting.call, Refused::Behind);
             }
-            // Wait only if this shard owns the keys. Otherwise the revision may belong to the shard that does.
+            // Wait for the revision only if this shard owns the keys. Otherwise the requested revision may be from
+            // another shard.
             Some(store)
                 if store.revision() < waiting.read.at_least
                     && store.admits_weakly(&waiting.read.txn).is_ok() =>
             {
-                // The read may wait for a long time, which only an authenticated user is allowed to do.
+                // Only authenticated users are allowed to queue a read, because it can wait for a long time.
                 match store.authorize(&waiting.who, Action::Inquire) {
                     Ok(()) => self.waiting.reads.weak.push(waiting),
                     Err(denial) => self.refuse_read(waiting.call, denial.into()),
@@ -118,11 +120,12 @@ impl Reader<'_> {
         self.out.answer(*call, KvResponse::Read(reply));
     }
 
-    /// Returns the recipient and number of the confirmation call to make now, if reads are waiting for one and none is
-    /// in flight.
+    /// Decides whether to ask the coordinator for a confirmation now. If reads are waiting and no call is in flight,
+    /// returns the coordinator's id and the number of the new call.
     #[must_use]
     pub(crate) fn ask(&mut self, coordinator: Option<NodeId>) -> Option<(NodeId, u64)> {
-        // A replaced coordinator may hang, and the call to it would block all reads until it times out.
+        // If the coordinator has changed, requeue the reads. The old coordinator may never respond, which would block
+        // all reads until the call times out.
         let superseded = self.waiting.reads.asked.take_if(|(asked, _)| Some(*asked) != coordinator);
         self.waiting.reads.nearby.extend(superseded.into_iter().flat_map(|(_, waiting)| waiting));
         if self.waiting.reads.asked.is_some() || self.waiting.reads.nearby.is_empty() {
@@ -166,7 +169,8 @@ impl Reader<'_> {
                 self.refuse_reads(waiting, &Refused::Damaged);
                 continue;
             };
-            // Compare whole entry ids, because an observer's state may have more entries, from an abandoned history.
+            // Compare entry ids including their epochs, not just indexes. An observer's state can have a higher index
+            // but belong to an abandoned history.
             if store.applied() < confirmed.applied {
                 self.waiting.reads.confirmed.push((confirmed, waiting));
                 continue;

@@ -1,10 +1,11 @@
 //! Watches: calls that wait for the changes of a range.
 //!
-//! A watch sees only applied entries, which are committed. If the local state is behind, no watch waits here, because
-//! the changes may never arrive.
+//! A watch sees only applied entries, which are committed. If the local state is behind, watches are refused instead of
+//! waiting, because the changes may never reach this node.
 //!
-//! Waiting watches are indexed by their ranges. A change wakes the watches of its key, and costs the others nothing.
-//! All waiting watches are at the same revision, so a compaction cannot overtake a watch that has missed nothing.
+//! Waiting watches are indexed by their ranges. A change wakes only the watches whose range contains its key, and
+//! causes no work for other watches. All waiting watches advance to the newest revision together, so a watch on an
+//! unchanged range never fails because of a compaction.
 //!
 //! Permissions are checked against the state that answers the watch, so no user sees data that was written after their
 //! permission was revoked.
@@ -56,8 +57,8 @@ pub(crate) struct Watches {
 }
 
 impl Watcher {
-    /// Whether the watch is answered at the next revision, even if nothing has changed in its range. A watch that has
-    /// received part of a revision may be waiting for the remainder.
+    /// Returns whether the watch must be answered at the next revision, even if nothing has changed in its range. For
+    /// example, a watch that has received part of a revision may be waiting to learn that the revision is complete.
     fn wants_any_revision(&self) -> bool {
         self.watch.eager || self.watch.scope == WatchScope::Layers || self.watch.after.changes > 0
     }
@@ -132,7 +133,8 @@ impl Reader<'_> {
         let refused = if watch.range.first().is_system() {
             Some(Refused::Invalid { why: SYSTEM_KEYS_ARE_RESERVED.to_owned() })
         } else if who == Principal::Machine {
-            // A machine's permissions do not depend on the state, and its feed serves many users.
+            // Never refuse a machine. Its permissions do not depend on the state, and its watch is a change feed that
+            // serves many users.
             None
         } else if watch.scope == WatchScope::Layers {
             Some(Refused::Invalid { why: SYSTEM_KEYS_ARE_RESERVED.to_owned() })
@@ -146,7 +148,7 @@ impl Reader<'_> {
         if let Some(refused) = refused {
             return self.answer_watch(call, WatchReply::Refused(refused));
         }
-        // An empty response must arrive before the caller's timeout.
+        // Use an earlier deadline than the caller's, so that the empty response arrives before the caller times out.
         let deadline = self.now + Millis(deadline.since(self.now).0 * 4 / 5);
         // Charge the user for searching the history. Later changes cost little.
         let cost = |reader: &Self| reader.store.map_or(0, Store::cost);

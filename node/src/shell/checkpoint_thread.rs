@@ -17,7 +17,7 @@ use crate::driver::{CheckpointReply, CheckpointStep};
 /// checkpoint is urgent. The pause leaves the disk to the log.
 const PAUSE_FACTOR: u32 = 3;
 
-/// The longest pause, so that a temporary disk stall does not delay the next steps any longer.
+/// The maximum length of a pause. Without this limit, a temporary disk stall would cause a very long pause afterwards.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Performs checkpoint steps until the queue closes. An unfinished checkpoint is abandoned.
@@ -85,8 +85,8 @@ pub(super) fn run<D>(
     }
 }
 
-/// Waits for the next step, and meanwhile frees the old checkpoint incrementally. When a step arrives, the remainder is
-/// freed at once, because the step may need the space.
+/// Waits for the next step, and meanwhile frees the old checkpoint file incrementally. When a step arrives, the rest of
+/// the file is freed at once, because the step may need the disk space.
 fn next_step<T>(steps: &Jobs<T>, mut replaced: Option<Replaced>) -> Option<T> {
     while let Some(rest) = replaced {
         let begun = Instant::now();

@@ -28,8 +28,8 @@ use crate::driver::Driver;
 /// as busy.
 const USER_BYTES_MAX: usize = 64 << 20;
 
-/// The minimum size that a call is counted as. This limits a user to 8,192 calls, an eighth of the capacity of any of a
-/// node's queues.
+/// The minimum size at which a call is charged to its user's memory budget. This limits a user to 8,192 outstanding
+/// calls, which is an eighth of the capacity of a node's queues.
 const CALL_BYTES_MIN: usize = 8 << 10;
 
 /// The maximum number of changes of one command that the audit log lists.

@@ -1,8 +1,9 @@
 //! Heartbeats, which have their own thread, runtime and connections.
 //!
-//! Nothing here waits for the core, the log or the state, so a slow disk or a busy core delays no heartbeat. The core
-//! thread publishes this node's heartbeat after its steps, and collects the heartbeats of other nodes on each tick.
-//! Only if the process is traced does a heartbeat wait, for its line in the trace: see `docs/guides/tracing.md`.
+//! The heartbeat thread never waits for the core, the log or the state, so a slow disk or a busy core does not delay
+//! heartbeats. The core thread publishes this node's heartbeat after its steps, and collects the heartbeats of other
+//! nodes on each tick. The one exception is a traced process, in which each heartbeat waits until its trace line is
+//! written. See `docs/guides/tracing.md`.
 //!
 //! A hung core must not appear alive. If the core has published nothing for `suspect_after`, this thread stops sending
 //! heartbeats, so that the other nodes continue without this one.
@@ -37,7 +38,8 @@ const TIMEOUT_BEATS: u32 = 3;
 /// The shortest timeout of a call. A late answer still shows that the node is alive.
 const TIMEOUT_MIN: Duration = Duration::from_millis(200);
 
-/// The delay before reconnecting after a connection broke. By then, an exiting process has also closed its port.
+/// The delay before reconnecting after a connection broke. If the peer is exiting, it has closed its port by then, so
+/// the reconnect is refused.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The state that the core thread and the heartbeat thread share.
@@ -55,7 +57,7 @@ struct HeardBeat {
     came_at: Option<Instant>,
 }
 
-/// Heartbeats that the core thread has taken are dropped when more than this many are stored.
+/// If more heartbeats than this are stored, the ones that the core thread has already taken are dropped.
 const HEARD_MAX: usize = 64;
 
 /// This node's beat.
@@ -266,7 +268,8 @@ async fn call(
         }
         let pause = until_next_beat(time_of_day.unwrap_or_default(), beats.own().interval);
         let rest = pause.saturating_sub(begun.elapsed());
-        // Retry early only once in a row, in case the node responds and then disconnects every time.
+        // Never retry early twice in a row. A node that disconnects after every response would otherwise cause a busy
+        // loop.
         if !answered || hurried {
             hurried = false;
             tokio::time::sleep(rest).await;
@@ -278,9 +281,9 @@ async fn call(
     }
 }
 
-/// Returns the time until the next heartbeat. Heartbeats are sent at multiples of the interval by the wall clock, so
-/// that those of all nodes arrive together and threads wake less often. Even if that clock jumps, the pause is at most
-/// one interval.
+/// Returns the time until the next heartbeat. Heartbeats are sent when the wall-clock time is a multiple of the
+/// interval. The heartbeats of all nodes then arrive together, so threads wake less often. Even if the wall clock
+/// jumps, the result is at most one interval.
 fn until_next_beat(time_of_day: Duration, interval: Duration) -> Duration {
     let past_us = time_of_day.as_micros() % interval.as_micros().max(1);
     interval - Duration::from_micros(past_us as u64)

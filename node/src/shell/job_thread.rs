@@ -15,8 +15,8 @@ pub(crate) struct JobThread<Job> {
 }
 
 impl<Job: Send + 'static> JobThread<Job> {
-    /// Starts the thread. `work` processes jobs until the queue closes, and reports its own failures. This function
-    /// reports panics.
+    /// Starts the thread. `work` must process jobs until the queue closes, and report its own errors. If `work` panics,
+    /// the panic is reported to `inbox`.
     pub(crate) fn start<D: Send + 'static>(
         name: &'static str,
         inbox: Inbox<D>,
@@ -44,7 +44,7 @@ impl<Job: Send + 'static> JobThread<Job> {
     }
 }
 
-/// The thread's end of the queue. Waiting for a job counts as progress.
+/// The receiving end of the job queue. A thread that is waiting for a job counts as making progress, not as stuck.
 pub(crate) struct Jobs<Job> {
     receiver: Receiver<Job>,
     thread: WatchedThread,

@@ -81,7 +81,8 @@ fn write(log: &mut DiskLog<impl Files>, ops: &[LogOp]) -> io::Result<()> {
     Ok(())
 }
 
-/// Merges the waiting steps into one group, up to its size limit. Puts the first other job into `held_back`.
+/// Merges the queued writes into one group, up to the group's size limit. The first job that cannot be merged is stored
+/// in `held_back`.
 fn merge_writes(
     mut ticket: Ticket,
     mut ops: Vec<LogOp>,

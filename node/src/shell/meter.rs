@@ -51,7 +51,7 @@ pub(super) struct Meter {
     /// Answered requests, by operation and outcome.
     requests: BTreeMap<(&'static str, &'static str), u64>,
     coordinator: Option<NodeId>,
-    /// The batches whose changes are not all answered, oldest first.
+    /// The batches that still have unanswered changes, oldest first.
     batches: VecDeque<Batch>,
     log_writes: VecDeque<(Ticket, Instant)>,
     apply_began: Option<Instant>,
@@ -156,7 +156,7 @@ impl Meter {
         let histogram = match response {
             KvResponse::Read(_) => &mut self.meters.reads,
             KvResponse::Change(_) => &mut self.meters.changes,
-            // A watch is slow on purpose.
+            // Do not measure the latency of watches, which are meant to wait.
             _ => return,
         };
         let total = asked.at.elapsed();

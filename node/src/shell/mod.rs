@@ -131,8 +131,8 @@ pub enum Error {
     /// The node could not continue without violating a guarantee.
     #[error("the node stopped itself: {0}")]
     Failed(String),
-    /// The node's log or memory is corrupt. [`run`] never returns this error. It reopens the files instead, which
-    /// truncates the lost data.
+    /// The node's log or memory is corrupt. [`run`] never returns this error. It reopens the data files instead, which
+    /// truncates the log at the corruption.
     #[error("damaged data: {0}")]
     Damaged(String),
     /// The operating system refused a resource that the node needs.
@@ -310,8 +310,8 @@ impl Process for Node {
             if self.driver.may_end(self.shell.now()) {
                 return Ok(());
             }
-            // Move the timer later only after a tick. Under load, moving it back and forth would cost more than it
-            // saves.
+            // Postpone the timer only after it has fired. Under load, resetting it on every input would cost more than
+            // the occasional unnecessary tick.
             let next = self.next_tick().into();
             if next < tick.deadline() || tick.is_elapsed() {
                 tick.as_mut().reset(next);
@@ -462,8 +462,8 @@ impl Node {
         });
     }
 
-    /// Returns the connection to a node, or `None` if its address is unknown. The connection reaches only the disk that
-    /// the directory binds to the node, never another disk at that address.
+    /// Returns the connection to a node, or `None` if its address is unknown. The connection checks the node's disk id
+    /// from the directory, so it never reaches a different node at the same address.
     fn link(&mut self, to: NodeId) -> Option<&Link<ReplicaRequest, ReplicaResponse>> {
         if !self.links.contains_key(&to) {
             let Registration { address, disk_id, .. } = self.driver.node().nodes().get(&to)?;
@@ -493,8 +493,9 @@ impl Node {
             return inbox.drive(driver::Input::Answered { then, answer: None });
         };
         let answer = link.call(request, timeout);
-        // The runtime has one thread, and polls new tasks in the order in which they were spawned, so the requests are
-        // sent in order. An append that overtook another would be answered with a gap, and sent again.
+        // The requests are sent in order, because the single-threaded runtime polls new tasks in the order in which
+        // they were spawned. If an append did overtake another, the receiver would report a gap, and the append would
+        // be sent again.
         tokio::spawn(essential("a call to a node", async move {
             let answer = answer.await.ok().map(Response::Replica);
             drop(span);

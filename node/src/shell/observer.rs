@@ -63,7 +63,8 @@ pub async fn run(
     process::run::<Observer>(config, listener, stop).await
 }
 
-/// The driver, and the cluster of one node that its gateways see.
+/// The observer's driver, together with the view and directory that its gateways see. Both list the observer as the
+/// cluster's only node.
 struct Observing {
     driver: Driver,
     view: Option<View>,
@@ -336,7 +337,8 @@ impl Observer {
         let inbox = self.shell.inbox.clone();
         tokio::spawn(essential("a call to the source", async move {
             let answer = answer.await;
-            // No source sends us the revocation list any more, so we would never learn of other revocations either.
+            // Stop, because the nodes reject this observer's revoked certificate. The observer would no longer receive
+            // the revocation list, and would keep accepting certificates that are revoked later.
             if matches!(answer, Err(CallError::Rejected(ConnectError::Revoked))) {
                 return inbox.put(Input::Failed(Error::Failed(OURS_IS_REVOKED.to_owned())));
             }

@@ -43,8 +43,8 @@ impl Servers {
     async fn ask(&self, request: RegistryRequest) -> Result<RegistryResponse, CallError> {
         let leader = self.leader().clone();
         if let Some(leader) = leader {
-            // The cluster may have grown beyond the configured list, so a single configured server need not be the
-            // leader.
+            // Wait the full timeout only if the last known leader is the only configured server. The leader can be
+            // outside the configured list if the cluster has grown.
             let is_only = self.given.iter().all(|given| given.address() == leader.address());
             let call_timeout = if is_only { TIMEOUT } else { ATTEMPT_TIMEOUT };
             match leader.call(request.clone(), call_timeout).await {
@@ -56,7 +56,8 @@ impl Servers {
         let link = |address: &str| link(address, &self.cluster);
         match ask_leader(self.given.iter().cloned(), link, request, TIMEOUT).await {
             Ok((leader, answer)) => {
-                // Any server answers this, not only the leader.
+                // Do not record the responder as the leader after a `Coordinator` request, because any server answers
+                // that request.
                 if !matches!(answer, RegistryResponse::Coordinator(_)) {
                     *self.leader() = Some(leader);
                 }
@@ -73,8 +74,8 @@ impl Servers {
         self.leader.lock()
     }
 
-    /// Sends a request from the driver. Only a resignation is retried here until a server responds. The cores retry the
-    /// other requests for as long as they matter.
+    /// Sends a request from the driver. This method retries only resignations. The node and coordinator cores retry
+    /// other requests themselves, for as long as the requests are relevant.
     pub(crate) async fn send(&self, request: &RegistryRequest) -> Option<RegistryResponse> {
         let is_repeated = matches!(request, RegistryRequest::Resign { .. });
         let mut attempts = if is_repeated { RESIGN_ATTEMPTS_MAX } else { 1 };

@@ -36,8 +36,8 @@ impl Node {
     }
 }
 
-/// Whether an input lets the node stay idle. A call that changes something leads to an input from the log, which is not
-/// routine.
+/// Returns whether the node can stay idle after this input. Client calls count as routine, because any call that
+/// changes data is followed by an input from the log, which is not routine.
 pub(super) fn is_routine(input: &Input) -> bool {
     match input {
         Input::Kv(..) | Input::Login(..) | Input::Source(..) => true,

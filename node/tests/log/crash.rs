@@ -14,7 +14,7 @@ struct Subject {
     disk: TornDisk,
     log: Option<DiskLog<TornFiles>>,
     acknowledged: Model,
-    /// The contents that the log may have instead, after a failed write.
+    /// The other possible contents of the log after a failed write, in case that write reached the disk.
     unknown: Option<Model>,
     rng: SeededRng,
     /// The number of failed calls.
@@ -30,7 +30,8 @@ enum Act {
     Read(u16),
     /// The process ends and starts again. Unsynced writes are kept for now.
     Kill,
-    /// The power fails and returns, using the given seed, and fails again after the given number of changes.
+    /// A power failure, simulated with the given seed. After the restart, the power fails again after the given number
+    /// of changes.
     Crash(u64, u8),
     /// The power fails after the given number of changes.
     FailPower(u8),
@@ -236,8 +237,8 @@ fn a_group_costs_one_sync_and_no_group_none() {
     assert_eq!(subject.disk.syncs(), before + 2);
 }
 
-/// After a failed sync, a group can be read although it is not on disk. The next open must save it before the log is
-/// used.
+/// After a failed sync, a group can be readable even though it is not durable. The next open must make the group
+/// durable before the log is used.
 #[test]
 fn a_group_after_a_failed_sync_is_saved_at_the_next_open() {
     for seed in 0..20 {

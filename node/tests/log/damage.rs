@@ -1,5 +1,5 @@
-//! Corrupt bytes are either detected or harmless. The log never contains data that it did not contain before, and only
-//! the last group may be lost undetected.
+//! Tests that corrupt bytes are either detected or harmless. The log never returns data that was not written to it, and
+//! only the loss of the last group can go undetected.
 
 use std::collections::BTreeMap;
 
@@ -99,7 +99,8 @@ impl Closed {
         if let Some(rot) = &report.rot {
             self.check_rotten(log);
             if rot.what.contains("older than") {
-                // The corrupt last group had recorded the `durable_applied` up to which the log was dropped.
+                // The corruption is in the last group. It is detected because that group recorded the `durable_applied`
+                // that allowed older segments to be dropped.
                 assert!(self.last.0 == name && self.last.1.contains(&at));
                 return DamageKind::Rot;
             }
@@ -108,7 +109,7 @@ impl Closed {
             return DamageKind::Rot;
         }
         if self.end().differs(log).is_none() {
-            // A torn last group may have changed nothing.
+            // Losing the last group is harmless if that group changed nothing.
             assert!(report.torn_bytes == 0 || self.last.0 == name);
             return DamageKind::Harmless;
         }

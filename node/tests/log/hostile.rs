@@ -1,5 +1,5 @@
-//! Forged directories with correct checksums, like those that `testing/fuzz/` finds. Each once made the log panic, or
-//! open with impossible contents.
+//! Tests forged log directories with correct checksums, like those that `testing/fuzz/` finds. Each case used to make
+//! the log panic, or open with invalid contents.
 
 use quorate_faulty_disk::TornDisk;
 use quorate_node::log::disk::DiskLog;

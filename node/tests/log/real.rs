@@ -73,7 +73,7 @@ fn write_two(log: &mut DiskLog<RealFiles>, prev: EntryId, entry_bytes: usize) ->
     last
 }
 
-/// Each dropped segment waits for the disk, so one call must not drop too many.
+/// Dropping a segment requires a sync, so one call must not drop too many segments.
 #[test]
 fn much_is_dropped_in_parts_unless_the_log_is_full() {
     const SEGMENT: u64 = 16 << 20;

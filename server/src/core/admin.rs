@@ -52,8 +52,8 @@ impl Core {
         }
     }
 
-    /// Revokes a certificate. Refuses if so many machines use it that the others could not continue, because a
-    /// revocation cannot be undone.
+    /// Revokes a certificate. Refuses if at least half of the machines use the certificate, because the cluster would
+    /// become unavailable and a revocation cannot be undone.
     fn revoke(&mut self, serial: Serial) -> Result<(), RegistryError> {
         let directory = &self.state.directory;
         let machines = directory.iter().filter(|(_, known)| known.counted && !known.removed);
@@ -70,7 +70,8 @@ impl Core {
         self.change().settings.revoke(serial).map_err(|why| RegistryError::BadCommand { why })
     }
 
-    /// If `node` is the coordinator, makes another member take over. `node` stays a member, and its vote goes to `to`.
+    /// If `node` is the coordinator, makes another member take over. `node` stays a member. In the election, it votes
+    /// for `to`.
     fn drain_node(&mut self, node: NodeId, to: Option<NodeId>) -> Result<(), RegistryError> {
         let active = self.state.active.as_ref().filter(|view| view.coordinator == node);
         let Some(epoch) = active.map(|view| view.epoch) else { return Ok(()) };
@@ -85,7 +86,8 @@ impl Core {
         Ok(())
     }
 
-    /// Replaces the machine at `old` with the one at `new`, which also counts towards the cluster size in its place.
+    /// Replaces the machine at the address `old` with the machine at `new`. The new machine counts towards the cluster
+    /// size instead of the old machine.
     fn replace_machine(&mut self, old: &String, new: String) -> Result<(), RegistryError> {
         check_address(&new)?;
         let state = self.change();
@@ -105,7 +107,8 @@ impl Core {
         Ok(())
     }
 
-    /// Refuses to remove the last machine, or a running machine that the others depend on.
+    /// Refuses to remove the last machine, or a running machine that the remaining machines need in order to stay
+    /// available.
     fn check_removal(&self, nodes: &Members) -> Result<(), RegistryError> {
         let directory = &self.state.directory;
         let nodes = nodes.filter(|node| directory.get(&node).is_some_and(|known| !known.removed));

@@ -47,8 +47,9 @@ pub enum StopReason {
          has left that cluster, run `quorate machine remove` on that cluster"
     )]
     SecondCluster(ClusterId),
-    /// A process knows an epoch, an incarnation or a node id that this state never issued. The state was
-    /// lost or restored from an old copy, so the server could issue an epoch or a node id twice.
+    /// Another process knows an epoch, an incarnation or a node id that this registry never issued. This means that the
+    /// registry's state was lost or restored from an old copy. If the server continued, it could issue an epoch or a
+    /// node id twice.
     #[error("another process reported {0}: {LOST}")]
     LostState(String),
 }

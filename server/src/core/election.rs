@@ -3,9 +3,11 @@
 //!
 //! An election proceeds in rounds, each of which surveys the nodes. A round needs responses from `r(n)` members, to
 //! take over their logs, and from enough nodes to hold the required copies of a write. The server then proposes a view
-//! under a new epoch and appoints its coordinator. If that fails, the next candidate gets another epoch. If too few
-//! nodes respond, the election waits and surveys again. An election ends with a new view. If only reports caused it, it
-//! also ends when the reported coordinator is back in contact, unless that coordinator has resigned.
+//! under a new epoch and appoints its coordinator. If that fails, the server appoints the next candidate under another
+//! epoch. If too few nodes respond, the election waits and surveys again.
+//!
+//! An election normally ends with a new view. An election that was triggered by reports of a silent coordinator is
+//! cancelled if that coordinator is back in contact and has not resigned.
 //!
 //! If there is no view, the same procedure finds a first coordinator, which has nothing to take over.
 
@@ -25,10 +27,11 @@ use super::state::{Ended, Kind};
 use super::survey::Fitness;
 use super::{Core, START_RETRY_INTERVAL, SURVEY_RETRY_INTERVAL};
 
-/// After this many failures, a node with less data may become the first coordinator.
+/// After this many failed appointments, the server stops waiting for the node with the most data, and allows another
+/// node to become the first coordinator.
 const WAIT_FOR_BEST_FAILURES_MAX: u32 = 3;
 
-/// If an election takes this multiple of `suspect_after`, the server's own network may be the cause.
+/// An election counts as stuck after this multiple of `suspect_after`. The cause may then be this server's own network.
 const STUCK_AFTER_SUSPECTS: u64 = 4;
 
 /// The state of one election, until its winner has accepted.
@@ -40,7 +43,8 @@ pub(super) struct Election {
     pub(super) votes: BTreeMap<NodeId, NodeId>,
     /// Nodes that resigned or failed to activate a view. They are chosen only if there is no other candidate.
     pub(super) last_resort: BTreeSet<NodeId>,
-    /// The incumbent, as long as the old members may still be restored under it.
+    /// The current coordinator, after a failed membership change. If it responds, it is reappointed with the previous
+    /// members. `None` once that is no longer possible.
     pub(super) to_restore: Option<NodeId>,
     /// Nodes whose appointment failed. They are skipped until all others were tried.
     pub(super) tried: BTreeSet<NodeId>,
@@ -75,7 +79,8 @@ enum Phase {
     Appointing,
 }
 
-/// Whether the incumbent keeps its role, which would end the election without a new coordinator.
+/// The decision on whether the current coordinator keeps its role. If it does, the election ends without a new
+/// coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Incumbent {
     Stays,
@@ -328,7 +333,9 @@ impl Core {
         }
     }
 
-    /// With two members, each could depose the other. So the incumbent stays while the server is in contact with it.
+    /// Decides whether the coordinator of a two-member view keeps its role. With two members, one report is enough to
+    /// start an election, so the two could keep deposing each other. The coordinator therefore stays while the server
+    /// is in contact with it.
     fn incumbent_of_two(&self, active: &View, closed: bool) -> Incumbent {
         let Some(election) = &self.election else { return Incumbent::Competes };
         if !self.incumbent_may_stay(election) || active.members.len() != 2 {
@@ -336,7 +343,7 @@ impl Core {
         }
         let is_alive = match election.fitness(active.coordinator) {
             None if !closed => return Incumbent::Awaited,
-            // A timeout proves nothing: recent contact decides.
+            // A timeout does not prove that the coordinator is down, so check whether it was in contact recently.
             None | Some(Fitness::Silent(Silence::Timeout)) => {
                 self.is_in_contact(active.coordinator)
             }
@@ -345,7 +352,8 @@ impl Core {
         if is_alive { Incumbent::Stays } else { Incumbent::Competes }
     }
 
-    /// Whether the coordinator stays if it is back in contact: it was only reported, and has not resigned since.
+    /// Returns whether the coordinator is allowed to keep its role if it is back in contact. This requires that the
+    /// election was triggered by reports, and that the coordinator has not resigned or restarted.
     fn incumbent_may_stay(&self, election: &Election) -> bool {
         election.cause == Cause::Reported && self.state.ended.is_none()
     }
@@ -362,8 +370,9 @@ impl Core {
         self.last_contact.get(&node).is_some_and(|last| self.now.since(*last) <= span)
     }
 
-    /// Ends a round without a result. The next round starts after `pause`. If the survey may have overtaken the
-    /// response to a registration, the delay is shorter at first, and grows with the election's age.
+    /// Ends a round without a result, and starts the next round after `pause`. If a node responded that it has not
+    /// registered, its registration may be about to complete. In that case the delay starts shorter, and grows with the
+    /// election's age.
     fn ask_again(&mut self, pause: Millis) {
         let Some(election) = &mut self.election else { return };
         let is_early = !election.answered(|it| it == Fitness::Unready).is_empty();
@@ -411,10 +420,11 @@ impl Core {
         let directory = &self.state.directory;
         let fit = election.answered(|it| it == Fitness::Fit);
         let fit = fit.filter(|node| directory.contains_key(&node));
-        // After a rebuild, some node is known to hold the entries up to its floor. Wait for that node.
+        // After a rebuild, the floors show how much data the most up-to-date node has. Wait for a node whose log
+        // reaches the highest floor.
         let floors = directory.values().map(|known| known.floor);
-        // A node whose appointment failed may only be slow. Entries that only this node holds are abandoned only after
-        // several failures.
+        // Keep waiting for the node with the most data even if its appointment has failed, because it may only be slow.
+        // Give up on it, and on the entries that only it holds, after several failures.
         let waits_for_best = self.failures < WAIT_FOR_BEST_FAILURES_MAX;
         let held = fit.iter().filter(|_| waits_for_best).map(|node| election.position(node));
         let most = floors.chain(held).max().unwrap_or_default();
@@ -422,8 +432,8 @@ impl Core {
         let first = (candidates.iter())
             .filter(|node| election.position(*node) >= most)
             .max_by_key(|node| (election.position(*node), std::cmp::Reverse(*node)));
-        // A node that lost data may start a new incarnation with its own data, but follows no other node until it has
-        // seen a view.
+        // Exclude nodes that lost data from the followers. Such a node can become the first coordinator of a new
+        // incarnation, but it refuses to follow another node until it has seen an active view.
         let followers =
             fit.filter(|node| !election.surveys.get(&node).is_some_and(|it| it.lost_data));
         let followers: Members = followers.iter().take(MEMBERS_MAX - 1).collect();
@@ -474,7 +484,7 @@ impl Core {
                 // Notify the other nodes only now, because the winner must be notified first.
                 self.announce();
             }
-            // A later call has already shown that the node did accept.
+            // Ignore the error, because a later call from the node has already shown that it accepted.
             Err(_) if self.activation.as_ref().is_some_and(|it| it.accepted) => {}
             Err(why) => self.not_appointed(node, why),
         }

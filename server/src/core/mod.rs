@@ -27,10 +27,11 @@
 //! * `admin`: the operator's commands.
 //! * `queries`, `waiting`: calls that change no view, `report_live`, and the status.
 //!
-//! Durability: `Core::change` changes the durable state, and a step that calls it ends with one `Persist` effect. All
-//! other effects of this step and of later steps wait for `Persisted` in one ordered queue (INV-S1). Only surveys are
-//! sent immediately, because they reveal no decision. The nodes' floors (their last acknowledged entries) are the one
-//! exception to this rule. They are facts rather than decisions, so they may increase in memory and be written later.
+//! Durability: all changes to the durable state go through `Core::change`, and a step that calls it ends with one
+//! `Persist` effect. The other effects of that step and of later steps wait in one ordered queue until `Persisted`
+//! arrives (INV-S1). There are two exceptions. Surveys are sent immediately, because they reveal no decision. The
+//! nodes' floors (their last acknowledged entries) can increase in memory and be written later, because an outdated
+//! floor is still correct.
 //!
 //! The core has no clock, socket, thread or file. The time comes with each event, and randomness comes from a seeded
 //! generator. The core never concludes from silence alone that data is lost.
@@ -71,8 +72,8 @@ pub const SURVEY_RETRY_INTERVAL: Millis = Millis(250);
 /// The delay before a cluster without a view surveys again for a first coordinator.
 pub const START_RETRY_INTERVAL: Millis = Millis(1_000);
 
-/// Increased floors are written with the next state change, or after this time. Each write delays the log of the node
-/// on the same machine.
+/// The maximum delay before increased floors are written, if no other state change writes them first. Writes are kept
+/// rare because each one delays the log of the node on the same machine.
 pub const FLOORS_INTERVAL: Millis = Millis(10_000);
 
 /// The maximum number of times that `activation_timeout` is doubled.
@@ -110,7 +111,7 @@ pub struct Core {
     outbox: Outbox<Effect>,
     /// When each node last called or answered, or was reported live, since this process started.
     last_contact: BTreeMap<NodeId, Moment>,
-    /// The number that a node's new process must repeat to prove that it is running.
+    /// The random number that each node's new process must send back to prove that it is still running.
     challenges: BTreeMap<NodeId, (ProcessId, u64)>,
     reports: Option<SilenceReports>,
     election: Option<Election>,
@@ -227,8 +228,8 @@ impl Core {
         }
     }
 
-    /// Executes a request. A server that is not the leader also calls this, on a core created from its last known
-    /// state, but only for requests that change nothing.
+    /// Executes a request. A server that is not the leader also uses this method, but only for read-only requests. It
+    /// calls the method on a temporary core that is created from its last known state.
     pub(crate) fn answer(&mut self, request: RegistryRequest) -> RegistryResponse {
         use {RegistryRequest as Asked, RegistryResponse as Answer};
         match request {
@@ -270,14 +271,15 @@ impl Core {
         }
     }
 
-    /// Returns the durable state for modification. This is the only way to change it, except that floors may increase
-    /// without it.
+    /// Returns the durable state for modification, and marks it to be persisted. All changes must go through this
+    /// method, except increases of the floors.
     fn change(&mut self) -> &mut State {
         self.changed = true;
         &mut self.state
     }
 
-    /// Stops the server, because another process knows of something that this state never issued.
+    /// Stops the server, because another process knows an epoch, an incarnation or a node id that this registry never
+    /// issued.
     fn stop(&mut self, heard_of: String) {
         if !self.stopped {
             self.stopped = true;
@@ -295,7 +297,7 @@ impl Core {
         Err(RegistryError::LostState { epoch: met })
     }
 
-    /// Stops the server if it never issued the newest epoch or the incarnation of a node's data.
+    /// Stops the server if a node's data has an epoch or an incarnation that this registry never issued.
     fn check_data(&mut self, epoch: Epoch, incarnation: Incarnation) -> Result<(), RegistryError> {
         self.check_epoch(epoch)?;
         let newest = self.state.incarnation;

@@ -135,8 +135,8 @@ impl Core {
             return Err(self.stale(epoch));
         }
         self.last_contact.insert(node, self.now);
-        // A node that coordinates both views resigns from both. After its promise to the newer epoch, it cannot return
-        // to the older one.
+        // If the node coordinates both the active and the proposed view, it resigns from both. It has promised the
+        // newer epoch, so it cannot return to the older epoch.
         let is_incumbent = active.is_some_and(|view| view.coordinator == node);
         let is_proposed =
             self.state.proposed.as_ref().is_some_and(|it| it.view.coordinator == node);
@@ -151,8 +151,8 @@ impl Core {
             self.find_first_coordinator(Some(node));
             return Ok(());
         }
-        // If another node is already taking over, no election is needed. An election that had proposed this node has
-        // nothing left to wait for, and must start again.
+        // If another node is already taking over, no election is needed. But if the running election had proposed the
+        // resigning node, that election must start again.
         let continues = repeated && !is_proposed && self.election.is_some();
         if self.state.proposed.is_none() && !continues {
             let mut election = Election::new(Cause::Vacant, self.now);
@@ -164,13 +164,13 @@ impl Core {
 
     /// Withdraws the proposed view, so that it can no longer be activated.
     ///
-    /// The coordinator of a first view may still have started that view from its own log (`may_have_started`). The next
-    /// coordinator starts from a different log, so it needs a new incarnation. Otherwise the two nodes would mistake
-    /// each other's entries for their own.
+    /// `may_have_started` means that the proposed coordinator may already have written entries. If the withdrawn view
+    /// was the first view, the next coordinator then needs a new incarnation, because it starts from a different log.
+    /// Otherwise the two nodes would mistake each other's entries for their own.
     ///
-    /// A rebuilt registry, which has floors but no view, keeps its incarnation. All logs belong to that incarnation,
-    /// and every node that may start the view holds all committed entries. In a new incarnation, the followers would
-    /// drop their logs for a snapshot.
+    /// A rebuilt registry, which has floors but no view, keeps its incarnation. This is safe because all logs belong to
+    /// that incarnation, and every eligible coordinator holds all committed entries. A new incarnation would needlessly
+    /// force the followers to replace their logs with a snapshot.
     pub(super) fn withdraw(&mut self, may_have_started: bool) {
         self.activation = None;
         let state = self.change();

@@ -23,13 +23,14 @@ impl Core {
             for (node, floor) in positions {
                 let Some(known) = self.state.directory.get_mut(&node) else { continue };
                 self.last_contact.insert(node, self.now);
-                // While a node that lost data is a member, its acknowledgements do not count. Once it has left the
-                // view, it catches up like any learner, and they count again.
+                // Ignore the acknowledgements of a member that lost data. They count again once the node has left the
+                // view and is catching up as a learner.
                 let ignored = known.lost_data && members.contains(node);
                 // No node can hold entries of a later epoch.
                 if !ignored && floor > known.floor && floor.epoch <= claim.epoch {
                     known.floor = floor;
-                    // Nothing waits for this write. A floor is not a decision, and an older floor is still correct.
+                    // The floors are written later, and the response does not wait for that. If the write is lost, the
+                    // older floors are still correct.
                     self.floors_rose = true;
                 }
             }

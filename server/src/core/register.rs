@@ -50,9 +50,9 @@ impl Core {
         Ok(self.registered(node))
     }
 
-    /// Makes a new process echo a random number, to prove that it is running. If this server was paused, a queued call
-    /// may come from a process that has died since. That call's log position is outdated, and would look like data
-    /// loss.
+    /// Requires a new process to send back a random number, to prove that it is still running. If this server was
+    /// paused, a queued registration may come from a process that has died since. The log position in that registration
+    /// is outdated, and would look like data loss.
     fn challenge(
         &mut self,
         node: NodeId,
@@ -71,7 +71,7 @@ impl Core {
         Err(RegistryError::Prove { proof })
     }
 
-    /// Refuses an address that works only on the node's own machine, if the servers are on others.
+    /// Refuses a node's loopback address if the servers run on other machines, because they could not reach it.
     fn check_reachable(&self, address: &str) -> Result<(), RegistryError> {
         let is_local = |address: &str| {
             let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
@@ -172,8 +172,8 @@ impl Core {
         Ok(self.registered(node))
     }
 
-    /// Frees a slot in a full directory. Among the non-members that a newer node has replaced at their address, removes
-    /// the one that has been silent longest. Returns whether there was such a node.
+    /// Frees a slot in a full directory by removing one node. The candidates are non-members whose address now belongs
+    /// to a newer node. Removes the candidate that has been silent longest, and returns whether there was one.
     fn remove_replaced(&mut self) -> bool {
         let needed = self.state.members_of_views();
         let directory = &self.state.directory;
@@ -187,8 +187,8 @@ impl Core {
         true
     }
 
-    /// Removes two kinds of nodes once they are in no view: nodes that the operator removed, and nodes that lost their
-    /// disk and came back as a newer node that is now a member at the same address.
+    /// Removes obsolete nodes from the directory once no view contains them. A node is obsolete if the operator removed
+    /// it, or if its machine lost its disk and is now a member under a new node id.
     pub(super) fn remove_unneeded(&mut self) {
         let members = self.state.members();
         let directory = &self.state.directory;
@@ -250,8 +250,8 @@ impl Core {
         identity.lost_data || identity.position < floor
     }
 
-    /// Handles the return of a node. `must_step_down` means that its process restarted or lost data, so it cannot
-    /// continue any epoch that it coordinated.
+    /// Handles a known node that has registered again. `must_step_down` means that the node restarted or lost data, so
+    /// it cannot continue any epoch that it coordinated.
     fn came_back(&mut self, node: NodeId, must_step_down: bool) {
         let proposed = self.state.proposed.as_ref();
         let was_proposed = proposed.is_some_and(|it| it.view.coordinator == node) && must_step_down;
@@ -269,7 +269,8 @@ impl Core {
             self.election.as_ref().is_some_and(|it| it.answers.values().any(may_start));
         let has_machines = self.state.directory.values().any(|it| it.counted || it.lost_data);
         if self.state.active.is_some() {
-            // Another node's pending proposal remains valid, because its takeover ends the old epoch.
+            // If another node's proposal is pending, no election is needed, because that node's takeover ends the old
+            // epoch.
             if (was_proposed || was_active) && self.state.proposed.is_none() {
                 self.elect(Election::new(Cause::Vacant, self.now));
             } else {

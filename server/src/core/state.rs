@@ -125,8 +125,8 @@ impl State {
         }
     }
 
-    /// Returns the state of a registry that is rebuilt from the nodes' data. The first coordinator's log must be as up
-    /// to date as that of the best node. Epochs and node ids continue far above all known values.
+    /// Returns the state of a registry that is rebuilt from the nodes' data. Only a node with the most up-to-date log
+    /// can become its first coordinator. New epochs and node ids start far above all known values.
     pub(crate) fn rebuilt(
         &self,
         (cluster, incarnation): (ClusterId, Incarnation),
@@ -148,7 +148,8 @@ impl State {
         }
     }
 
-    /// Whether this registry was rebuilt from these nodes. Only a rebuild puts its epochs so far above theirs.
+    /// Returns whether this registry was rebuilt from these nodes. A rebuild is recognized by the large gap between the
+    /// registry's epoch and the nodes' `epoch`.
     pub(super) fn is_rebuilt_from(
         &self,
         (cluster, incarnation): (ClusterId, Incarnation),
@@ -207,8 +208,9 @@ impl State {
         self.proposed.as_ref().is_some_and(|proposed| proposed.view.promise() == claim)
     }
 
-    /// Whether to tell a node that it is marked as having lost data. False while a pending view clears the mark,
-    /// because the node has left the view since the loss, so its acknowledgements count again.
+    /// Returns whether to tell a node that it is marked as having lost data. Returns `false` if the proposed view will
+    /// clear the mark. In that case the node has already left the view since the loss, so its acknowledgements count
+    /// again.
     #[must_use]
     pub fn has_lost_data(&self, node: NodeId) -> bool {
         let pending = self.proposed.as_ref().is_some_and(|it| it.clears.contains(node));
@@ -252,8 +254,8 @@ impl State {
     }
 
     /// Marks a node that lost data that it had acknowledged. Also resets its floor, so that the node is not marked
-    /// again for the same loss while it catches up. A pending view no longer clears the mark, because this loss may be
-    /// a new one.
+    /// again for the same loss while it catches up. If the proposed view was going to clear the node's mark, it no
+    /// longer does, because this may be a new loss.
     pub(super) fn mark(&mut self, node: NodeId) {
         if let Some(registration) = self.directory.get_mut(&node) {
             registration.lost_data = true;

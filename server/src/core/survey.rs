@@ -51,8 +51,8 @@ impl Core {
         if survey.disk_id != known.disk_id {
             return Some(Fitness::Replaced);
         }
-        // Outside the view, nothing depends on the data that a node lost, so the node counts as soon as it has cleared
-        // its own mark.
+        // The registry's lost-data mark matters only while the node is a member. Nothing depends on the data that a
+        // non-member lost, so for a non-member only the mark in its own response matters.
         let lost_data = known.lost_data && self.state.members().contains(node);
         let is_news = survey.lost_data && !known.lost_data;
         self.last_contact.insert(node, self.now);
@@ -70,8 +70,9 @@ impl Core {
                 Some(_) => Fitness::Outdated,
             });
         }
-        // A position below the floor does not prove data loss here, because the coordinator may have reported a newer
-        // floor since the response. A node that restarted was checked when it registered.
+        // Do not compare the node's position with its floor here. The coordinator may have reported a higher floor
+        // after the node responded, so a lower position does not prove data loss. That check happens when a restarted
+        // node registers.
         if is_news {
             self.mark(node);
         }

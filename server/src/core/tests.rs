@@ -1,4 +1,4 @@
-//! Runs the golden scripts in `testscripts/`. Each file tests one claim, which is its name.
+//! Runs the golden scripts in `testscripts/`. Each file tests one behaviour, which the file name describes.
 //!
 //! A script simulates all processes around the server. Times are in milliseconds. Disks are letters, and a node's
 //! address starts with the letter of its first disk. By default, each `persist` is durable before the next command.

@@ -13,7 +13,8 @@ const ABANDON: &str =
     "`quorate abandon-data` shows what may be lost, and continues with the data of one node";
 
 impl Core {
-    /// Whether all `members` are silent, although a live coordinator would have reported them twice by now.
+    /// Returns whether none of `members` has been in contact for two report intervals plus `suspect_after`. A live
+    /// coordinator would have reported them in that time.
     fn is_silent(&self, members: &Members) -> bool {
         let settings = &self.state.settings;
         let span = Millis(settings.update_interval_ms.0 * 2 + settings.suspect_after_ms.0);
@@ -100,8 +101,8 @@ impl Core {
         })
     }
 
-    /// Describes the wait for a silent coordinator. The coordinator is either down or only disconnected from the
-    /// server, and only its members know which.
+    /// Describes what the server is waiting for when the coordinator is silent. The server cannot tell whether the
+    /// coordinator is down or only disconnected from the server, so it needs reports from the members.
     fn missing_reports(&self, active: &View) -> Option<String> {
         let View { coordinator, members, .. } = active;
         let alone = [*coordinator].into_iter().collect();

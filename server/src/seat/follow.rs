@@ -16,14 +16,15 @@ use crate::core::state::Seats;
 /// The delay between the campaigns of successive registry members.
 const STAGGER: Millis = Millis(40);
 
-/// For this long after it has stepped aside, a registry member campaigns after all others.
+/// After a leader has stepped aside, it waits for all other registry members to campaign first. This applies for the
+/// given duration.
 const ASIDE_FOR: Millis = Millis(15_000);
 
 /// The initial timeout of an attempt to become the leader. The timeout doubles with each failure.
 const CAMPAIGN_TIMEOUT_MIN: Millis = Millis(500);
 
-/// The maximum distance by which a ballot may be ahead of the highest known ballot. Higher ballots are refused, so that
-/// the numbers never run out.
+/// The maximum amount by which a ballot number can exceed the highest known ballot number. Higher ballots are refused,
+/// so that a faulty server cannot exhaust the numbers.
 const BALLOTS_AHEAD_MAX: u64 = 1 << 32;
 
 /// An attempt to become the leader.
@@ -31,8 +32,8 @@ const BALLOTS_AHEAD_MAX: u64 = 1 << 32;
 pub(super) struct Campaign {
     pub(super) ballot: Ballot,
     since: Moment,
-    /// The registry members that have promised. This server is included once its own promise is durable, and only then
-    /// are the others asked.
+    /// The registry members that have promised this ballot. This server adds itself once its own promise is durable,
+    /// and asks the other members only after that.
     pub(super) promises: BTreeSet<DiskId>,
     /// The newest state among the promises. The first state of a new registry has step zero.
     pub(super) best: Box<Accepted>,
@@ -77,7 +78,8 @@ impl Seat {
         let hears_none = |place: &SeatAddress| {
             let seen = self.peers.get(place).and_then(|peer| peer.seen.as_ref());
             seen.is_some_and(|(at, seen)| {
-                // A removed registry member would lose the campaign, and delay those that can win.
+                // Do not campaign if a peer's newer state shows that this server was removed. The campaign would fail,
+                // and would delay the servers that can win.
                 let knows_removal = seen.step > known.step && !seen.has_seat;
                 *at >= since
                     && seen.leader.is_none()
@@ -167,7 +169,8 @@ impl Seat {
             let state = state.clone();
             self.take_lead(ballot, state);
         } else if enough || self.now >= campaign.since + self.campaign_timeout() {
-            // If there were enough promises, the newest state does not list this server, so it was removed.
+            // The campaign has failed. If it had enough promises, the reason is that the newest state does not list
+            // this server, which means that this server was removed.
             self.is_removed |= enough;
             self.failures += 1;
             self.become_follower();
@@ -199,8 +202,8 @@ impl Seat {
         self.leaderless_since = Some(self.now + self.campaign_timeout().times(4));
     }
 
-    /// Returns the poll request for a registry member, and when to ask again. If that member leads a registry that does
-    /// not list this server, or lists it at another address, returns a join request instead.
+    /// Returns the next request for a peer, and when to ask again. The request is normally a poll. It is a join request
+    /// if the peer is the leader, and the leader's state omits this server or has an outdated address for it.
     pub(super) fn poll(&self, place: &SeatAddress, peer: &OtherSeat) -> (PeerRequest, Millis) {
         let known_at = self.start.record.seats().and_then(|seats| seats.get(&self.disk_id()));
         let has_moved = known_at.is_some_and(|at| *at != self.start.address);

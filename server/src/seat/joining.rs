@@ -19,14 +19,16 @@ use crate::core::event::Event as CoreEvent;
 use crate::core::state::Seats;
 use crate::core::state::State;
 
-/// The time that a server waits before it founds a registry, if it is the only server in its list. The server may have
-/// lost its disk after its cluster grew, in which case that cluster's leader calls it within this time.
+/// The time that a server waits before it founds a registry, if it is the only server in its list. The server may
+/// belong to a cluster that has since grown, and may have lost its disk. That cluster's leader then contacts it within
+/// this time.
 const LISTEN_FIRST: Millis = Millis(300);
 
-/// The leader's verdict on a command that changes the registry members.
+/// The result of the leader's check of a command that changes the registry members.
 pub(super) enum SeatChange {
     Possible,
-    /// The change is possible, but only under another leader, because a leader counts itself in every majority.
+    /// The command removes the current leader. Another server must become the leader first, because a leader counts
+    /// itself in every majority.
     RemovesLeader,
 }
 
@@ -71,8 +73,8 @@ impl Seat {
         }
     }
 
-    /// Handles a `state` that a leader sent to the previous disk at this address. An empty server then contacts the
-    /// servers that the state lists, instead of founding a registry.
+    /// Handles a `state` that a leader sent to this address, but for a different disk id. This shows that a registry
+    /// exists. An empty server then contacts the servers in that state, instead of founding a new registry.
     pub(super) fn learn_servers(&mut self, state: &State) {
         let is_empty = self.start.record.accepted.is_none();
         if is_empty && self.start.servers.len() == 1 {
@@ -80,12 +82,13 @@ impl Seat {
         }
     }
 
-    /// Called when an empty server has heard from another server. If the other server follows a leader, the node on
-    /// this machine registers with that leader, and then has data of that cluster. This server must therefore not help
-    /// to found another cluster, even if that registry is lost.
+    /// Handles a peer's status while this server is empty. If the peer follows a leader, records the peer's cluster as
+    /// the cluster of the local node, because that node will register there and store its data. This server then never
+    /// helps to found another cluster, even if that registry is lost.
     pub(super) fn note_registry(&mut self, seen: &PeerStatus) {
         let is_empty = self.start.record.accepted.is_none();
-        // The founders are registry members before they have a state.
+        // Skip this if the peer already lists this server as a member. That happens while a registry is being founded,
+        // before this server has received its first state.
         if is_empty && self.start.has_node && seen.leader.is_some() && !seen.has_seat {
             self.start.node_cluster = self.start.node_cluster.or(seen.cluster);
         }
@@ -100,8 +103,9 @@ impl Seat {
         Some((cluster, self.leader_address().filter(|_| is_only_one)?))
     }
 
-    /// Stops if this server is a single-server registry at an address that another cluster depends on. The server has
-    /// most likely lost its disk, and founded a second cluster while the other servers could not reach it.
+    /// Stops this server if it is a single-server registry, and another cluster expects one of its servers at this
+    /// address. Most likely, this server lost its disk and founded a second cluster while the other servers could not
+    /// reach it.
     pub(super) fn check_second_cluster(&mut self, theirs: ClusterId) {
         let is_only_server = self.start.record.state().is_some_and(|state| state.seats.len() == 1);
         if is_only_server && self.start.servers.len() == 1 {

@@ -31,8 +31,8 @@ pub(super) struct Leadership {
     next: Option<(Ticket, Box<State>)>,
     /// The registry members in the last state that reached a majority.
     seats: Seats,
-    /// The calls that the core has not answered. Each is stored with the id of the last peer request that was sent
-    /// before it arrived, and with its refusal.
+    /// The calls that the core has not answered yet. Each is stored with two values: the id of the last peer request
+    /// sent before the call arrived, and the refusal to send if this server stops leading.
     pub(super) calls: BTreeMap<CallId, (AskId, Refusal)>,
     /// The effects that wait until a majority confirms that this server is the leader. Only responses to requests after
     /// the `AskId` count.
@@ -40,8 +40,8 @@ pub(super) struct Leadership {
 }
 
 impl Leadership {
-    /// Returns the newest `AskId` among the waiting effects. A registry member's response to any later request confirms
-    /// all of them.
+    /// Returns the highest `AskId` that any waiting effect depends on. Once a majority has responded to later requests,
+    /// all waiting effects can be released.
     pub(super) fn must_follow(&self) -> Option<AskId> {
         self.unconfirmed.iter().map(|(after, ..)| *after).max()
     }
@@ -139,7 +139,8 @@ impl Seat {
                 address.clone_from(now);
             }
         }
-        // If two registry members swapped addresses, the loop has removed one of those addresses.
+        // If two registry members swapped addresses, the loop above has removed an address that is still in use. Add
+        // all current addresses again.
         servers.extend(seats.values().cloned());
         self.core_step(CoreEvent::Seats(servers, seats));
     }
@@ -149,8 +150,8 @@ impl Seat {
         let Role::Leader(lead) = &self.role else { return false };
         let record = &self.start.record;
         let Some((_, seats)) = lead.writing.zip(record.seats()) else { return false };
-        // A leader saves nothing but its own steps, so the current step is on the local disk once all saves are
-        // durable.
+        // A leader saves only the states that it writes itself. So if all saves are durable, the current state is on
+        // the local disk.
         let own = self.outbox.is_durable();
         let has = |place: &SeatAddress| {
             self.peers.get(place).is_some_and(|peer| peer.step == record.step())
@@ -199,7 +200,8 @@ impl Seat {
                     let Some((after, refusal)) = lead.calls.remove(&call) else { continue };
                     lead.unconfirmed.push((after, Effect::Reply(call, answer), Some(refusal)));
                 }
-                // The unknown epoch, incarnation or node may come from a newer leader.
+                // Stop only after a majority confirms that this server is still the leader. Otherwise, a newer leader
+                // may have issued the unknown epoch, incarnation or node id.
                 CoreEffect::Stop(why) => lead.unconfirmed.push((last_ask, Effect::Stop(why), None)),
                 other => self.immediate.push(Effect::Core(other)),
             }

@@ -12,14 +12,15 @@
 //!
 //! This is Paxos on a single value that is replaced repeatedly:
 //!
+//! The protocol has these rules:
 //! * A registry member joins a *ballot* with a durable promise, and refuses older ballots from then on.
-//! * A candidate takes a ballot above all that it has seen, and asks for promises. It needs them from a majority of the
-//!   registry members that *the newest state among the responses* lists. It writes that state under its own ballot
-//!   before it acts.
-//! * Registry members change one at a time. The state that changes them must reach a majority of the registry members
-//!   that it lists, and is written only while such a majority responds.
-//! * The leader sends a response that a node relies on only after a majority has confirmed that it is still the leader.
-//!   The majority must be asked after the call arrived.
+//! * A candidate chooses a ballot higher than any that it has seen, and asks for promises. Each promise includes the
+//!   responder's state. The candidate takes the *newest* of those states, and needs promises from a majority of the
+//!   registry members listed in it. It then writes that state under its own ballot before it acts.
+//! * Registry members change one at a time. A state with new members must reach a majority of those new members. The
+//!   leader writes such a state only while that majority is responding.
+//! * Before the leader sends a response that a node relies on, a majority must confirm that it is still the leader.
+//!   Only confirmations that were requested after the call arrived count.
 //!
 //! The modules: [`record`] is the durable state of a registry member, [`message`] defines the messages between them,
 //! `follow` implements followers and candidates, `joining` the first start and membership changes, `lead` the leader,
@@ -132,7 +133,7 @@ struct OtherSeat {
     seen: Option<(Moment, PeerStatus)>,
     /// Whether the last request was a `Join`. If so, the next request is a `Poll`.
     asked_to_join: bool,
-    /// The newest request in response to which the peer confirmed this server's leadership, and when that request was
+    /// The last request with which the peer confirmed this server's leadership, and the time at which that request was
     /// sent.
     confirmed: (AskId, Moment),
     /// The step of the newest state that the peer is known to hold.
@@ -171,8 +172,8 @@ pub struct Seat {
     started: Moment,
     now: Moment,
     role: Role,
-    /// The servers of a registry that has called this server, if this server is empty and its own list contains no
-    /// other server.
+    /// The servers of an existing registry that has contacted this server. Set only if this server is empty and its own
+    /// list contains no other server.
     found_servers: Vec<String>,
     /// The current addresses of registry members that have moved since the state was written.
     moved: Seats,
@@ -186,7 +187,7 @@ pub struct Seat {
     stepped_aside: Option<Moment>,
     /// Consecutive failed attempts to lead.
     failures: u32,
-    /// Whether a state newer than its own has removed this server from the registry.
+    /// Whether this server has learned from a newer state that it was removed from the registry.
     is_removed: bool,
     peers: BTreeMap<SeatAddress, OtherSeat>,
     /// The addresses of servers that asked to join the registry but are not allowed to, and when each last asked.
@@ -271,9 +272,9 @@ impl Seat {
         }
     }
 
-    /// Returns the time until which this server needs no `Tick`, if it is idle: it follows a leader, or is the leader
-    /// and has nothing to do. Any event may change that. An idle follower polls its leader less often, so the shell
-    /// must resume ticking when a connection from another registry member breaks.
+    /// If this server is idle, returns the time until which it needs no `Tick`. A server is idle if it follows a
+    /// leader, or if it is the leader and has nothing to do. Any event can end the idle period. An idle follower polls
+    /// its leader less often, so the shell must resume ticking when a connection from another registry member breaks.
     #[must_use]
     pub fn rests_until(&self) -> Option<Moment> {
         let until = match &self.role {
@@ -510,8 +511,9 @@ impl Seat {
         }
     }
 
-    /// Returns the other registry members in the newest known state, followed by the configured addresses that none of
-    /// them has. Those addresses are needed for the first start, and to find registry members that moved.
+    /// Returns the peers to contact: first the other registry members in the newest known state, then any other
+    /// configured addresses. The configured addresses are needed for the first start, and to find registry members that
+    /// have moved.
     fn peers_to_ask(&self) -> Vec<SeatAddress> {
         let best = match &self.role {
             Role::Candidate(campaign) => Some(&campaign.best.state.seats),
@@ -571,8 +573,8 @@ impl Seat {
         }
     }
 
-    /// Whether the leader is lost, and `peer` has not been polled since. Only a later response shows whether the peer
-    /// has lost the leader too.
+    /// Returns whether `peer` has not been polled since this server lost the leader. In that case, its last response
+    /// cannot show whether it has lost the leader too.
     fn was_polled_before_loss(&self, peer: &OtherSeat) -> bool {
         let Some(lost_at) = self.leaderless_since.filter(|since| *since <= self.now) else {
             return false;

@@ -179,11 +179,12 @@ fn a_repeated_rebuild_is_done_already() {
     };
     let is_done = |answer| matches!(answer, Some(RegistryResponse::Admin(Ok(()))));
     assert!(is_done(world.call(1, rebuild(5))));
-    // Do not wait longer. No node responds here, so the leader would step aside.
+    // Wait only briefly. No node responds in this test, so after a longer wait the leader would step aside.
     world.wait(Millis(1_000));
     let [leader] = world.leaders()[..] else { panic!("one leads") };
     assert!(is_done(world.call(leader, rebuild(5))));
-    // The nodes have followed this registry since.
+    // A higher epoch means that the nodes have since followed the rebuilt registry, so this command is not a
+    // repetition.
     assert!(!is_done(world.call(leader, rebuild(1 << 21))));
 }
 
@@ -331,7 +332,8 @@ fn only_a_confirmed_leader_reports_a_lost_state() {
             ..RegisterRequest::default()
         },
     };
-    // An id that the leader never issued may come from a newer leader.
+    // An unconfirmed leader must not stop when it sees an unknown node id, because a newer leader may have issued that
+    // id.
     world.away.insert(first);
     assert!(world.call(first, register_new(40)).is_none());
     world.wait(LONG);

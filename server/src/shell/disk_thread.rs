@@ -20,8 +20,8 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    /// Starts the thread. It reports every write to `done` and ends after a failed one. It owns
-    /// `done`, so the receiver notices its end even after a panic.
+    /// Starts the thread. The thread reports the result of every write to `done`, and exits after a failed write. It
+    /// owns `done`, so the channel closes even if the thread panics.
     pub(crate) fn start(
         save: impl Fn(&Record) -> Result<(), StateFileError> + Send + 'static,
         done: mpsc::UnboundedSender<Result<Ticket, StateFileError>>,

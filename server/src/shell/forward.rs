@@ -49,7 +49,8 @@ impl Forwarder {
                 let Ok(RegistryResponse::Nodes(nodes)) = nodes else { return };
                 found.use_public_addresses(&nodes);
             }
-            // A list with only the leader would read as if the leader knew no other machine.
+            // Replace the leader's `--cluster` list with this server's list, unless this server lists only the leader.
+            // Such a list would wrongly suggest that the leader knows no other machine.
             if let RegistryResponse::Status(status) = &mut answer
                 && listed.iter().any(|address| *address != status.address)
             {

@@ -63,11 +63,12 @@ use crate::seat::{Effect, Event, Seat, Start};
 /// The interval between `Tick` events, unless the server is idle.
 const TICK: Duration = Duration::from_millis(20);
 
-/// For this long after a connection from another registry member has ended, the server ticks at the full rate. The
-/// connection may have been from its leader.
+/// The time for which the server ticks at the full rate after a connection from another registry member has closed.
+/// That member may be the leader, whose failure must be detected quickly.
 const ALERT_FOR: Duration = Duration::from_secs(1);
 
-/// The time for which a server that stops itself continues to send, so that the caller learns the reason.
+/// The time that a server stays up after it has decided to stop itself, so that its last response can tell the caller
+/// the reason.
 const LINGER_MS: u64 = 200;
 
 /// The configuration of a server.
@@ -308,8 +309,8 @@ struct PendingCall {
     audited: Option<(Principal, String)>,
     /// Whether the caller is a machine of the cluster.
     is_machine: bool,
-    /// Whether this is an operator's command that arrived while this server was the leader. Such a command may be
-    /// executed.
+    /// Whether this is an operator's command that arrived while this server was the leader. Such a command may take
+    /// effect even if this server then loses the leadership.
     is_command_at_leader: bool,
 }
 
@@ -486,8 +487,9 @@ impl Shell {
             }
             Effect::Reply(call, mut answer) => {
                 let Some(waiting) = self.calls.remove(&call) else { return };
-                // A deposed leader may have written the command, and its successor may execute it, so this server must
-                // not report that nothing was done. Without a response, the caller knows that the outcome is unknown.
+                // Send no response, so that the caller treats the outcome as unknown. A "not the leader" response would
+                // mean that nothing was done. But this server may have written the command before it was deposed, and
+                // the next leader may then complete it.
                 if waiting.is_command_at_leader && answer.is_not_leading() {
                     return;
                 }

@@ -2,8 +2,8 @@
 //!
 //! Each call runs in its own task with a deadline, and its result comes back as an event, so a slow node never blocks
 //! the core. Each call has its own connection, because these calls are rare: they happen only with elections and new
-//! views. The connection specifies the disk id that the directory binds to the node. A response from another disk
-//! proves only that the node is gone.
+//! views. The connection checks the node's disk id from the directory. If a process with a different disk id responds,
+//! the only conclusion is that the expected node is gone.
 
 use std::time::Duration;
 
@@ -86,9 +86,10 @@ impl NodeCalls {
     }
 }
 
-/// A link that retries calls, which is harmless for all calls in this module. A broken connection says nothing about
-/// the node, so the call is tried once more on a new connection. A call to a node that has not registered is retried
-/// until the deadline, because an appointment may overtake the response to the node's registration.
+/// A link that retries calls, which is safe for all calls in this module. There are two cases. If the connection
+/// breaks, the call is tried once more on a new connection, because the node may still be running. If the node has not
+/// registered yet, the call is retried until the deadline, because an appointment can arrive before the response to the
+/// node's registration.
 struct Retrying(Link<AppointeeRequest, AppointeeResponse>);
 
 impl Stub for Retrying {
@@ -115,7 +116,8 @@ fn unregistered_survey(disk_id: DiskId) -> Survey {
     Survey { disk_id, ..Survey::default() }
 }
 
-/// Classifies a failed call. Only a refused connection proves anything, and all other errors count as a timeout.
+/// Classifies a failed call. A refused connection proves that no process is listening. All other errors prove nothing,
+/// and count as a timeout.
 pub(crate) fn silence(error: &CallError) -> Silence {
     match error {
         CallError::NotSent(ConnectError::NoListener { .. }) => Silence::NoListener,

@@ -53,8 +53,8 @@ pub(crate) struct SeatLinks {
     pub(crate) answers: mpsc::UnboundedSender<Event>,
 }
 
-/// If there are more links than this, some lead to the old addresses of registry members that moved, and all links are
-/// dropped.
+/// The maximum number of cached links. Beyond it, all links are dropped, because some must lead to the old addresses of
+/// registry members that have moved.
 const LINKS_MAX: usize = 16;
 
 impl SeatLinks {

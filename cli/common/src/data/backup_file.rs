@@ -50,7 +50,7 @@ impl<'a> BackupFile<'a> {
     pub fn finish(self, keys: u64, as_of: &AsOf, expiring: u64) -> Result<(), Failure> {
         if let Some((name, file)) = &self.partial {
             file.sync_all().map_err(|error| self.cannot(&error))?;
-            // The file may have appeared meanwhile.
+            // Check again, because another process may have created the destination file during the backup.
             check_replaceable(self.path, self.force)?;
             std::fs::rename(name, self.path).map_err(|error| self.cannot(&error))?;
             // Sync the directory, or a power loss could undo the rename. Ignore errors: we may lack permission to open

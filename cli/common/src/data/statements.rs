@@ -22,7 +22,7 @@ use crate::args;
 use crate::exit::Failure;
 use crate::output::CommandOutput;
 
-/// The error message for a transaction on numbers that still conflicts at its deadline.
+/// The error message for a transaction that timed out because other clients kept changing its numeric keys.
 pub const CONTENDED: &str =
     "not done: other clients kept changing these keys until the timeout; try again";
 
@@ -137,8 +137,8 @@ impl Statements {
         self.branch(held).ttls(numbers)
     }
 
-    /// Fails if a sum in the branch that the store took could not be computed. That branch was sent without its
-    /// operations, so nothing was changed.
+    /// Fails if the store took a branch in which a sum could not be computed. Nothing was changed in that case, because
+    /// such a branch is sent without its operations.
     pub fn check_taken(&self, held: bool, numbers: &Numbers) -> Result<(), Failure> {
         self.branch(held).sums(numbers).map(drop)
     }
@@ -147,7 +147,8 @@ impl Statements {
         if held { &self.then } else { &self.otherwise }
     }
 
-    /// Builds the transaction for these numbers, nested in an outer transaction that checks that they are unchanged.
+    /// Builds the transaction from the values in `numbers`. It is nested in an outer transaction, which checks that
+    /// those keys have not changed since they were read.
     ///
     /// Only the store knows which branch it will take. A branch whose sums cannot be computed is therefore not an error
     /// yet, and is sent without operations.
@@ -427,7 +428,8 @@ fn parse_number(text: &str) -> Result<i64, String> {
     text.parse().map_err(|_| format!("'{text}' is not an integer"))
 }
 
-/// `add` uses the number from before the transaction, so no other line may change the same key.
+/// Checks that no other line of the branch changes the key of an `add`. The `add` would ignore that change, because it
+/// uses the value from before the transaction.
 fn check_adds(branch: &Branch) -> Result<(), String> {
     let changes = branch.operations.iter().filter(|it| !matches!(it, Operation::Publish(_)));
     let others = Txn::of(changes.cloned().collect::<Vec<_>>());
@@ -496,7 +498,7 @@ fn parse_condition(words: &[&str], line: &str) -> Result<Compare, String> {
         Ok(Compare { range: Range::Key(key.into()), relation, target })
     };
     match *words {
-        // A missing key was created at revision zero.
+        // In comparisons, the creation revision of a missing key is zero.
         [key, "exists"] => compare(key, Relation::NotEqual, Target::Created(Revision(0))),
         [key, "absent"] => compare(key, Relation::Equal, Target::Created(Revision(0))),
         [key, "revision", sign, number] => {

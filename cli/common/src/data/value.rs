@@ -4,8 +4,8 @@
 //! value := "-" | "@" file | "@@" rest | "@=" any | any
 //! ```
 //!
-//! `-` reads standard input, and `@FILE` a file. To write a text that looks like that, use `@@REST` for `@REST`, or
-//! `@=TEXT` for any TEXT: `@=-` is a dash.
+//! `-` reads standard input, and `@FILE` reads a file. There are two escapes for literal values. `@@REST` means the
+//! text `@REST`. `@=TEXT` means TEXT exactly as written, so `@=-` is a dash.
 
 use std::fs::File;
 use std::io::{self, Read};

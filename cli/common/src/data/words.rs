@@ -6,7 +6,8 @@
 
 const QUOTES: [char; 2] = ['\'', '"'];
 
-/// Splits a line into words. Fails where a Unix shell would join quoted and unquoted text, because the intent is unclear.
+/// Splits a line into words. Fails if quoted text touches unquoted text. A Unix shell would join the two, but the
+/// user's intent is unclear.
 pub fn split_words(line: &str) -> Result<Vec<String>, String> {
     let mut words = Vec::new();
     let mut rest = line.trim_ascii_start();
@@ -41,7 +42,7 @@ pub fn last_word(line: &str) -> (usize, String) {
     }
 }
 
-/// Returns the text that [`split_words`] reads as this one word.
+/// Quotes `word` if necessary, so that [`split_words`] parses it as a single word.
 pub fn quote(word: &str) -> String {
     match split_words(word) {
         Ok(words) if words == [word] => word.to_owned(),

@@ -32,7 +32,7 @@ pub struct RuntimeFile {
     pub supervisor: Option<Process>,
     /// The temporary directory, if the cluster has one.
     pub scratch: Option<PathBuf>,
-    /// Restarted machines get the same log level and trace directory.
+    /// The log level. It is saved together with the trace directory, so that restarted machines use the same values.
     pub log: String,
     pub trace: Option<PathBuf>,
     /// The `--cluster` list of all machines.
@@ -168,13 +168,14 @@ impl Lock {
         if !quorate_disk::lock(&handle).map_err(cannot)? {
             return Err(in_use(dir));
         }
-        // Restarted machines do not inherit the lock, but they are in the file.
+        // The lock alone does not prove that no cluster is running, because restarted machines do not inherit it. Check
+        // the runtime file too.
         let runs = RuntimeFile::read(dir)?.is_some_and(|runtime| runtime.is_running());
         if runs { Err(in_use(dir)) } else { Ok(Self(inherited)) }
     }
 
-    /// Stops later child processes from inheriting the lock. Processes that shell commands start may outlive the
-    /// cluster.
+    /// Stops later child processes from inheriting the lock. This matters for processes started by shell commands,
+    /// which can outlive the cluster.
     pub fn close_on_exec(&self) {
         rustix::io::fcntl_setfd(&self.0, FdFlags::CLOEXEC).expect("the descriptor is open");
     }

@@ -1,11 +1,12 @@
 //! `quorate import --from-etcd`.
 //!
-//! The import reads and validates all keys before it writes any. A compaction in etcd, or a key that this cluster
-//! refuses, therefore leaves the cluster unchanged, and etcd needs to retain the revision only briefly.
+//! The import reads and validates all keys before it writes any. So the cluster stays unchanged if etcd compacts the
+//! revision during the read, or if this cluster refuses a key. It also means that etcd needs to retain the revision
+//! only briefly.
 //!
-//! Keys keep their leases. Dropping a lease would leave a lock held forever, and dropping the key would lose track of a
-//! leader. Each lease gets its original id and its full TTL, as after a failover, so its owner can continue to renew
-//! it.
+//! Keys keep their leases. Importing a key without its lease would leave a lock held forever, and skipping the key
+//! would lose the record of an elected leader. Each lease gets its original id and its full TTL, as after a failover,
+//! so its owner can continue to renew it.
 
 mod spool;
 
@@ -212,8 +213,8 @@ async fn read(
     let before = spool.keys.len();
     spool.keys.retain(|key| key.lease == LeaseId::NONE || leases.contains_key(&key.lease));
     let expired = before - spool.keys.len();
-    // A lease starts to run down when it is granted, so write the shortest leases last. Keys without a lease (`None`)
-    // come first.
+    // A lease's TTL starts when the lease is granted, so write the keys with the shortest TTL last. Keys without a
+    // lease (`None`) come first.
     spool.keys.sort_by_key(|key| (leases.get(&key.lease).map(Reverse), key.lease));
     Ok(Snapshot { revision: pages.revision(), spool, leases, expired, refused })
 }

@@ -62,8 +62,8 @@ impl Replica {
         }
     }
 
-    /// Handles an entry that was reported to a client as committed. If the entry is from the coordinator that this
-    /// replica follows, the report is equivalent to that coordinator's next append.
+    /// Handles an entry that a coordinator has reported to a client as committed. If the entry is from the coordinator
+    /// that this replica follows, advances the commit position without waiting for the next append.
     pub(in crate::core) fn learn_committed(
         &mut self,
         entry_id: EntryId,
@@ -76,16 +76,17 @@ impl Replica {
 
     fn commit(&mut self, committed: EntryId, effects: &mut Vec<Effect>) {
         if self.log.epochs.holds(committed) {
-            // The log holds the committed entry itself, so all entries up to it match, even if they were not sent
-            // again.
+            // The log contains the committed entry itself. So all entries up to it match the coordinator's log, even if
+            // this coordinator did not send them.
             self.proven = self.proven.max(committed);
         }
         self.committed = self.committed.max(committed);
         self.apply(effects);
     }
 
-    /// Whether entries of an earlier coordinator follow `append.prev`. Those entries may be filling the log, and they
-    /// are neither applied nor truncated until this coordinator sends its own.
+    /// Returns whether the log has entries from an earlier coordinator after `append.prev`. Those entries may be the
+    /// reason why the log is full. They are neither applied nor truncated until the current coordinator sends new
+    /// entries.
     fn has_older_tail(&self, append: &Append) -> bool {
         let last = self.log.epochs.last();
         last.index > append.prev.index && last.epoch < append.promise.epoch
@@ -102,8 +103,8 @@ impl Replica {
         self.answer_rounds(effects);
     }
 
-    /// Answers the read rounds whose entry is applied, once the promise under which they are answered is durable.
-    /// Refuses the rounds of a superseded coordinator. A replica without a state does not wait for the entry.
+    /// Answers each read round once its entry is applied and the current promise is durable. Refuses the rounds of a
+    /// superseded coordinator. A replica without a state answers without waiting for the entry.
     pub(super) fn answer_rounds(&mut self, effects: &mut Vec<Effect>) {
         let applied = self.applied;
         let durable = self.durable;
@@ -135,8 +136,8 @@ impl Replica {
         }
     }
 
-    /// Returns the reason why this node must stop, if an entry differs from one that it has applied. This happens only
-    /// if the data of two clusters has the same incarnation number.
+    /// Checks whether a received entry conflicts with an entry that this node has applied. If so, returns the reason
+    /// why the node must stop. This happens only if two clusters with different data have the same incarnation number.
     fn find_contradiction(&self, frames: &[Frame]) -> Option<String> {
         let theirs = frames.iter().map(|frame| frame.entry.id);
         let (ours, theirs) = theirs

@@ -41,9 +41,9 @@ impl Replica {
         }
     }
 
-    /// Starts a new incarnation from this node's log and state, after data was deliberately abandoned. The lost-data
-    /// mark and the waiting calls belong to the old incarnation, so the mark is cleared, and the calls are refused so
-    /// that they count towards no quorum.
+    /// Starts a new incarnation from this node's log and state, after data was deliberately abandoned. Clears the
+    /// lost-data mark, which applied to the old incarnation. Refuses the waiting calls of the old incarnation, so that
+    /// they count towards no quorum.
     pub(in crate::core) fn adopt_incarnation(
         &mut self,
         incarnation: Incarnation,
@@ -75,7 +75,8 @@ impl Replica {
         effects: &mut Vec<Effect>,
     ) {
         let refused = match self.refusal(order.incarnation, order.promise) {
-            // The snapshot brings the newer incarnation with it.
+            // Accept an order from a newer incarnation, because the node adopts that incarnation together with the
+            // snapshot.
             Some(ReplicaRefused::OtherIncarnation { mine }) if order.incarnation > mine => None,
             refused => refused,
         };
@@ -127,20 +128,21 @@ impl Replica {
         );
         let other = incarnation > self.log.meta.incarnation;
         if !other && snapshot.index < self.log.epochs.base().index {
-            // The log starts after the snapshot. Keep the log, because other nodes may depend on it, and discard the
-            // snapshot.
+            // The snapshot is older than the start of the log. Discard the snapshot and keep the log, because other
+            // nodes may depend on its entries.
             return;
         }
         self.needs_copy = false;
         let mut ops = Vec::new();
         if other {
             ops.push(LogOp::Incarnation(incarnation));
-            // The old incarnation's last committed entry says nothing about the entries that follow the snapshot.
+            // Reset the commit position. The old value belongs to the old incarnation, and does not apply to the
+            // entries after the snapshot.
             self.committed = snapshot;
         }
         if other || !self.log.epochs.holds(snapshot) {
-            // Replace the log with an empty one that starts after the snapshot. Steps in flight make no entry of the
-            // new log durable.
+            // Replace the log with an empty log that starts after the snapshot. The writes in flight belong to the old
+            // log, so their completion must not advance the durable position.
             self.durable = snapshot;
             self.proven = EntryId::ZERO;
             self.steps.iter_mut().for_each(|(_, last)| *last = snapshot);
