@@ -214,8 +214,8 @@ impl Client {
     /// Grants a lease and keeps it alive. Keys that are [written with the lease](WriteOptions::lease) are deleted `ttl`
     /// after this process dies or loses contact with the cluster.
     ///
-    /// In a sharded cluster, the lease stays in the shard that this client's addresses belong to, and its keys must be
-    /// in that shard too. [`lease_for`](Self::lease_for) has no such restriction.
+    /// In a sharded cluster, the lease stays in the shard that this client's addresses belong to. Only keys in that
+    /// shard can use the lease. [`lease_for`](Self::lease_for) works for keys in any shard.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
         Lease::grant(&self.requester, ttl, |_| None).await
     }

@@ -10,8 +10,7 @@ use crate::error::ConnectError;
 use crate::router::Router;
 use crate::time::DEFAULT_TIMEOUT;
 
-/// The time after which connecting fails if nothing listens at any address, unless a timeout is set explicitly. It is
-/// long enough for a server to restart.
+/// The default connect timeout if nothing listens at any address. It is long enough for a server to restart.
 pub const REFUSALS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The options of [`Client::connect_with`](crate::Client::connect_with).

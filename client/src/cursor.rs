@@ -24,8 +24,8 @@ use crate::transaction::{self, Transaction};
 /// The minimum time between two automatic moves.
 const MOVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The number of revisions that an idle cursor must fall behind before it moves. Without this threshold, two idle
-/// cursors would keep each other moving.
+/// The number of revisions that an idle cursor must fall behind before it moves. Each move creates a revision, so
+/// without this threshold two idle cursors would trigger each other's moves forever.
 const IDLE_REVISIONS_MIN: u64 = 100;
 
 /// The interval at which a standby reader checks whether the cursor is free.
@@ -142,7 +142,7 @@ impl CursorReader {
     /// Fails with `Refused` if the user no longer has permission to read the range.
     pub async fn next(&mut self) -> Result<Delivery, Error> {
         loop {
-            // A timer fires late in a process that was paused, so also look at the clock.
+            // Also check the clock, because timers fire late in a process that was paused.
             let is_expired = self.lease.alive_until() <= Instant::now();
             if is_expired || self.lease.ended().now_or_never().is_some() {
                 return Ok(Delivery::Ended);
@@ -313,7 +313,7 @@ impl ReaderProgress {
         self.searched = revision;
     }
 
-    /// Returns the furthest revision that the cursor may move to.
+    /// Returns the highest revision to which the cursor can safely move.
     fn finished(&self) -> Revision {
         if self.done == self.delivered { self.searched } else { self.done }
     }
@@ -325,8 +325,8 @@ impl ReaderProgress {
     }
 }
 
-/// Returns the cursor's position if a move failed because one of our earlier moves, whose outcome was unknown, had been
-/// applied.
+/// Extracts the cursor's actual position from the error of a failed move. A move fails in this way if an earlier move
+/// with an unknown outcome was in fact applied.
 fn moved_to(error: Error) -> Result<Revision, Error> {
     match error {
         Error::Failed(CommandError::Cursor(_, CursorError::Moved(at))) => Ok(at),

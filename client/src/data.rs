@@ -164,7 +164,8 @@ impl Change {
         system_time(self.0.time)
     }
 
-    /// The user who made the change. `None` for a client without a login, a machine, or a lease that ended.
+    /// The user who made the change. `None` if the change came from a client without a login, from a machine, or from
+    /// the expiry or revocation of a lease.
     #[must_use]
     pub fn user(&self) -> Option<&str> {
         self.0.user.as_ref().map(quorate_protocol::access::Name::as_str)

@@ -88,7 +88,7 @@ pub enum ErrorKind {
     Invalid,
     /// The login is wrong, or the user lacks a permission.
     PermissionDenied,
-    /// The store has reached its memory limit, or the keys their quota. Deletes still work.
+    /// The store has reached its memory limit, or a key prefix has reached its quota. Deletes still work.
     StoreFull,
     /// The condition of a write or a delete does not hold. Read the key again.
     Conflict,
@@ -151,7 +151,7 @@ impl Error {
     }
 }
 
-/// For the typed calls of a connection, whose errors pass through tarpc.
+/// Recovers the error of a typed call on a connection, which tarpc wraps in an `RpcError`.
 impl From<RpcError> for Error {
     fn from(error: RpcError) -> Self {
         unwrap_error(error)

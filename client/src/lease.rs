@@ -81,7 +81,7 @@ impl Lease {
         self.ends_within(Duration::ZERO).await;
     }
 
-    /// Waits until the lease has only `margin` left, because renewals fail.
+    /// Waits until renewals have failed for so long that the lease has only `margin` left.
     pub async fn ends_within(&mut self, margin: Duration) {
         loop {
             let until = self.alive_until();

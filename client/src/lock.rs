@@ -136,8 +136,8 @@ impl Lock {
         &self.key
     }
 
-    /// Waits until the holder must stop: the lock is lost, an operator has requested it, or it may be lost within
-    /// `margin`.
+    /// Waits until the holder must stop. That is the case if the lock is lost, an operator has requested it, or its
+    /// lease could expire within `margin`.
     pub async fn lost_within(&mut self, margin: Duration) -> Loss {
         let token = self.token;
         let lease = self.lease.id();
@@ -148,7 +148,8 @@ impl Lock {
             _ => Some(Loss::Gone),
         });
         tokio::select! {
-            // A holder that may no longer read its key cannot know that it still has the lock.
+            // Stop if the holder has lost permission to read its key, because it can no longer check that it holds the
+            // lock.
             loss = taken => loss.unwrap_or(Loss::Asked),
             () = self.lease.ends_within(margin) => Loss::Expiring,
         }

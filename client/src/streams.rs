@@ -58,8 +58,8 @@ impl fmt::Debug for List {
 /// A stream of every change to some keys, exactly once and in order. Returned by
 /// [`Client::watch`](crate::Client::watch). In a sharded cluster, changes are ordered per key.
 ///
-/// An outage only delays the changes. The stream ends only after an error: [`Error::Compacted`] if the history no longer
-/// has the next changes, or a refusal if the user may no longer read the keys.
+/// An outage only delays the changes. The stream ends only after an error: [`Error::Compacted`] if the history no
+/// longer has the next changes, or a refusal if the user has lost permission to read the keys.
 #[must_use = "a stream does nothing unless it is polled"]
 pub struct Watch(BoxStream<'static, Result<Change, Error>>);
 

@@ -29,7 +29,7 @@ pub struct Token {
 pub(crate) struct SentCommit {
     pub(crate) command: ShardCommand,
     pub(crate) decider: ShardId,
-    /// For each operation, the shards of its pieces.
+    /// For each operation, the shards that run a piece of it.
     pub(crate) places: Vec<Vec<ShardId>>,
     pub(crate) results: BTreeMap<ShardId, TxnResult>,
 }
@@ -41,7 +41,7 @@ impl Token {
         self.wire.id()
     }
 
-    /// The shard that has issued the token. Zero stands for the addresses that the user gave.
+    /// Returns the shard for which the token was issued. Zero means the cluster at the addresses that the user gave.
     pub(crate) fn shard(&self) -> ShardId {
         ShardId(self.wire.client.0 as u32 & ShardId::LAST.0)
     }

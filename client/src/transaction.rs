@@ -51,8 +51,8 @@ struct TransactionRun {
 struct Recorded {
     /// Every range that was read, with the revision of its shard.
     seen: Vec<(Range, Revision)>,
-    /// For each key read without shards, the revision of its last change, or zero if it does not exist. Checking this
-    /// revision needs no history.
+    /// Maps each key that was read to the revision of its last change, or to zero if the key does not exist. Used only
+    /// in an unsharded cluster. Checking these revisions needs no history.
     modified: BTreeMap<Key, Revision>,
     /// The number of reads that were not part of a shared snapshot.
     fresh_reads: usize,

@@ -60,8 +60,8 @@ impl Assembly<'_> {
         self.added.before_stop.push(Box::pin(work));
     }
 
-    /// Declares that this layer runs the shard recovery task. Without it, the locks of an interrupted transaction would
-    /// stay permanently, so the machine refuses to be a shard.
+    /// Declares that this layer runs the shard recovery task. A machine without such a layer refuses to be a shard,
+    /// because the locks of an interrupted transaction would never be released.
     pub fn allow_shards(&mut self) {
         self.added.may_be_shard = true;
     }

@@ -53,7 +53,7 @@ pub(crate) fn advertised(address: Option<&str>, port: u16) -> Result<Option<Stri
     address.map(|it| parse_address(&with_port(it, port))).transpose().map_err(Error::config)
 }
 
-/// The place of a node or an observer in its cluster.
+/// The role, addresses and data directory of a node or an observer.
 pub(crate) struct NodePlacement {
     pub(crate) is_observer: bool,
     pub(crate) address: String,
@@ -133,8 +133,9 @@ async fn run_until(
         true => tokio::spawn(quorate_node::shell::observer::run(config, listener, stop)),
         false => tokio::spawn(quorate_node::run(config, listener, stop)),
     };
-    // Without the shard recovery task, the node refuses the commands that create a shard. But it may find a shard's
-    // state on its disk, or receive it from other nodes, and could then be elected.
+    // Exit if the node becomes part of a shard without a shard recovery task. Such a node refuses the commands that
+    // create a shard. But it can still find a shard's state on its disk or receive it from other nodes, and could then
+    // be elected coordinator.
     let is_shard = async { standing.wait_for(|it| it.shard.is_some()).await.is_ok() };
     tokio::select! {
         ended = role => match ended {
@@ -149,7 +150,8 @@ async fn run_until(
 
 fn node_error(error: quorate_node::Error) -> Error {
     match error {
-        // Not a configuration error: a running node reopens damaged files, and the disk may be full by then.
+        // A failed write is not a configuration error. A running node also reopens its files if they are damaged, and
+        // the disk might be full at that time.
         quorate_node::Error::Open(error @ OpenFailed::Write { .. }) => Error::unavailable(error),
         quorate_node::Error::Open(error) => Error::config(error),
         quorate_node::Error::Register(error) => Error::Refused(error.to_string()),

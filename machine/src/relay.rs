@@ -8,8 +8,8 @@ use quorate_process::{Error, Process, open_files_max};
 use quorate_transport::Credentials;
 use quorate_transport::relaying::{Config, Relay, connections_max};
 
-/// The minimum open file limit for relaying. With a lower limit, a target's share is so small that a few stalled
-/// handshakes per second can lock out distant users.
+/// The minimum open file limit for relaying. With a lower limit, each target gets so few relay connections that a few
+/// stalled handshakes per second can lock out remote users.
 const OPEN_FILES_MIN: usize = 16_384;
 
 /// Starts the relay on its own thread, so that relayed traffic never delays the node. `servers` and `node` are the

@@ -26,9 +26,9 @@ pub(crate) struct ServerThread {
 }
 
 impl ServerThread {
-    /// Starts the server, and also returns a channel that closes when the server exits. A server may exit on its own,
-    /// for example after its machine was removed. The node must then stop gracefully, so the supervisor does not own
-    /// this thread.
+    /// Starts the server, and also returns a channel that closes when the server exits. This thread is not supervised,
+    /// because a server can exit on its own, for example after its machine was removed. The node must then stop
+    /// gracefully.
     pub(crate) fn start(
         process: &Process,
         config: &Config,

@@ -71,8 +71,8 @@ impl Connection {
         Ok(Self::start(self.0.links.for_shard(given, site.cluster), shard))
     }
 
-    /// Starts the shell task. The client id in the tokens ends with the number `shard`, so that a repeated request goes
-    /// to the shard that it was first sent to. Zero stands for the addresses that the user gave.
+    /// Starts the shell task. The client id in each token ends with the number `shard`, so that a retry can be routed
+    /// to the same shard as the first attempt. Shard zero means the addresses that the user gave.
     fn start(links: Links, shard: ShardId) -> Self {
         let core = Core::new(Config {
             given: links.given().to_vec(),
@@ -140,8 +140,8 @@ impl Connection {
         }
     }
 
-    /// Returns whether the node in this process answers the read immediately. Such a read takes no slot, because
-    /// without a majority other requests may hold all slots.
+    /// Returns whether the node in this process answers the read immediately. Such a read does not count towards the
+    /// in-flight limit, because blocked requests can use up that limit while there is no majority.
     pub(crate) fn is_local(&self, read: &Read) -> bool {
         self.0.links.own_node().is_some() && read.level == Level::Weak
     }

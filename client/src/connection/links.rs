@@ -29,7 +29,7 @@ use super::routes::{Destination, Routes};
 /// although calls in flight keep theirs. A cluster has only a handful of nodes.
 const PROCESSES_MAX: usize = 256;
 
-/// The timeout of a probe. It is much longer than a stalled disk can delay the answer.
+/// The timeout of a probe. It is much longer than the delay that a stalled disk can cause.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The pause between two probes of one node.
@@ -51,8 +51,8 @@ pub struct Links {
 #[derive(Debug)]
 struct Process {
     node: KvLink,
-    /// A link without the password. A node can check passwords only once it has caught up, and its status is needed
-    /// before that.
+    /// A link that does not log in. A node can check passwords only after it has caught up, but its status must be
+    /// readable earlier.
     status: KvLink,
     registry: RegistryLink,
     discovery: Option<Discovery>,
@@ -179,7 +179,7 @@ impl Links {
         let found = match process.discovery.as_ref().filter(|_| own.is_none()) {
             Some(discovery) => discovery.find(is_node, deadline).await,
             None => {
-                // Any other node has already proved that it belongs to our cluster before it receives the query.
+                // A node outside this process must prove that it belongs to our cluster before it receives the query.
                 let cluster = own.map_or_else(|| self.cluster(), OwnNode::cluster);
                 let info = KvClient::from(self.status(address)).coordinator(until(deadline)).await;
                 info.map(|info| FindAnswer { cluster, is_node: true, info }).map_err(unwrap_error)
@@ -203,7 +203,8 @@ impl Links {
         Some(async move {
             let answer = process.node.call(KvRequest::Coordinator {}, PROBE_TIMEOUT).await;
             *process.next_probe.lock() = Some(Instant::now() + PROBE_INTERVAL);
-            // The relay may be at fault. Reconnect to the other nodes too, or each of them would also cost a timeout.
+            // The relay might be at fault. Reconnect to the other nodes too, because otherwise the next call to each of
+            // them would also time out.
             if matches!(answer, Err(CallError::TimedOut { .. })) {
                 for other in &others {
                     other.reconnect();
@@ -247,7 +248,8 @@ impl Links {
         let is_typed = self.routes.is_typed(&address);
         let anonymous = Destination {
             credentials: Credentials { login: None, ..self.credentials.clone() },
-            // A machine sees its own cluster's network, and must report on processes that have not joined yet.
+            // A machine skips the cluster id check, because it is on its own cluster's network and must report on
+            // processes that have not joined yet.
             requires_cluster: !is_typed && !self.is_machine(),
             ..strict.clone()
         };
@@ -257,7 +259,8 @@ impl Links {
         let status =
             if is_same { node.clone() } else { self.link(Service::Kv, anonymous.clone()).0 };
         let discovery = self.given.contains(&address).then(|| {
-            // A user-given address needs no relay here: if it fails, discovery queries the nodes anyway.
+            // Discovery does not use a relay for an address that the user gave. If that address fails, discovery
+            // queries the nodes anyway.
             let to = Destination { may_be_relayed: !is_typed, ..anonymous.clone() };
             let (server, server_cluster) = self.link(Service::Registry, to.clone());
             let (node, node_cluster) = self.link(Service::Kv, to);
@@ -379,7 +382,7 @@ pub fn failure_of(error: &CallError) -> Failure {
         CallError::Rejected(ConnectError::WrongPassword) => {
             Failure::Refused(Denial::WrongPassword.into())
         }
-        // Only certificates with root's permissions are refused this early.
+        // A revoked certificate is rejected during the handshake only if it has root's permissions.
         CallError::Rejected(ConnectError::Revoked) => {
             Failure::Refused(Denial::LoginEnded { user: Name::root() }.into())
         }

@@ -26,8 +26,8 @@ use tokio::time::{Instant, sleep_until};
 
 use super::core::Address;
 
-/// The bounds of the delay before a dial with no response adds the next route: the minimum for a fast network, and the
-/// maximum for the slowest.
+/// The bounds of the delay after which an unanswered dial also tries the next route. The minimum applies on a fast
+/// network, and the maximum on the slowest.
 const STAGGER_MIN: Duration = Duration::from_millis(250);
 const STAGGER_MAX: Duration = Duration::from_secs(3);
 
@@ -37,15 +37,15 @@ const HANDSHAKES_PER_RELAYED_DIAL: u32 = 3;
 /// The maximum number of routes that one dial tries concurrently.
 const ATTEMPTS_MAX: usize = 12;
 
-/// The number of relayed attempts that must fail to reach the target before a dial gives up, if a load balancer may
-/// have sent some of them to a disconnected machine.
+/// The number of relayed attempts that must fail to reach the target before a dial through a load balancer gives up.
+/// One failure is not enough, because the load balancer might have picked a disconnected machine.
 const BALANCED_VERDICTS: usize = 3;
 
 /// The time until the direct route is tried again. It doubles with each failure.
 const RETRY_DIRECT_MIN: Duration = Duration::from_secs(1);
 const RETRY_DIRECT_MAX: Duration = Duration::from_secs(30);
 
-/// The time during which a process that does not relay is not asked again.
+/// How long a process is not used as a relay after it has refused to relay.
 const NO_RELAY_FOR: Duration = Duration::from_secs(10);
 
 /// The maximum number of remembered addresses. Beyond it, all are forgotten and learned again.
@@ -77,7 +77,8 @@ struct State {
     cluster: ClusterId,
     /// The advertised addresses of nodes.
     nodes: BTreeMap<Address, NodeId>,
-    /// A given address is an advertised one, so the client is probably on the cluster's network.
+    /// Whether the user gave an address that a node also advertises. If so, the client is probably on the cluster's
+    /// network.
     has_advertised_address: bool,
     /// The advertised addresses to which a direct connection has worked.
     direct: BTreeSet<Address>,
@@ -332,14 +333,15 @@ impl Routes {
             return;
         }
         if self.is_typed(address) {
-            // One slow handshake says little: a load balancer may have waited for a machine that was starting.
+            // Limit the effect of one slow handshake, because a load balancer might have been waiting for a machine to
+            // start.
             let limit = if state.handshake.is_zero() { took } else { state.handshake * 2 };
             state.handshake = took.min(limit);
         }
         state.note_direct(address);
     }
 
-    /// Records a failed route. Returns the error if every other route would fail with it too.
+    /// Records a failed route. Returns the error if all other routes would fail with the same error.
     fn note_failure(
         &self,
         to: &Destination,
@@ -364,7 +366,8 @@ impl Routes {
                 None
             }
             (RouteChoice::Direct, RelayedError::EndToEnd(error)) => {
-                // Most other rejections may come from a foreign process at that address.
+                // Most other rejections are not final, because they might come from an unrelated process at that
+                // address.
                 let is_final = match error {
                     ConnectError::Revoked => true,
                     ConnectError::NotServed { .. } => !to.requires_cluster,
@@ -462,7 +465,7 @@ impl Plan {
         }
         let Some(way) = self.repeated.pop_front() else { return Vec::new() };
         self.repeated.push_back(way.clone());
-        // A load balancer rarely leads two connections in a row to the same machine.
+        // Try the route twice, because a load balancer rarely sends two consecutive connections to the same machine.
         vec![way.clone(), way]
     }
 }
@@ -472,8 +475,8 @@ impl Failures {
     /// for. The next dial starts with a different relay.
     fn is_conclusive(&self, plan: &Plan, pending: &[RouteChoice]) -> bool {
         let has_verdict = self.verdicts >= plan.verdicts_needed();
-        // Behind a load balancer, an earlier attempt may be unanswered only because it was sent to the same dead
-        // machine.
+        // Do not wait for earlier attempts. A load balancer might have sent them to the dead machine that this dial is
+        // trying to reach.
         let expects_no_more = plan.untried.is_empty() && (plan.was_relayed || plan.is_outside);
         has_verdict && (pending.is_empty() || expects_no_more)
     }

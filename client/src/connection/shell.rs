@@ -38,7 +38,7 @@ pub(super) struct Shell {
     core: Arc<Mutex<Core>>,
     links: Arc<Links>,
     orders: mpsc::UnboundedReceiver<Order>,
-    /// The core counts its time from here.
+    /// The instant that corresponds to time zero in the core.
     started: Instant,
     callers: HashMap<RequestId, Caller>,
     /// The calls, probes and coordinator queries in flight. Abandoned ones finish without an event.

@@ -1,4 +1,4 @@
-//! Gives one request access to the shards over real connections, for [`shards::core`](crate::shards::core).
+//! Implements the shard access that [`shards::core`](crate::shards::core) needs for one request, over real connections.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -79,7 +79,7 @@ impl Changes {
             }
         }
         if let Some(item) = now.item().filter(|item| item.modified > last) {
-            // A record does not say who wrote it.
+            // The stored record does not include the user who wrote it.
             let revision = item.modified;
             let time = item.time;
             let key = item.key.clone();
@@ -196,7 +196,8 @@ impl Changes {
         self.held = Vec::new();
     }
 
-    /// Polls the nodes until one answers, perhaps without changes. All changes of one call come from one shard.
+    /// Polls the nodes until one of them responds. The result can be empty. All changes that one call returns come from
+    /// the same shard.
     pub async fn poll(&mut self, timeout: Duration) -> Result<Vec<KeyChange>, Error> {
         if !self.held.is_empty() {
             return Ok(std::mem::take(&mut self.held));
@@ -225,7 +226,8 @@ impl Changes {
     }
 }
 
-/// Waits until `test` returns something for a key, which may be missing. Continues through outages.
+/// Waits until `test` returns `Some` for the current item of a key. `test` receives `None` if the key does not exist.
+/// Keeps waiting through outages.
 ///
 /// # Errors
 /// Fails with `Refused` if the key cannot be read.
@@ -247,7 +249,7 @@ pub async fn wait_for_key<T>(
     }
 }
 
-/// Waits until a key may have changed after a revision. Returns a revision that has that change.
+/// Waits until a key might have changed after the revision `after`. Returns a revision that includes the change.
 pub(super) async fn wait_for_change(
     router: &Router,
     key: &Key,

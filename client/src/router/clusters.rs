@@ -16,7 +16,8 @@ use crate::connection::core::Backoff;
 use crate::error::Error;
 use crate::random::random;
 
-/// A map that is older than this is fetched again before it is used. A shard in it may have been removed.
+/// The maximum age of the cached shard map. An older map is fetched again before use, because it might list a shard
+/// that has been removed.
 const MAP_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// Returns the backoff delay that follows `earlier` previous delays.
@@ -73,7 +74,7 @@ impl Clusters {
         }
     }
 
-    /// The next shard to ask for the map, if that is due.
+    /// Returns the next shard to ask for the shard map, or `None` if no refresh is due.
     pub(super) fn due_for_refresh(&self) -> Option<ShardId> {
         let KnownMap { map, asked, .. } = &mut *self.known.lock();
         let (at, last) = asked.as_mut().filter(|(at, _)| at.elapsed() > MAP_AGE_MAX)?;

@@ -11,7 +11,7 @@ use super::handle::Router;
 use super::options::ChangeOptions;
 use crate::error::Error;
 
-/// Lists and removes cursors. Each shard has its own: see [`Router::shards`].
+/// Lists and removes the cursors of one shard. Use [`Router::shards`] to reach the cursors of all shards.
 #[derive(Clone, Copy, Debug)]
 pub struct Cursors<'a>(&'a Router);
 
@@ -21,7 +21,7 @@ impl<'a> Cursors<'a> {
         Self(router)
     }
 
-    /// Lists the cursors that the user may change. The list comes from one node and may be slightly stale.
+    /// Lists the cursors that the user is allowed to change. The list comes from one node and can be slightly stale.
     pub async fn list(self, timeout: Duration) -> Result<Vec<CursorInfo>, Error> {
         let found = self.0.calls(Level::Weak).cursors(within(timeout), self.0.acts_for()).await?;
         Ok(found.map_err(Error::Refused)?.0)

@@ -130,7 +130,8 @@ impl Router {
         Ok(Self { own: Shard { via, ..self.own.clone() }, ..self.pinned() })
     }
 
-    /// Returns a typed client for the process in this router's own shard that answers reads of this level.
+    /// Returns a typed RPC client for this router's own shard. Its calls go to the process that would answer a read at
+    /// this consistency level.
     #[must_use]
     pub fn calls(&self, level: Level) -> KvClient<Stub<'_>> {
         self.own.connection.calls(self.own.route(level, None))
@@ -287,7 +288,7 @@ impl Router {
         if !is_elsewhere || self.is_pinned {
             return Err(error);
         }
-        // The node that answers may lag.
+        // Retry, because a lagging node might not know yet that the cluster is sharded.
         while !self.is_sharded() && self.fetch_status(deadline).await?.is_none() {
             let wait = backoff(u32::MAX);
             if Instant::now() + wait >= deadline {
@@ -318,7 +319,7 @@ impl Router {
         self.read_in_shards(&core::cut_of_ranges([range.clone()]), options, deadline).await
     }
 
-    /// Makes a call at the shard of a key, and follows the key if it moves.
+    /// Makes a call at the shard that owns `key`. If the key has moved, retries at the new owner.
     pub(super) async fn at_owner<T, Call>(
         &self,
         key: &Key,
@@ -378,7 +379,8 @@ impl Router {
         Ok(status)
     }
 
-    /// Sends a command with the caller's token. Only the token's shard knows whether the command was applied.
+    /// Sends a command with the caller's token. Only the shard for which the token was issued knows whether the command
+    /// was applied.
     async fn send_with(
         &self,
         token: Token,
@@ -402,7 +404,7 @@ impl Router {
         };
         outcome.map_err(|error| match error {
             Error::Unknown { why, .. } => Error::Unknown { token: token.clone(), why },
-            // No slot was free, so the request has not begun.
+            // The limit on requests in flight was reached, so this attempt was never sent.
             error @ Error::Unavailable { .. } => still_unknown(error),
             error => error,
         })

@@ -63,7 +63,8 @@ impl Listing {
         }
     }
 
-    /// Lists as of the [`cut`](Self::cut) of an earlier list, whose range covers this one.
+    /// Reads from the same snapshot as an earlier listing, given that listing's [`cut`](Self::cut). The earlier
+    /// listing's range must cover this listing's range.
     #[must_use]
     pub fn as_of(self, cut: &Cut) -> Self {
         Self { cut: Some(cut.within(&self.range)), ..self }

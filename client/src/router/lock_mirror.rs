@@ -1,4 +1,5 @@
-//! A copy of the queue of one lock. All waiters of a process share it, so that they need not each read the whole queue.
+//! A local copy of the queue of one lock. All waiters in a process share the copy, so that each waiter does not have to
+//! read the whole queue.
 
 use std::collections::{BTreeMap, BTreeSet};
 

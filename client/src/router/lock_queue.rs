@@ -124,7 +124,8 @@ impl<'a> LockQueue<'a> {
             mirror.route_checked_at = Some(now);
             drop(mirror);
             if let Ok(shard) = self.router.known_owner(key) {
-                // The call itself repairs the connection. An outage is reported when it is our turn.
+                // Ignore the result. The call only serves to detect and replace a dead connection. An outage is
+                // reported when this waiter's turn comes.
                 let _ = shard.connection().committed(DEFAULT_TIMEOUT).await;
             }
         }
@@ -133,9 +134,9 @@ impl<'a> LockQueue<'a> {
     /// Takes the lock or the leadership from its holder, so that the next client in the queue gets it. Returns `None`
     /// if there is no holder.
     ///
-    /// The holder is first asked to release the lock. If it is unreachable or dead, its lease expires. There are
-    /// therefore never two holders, unless the lock must be taken by force, which happens after `wait`, or by default
-    /// after the lease's TTL.
+    /// The holder is first asked to release the lock. If the holder is unreachable or dead, its lease expires. In both
+    /// cases there are never two holders at once. If the lock is still held after `wait` (by default, the lease's TTL),
+    /// it is taken by force, and the old holder might still be running.
     pub async fn break_lock(&self, wait: Option<Duration>) -> Result<Option<BreakOutcome>, Error> {
         let Some(holder) = self.read().await?.0.into_iter().next() else { return Ok(None) };
         let touch = Put::touch(holder.key.clone());
@@ -199,8 +200,8 @@ impl<'a> LockQueue<'a> {
         options: ReadOptions,
     ) -> Result<(Vec<Item>, Revision), Error> {
         let get = Operation::Get(Get { keys_only, ..Get::of(self.range()) });
-        // The queue is ordered by revision, so it must be in one shard. The else branch enforces that, because it is
-        // not allowed across shards.
+        // The queue is ordered by revision, so all its keys must be in one shard. Adding an else branch enforces this,
+        // because cross-shard transactions cannot have an else branch.
         let txn = Txn { otherwise: vec![get.clone()], ..Txn::of([get]) };
         let mut found = self.router.query(txn, options).await.map_err(|error| match error {
             Error::Failed(CommandError::Shard(why)) if matches!(*why, ShardError::Invalid(_)) => {

@@ -1,4 +1,4 @@
-//! One long poll of a watch, at the shard of a router's addresses.
+//! Sends one long poll of a watch to the shard at a router's addresses.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ pub async fn poll_reply(
     Ok(node.watch(within(timeout.saturating_mul(2)), watch, router.acts_for()).await?)
 }
 
-/// Polls the nodes until one answers, perhaps without changes.
+/// Polls the nodes until one of them responds. The response can contain no changes.
 #[boxed]
 pub(super) async fn poll_until_answered(
     router: &Router,

@@ -23,18 +23,18 @@ use crate::error::Error;
 use crate::shards::core::{Cut, Interrupted, Poll, Watcher, one_revision};
 use crate::time::DEFAULT_TIMEOUT;
 
-/// The placeholder id for the only shard of a client that knows no other shards.
+/// The placeholder shard id that is used when the client talks to a single cluster and has no shard map.
 const ONLY: ShardId = ShardId(0);
 
 type Calls = BTreeMap<ShardId, (Poll, BoxFuture<'static, Result<WatchReply, Error>>)>;
 
 pub(crate) struct Polls {
     watcher: Watcher,
-    /// The mutex only makes a watch `Sync`.
+    /// The polls in flight. The mutex exists only to make the watch `Sync`.
     calls: Mutex<Calls>,
     /// The number of wrong guesses about which shard the start revision belongs to.
     guesses: u32,
-    /// The shard that has answered last.
+    /// The shard that responded most recently.
     last: ShardId,
 }
 
@@ -53,8 +53,8 @@ impl Polls {
         Self::of(Watcher::after_cut(cut))
     }
 
-    /// Continues a watch that has only a position and no cut. `is_local` is true if the watch has been polling our own
-    /// cluster.
+    /// Continues a watch from a single position instead of a cut. `is_local` is true if the watch has been polling the
+    /// cluster at the router's addresses.
     #[boxed]
     pub(crate) async fn after(
         router: &Router,

@@ -167,7 +167,7 @@ pub(crate) async fn far_away(address: &str, delay: Duration) -> Fake {
     Fake { address, _tasks: tasks }
 }
 
-/// The answer that `node` at `address` is the coordinator, and the only node.
+/// Returns a discovery response in which `node` at `address` is the coordinator and the only node.
 pub(crate) fn coordinates(node: u32, address: &str, epoch: u64) -> CoordinatorInfo {
     let at = (NodeId(node), address.to_owned());
     CoordinatorInfo {
@@ -178,7 +178,7 @@ pub(crate) fn coordinates(node: u32, address: &str, epoch: u64) -> CoordinatorIn
     }
 }
 
-/// The answer that there is no coordinator.
+/// Returns a discovery response without a coordinator.
 pub(crate) fn electing(epoch: u64) -> CoordinatorInfo {
     CoordinatorInfo { coordinator: None, epoch: Epoch(epoch), electing: true, nodes: Vec::new() }
 }
@@ -194,7 +194,7 @@ pub(crate) fn refused(refused: Refused) -> Do<KvResponse> {
     Do::Answer(KvResponse::Change(ChangeReply::Refused(refused)))
 }
 
-/// The answer that a key does not exist.
+/// Returns a read response for a key that does not exist.
 pub(crate) fn found(by: u32) -> Do<KvResponse> {
     page(by, GetResult::default())
 }
@@ -211,7 +211,7 @@ pub(crate) fn page(by: u32, got: GetResult) -> Do<KvResponse> {
     }))
 }
 
-/// The answers that every node gives: the newest committed index, and the coordinator.
+/// Answers the requests that all fake nodes handle alike: those for the newest committed index and for the coordinator.
 pub(crate) fn usual(
     request: &KvRequest,
     coordinator_info: &CoordinatorInfo,

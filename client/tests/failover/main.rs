@@ -232,7 +232,8 @@ async fn a_dead_coordinator_leaves_new_writes_unavailable() {
     let (client, _, [node, _server]) = cluster(|_| applied(2)).await;
     client.write("k", "v").await.unwrap();
     drop(node);
-    // The first write may still go out on the dying connection. The second finds it closed.
+    // The first write might still be sent before the client notices that the connection is closed. The second write
+    // cannot be sent.
     let _ = short(&client).write("k", "v").await;
     let write = short(&client).write("k", "v").await;
     assert!(matches!(&write, Err(Error::Unavailable { .. })), "{write:?}");
@@ -380,7 +381,7 @@ async fn a_node_that_has_not_registered_does_not_hide_the_coordinator() {
     let seen = Seen::default();
     let member = node(&known, &seen, |_| applied(5)).await;
     set(&known, coordinates(1, &member.address, 1));
-    // The new node knows no other nodes, and has promised a newer epoch than all of them.
+    // The new node knows no other nodes, and has promised a newer epoch than any other node.
     let knows_nobody = CoordinatorInfo { electing: false, ..electing(9) };
     let newcomer =
         fake::node(move |request| usual(&request, &knows_nobody).unwrap_or(Do::Hold)).await;

@@ -1,8 +1,8 @@
 //! Collects the metrics for one request to `/metrics`, and encodes them with `prometheus-client`.
 //!
-//! Quorate reads its figures from the node and the cluster when Prometheus asks for them. So this crate keeps no
-//! long-lived registry: each request fills a new [`Scrape`]. Callers give the full name of each metric, as it appears in
-//! a query. This crate does not measure anything, and does not serve HTTP.
+//! Quorate reads metric values from the node and the cluster only when Prometheus asks for them. This crate therefore
+//! keeps no long-lived registry: each request fills a new [`Scrape`]. Callers give the full name of each metric, as it
+//! appears in a query. This crate does not measure anything, and does not serve HTTP.
 
 use std::fmt::{self, Debug};
 

@@ -1,9 +1,9 @@
 //! The minimum number of copies of each write, and the resulting minimum size of a view.
 //!
-//! A write needs a majority of the *members*. If any number of failed nodes could be voted out, that majority could
-//! shrink to one disk. A view therefore has a minimum number of members, derived from the *size* of the cluster. The
-//! server enforces this minimum. The coordinator computes it too, so that it only proposes views that the server
-//! accepts.
+//! A write needs a majority of the *members*. If any number of failed nodes could be removed from the view, that
+//! majority could shrink to a single node. A view therefore has a minimum number of members, derived from the *size* of
+//! the cluster. The server enforces this minimum. The coordinator computes it too, so that it only proposes views that
+//! the server accepts.
 
 use crate::ids::NodeId;
 use crate::settings::Settings;
@@ -22,7 +22,8 @@ impl<'a> Copies<'a> {
         Self { nodes, one_copy: settings.one_copy }
     }
 
-    /// The number of machines with data, once a view with these members is active.
+    /// Returns the cluster size that applies once a view with these members is active. The size is the number of
+    /// machines with data.
     #[must_use]
     pub fn size(self, members: &Members) -> usize {
         let counts = |(node, known): &(&NodeId, &Registration)| match members.contains(**node) {

@@ -38,8 +38,9 @@ pub struct Token {
     /// The client no longer needs the results of requests below this number, because it has received them or has given
     /// up.
     pub done: RequestNumber,
-    /// The start index: the newest committed index that the client knew when it first sent the request. If the request
-    /// may belong to a session that was evicted since then, it gets `Expired` and is never executed a second time.
+    /// The start index: the newest committed index that the client knew when it first sent the request. The store uses
+    /// it to detect that the request's session might have been evicted since then. Such a request gets `Expired`, so it
+    /// is never executed twice.
     pub born: Index,
 }
 
@@ -295,7 +296,7 @@ mod tests {
             let mut bytes = whole.to_vec();
             if cut { bytes.truncate(at) } else { bytes[at] ^= flip }
             if let Ok(frames) = decode_batch(EntryId::ZERO, &Bytes::from(bytes)) {
-                // A cut between two frames leaves a valid, shorter batch.
+                // Truncating at a frame boundary leaves a valid, shorter batch.
                 prop_assert!(cut && frames.len() < entries.len());
             }
         }

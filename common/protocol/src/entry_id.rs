@@ -1,4 +1,5 @@
-//! Entry ids, which are positions in the log, and promises, which determine the coordinator that may write to the log.
+//! Entry ids and promises. An entry id is a position in the log. A promise determines which coordinator is allowed to
+//! write to the log.
 
 use std::fmt;
 use std::str::FromStr;
@@ -51,8 +52,8 @@ impl FromStr for EntryId {
     }
 }
 
-/// A node's promise to refuse lower epochs, and to refuse this epoch from any other coordinator (INV-3). A promise only
-/// increases, and it is durable before the node sends any response that depends on it.
+/// A node's promise to refuse lower epochs, and to accept this epoch from only one coordinator (INV-3). A node's
+/// promise never decreases, and is made durable before the node sends any response that depends on it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Promise {
     pub epoch: Epoch,

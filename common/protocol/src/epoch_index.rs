@@ -5,9 +5,9 @@ use crate::ids::Index;
 
 /// The ids of a log's entries.
 ///
-/// Indexes are contiguous and epochs never decrease, so storing the first id of each epoch is enough. The base is the
-/// last entry *not* in the log. The log is considered to hold the base, because everything up to the base has been
-/// applied.
+/// Indexes are contiguous and epochs never decrease, so storing the first id of each epoch is enough. The *base* is the
+/// entry just before the first entry of the log. Lookups treat the base as present, because all entries up to the base
+/// have been applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EpochIndex {
     /// The base, and the first entry of each later epoch. Both epochs and indexes are strictly increasing.
@@ -53,8 +53,9 @@ impl EpochIndex {
         self.id_at(entry_id.index) == Some(entry_id)
     }
 
-    /// Returns the last entry that this log may share with a log that ends in `other`. Neither its epoch nor its index
-    /// is higher than that of `other`. Each exchange of such hints steps back by at least one epoch.
+    /// Returns the last entry that this log could have in common with a log whose last entry is `other`. The result's
+    /// epoch and index are both at most those of `other`. When two nodes exchange such hints to find where their logs
+    /// diverge, each exchange goes back by at least one epoch.
     #[must_use]
     pub fn hint(&self, other: EntryId) -> EntryId {
         let later = self.firsts.iter().find(|first| first.epoch > other.epoch);

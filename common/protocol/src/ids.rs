@@ -54,8 +54,8 @@ macro_rules! number {
 }
 
 number!(
-    /// A node id: issued by the server in rising order, never used twice. An observer chooses its own, from a range
-    /// that the server never reaches.
+    /// A node id. The server issues ids in increasing order and never reuses them. An observer chooses its own id, from
+    /// a range that the server never uses.
     NodeId(u32),
     "n",
     without Display
@@ -187,8 +187,8 @@ name128!(
     ClusterId
 );
 name128!(
-    /// A random id for each process start. It distinguishes a repeated message from a new one, and from one that
-    /// another process sent.
+    /// A random id for each start of a process. It lets a receiver tell whether a message is a retry, or comes from a
+    /// different process.
     ProcessId
 );
 name128!(

@@ -1,4 +1,5 @@
-//! The revision with which a cluster continues after it has lost data, or has taken the data of another cluster.
+//! Chooses the revision at which a cluster continues after it has lost data, or has imported the data of another
+//! cluster.
 //!
 //! Fencing tokens and conditions on revisions are safe only if no revision is ever reused. A recovering cluster cannot
 //! know the last revision of the lost history. But no cluster creates a million revisions per second, so the current

@@ -16,7 +16,7 @@ pub const BUCKETS_US: [u64; 16] = [
 /// The number of slow requests that a node keeps.
 pub const SLOW_MAX: usize = 20;
 
-/// The maximum number of users in the list of the costliest users.
+/// The maximum number of users in the list of users who cause the most work.
 pub const COSTLIEST_MAX: usize = 5;
 
 /// The limit on the list of request counts. It exceeds the number of possible pairs of operation and outcome.

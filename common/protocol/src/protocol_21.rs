@@ -1,8 +1,9 @@
 //! The adapter for peers that speak protocol 21 (release 1.0), where some refusals differ only in their wording.
 //!
-//! Such a peer is sent the text that release 1.0 used, and its texts are decoded to the types of protocol 22. This
-//! happens during encoding, so an observer can forward an answer between connections of different versions. No other
-//! code may branch on the wording of another process's error. Delete this module with the support for protocol 21.
+//! Such a peer is sent the error texts that release 1.0 used, and the texts that it sends are decoded to the types of
+//! protocol 22. The conversion is part of serialization, so an observer can forward a response between connections of
+//! different versions. All other code must avoid branching on the wording of another process's error. Delete this
+//! module when support for protocol 21 ends.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 

@@ -27,7 +27,7 @@ mod tests {
             assert!(w + r > n, "a takeover of {n} could miss a committed entry");
             assert!(2 * w > n, "two writes of {n} could miss each other");
             assert!(w <= n && r <= n && r >= 1);
-            // A majority of the other members.
+            // `r(n)` equals a majority of the other `n - 1` members.
             assert_eq!(r, if n == 1 { 1 } else { write_quorum(n - 1) }, "n = {n}");
         }
     }

@@ -8,7 +8,7 @@ use std::cmp::Ordering;
 use crate::range::Range;
 use crate::record::Key;
 
-/// Ranges, each with an id. An id has one range.
+/// An index of ranges, each with a unique id.
 #[derive(Debug)]
 pub struct RangeIndex<Id>(Tree<Id>);
 

@@ -173,7 +173,7 @@ settings! {
 
 const HISTORY_BYTES_MIN: u64 = 16 * MIB;
 
-/// Protocol 21 lacks this setting, which then has its default.
+/// Deserializes `history_bytes_min`. Protocol 21 does not send this setting, so the default is used.
 fn history_bytes_min<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
     if wire_version() < 22 { Ok(HISTORY_BYTES_MIN) } else { u64::deserialize(from) }
 }
@@ -194,8 +194,8 @@ const _: () = assert!(
     "an entry of the largest key and value fits a frame"
 );
 
-/// The lower bound for `log_bytes_max`. A log always has one segment, which can be as long as the largest
-/// group write; there must be room for another.
+/// The lower bound for `log_bytes_max`. The log must have space for two segments: one segment always exists, and a
+/// segment can be as long as the largest group write.
 pub const LOG_BYTES_MAX_MIN: u64 = 64 * MIB;
 
 /// `suspect_after` is at least this many heartbeats.

@@ -166,7 +166,7 @@ pub struct Moved {
     pub key: Key,
     /// The shard that answers.
     pub from: ShardId,
-    /// The owner as far as the responding shard knows, and the range around `key` to which that applies.
+    /// The range around `key` and its owner, as far as the responding shard knows.
     pub hint: Option<(Range, Owner)>,
 }
 

@@ -15,8 +15,9 @@
 //! }
 //! ```
 //!
-//! An older process neither gets nor sends the field; it decodes to its default. Add new calls and enum variants after
-//! the existing ones, and send them only once every machine runs a release that knows them.
+//! A process with an older protocol version neither receives nor sends the field. In messages from such a process, the
+//! field decodes to its default. Add new calls and enum variants after the existing ones, and send them only once every
+//! machine runs a release that knows them.
 
 use std::cell::Cell;
 

@@ -145,8 +145,8 @@ pub struct Registration {
     pub floor: EntryId,
     /// The node lost data that it had acknowledged. It counts in no quorum.
     pub lost_data: bool,
-    /// The node counts towards the [size](crate::copies) of the cluster: it has been a member, or its machine founded the
-    /// cluster, or it took the place of such a node.
+    /// Whether the node counts towards the [size](crate::copies) of the cluster. A node counts if it has been a member,
+    /// if its machine founded the cluster, or if it replaced a node that counted.
     pub counted: bool,
     /// The operator removed the node. The registration is deleted as soon as no view contains the node.
     pub removed: bool,

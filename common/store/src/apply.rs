@@ -125,8 +125,8 @@ impl Store {
     ) -> Option<ApplyResult> {
         let rights = self.authorize_command(author, command);
         if let Some(token) = token {
-            // A gateway's session always has an owner. The session continues when access control is turned on, and
-            // holds results for all users.
+            // A gateway's session always has an owner, even while access control is off. The session holds the results
+            // of all users, and it remains in use after access control is turned on.
             let owner = match author.via {
                 Via::Gateway => Principal::Machine.account(),
                 Via::ObserverGateway => Principal::Observer.account(),
@@ -145,7 +145,7 @@ impl Store {
         rights.err().map(ApplyResult::Denied)
     }
 
-    /// Runs one slice, and charges all cost since `cost_before` to applying.
+    /// Runs one slice of an entry. All cost since `cost_before` is counted as the cost of applying the entry.
     fn run_slice(&mut self, cost_before: u64, mut execution: Execution) -> Option<ApplyResult> {
         let answer = execution.advance(self);
         self.charge_entry(cost_before);
@@ -168,9 +168,9 @@ impl Store {
         self.run_slice(self.cost(), *execution)
     }
 
-    /// Applies a barrier. After `abandon-data` or `rebuild`, a new history starts: writes may have been lost, and their
-    /// revisions must not be reused. An old login or watch would mistake the reused revisions for the ones that it
-    /// knows.
+    /// Applies a barrier. After `abandon-data` or `rebuild`, the barrier starts a new history at a higher revision.
+    /// Writes might have been lost, and their revisions must not be reused, because an old login or watch would confuse
+    /// the new revisions with the lost ones.
     fn open_epoch(&mut self, entry_id: EntryId, time: Timestamp, barrier: &Barrier) -> Answer {
         let skipped = entry_id.epoch.0.saturating_sub(self.applied.epoch.0);
         let is_new_history =
@@ -178,11 +178,12 @@ impl Store {
         self.on_new_epoch(entry_id, is_new_history);
         if is_new_history {
             self.incarnation = self.incarnation.max(barrier.view.incarnation);
-            // The surviving state may be empty, and have no record of earlier jumps.
+            // Derive a minimum revision from the number of recoveries, because the surviving state might be empty and
+            // not reflect earlier revision jumps.
             let least = self.recoveries(entry_id.epoch).saturating_mul(REVISION_GAP);
             let least = Revision(least).min(SKIPPED_REVISION_MAX);
-            // Prefer the clock. Adding the constant gap could push the revision beyond the clock, which the next
-            // recovery relies on.
+            // Prefer a revision derived from the clock. Adding the constant gap could move the revision ahead of the
+            // clock, and the next recovery needs the clock to be ahead of all revisions.
             let by_clock = jump::by_clock(self.revision.max(least), time);
             self.revision = match by_clock.filter(|_| self.state_machine_version() >= 2) {
                 Some(revision) => revision,
@@ -198,9 +199,9 @@ impl Store {
         self.incarnation.0.saturating_add(epoch.0 / Epoch::SKIPPED_BY_REBUILD)
     }
 
-    /// Returns whether a new history has started at a revision that was not derived from the clock, and has no changes
-    /// yet. This is also true if such a cluster has compacted and freed all its changes, in which case one more jump
-    /// does no harm.
+    /// Returns whether the revision should still jump to the clock time. That is the case if a new history has no
+    /// changes yet, and its first revision was not derived from the clock. The result is also true if such a history
+    /// has compacted and freed all its changes, but an extra jump is harmless.
     #[must_use]
     pub fn needs_jump(&self) -> bool {
         let is_unchanged = self.oldest() == self.revision && self.changes.newest() < self.revision;

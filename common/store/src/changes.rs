@@ -23,7 +23,8 @@ const CHANGE_BYTES: usize = 160;
 /// The maximum number of changes that are scanned for one response to a watcher, whether or not they are in its range.
 const SCANNED_MAX: usize = 1 << 16;
 
-/// The changes of the oldest revision are kept unless they exceed this size, because a watch may start with them.
+/// The changes of the oldest readable revision are kept if they fit in this size. They are kept because a watch can
+/// start at that revision.
 const OLDEST_BYTES_MAX: u64 = 2 << 20;
 
 /// The time and the author of a change.
@@ -41,7 +42,7 @@ pub struct Change {
     pub(crate) key: Key,
     pub(crate) before: Option<Arc<Record>>,
     pub(crate) after: Option<Arc<Record>>,
-    /// The previous change of this key. It may have been dropped.
+    /// The previous change of this key. That change might already have been dropped from the history.
     pub(crate) earlier: ChangeSeq,
     /// If set, the key did not change: `after` is an event, and no other change links to this one.
     pub(crate) is_event: bool,
@@ -99,11 +100,11 @@ pub(crate) struct Changes {
     oldest: Revision,
     /// The time at which revision `oldest` was created.
     oldest_time: Timestamp,
-    /// The newest revision from which a change has been freed. It differs from node to node, so no entry's result may
-    /// depend on it.
+    /// The newest revision that has had a change freed. The result of an entry must never depend on this value, because
+    /// it differs from node to node.
     freed: Revision,
     deleted: BTreeMap<Key, ChangeSeq>,
-    /// For each change in `kept`, the bytes of all changes before it, dropped ones included.
+    /// For each change in `kept`, the total size of all earlier changes, including dropped changes.
     offsets: VecDeque<u64>,
     /// The offset of the next change.
     end: u64,
@@ -282,7 +283,8 @@ impl Changes {
         if revision <= self.oldest {
             return;
         }
-        // Nodes free changes up to `oldest` at different times, so only a newer change may determine the time.
+        // Take the time only from a change newer than `oldest`. Older changes might already be freed on some nodes, and
+        // all nodes must compute the same time.
         let last = self.count_through(revision).checked_sub(1).map(|at| &self.kept[at]);
         if let Some(last) = last.filter(|last| last.revision > self.oldest) {
             self.oldest_time = last.origin.time;
@@ -310,8 +312,8 @@ impl Changes {
         self.oldest_time
     }
 
-    /// Frees up to `count_max` changes that can no longer be read. Keeps the changes from `needed` on for open
-    /// snapshots, and the changes after the revision `watched` for watchers.
+    /// Frees up to `count_max` changes that can no longer be read. Keeps change `needed` and all later changes, because
+    /// open snapshots need them. Also keeps the changes after revision `watched`, because watchers need them.
     pub(crate) fn drop_old(
         &mut self,
         needed: Option<ChangeSeq>,
@@ -384,8 +386,8 @@ impl Changes {
 }
 
 impl Store {
-    /// Returns the changes in a range after a position, and the position that follows them. Stops after about
-    /// `bytes_max` bytes, but not before the first change. Omits the changes of an unfinished command.
+    /// Returns the changes in a range after a position, and the position at which to continue. Stops after about
+    /// `bytes_max` bytes, but returns at least one change if it finds any. Omits the changes of an unfinished command.
     ///
     /// # Errors
     /// Fails with the oldest readable revision if the position is before that revision.

@@ -1,5 +1,5 @@
-//! Two measures of work that need no clock. The unit of both is the work of hashing one byte. Other work counts as the
-//! number of bytes that could be hashed in about the same time.
+//! Two measures of work that need no clock: scanning and cost. In both, one unit is the work of hashing one byte. Other
+//! work counts as the number of bytes that could be hashed in about the same time.
 //!
 //! *Scanning* is limited for each transaction, so it affects results. Its constants are part of the state machine:
 //! changing one requires a new state machine version. *Cost* includes scanning and all other work. It only throttles a
@@ -23,7 +23,7 @@ pub(crate) const NEXT_CHANGE: u64 = 32;
 pub(crate) const STEP: u64 = 4 << 10;
 /// The cost limit for one slice of a long command.
 pub(crate) const SLICE: u64 = 64 << 20;
-/// The cost of reads in one turn above which a store is [busy](crate::Store::is_busy).
+/// A store is [busy](crate::Store::is_busy) once the cost of reads in one turn exceeds this value.
 pub(crate) const BUSY: u64 = 128 << 20;
 /// The assumed cost of a command whose cost is only known after it has run.
 pub(crate) const UNKNOWN: u64 = 16 << 20;

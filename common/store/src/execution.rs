@@ -48,7 +48,7 @@ pub(crate) struct Execution {
     budget: Budget,
     /// The sequence number of the transaction's first change.
     first: ChangeSeq,
-    /// Whether the transaction has run a put. Without a put, it cannot exceed a quota.
+    /// Whether the transaction has run a put. A transaction without a put cannot exceed a quota.
     has_put: bool,
     /// The result of a transaction that has failed or is only being prepared. While this is set, its changes are being
     /// undone.
@@ -64,7 +64,7 @@ enum Ending {
     Hook(TxnHook),
 }
 
-/// One transaction, without those nested in it.
+/// The progress of one nesting level of a transaction.
 #[derive(Debug, Default)]
 struct NestingLevel {
     succeeded: bool,

@@ -18,7 +18,8 @@ use crate::Store;
 use crate::part::Prepared;
 
 impl Store {
-    /// Called before a transaction runs. A shard must own the transaction's keys, and none of them may be locked.
+    /// Called before a transaction runs. In a shard, fails unless the shard owns all of the transaction's keys and none
+    /// of them is locked.
     pub(crate) fn before_txn(&self, txn: &Txn) -> Result<(), CommandError> {
         self.admits(txn)
     }
@@ -39,7 +40,7 @@ impl Store {
         self.owns_key(key)
     }
 
-    /// Called before an existing lease is revoked. In a shard, neither the lease nor its keys may be locked.
+    /// Called before an existing lease is revoked. In a shard, fails if the lease or any of its keys is locked.
     pub(crate) fn before_revoke(
         &mut self,
         lease: LeaseId,
@@ -61,7 +62,8 @@ impl Store {
     }
 }
 
-/// Runs at the end of a transaction that is one step of a two-phase commit. Ordinary transactions have none.
+/// An action that runs at the end of a transaction that is one step of a two-phase commit. Ordinary transactions have
+/// no hook.
 #[derive(Debug)]
 pub(crate) enum TxnHook {
     /// Saves this prepared transaction if the conditions hold. The changes are always undone.

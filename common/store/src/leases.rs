@@ -68,8 +68,8 @@ impl Leases {
         Answer::Done
     }
 
-    /// Adds a lease that was granted elsewhere or earlier, so no limit applies. Does nothing if the id is already in
-    /// use.
+    /// Adds a lease that was granted earlier or by another shard. The per-user lease limit is not checked. Does nothing
+    /// if the id is already in use.
     pub(crate) fn adopt(&mut self, id: LeaseId, lease: Lease) {
         if id == LeaseId::NONE || self.all.contains_key(&id) {
             return;
@@ -110,7 +110,7 @@ impl Leases {
         self.owned.get(owner).into_iter().flat_map(|it| &it.ids).map(|id| (*id, &self.all[id]))
     }
 
-    /// Moves a key from the lease of its old record to that of the new one.
+    /// Detaches a key from the lease of its old record, and attaches it to the lease of its new record.
     pub(crate) fn attach(&mut self, key: &Key, before: Option<&Record>, after: Option<&Record>) {
         let [before, after] = [before, after].map(|it| it.map_or(LeaseId::NONE, |it| it.lease));
         if before == after {

@@ -4,8 +4,8 @@
 //! store.apply(entry) -> answer      no clock, no I/O, no randomness
 //! ```
 //!
-//! Every node applies the same entries with the same function. So all have the same state, and the
-//! coordinator answers a client with what its own [`Store::apply`] returned.
+//! Every node applies the same entries with the same function, so all nodes have the same state. The coordinator can
+//! therefore answer a client with the result of its own [`Store::apply`].
 //!
 //! # Revisions
 //!
@@ -181,7 +181,8 @@ pub struct Store {
     turn: Turn,
 }
 
-/// The period since the node last did its other work. Reads have a cost limit per turn.
+/// The work of the current turn, which is the period since the last call to `begin_turn`. Reads have a cost limit per
+/// turn.
 #[derive(Debug, Default)]
 struct Turn {
     /// The cost of all work before this turn.
@@ -225,7 +226,7 @@ impl Store {
         }
     }
 
-    /// Frees more compacted history than `apply` does. Call it from time to time.
+    /// Frees compacted history, in larger batches than `apply` does. Call it periodically.
     pub fn free_history(&mut self) {
         let needed = self.snapshots.values().filter_map(Snapshot::needs_changes_from).min();
         self.changes.drop_old(needed, self.watched, 256 * DROPPED_AT_ONCE);
@@ -245,8 +246,8 @@ impl Store {
         origin: &Origin,
     ) {
         if let Some(before) = &before {
-            // The old record moves to the history, which the fingerprint does not cover, so this is the last chance to
-            // check it.
+            // This is the last chance to check the old record, because it now moves to the history, which the
+            // fingerprint does not cover.
             self.check(&key, before);
             for snapshot in self.snapshots.values_mut() {
                 snapshot.pin(&key, before);
@@ -331,7 +332,8 @@ impl Store {
         read_cost > cost::BUSY
     }
 
-    /// Starts a new turn, which resets the cost limit for reads. Call this when the node has done its other work.
+    /// Starts a new turn, which resets the cost limit for reads. Call this once the node has handled all inputs that
+    /// were ready.
     pub fn begin_turn(&mut self) {
         self.turn = Turn { cost_before: self.cost(), apply_cost: 0 };
     }

@@ -1,7 +1,9 @@
-//! Bounds the keys that one request of a user can delete, directly or through a lease. Since state machine version 2.
+//! Limits the number of keys that one user request can delete, directly or by revoking a lease. Since state machine
+//! version 2.
 //!
-//! Every entry delays all later entries, and a user can repeat a failing transaction indefinitely. Administrators have
-//! no limit. Neither do machines, so finishing a prepared transaction and expiring a lease never fail here.
+//! The limit exists because a slow entry delays all later entries, and a user can repeat a failing transaction
+//! indefinitely. Administrators and machines have no limit, so this check never prevents a prepared transaction from
+//! finishing or a lease from expiring.
 
 use quorate_protocol::access::{Principal, Rights};
 use quorate_protocol::command::{LimitError, Range, USER_KEYS_MAX};
@@ -28,7 +30,8 @@ impl Store {
         who: &Principal,
         ranges: &[&Range],
     ) -> Result<(), LimitError> {
-        // A transaction has far fewer operations than the limit.
+        // Single-key deletes cannot reach the limit, because a transaction has far fewer operations than the limit
+        // allows keys.
         let has_span = ranges.iter().any(|range| matches!(range, Range::Span(..)));
         if !has_span || !self.is_limited(who) {
             return Ok(());

@@ -21,8 +21,8 @@ pub enum Action<'a> {
     Read(&'a Range),
     Txn(&'a Txn),
     Command(&'a Command),
-    /// Run a layer's transaction, sent by a gateway. Layer keys count as the gateway's, and are not checked against the
-    /// user's permissions.
+    /// Run a layer's transaction that a gateway has sent. Layer keys are accessed with the gateway's permissions, and
+    /// are not checked against the user's.
     Layer(&'a Txn),
     /// Move a cursor, or remove it.
     UseCursor(&'a CursorName),
@@ -61,8 +61,8 @@ impl Store {
         })
     }
 
-    /// Like [`authorize`](Self::authorize), but for a command. An observer may be run by anyone, so fewer commands are
-    /// allowed through an observer.
+    /// Like [`authorize`](Self::authorize), but for a command. Fewer commands are allowed through an observer, because
+    /// the observer's operator is not trusted.
     ///
     /// # Errors
     /// Fails with the reason why the command must not run.
@@ -184,8 +184,7 @@ fn with_name(key: &Key, name: &Name) -> Option<Key> {
     text.contains(USER_PLACEHOLDER).then(|| text.replace(USER_PLACEHOLDER, name.as_str()).into())
 }
 
-/// Checks the permissions of a user who is not an administrator. An error describes the action that the user may not
-/// perform.
+/// Checks the permissions of a user who is not an administrator. An error describes the forbidden action.
 struct LimitedUser<'a> {
     store: &'a Store,
     name: &'a Name,
@@ -271,7 +270,8 @@ impl LimitedUser<'_> {
         }
     }
 
-    /// Checks that the user may write at least one key. Leases use memory, and are only useful with keys.
+    /// Checks that the user has write permission for at least one key. Using leases requires this, because leases take
+    /// memory and are useless without keys.
     fn writes_any(&self) -> Result<(), Forbidden> {
         let may = self.is_observer || self.rights.any(|grant| grant.write);
         if may { Ok(()) } else { Err("use leases without the right to write any key".into()) }
@@ -285,8 +285,8 @@ impl LimitedUser<'_> {
         Ok(())
     }
 
-    /// Checks that the user may use a lease. Only the lease's owner is checked, never its keys, because there may be
-    /// millions.
+    /// Checks that the user is allowed to use a lease. Only the lease's owner is checked. Its keys are not checked,
+    /// because there can be millions of them.
     fn lease(&self, lease: LeaseId) -> Result<(), Forbidden> {
         self.writes_any()?;
         match self.store.leases.get(lease).and_then(|lease| lease.owner.as_ref()) {

@@ -1,4 +1,5 @@
-//! Enforces quotas: a transaction that makes the keys of a prefix grow must leave them within their quota.
+//! Enforces quotas. A transaction that increases the total size of the keys under a prefix fails if that size ends up
+//! above the prefix's quota.
 //!
 //! Only the net growth of a whole transaction counts, so deletes and writes that reduce the size always pass. A
 //! prepared transaction reserves space for its writes, and is not checked again when it is finished.
@@ -20,7 +21,7 @@ impl Store {
         self.records.usage().iter().map(|(_, quota)| quota.clone()).collect()
     }
 
-    /// Checks the changes from `first` on against the quotas. The changes have already been made to the state.
+    /// Checks change `first` and all later changes against the quotas. The changes have already been made to the state.
     pub(crate) fn check_quotas(&self, first: ChangeSeq) -> Result<(), LimitError> {
         let usage = self.records.usage();
         if usage.is_empty() {

@@ -30,9 +30,9 @@ impl Default for Budget {
 }
 
 impl Budget {
-    /// Returns the value of the store's scan counter at which a condition or read that starts now exhausts the budget.
-    /// Each condition or read is measured from its own start, because the work between two of them differs from node to
-    /// node.
+    /// Returns the value of the store's scan counter at which the budget runs out, for a condition or read that starts
+    /// now. Each condition or read is measured separately, because the scanning that happens between them differs from
+    /// node to node.
     fn end(&self, store: &Store) -> u64 {
         store.scanned.get() + self.scanned
     }
@@ -164,7 +164,8 @@ impl Store {
         let end = budget.end(self);
         let got = self.collect(get, at, budget)?;
         budget.scanned = match get.bytes_max {
-            // A page ends early instead of failing. So even a key with a very long history can be listed.
+            // A paginated read ends its page early instead of failing, so that even a key with a very long history can
+            // be listed.
             Some(_) => end.saturating_sub(self.scanned.get()),
             None => end.checked_sub(self.scanned.get()).ok_or(CommandError::TooLarge)?,
         };
@@ -216,8 +217,8 @@ impl Store {
         Ok(got)
     }
 
-    /// The keys of a range, in order or reversed, each with its record as of a revision. Keys that did not exist then are
-    /// included without one, so that the caller can stop at any of them.
+    /// Returns the keys of a range in ascending or descending order, each with its record as of revision `at`. Keys
+    /// that did not exist at that revision are returned with `None`, so that the caller can end a page at any key.
     fn select<'a>(
         &'a self,
         range: &'a Range,

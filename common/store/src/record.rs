@@ -137,7 +137,8 @@ impl Record {
 mod tests {
     use super::*;
 
-    /// Other releases read these bytes from checkpoints and snapshot transfers, and compare the hash in fingerprints.
+    /// The encoding and the hash must stay the same, because other releases read records from checkpoints and snapshot
+    /// transfers, and compare the hashes through fingerprints.
     #[test]
     fn the_encoding_and_the_hash_never_change() {
         let record = Record::new(

@@ -1,6 +1,6 @@
 //! Exactly-once execution: stores the results that each client may still ask for.
 //!
-//! The rules, in this order:
+//! Each request is checked against these rules, in order:
 //!
 //! 1. A session belongs to the user who started it. No other user can read its results or change it.
 //! 2. A request below its client's `done` is outdated: the client no longer needs the result.
@@ -136,14 +136,14 @@ impl Session {
     }
 }
 
-/// The answers that are kept for one user, by their entries.
+/// The stored results of one user, keyed by entry index.
 #[derive(Debug, Default)]
 struct UserAnswers {
     answers: BTreeMap<Index, TokenId>,
     bytes: usize,
 }
 
-/// The accounts of all users who have answers, and the sum of their bytes.
+/// The stored results of each user, and their total size.
 #[derive(Debug, Default)]
 struct Accounts {
     users: BTreeMap<Option<Name>, UserAnswers>,
@@ -173,8 +173,9 @@ impl Accounts {
 
 /// All sessions.
 ///
-/// Invariant: a request that was executed is in its session, or is below the session's `done`, or is at most its
-/// `dropped`, or its entry is at or below `forgotten`.
+/// Invariant: for every request that was executed, one of the following holds. Its result is in its session, its number
+/// is below the session's `done`, its number is at most the session's `dropped`, or its entry is at or below
+/// `forgotten`.
 #[derive(Debug)]
 pub(crate) struct Sessions {
     limits: SessionLimits,

@@ -109,8 +109,8 @@ impl Shares {
         if store.is_damaged() { Err(Refused::Damaged) } else { Ok(answer) }
     }
 
-    /// Checks whether an already authorized request from `who` may run now. Machines only check logins and health, so
-    /// they never wait for users, and users never wait for them.
+    /// Checks whether an already authorized request from `who` is allowed to run now. Machines are exempt from fair
+    /// sharing, because they only check logins and health. They never wait for users, and never make users wait.
     ///
     /// # Errors
     /// Fails with `Busy` if the request must wait.

@@ -29,8 +29,8 @@ use crate::record::Record;
 use crate::sessions::{Session, SessionLimits};
 use crate::shard::{Piece, Shard};
 
-/// The maximum number of elements in a part. Records that are too new for the snapshot also count, because skipping
-/// them takes time.
+/// The maximum number of elements in a part. Records that are skipped because they are newer than the snapshot also
+/// count, because skipping takes time.
 const PART_ELEMENTS_MAX: usize = 2_048;
 
 /// Identifies an open snapshot.
@@ -56,7 +56,7 @@ pub enum Part {
     Shard(Piece),
 }
 
-/// The parts of a state that are single values, not lists.
+/// The fields of a state that are single values and not lists.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
     pub(crate) applied: EntryId,
@@ -123,7 +123,8 @@ pub(crate) struct Snapshot {
 }
 
 impl Snapshot {
-    /// Keeps `before`, the record of a key that is changing, unless it was read already or is too new.
+    /// Saves `before`, the old record of a key that is changing. Does nothing if the snapshot has already read the key,
+    /// or if the record is newer than the snapshot.
     pub(crate) fn pin(&mut self, key: &Key, before: &Arc<Record>) {
         let was_read = match &self.stage {
             SnapshotStage::Records(Some(last)) => key <= last,
@@ -303,13 +304,13 @@ impl Store {
         let mut part = Vec::new();
         let mut bytes = 0;
         let mut last = None;
-        // If a key is in both, its pin comes first.
+        // If a key has both a live record and a pinned record, the pinned record comes first.
         for (key, record) in merge(live, &snapshot.pins, Ordering::Less).take(PART_ELEMENTS_MAX) {
             if bytes >= bytes_max.max(1) {
                 break;
             }
-            // Skip the live record of a pinned key. It is either too new, or the old record again because its
-            // transaction failed.
+            // Skip the live record of a pinned key. That record is either newer than the snapshot, or is the pinned
+            // record itself, restored after a failed transaction.
             let is_pinned = last.replace(key) == Some(key);
             if is_pinned || record.seq >= snapshot.end {
                 continue;

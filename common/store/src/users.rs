@@ -44,8 +44,8 @@ impl Store {
         let raised = (to > self.state_machine_version())
             .then(|| (SystemKey::StateMachineVersion.key(), Some(encode(&to))));
         if raised.is_some() && self.is_new() {
-            // Make the change part of the current revision, so that the first write to a new cluster gets revision 2,
-            // as in etcd.
+            // Do not consume a revision for this change, so that the first write to a new cluster gets revision 2, as
+            // in etcd.
             self.revision = Revision(self.revision.0 - 1);
         }
         self.write_system(raised.into_iter().collect(), origin)
@@ -94,8 +94,8 @@ struct Draft<'a> {
 
 impl Draft<'_> {
     fn change(&mut self, change: AccessChange) -> Result<(), AccessError> {
-        // A coordinator of release 1.0 can order such a record from a backup. Nodes of that release reject it as
-        // invalid, so we must too.
+        // A coordinator of release 1.0 can put such a change in the log when it restores a backup. Nodes of that
+        // release reject the change as invalid, so this node must reject it too.
         if change.since_version() > 1 && self.store.state_machine_version() < change.since_version()
         {
             return Err(invalid("this needs version 2; run `quorate upgrade finish`"));
@@ -171,7 +171,8 @@ impl Draft<'_> {
         Ok(self.writes)
     }
 
-    /// Version 1 accepts `_` as the separator after `{user}`, so a name with `_` must not exist beside such a prefix.
+    /// Fails if a user name contains `_` while a role has a prefix that contains `{user}_`. Such a prefix, which
+    /// version 1 accepts, could then match the keys of another user.
     fn check_separators(&self) -> Result<(), AccessError> {
         let has_underscore = |key: &SystemKey| matches!(key, SystemKey::User(name) if name.since_version() > 1 && self.user(name).is_ok());
         let marker = format!("{USER_PLACEHOLDER}_");

@@ -32,8 +32,8 @@ fn a_state_takes_no_more_than_it_says() {
     assert!(bytes <= store.bytes(), "it takes {bytes} bytes, and says {}", store.bytes());
 }
 
-/// A put that keeps the value is only a few bytes long, so no limit on requests or batches would bound the memory of
-/// the copies.
+/// A put that keeps the value must not copy it. Such a put is only a few bytes long, so the size limits on requests and
+/// batches would not bound the memory of the copies.
 fn a_kept_value_is_not_copied_by_a_put_or_by_loading() {
     const VALUE_BYTES: usize = 1 << 20;
     let (revision, bytes) = measured(|| {

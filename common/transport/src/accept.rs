@@ -61,8 +61,8 @@ enum DialPurpose {
     Calls(ConnectionSlot, Principal),
     /// The dialer wants to be relayed to this target.
     Relay(Target),
-    /// The dialer is a relay that forwards the client with this address to us. The number is our [share](Via::share) of
-    /// the relay's connections.
+    /// The dialer is a relay that forwards a client's connection to this process. The fields are the client's address,
+    /// and this process's [share](Via::share) of the relay's connections.
     Relayed((SocketAddr, usize)),
 }
 
@@ -191,7 +191,7 @@ impl Acceptor {
             // and the connection would keep its slot at the relay.
             SockRef::from(tcp_of(&stream)).set_linger(Some(Duration::ZERO))?;
         }
-        // An observer limits its own clients.
+        // Observers are not rate limited, because each observer limits its own clients.
         let is_client = peer != Principal::Machine && hello.service != Service::Source;
         let rate_limit = is_client.then(|| RateLimit::new(cluster.clone()));
         Ok(Outcome::Accepted(Box::new(Accepted { hello, origin, stream, slot, peer, rate_limit })))
@@ -227,8 +227,8 @@ impl Acceptor {
             && dialer.relay.is_none()
             && peer.clone().is_some_and(|peer| self.is_machine(&theirs, peer));
         let judged = self.admit(&theirs, dialer, peer).and_then(|peer| {
-            // A client that logs in gets its slot only after the password check, so a wrong password cannot evict
-            // others.
+            // A client that logs in gets its connection slot only after the password check, so that a wrong password
+            // cannot evict other connections.
             let logs_in = theirs.flags & Hello::LOGS_IN != 0 && theirs.service == Service::Kv;
             if logs_in || request.is_some() {
                 return Ok(request);
@@ -257,7 +257,8 @@ impl Acceptor {
     }
 
     /// Returns the cluster id to report to a dialer. A server that has no registry yet reports its node's cluster id to
-    /// clients, because they follow a redirect to the leader only if they know which cluster to expect there.
+    /// clients. Clients need that id, because they follow a redirect to the leader only if they know which cluster the
+    /// leader must belong to.
     fn cluster_for(&self, theirs: &Hello) -> ClusterId {
         let own = self.policy.cluster.id();
         let is_client =
@@ -282,8 +283,8 @@ impl Acceptor {
         let cluster = &self.policy.cluster;
         let claims_machine = theirs.flags & Hello::IS_MACHINE != 0;
         let peer = cluster.identify(claims_machine, peer.ok_or(Status::Revoked)?);
-        // Refuse a relayed machine or observer. Serving it with fewer permissions would put a retried token into a
-        // different session.
+        // Refuse a machine or observer that connects through a relay. Serving it with fewer permissions is unsafe,
+        // because a retried request would then be looked up in a different session.
         let is_of_cluster = matches!(peer, Principal::Machine | Principal::Observer);
         if route == Route::Relayed && (is_of_cluster || claims_machine) {
             return Err(Status::NotRelayable);
@@ -358,7 +359,7 @@ fn refusal(dialer: ConnectionOrigin, status: Status, theirs: &Hello) -> AcceptEr
             return audit("a machine or an observer must connect directly, not through a relay");
         }
         Status::OtherVersion => &format!("the peer speaks protocol version {}", theirs.version),
-        // Most likely, another node used this address before.
+        // Most likely, the dialer expects a node that used this address earlier.
         Status::OtherDisk => &format!(
             "the peer expected the node with disk {}, which is not this node; if that node has \
              moved, the server learns its new address when it registers",
@@ -538,7 +539,8 @@ mod tests {
         local.policy.cluster = KnownCluster::default();
         let hello = peer(Service::Appoint).encode(Status::Welcome);
         assert_refused(dial(&local, &hello).await.0, "has not registered yet");
-        // A dialer that looks for another disk still learns which one is here.
+        // Even before the process has registered, a dialer that expects a different disk id is refused with the disk
+        // mismatch as the reason.
         let other = peer(Service::Appoint).with_disk(DiskId(4)).encode(Status::Welcome);
         assert_refused(dial(&local, &other).await.0, "expected the node with disk");
         local.policy.cluster.set_id(ClusterId(1));

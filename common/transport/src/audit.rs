@@ -1,5 +1,4 @@
-//! The audit log of refusals. It is rate limited, because anyone can cause a refusal and must not be able to fill a
-//! disk.
+//! The audit log of refusals. It is rate limited, because otherwise any client could fill the disk by causing refusals.
 //!
 //! Unauthenticated clients share one allowance, and users share another. Lines beyond an allowance are dropped, and the
 //! next line that is written reports how many.

@@ -27,8 +27,8 @@ impl Budget {
         Self { held: AtomicUsize::new(0), max }
     }
 
-    /// Reserves `amount`, unless the budget is exhausted. The last reservation may exceed the budget, so that no amount
-    /// is too large to ever succeed.
+    /// Reserves `amount`, unless the budget is already exhausted. A reservation is allowed to exceed the remaining
+    /// budget, so that even a very large amount can eventually be reserved.
     #[must_use]
     pub fn try_hold(self: &Arc<Self>, amount: usize) -> Option<Held> {
         (self.held() < self.max).then(|| self.hold(amount))

@@ -142,8 +142,9 @@ impl KnownCluster {
         if claims_machine && self.0.credentials.tls.is_none() { Principal::Machine } else { who }
     }
 
-    /// Whether the peer may make calls that are reserved for processes of the cluster. Without TLS the network
-    /// is trusted, and every peer may, unless its connection is relayed.
+    /// Returns whether the peer is allowed to make calls that are reserved for the cluster's own processes. Without
+    /// TLS, the network is trusted, so this is true for every peer. Callers must exclude relayed connections
+    /// separately.
     #[must_use]
     pub fn is_machine(&self, peer: &Principal) -> bool {
         *peer == Principal::Machine || self.0.credentials.tls.is_none()

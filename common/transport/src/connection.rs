@@ -30,8 +30,8 @@ use quorate_protocol::since::with_protocol_version;
 /// therefore uses at most this much memory, plus one frame.
 pub const WRITE_BUFFER_BYTES: usize = 256 << 10;
 
-/// The amount of output at which a write starts before the flush, so that the peer can process the first messages while
-/// the rest are being encoded.
+/// Once this much output is buffered, writing starts without waiting for a flush. The peer can then process the first
+/// messages while later messages are being encoded.
 const EARLY_WRITE_BYTES: usize = 16 << 10;
 
 /// The minimum free buffer space for a read.
@@ -66,12 +66,12 @@ pub struct Connection<In, Out, S = Socket> {
     output: BytesMut,
     /// Something was written since the last flush of the stream.
     needs_flush: bool,
-    /// Runs while the socket accepts no output.
+    /// The timer that runs while the socket accepts no output.
     write_timeout: Option<Pin<Box<Sleep>>>,
     /// The length of the last received frame.
     pub(crate) last_frame_bytes: usize,
     read_ended: bool,
-    /// Runs while a frame is incomplete.
+    /// The timer that runs while an incoming frame is incomplete.
     frame_timeout: Option<Pin<Box<Sleep>>>,
     /// The connection's slot in the acceptor's connection limit.
     #[cfg(feature = "server")]
@@ -158,9 +158,9 @@ impl<In, Out, S> Connection<In, Out, S> {
 }
 
 impl<In, Out, S: AsyncRead + Unpin> Connection<In, Out, S> {
-    /// Reads some bytes. Returns `false` at the end of the input. `missing` is the number of bytes that the frame still
-    /// lacks, according to its length field. The buffer at most doubles, so a forged length alone cannot exhaust
-    /// memory.
+    /// Reads more bytes. Returns `false` at the end of the input. `missing` is the number of bytes that the frame still
+    /// lacks, according to its length field. Each call at most doubles the buffer, so a forged length field alone
+    /// cannot exhaust memory.
     fn poll_fill(
         &mut self,
         cx: &mut Context<'_>,

@@ -1,15 +1,17 @@
 //! Limits across all connections of a process: the number of connections, and the size of their unanswered requests.
 //!
 //! Each connection holds a slot from its hello until it closes, and is counted against its user. All unauthenticated
-//! clients count as one user. If all client slots are in use, a new connection evicts one from the user with the most
-//! connections: the longest-idle one or, if none is idle, a busy one. No user can therefore lock the others out.
+//! clients count as one user. If all client slots are in use, a new connection evicts a connection of the user who has
+//! the most connections. The connection that has been idle the longest is evicted, or a busy connection if none is
+//! idle. No user can therefore lock out other users.
+//!
 //! Connections from other processes of the cluster have separate slots. The same eviction rule applies among the
 //! connections through one relay, once they reach this process's share of that relay.
 //!
 //! A slot counts the bytes of its connection's unanswered requests, and of a large frame that is being read. When a
-//! service holds [`SERVICE_BYTES_MAX`], it reads only from connections below [`SHARE_BYTES`], so clients with large
-//! requests wait while the others continue. A [limited](Principal::is_limited) user holds at most [`USER_BYTES_MAX`]
-//! across all connections.
+//! service holds [`SERVICE_BYTES_MAX`], it reads only from connections that hold less than [`SHARE_BYTES`]. Clients
+//! with large requests then wait, while other clients continue. A [limited](Principal::is_limited) user holds at most
+//! [`USER_BYTES_MAX`] across all connections.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -38,10 +40,9 @@ pub const SERVICE_BYTES_MAX: usize = 256 << 20;
 /// The maximum total size of the unanswered requests of one limited user.
 pub const USER_BYTES_MAX: usize = 64 << 20;
 
-/// The number of bytes that each connection may always hold. For a limited user, this applies to all connections
-/// together. Together with [`SERVICE_BYTES_MAX`] and one frame of up to
-/// [`READ_CHUNK_BYTES`](crate::connection::READ_CHUNK_BYTES) per connection, this bounds the memory for the requests of
-/// one service.
+/// The number of bytes that each connection is always allowed to hold. All connections of a limited user share one such
+/// allowance. The memory for the requests of one service is bounded by these allowances, plus [`SERVICE_BYTES_MAX`],
+/// plus one frame of up to [`READ_CHUNK_BYTES`](crate::connection::READ_CHUNK_BYTES) per connection.
 pub const SHARE_BYTES: usize = 128 << 10;
 
 /// The maximum number of bytes that an unauthenticated client's connection may hold. It is enough to ask for the
@@ -57,9 +58,9 @@ pub const QUEUED_ANSWER_BYTES_MAX: usize = 64 << 20;
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ViaRelay {
     pub(crate) address: SocketAddr,
-    /// The number of connections that the relay allots to this process. The relay cannot choose which connection to
-    /// close, so we stay below this number: half is for established connections, a quarter for handshakes, and the rest
-    /// for the relay's dials.
+    /// The number of connections that the relay allots to this process. This process stays below that number, because
+    /// the relay cannot choose which connection to close. Half of the number is for established connections, a quarter
+    /// for handshakes, and a quarter for the relay's dials.
     pub(crate) share: usize,
 }
 
@@ -73,11 +74,11 @@ impl ViaRelay {
     }
 }
 
-/// The limit for clients, or for other processes of the cluster.
+/// A limit on one class of connections: those from clients, or those from other processes of the cluster.
 #[derive(Debug)]
 pub(crate) struct ConnectionLimit {
     connections_max: usize,
-    /// Whether a new connection may evict another.
+    /// Whether a new connection is allowed to evict an existing connection.
     evicts: bool,
     connections: Mutex<Connections>,
 }
@@ -112,7 +113,8 @@ impl ConnectionOwner {
 struct OwnerUsage {
     connections: usize,
     held_bytes: usize,
-    /// Whether any connection may be waiting for capacity in this account. This avoids a search after every response.
+    /// Whether a connection of this owner might be waiting for capacity. The flag avoids searching for waiting
+    /// connections after every response.
     waits: bool,
     answers: Arc<Budget>,
 }
@@ -145,7 +147,7 @@ struct Usage {
     waits_for: Option<LimitScope>,
 }
 
-/// The limit at which a connection has run out of capacity.
+/// The limit that a waiting connection has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LimitScope {
     /// The connection's own limit. Sending its responses wakes the connection.
@@ -323,7 +325,7 @@ pub(crate) struct ConnectionSlot {
 }
 
 impl ConnectionSlot {
-    /// Returns whether the connection was evicted. If not, the task will be woken on eviction.
+    /// Returns whether the connection was evicted. If not, the task is woken if the connection is evicted later.
     pub(crate) fn is_evicted(&self, cx: &Context<'_>) -> bool {
         let mut connections = self.limit.connections();
         let Some(usage) = connections.open.get_mut(&self.id) else { return true };
@@ -331,8 +333,8 @@ impl ConnectionSlot {
         false
     }
 
-    /// Marks a gateway's connection as in use, and counts it against this user from now on. Such a connection holds no
-    /// bytes in this limit.
+    /// Marks a gateway's connection as active, and counts it against this user from now on. This limit does not track
+    /// the request bytes of gateway connections.
     pub(crate) fn used_by(&self, who: &Principal) {
         let mut connections = self.limit.connections();
         let owner = ConnectionOwner::of(who);
@@ -354,8 +356,8 @@ impl ConnectionSlot {
         is_shared.then(|| Arc::clone(&connections.accounts[owner].answers))
     }
 
-    /// Returns whether the connection may hold this many more bytes. If not, the task is woken when capacity may be
-    /// available.
+    /// Returns whether the connection is allowed to hold `more_bytes` additional bytes. If not, the task is woken when
+    /// capacity might have become available.
     pub(crate) fn may_hold(&self, more_bytes: usize, cx: &Context<'_>) -> bool {
         let connections = &mut *self.limit.connections();
         let Some(usage) = connections.open.get(&self.id) else { return true };
@@ -443,7 +445,7 @@ mod tests {
         let newcomer = take().unwrap();
         let evicted = [&busy, &idle, &woken].map(|slot| slot.is_evicted(&context()));
         assert_eq!(evicted, [false, true, false]);
-        // An evicted slot changes no counts.
+        // Using or dropping an evicted slot does not affect the counts.
         idle.begin_call(7);
         drop(idle);
         woken.begin_call(1);

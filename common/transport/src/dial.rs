@@ -73,8 +73,8 @@ pub enum ConnectError {
         /// The other end's version.
         theirs: u16,
     },
-    /// A process other than the expected one responded. This does not prove that the expected process is dead, because
-    /// it may have moved.
+    /// A process other than the expected process responded. This does not prove that the expected process is dead,
+    /// because it might have moved to another address.
     #[error(
         "a different node is listening at {address}: its disk is {found}, not {expected}; start \
          the expected node there with its own data directory, or move the other process to \
@@ -126,9 +126,9 @@ impl ConnectError {
         )
     }
 
-    /// If all addresses of a name fail, the error with the highest rank is returned. `NoListener` ranks below all other
-    /// failed dials. It may count as proof that a process is dead, so it is returned only if every address refused the
-    /// connection.
+    /// Returns the priority of this error. If all addresses of a host name fail, the error with the highest rank is
+    /// reported. Callers can treat `NoListener` as proof that a process is dead. It therefore ranks below all other
+    /// dial failures, and is reported only if every address refused the connection.
     fn rank(&self) -> u8 {
         match self {
             Self::BadAddress { .. } => 0,
@@ -220,7 +220,8 @@ impl<'a> Dial<'a> {
     }
 }
 
-/// A connection after its hellos. A caller that tries several routes at once logs in on one of them only.
+/// A connection that has exchanged hellos but has not logged in. This lets a caller try several routes at once, and log
+/// in on only one of them.
 #[derive(Debug)]
 pub struct Greeted<'a> {
     pub(crate) dial: Dial<'a>,
@@ -379,8 +380,8 @@ pub(crate) async fn handshake(
     }
     let request = if let Leg::WithRequest(request) = leg { request } else { &[] };
     let peer = greet(address, &mut stream, hello, request).await.inspect_err(|error| {
-        // Record that our own certificate is revoked. The other machines no longer talk to this one, so it cannot find
-        // out in any other way.
+        // Record that our own certificate is revoked. This refusal is the only way to learn of the revocation, because
+        // the other machines no longer talk to this machine.
         if let (ConnectError::Revoked, Some(tls)) = (error, &credentials.tls) {
             tls.revoke(tls.serial().as_slice());
         }
@@ -477,7 +478,8 @@ fn refusal(address: &str, status: Status, ours: &Hello, found: DiskId) -> Connec
              or use a user's certificate, such as root's from `quorate certs issue --client`"
         ),
         Status::Revoked => return ConnectError::Revoked,
-        // These statuses would contradict the acceptor's own hello.
+        // These statuses would contradict the other fields of the acceptor's hello, so the peer does not follow the
+        // protocol.
         Status::Welcome | Status::OtherVersion | Status::OtherCluster | Status::WrongPassword => {
             return ConnectError::not_quorate(address);
         }

@@ -15,8 +15,8 @@
 //!                        from the acceptor: its own disk id, zero if it has no disk
 //! ```
 //!
-//! An address does not identify a node. Another process, with an empty or a different disk, may now be listening there,
-//! and its promises must not count as those of the previous member. A dialer of a peer service
+//! An address does not identify a node. A different process, with an empty or a different disk, might now be listening
+//! at the address. Its promises must not count as promises of the previous member. A dialer of a peer service
 //! ([`Service::is_for_peers`]) therefore specifies its cluster and the disk id that it expects. An acceptor refuses the
 //! connection if its disk id differs, or if it has not registered yet.
 //!
@@ -67,7 +67,8 @@ impl Hello {
     /// The dialer logs in with a password after the hello.
     pub const LOGS_IN: u32 = 2;
 
-    /// The sender is a process of the cluster. With TLS, its certificate decides instead.
+    /// The sender claims to be a process of the cluster. With TLS, this flag is not trusted, and the certificate
+    /// identifies the sender.
     pub const IS_MACHINE: u32 = 4;
 
     /// A hello with the current version.
@@ -132,8 +133,8 @@ pub(crate) enum Status {
     Busy = 4,
     /// The acceptor's disk id differs from the one that the dialer specified.
     OtherDisk = 5,
-    /// The acceptor has not registered yet, and so serves no peers. In a login, this means that it has not caught up
-    /// and does not know the users yet.
+    /// The acceptor has not registered yet, and so serves no peers. In response to a login, this status means that the
+    /// acceptor has not caught up and does not know the users yet.
     NotRegistered = 6,
     /// The dialer asked for a peer service without specifying its cluster.
     NoCluster = 7,

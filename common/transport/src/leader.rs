@@ -16,14 +16,14 @@ pub type RegistryLink = Link<RegistryRequest, RegistryResponse>;
 /// The delay before asking a server again after it responded that it is not the leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Sends a request to the leader, and returns the response with the link to that server. Asks all `given` servers
-/// concurrently, because one dead server could otherwise use up the whole timeout. A server that is not the leader
-/// responds with the leader's address, and `link` opens a link to that address. The leader may therefore receive the
-/// request twice.
+/// Sends a request to the leader, and returns the response together with the link to the leader. Asks all `given`
+/// servers concurrently, because one dead server could otherwise use up the whole timeout. A server that is not the
+/// leader responds with the leader's address, and the request is then sent there through a link from `link`. The leader
+/// can therefore receive the request twice.
 ///
 /// # Errors
-/// Fails with `None` if there is no leader, and otherwise with the most important error. An error after which the
-/// request may have been executed is more important than an error before the request was sent.
+/// Fails with `None` if there is no leader, and otherwise with the most important error. An error that leaves the
+/// outcome unknown takes precedence over an error that shows that the request was never sent.
 pub async fn ask_leader(
     given: impl IntoIterator<Item = RegistryLink>,
     link: impl Fn(&str) -> RegistryLink,
@@ -59,7 +59,8 @@ pub async fn ask_leader(
             }
         };
         let Some(RegistryError::NotLeading { leader }) = answer.error() else {
-            // An earlier attempt may have been executed, and may have caused this refusal.
+            // If an earlier attempt has an unknown outcome, report that instead of a refusal. The earlier attempt might
+            // have been executed and caused the refusal.
             return match worst {
                 Some(error) if answer.error().is_some() && !error.is_undelivered() => {
                     Err(Some(error))
@@ -73,8 +74,8 @@ pub async fn ask_leader(
         {
             asks.push(ask(link(leader), Duration::ZERO));
         }
-        // An election may be in progress, and this server may win it. Leave time for the response, because a call that
-        // times out may have been executed.
+        // Ask this server again, because it might win an election that is in progress. Retry only if there is enough
+        // time for the response, because a call that times out has an unknown outcome.
         if Instant::now() + RETRY_INTERVAL + timeout / 10 < deadline {
             asks.push(ask(server, RETRY_INTERVAL));
         }

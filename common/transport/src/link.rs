@@ -9,12 +9,13 @@
 //! After a failed dial, the link backs off exponentially, up to [`REDIAL_MS_MAX`]. All calls that waited for the dial
 //! fail with its error.
 //!
-//! A refused connection may count as proof that a process is dead, and the proof must be fresh. So a call fails with
-//! [`NoListener`](ConnectError::NoListener) only if the refused dial began after the call. A call that joins an older dial,
-//! or times out during a pause, proves nothing.
+//! Callers can treat a refused connection as proof that a process is dead, so the refusal must be recent. A call
+//! therefore fails with [`NoListener`](ConnectError::NoListener) only if the refused dial started after the call was
+//! queued. A call never gets that error from a dial that started earlier, or by timing out during the backoff.
 //!
-//! A peer may vanish without closing the connection. If a call times out and nothing at all has arrived since it was
-//! queued, the next call dials again. Calls in flight on the old connection may still get their answers there.
+//! A peer can fail without closing the connection. If a call times out and no response of any kind has arrived since it
+//! was queued, the next call dials again. Calls in flight on the old connection can still get their responses on that
+//! connection.
 //!
 //! tarpc's own channel is not used: it makes a span and a timer for each call, which costs more than the rest of the
 //! call. `docs/internals/performance-design.md` has the figures.
@@ -53,9 +54,9 @@ pub const REDIAL_MS_MIN: u64 = 10;
 /// The longest pause after a failed dial.
 pub const REDIAL_MS_MAX: u64 = 500;
 
-/// The longest pause after a failed dial for heartbeats. It is shorter than a heartbeat's timeout, so each heartbeat to
-/// a dead process dials again and detects that it is dead. Servers use this limit too: the leader must reach a server
-/// that has restarted without its disk before that server creates a cluster of its own.
+/// The longest pause after a failed dial, for heartbeat links. It is shorter than a heartbeat's timeout, so that each
+/// heartbeat to a dead process dials again and detects the failure. Links between servers use this limit too. If a
+/// server restarts with an empty disk, the leader must reach it before it creates a new cluster.
 pub const REDIAL_HEARTBEAT_MS_MAX: u64 = 50;
 
 /// The longest timeout of a call.
@@ -139,7 +140,7 @@ struct Shared<Req, Resp> {
 struct State<Req, Resp> {
     /// The link's task, which the first call starts.
     task: Option<JoinHandle<()>>,
-    /// Wakes the task when a call is queued, or no link is left.
+    /// Wakes the task when a call is queued, or when the last clone of the link is dropped.
     waker: Option<Waker>,
     next_id: u64,
     /// The calls that were not sent yet, by id.
@@ -323,7 +324,8 @@ impl<Req: Message, Resp: Message> Shared<Req, Resp> {
                 state.failed = None;
                 state.is_usable = true;
                 state.wants_new_connection = false;
-                // Calls that were sent over an earlier connection say nothing about this one.
+                // Track only calls that can be sent on the new connection. Timeouts of calls on an earlier connection
+                // must not mark the new connection as dead.
                 state.first_unheard = state.queue.keys().next().copied().unwrap_or(state.next_id);
                 let address = self.address.clone();
                 let in_flight = BTreeMap::new();
@@ -367,7 +369,7 @@ impl<Req, Resp> WaitingCall<'_, Req, Resp> {
         if state.is_usable && self.id >= state.first_unheard {
             state.is_usable = false;
             state.dead_connections += 1;
-            // Other calls may be queued.
+            // Wake the task, so that it dials again for any other queued calls.
             if let Some(waker) = state.waker.take() {
                 waker.wake();
             }
@@ -400,7 +402,7 @@ fn method_of(message: &impl Message) -> u8 {
     first[0]
 }
 
-/// The task of a link. It ends when no link and no call is left.
+/// The background task of a link. It exits when all clones of the link and all calls have been dropped.
 async fn run<Req: Message, Resp: Message>(link: Weak<Shared<Req, Resp>>) {
     let mut failures = 0_u32;
     while let Some(shared) = poll_fn(|cx| poll_queue(&link, cx)).await {
@@ -424,7 +426,7 @@ async fn run<Req: Message, Resp: Message>(link: Weak<Shared<Req, Resp>>) {
     }
 }
 
-/// Returns `Ready` when a call is queued, or `Ready(None)` when no link and no call is left.
+/// Returns `Ready` when a call is queued, or `Ready(None)` when all clones of the link and all calls have been dropped.
 fn poll_queue<Req, Resp>(
     link: &Weak<Shared<Req, Resp>>,
     cx: &Context<'_>,
@@ -443,8 +445,8 @@ fn poll_queue<Req, Resp>(
 struct DialedConnection<Req, Resp> {
     connection: ClientConnection<Req, Resp>,
     address: String,
-    /// The unanswered requests by id, at most [`IN_FLIGHT_MAX`]. A request whose caller has stopped waiting stays here
-    /// while an older caller waits, because the acceptor still counts it too.
+    /// The unanswered requests by id, at most [`IN_FLIGHT_MAX`]. An abandoned request is removed only when no older
+    /// request is still waiting, because the acceptor still counts it towards its own limit.
     in_flight: BTreeMap<u64, Caller<Resp>>,
     /// The number of responses received.
     received: u64,
@@ -531,7 +533,8 @@ impl<Req: Message, Resp: Message> DialedConnection<Req, Resp> {
         shared: &Shared<Req, Resp>,
         cx: &mut Context<'_>,
     ) -> Result<(), FrameError> {
-        // Calls that the peer never answers must not use up the in-flight limit.
+        // Remove the oldest abandoned calls, so that calls that the peer never answers do not use up the in-flight
+        // limit.
         while let Some(oldest) = self.in_flight.first_entry()
             && oldest.get().is_closed()
         {

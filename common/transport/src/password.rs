@@ -1,9 +1,9 @@
 //! Passwords.
 //!
 //! Passwords are neither sent nor stored. A client derives a key from the password with Argon2, which takes tens of
-//! milliseconds, and sends that key. The user's record stores a hash of the key: the Ed25519 public key for which the
-//! key is the seed. Checking a password is therefore cheap for a node, whether the password is right or wrong. A
-//! gateway receives the password itself, and has to derive the key.
+//! milliseconds, and sends that key. The key is used as the seed of an Ed25519 key pair, and the user's record stores
+//! the public key as the password hash. Checking a password is therefore cheap for a node, whether the password is
+//! right or wrong. A gateway receives the password itself, and has to derive the key.
 //!
 //! A [generated](generate) password cannot be guessed, so it needs no Argon2. This lets thousands of devices log in at
 //! once.
@@ -58,8 +58,9 @@ impl PasswordKey {
         }
         let params = Params::new(ARGON_KIB, ARGON_PASSES, 1, Some(size_of::<Self>()));
         let params = params.expect("the parameters are constants in their bounds");
-        // Derive one key at a time: each derivation takes 19 MiB, and anyone who can reach a node's etcd port can start
-        // one. The memory is kept, because the allocator does not reuse such a block once it is freed.
+        // Derive one key at a time, because each derivation takes 19 MiB, and anyone who can reach a node's etcd port
+        // can start a derivation. Keep the buffer between calls, because the allocator does not reuse a freed block of
+        // this size.
         static MEMORY: Mutex<Vec<Block>> = Mutex::new(Vec::new());
         let mut memory = MEMORY.lock();
         memory.resize(params.block_count(), Block::default());
@@ -78,8 +79,8 @@ impl PasswordKey {
         PasswordHash(pair.public_key().as_ref().try_into().expect("a public key has 32 bytes"))
     }
 
-    /// Signs a text. Anyone who has the hash can [verify](is_signed) the signature, but creating one requires the
-    /// password. This matters because observers and backups contain the hashes.
+    /// Signs a text. The password hash is enough to [verify](is_signed) the signature, but not to create it. This
+    /// matters because observers and backups contain the hashes.
     #[must_use]
     pub fn sign(&self, text: &str) -> Vec<u8> {
         self.key_pair().sign(text.as_bytes()).as_ref().to_vec()
@@ -91,9 +92,9 @@ impl PasswordKey {
 
     /// Like [`derive`](Self::derive), but runs on another thread, one password at a time.
     ///
-    /// Anyone who can reach a gateway can request this work. Client addresses therefore take turns, and so do the users
-    /// within one address, so that password guessing delays only the logins of the same user from the same address. If
-    /// a caller gives up while it waits, its work is never started.
+    /// Anyone who can reach a gateway can request a derivation. Client addresses therefore take turns, and so do the
+    /// users within one address. An attacker who guesses passwords then delays only the logins of the same user from
+    /// the same address. If a caller gives up while it waits, its derivation is never started.
     pub async fn derive_in_turn(
         salt: ClusterId,
         user: &str,

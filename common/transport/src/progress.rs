@@ -42,7 +42,7 @@ impl ThreadProgress {
         thread
     }
 
-    /// Runs `work`, and records heartbeats for the current thread meanwhile.
+    /// Runs `work`, and records heartbeats for the current thread until it completes.
     pub async fn track<T>(&self, name: &'static str, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         let thread = self.watch(name);

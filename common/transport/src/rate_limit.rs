@@ -24,7 +24,7 @@ impl RateLimit {
         Self { cluster, allowance: f64::MAX, updated: Instant::now(), timer: None }
     }
 
-    /// Returns whether the next request may be read. If not, the task is woken once it may be read.
+    /// Returns whether the rate limit allows reading the next request now. If not, the task is woken when it does.
     pub(crate) fn may_ask(&mut self, cx: &mut Context<'_>) -> bool {
         let rate = f64::from(self.cluster.client_rate());
         if rate == 0.0 {

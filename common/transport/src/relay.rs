@@ -10,10 +10,10 @@
 //!    │◀═══════════ TLS, hello, login and frames, copied byte by byte ═══════▶│
 //! ```
 //!
-//! If TLS is enabled, each of the first two legs has its own TLS session. No party sends anything further until it has
-//! a response, so all three can then drop those sessions and keep the TCP connections. The client and the target
-//! perform an ordinary handshake over these connections. The relay therefore sees no password and no request, and
-//! cannot act for the client.
+//! If TLS is enabled, the client-relay connection and the relay-target connection each start with their own TLS
+//! session. After the exchange above, no data is pending, because each party waits for a response before it sends more.
+//! All three can therefore drop those sessions and keep the TCP connections. The client and the target then perform an
+//! ordinary handshake over these connections. The relay sees no password and no request, and cannot act for the client.
 
 use std::io;
 
@@ -55,11 +55,11 @@ pub enum RelayedError {
     /// The relay has no capacity at the moment.
     #[error("{0}")]
     Busy(String),
-    /// The process at that address does not relay. It may run 1.0, be an observer, have `--no-relay` or other TLS
-    /// settings, or not be Quorate.
+    /// The process at the relay's address does not relay. Possible reasons: it runs release 1.0, is an observer, was
+    /// started with `--no-relay`, has different TLS settings, or is not Quorate.
     #[error("{0}")]
     NoRelay(String),
-    /// The relay could not reach the target. That proves nothing about the target.
+    /// The relay could not reach the target. This does not prove that the target is down.
     #[error("{0}")]
     Target(String),
     /// The handshake with the target failed, as it would on a direct connection.

@@ -30,9 +30,9 @@ use crate::wire::{Call, DEADLINE_MS_MAX, Reply};
 /// The maximum total size of the unanswered requests on one connection. Beyond that, reading stops.
 pub const IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
 
-/// The maximum size of a short response. A longer response is not sent after its deadline, or beyond
-/// [`QUEUED_ANSWER_BYTES_MAX`]. Each request is charged at least this size, which also bounds the memory for short
-/// responses.
+/// The maximum size of a *short* response. A longer response is dropped if its deadline has passed, or if it would
+/// exceed [`QUEUED_ANSWER_BYTES_MAX`]. Each request is charged at least this size, so the limit on requests also bounds
+/// the memory for short responses.
 const SHORT_BYTES_MAX: usize = 1 << 10;
 
 /// The maximum number of responses sent before yielding to the socket and other tasks. This is half of Tokio's
@@ -75,15 +75,15 @@ pub(crate) struct QueuedReply<Resp> {
 impl<Resp: Serialize> Responder<Resp> {
     /// Answers the request. If too many earlier answers are still unread, the client gets an error instead.
     pub fn send(mut self, answer: Resp) {
-        // Measuring the size does not read the contents of byte strings. If measuring fails, encoding will also fail,
-        // and will report the error.
+        // Measuring the size is cheap, because it does not read the contents of byte strings. Ignore an error: encoding
+        // will fail in the same way, and will report it.
         let bytes = postcard::serialize_with_flavor(&answer, Size::default()).unwrap_or_default();
         if bytes <= SHORT_BYTES_MAX {
             self.put(Some(answer), None, false);
         } else if let Some(held) = self.answers.budget.try_hold(bytes) {
             self.put(Some(answer), Some(held), false);
         }
-        // Otherwise `drop` sends the error.
+        // If the budget is exhausted, `drop` sends an error instead of the response.
     }
 
     /// Sends a short response. The connection then accepts no further requests, and closes once the outstanding
@@ -480,7 +480,7 @@ mod tests {
                 let answer = read_answer(&mut client).await;
                 dropped += usize::from(matches!(answer, Reply::Failed { .. }));
             }
-            // The limit counts answers that wait, not all that were ever sent.
+            // The limit applies only to responses that are still queued, and not to the total that was ever sent.
             client.write_all(&requests(asked as u64..asked as u64 + 1, b"")).await.unwrap();
             while inbox.borrow().is_empty() {
                 tokio::task::yield_now().await;

@@ -1,7 +1,7 @@
 //! Reports fatal panics, after which a machine must stop.
 //!
-//! The runtime terminates only the task that panics. That is correct for the task of one connection, with two
-//! exceptions:
+//! The runtime terminates only the task that panics. That is the right behaviour for a task that serves one connection,
+//! but not in these two cases:
 //!
 //! * The task held shared state, which may be left half updated. Such state belongs in a [`Mutex`].
 //! * Other tasks wait for the task, and would hang without it. Such a task is wrapped in [`essential`].

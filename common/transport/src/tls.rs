@@ -2,8 +2,9 @@
 //!
 //! Each cluster has its own certificate authority. A *machine* certificate identifies a process of the cluster, and a
 //! *user* certificate identifies a client. Certificates contain no addresses, so a machine keeps its certificate when
-//! it moves. A dialer accepts any machine certificate from its authority, and the hello that follows distinguishes the
-//! machines. Only a client of the key-value service also accepts an *observer* certificate.
+//! it moves. A dialer accepts any machine certificate from its authority, and then uses the hello to check which
+//! machine it has reached. A client of the key-value service also accepts an *observer* certificate. No other dialer
+//! does.
 //!
 //! One directory holds all files: [`AUTHORITY`], [`CERTIFICATE`] and its [`KEY`]. They are reloaded when they change. A
 //! client that logs in with a password needs only the authority's certificate.
@@ -259,8 +260,8 @@ impl Tls {
         if revocations.serials.contains(&serial) {
             return Ok(None);
         }
-        // Only users' connections expire with their certificates. Machines keep theirs, so that a late renewal does not
-        // make the cluster unavailable.
+        // A user's connection closes when the user's certificate expires. A machine's connections stay open, so that a
+        // late renewal does not make the cluster unavailable.
         if owner.name().is_some() {
             stream.expires = theirs.and_then(expiry);
         }
@@ -491,8 +492,8 @@ pub fn read_certificate(path: &Path) -> Result<(Principal, Serial), TlsError> {
 
 fn identify(certificate: &CertificateDer<'_>) -> Option<(Principal, Serial)> {
     let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
-    // Our serial numbers have four more bytes, which differ for each renewal. Serial numbers from other tools may be
-    // shorter.
+    // Use only the first 16 bytes. Our serial numbers have four more bytes, which change with each renewal. Serial
+    // numbers from other tools can be shorter.
     let mut serial = Serial([0; 16]);
     let number = &certificate.serial()[..certificate.serial().len().min(16)];
     serial.0[16 - number.len()..].copy_from_slice(number);

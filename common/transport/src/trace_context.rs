@@ -1,11 +1,12 @@
-//! Tracing of messages: the events that a traced process records, and the stamps that its messages carry.
+//! Tracing of messages: the events that a traced process records, and the stamps (vector clocks) that its messages
+//! carry.
 //!
 //! A traced process has one [`Recorder`] for all connections; [`record`] sets it before the first one. Each
 //! message it sends carries a stamp and is recorded before it leaves. Each message it receives is recorded with
 //! its stamp. An untraced process sends no stamps and ignores those it receives.
 //!
 //! A message without a stamp shows that the peer is untraced. From then on, messages to that peer carry no stamp
-//! either. They are recorded as local events, because no other trace will show their arrival.
+//! either. Those messages are recorded as local events, because no other trace will show their arrival.
 //!
 //! Without the feature `trace` no connection has a recorder, and the compiler removes all of this.
 
@@ -318,7 +319,7 @@ mod tests {
         b.flush();
         let asks = "rpc=store.write dir=request key=k request=0c0ffee0.1 bytes=5";
         let says = "rpc=store.write dir=reply key=k request=0c0ffee0.1 version=1.9";
-        // Clocks count events: 1 is the start, so b sees a's first message as a.1:2.
+        // A vector clock counts events, and the process start is event 1. So b sees a's first message as a.1:2.
         assert_eq!(
             logged(&a)[..2],
             [format!("DEBUG write to=there:1 {asks}"), format!("DEBUG write from=b.1:3 {says}"),]

@@ -1,8 +1,9 @@
 //! Tells a client of Quorate's own protocol that it has dialed the port of a gateway.
 //!
 //! A gateway responds to a hello with `QUOR` and the four letters of its protocol, and closes the connection. Release
-//! 1.0 reports that response as "not Quorate". A port without TLS sends the same response to the start of a TLS
-//! handshake. The client then knows that the port is not merely overloaded, and asks again without TLS.
+//! 1.0 reports that response as "not Quorate". A gateway port without TLS sends the same response to the start of a TLS
+//! handshake. This tells the client that the failure is not caused by overload, so the client probes the port again
+//! without TLS.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -62,7 +63,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for HelloGuard<S> {
             return Poll::Ready(Ok(()));
         };
         buffer.set_filled(before);
-        // None of this has to wait: a hello is sent in one piece, and a new connection has buffer space for the
+        // Polling once is enough, because a hello arrives in one piece and a new connection has buffer space for the
         // response. Read the rest of the hello, because closing with unread bytes sends a reset, which could discard
         // the response.
         let mut socket = Pin::new(&mut self.socket);

@@ -99,7 +99,7 @@ impl Process {
         self.address
     }
 
-    /// Makes a call over this link, and checks that it arrives here and gets its answer.
+    /// Makes a call over `link`, and checks that this process receives it and that the caller gets the response.
     async fn answers(&mut self, link: &Link<ProbeRequest, ProbeResponse>, number: u64) {
         let answering = async {
             let (number, responder) = self.next().await;
@@ -234,7 +234,7 @@ async fn an_old_refusal_proves_nothing_to_a_call_that_ran_out_of_time() {
         let error = call(&link, number).await.unwrap_err();
         assert!(matches!(error, CallError::NotSent(ConnectError::NoListener { .. })), "{error}");
     }
-    // The process is back, but the link still pauses.
+    // The process is running again, but the link is still backing off.
     let _process = Process::start(&address).await.echo();
     let error = link.call(request(9), Duration::from_millis(1)).await.unwrap_err();
     assert!(matches!(error, CallError::NotSent(ConnectError::Failed(_))), "{error}");
@@ -283,7 +283,7 @@ async fn another_disk_at_a_members_address_is_not_the_member() {
     assert!(other.inbox.try_recv().is_err(), "nothing reached it");
     other.stop().await;
 
-    // When the member itself is back, the link finds it.
+    // When the original member returns, the link connects to it again.
     let _member = Process::start(&address).await.echo();
     assert_eq!(call(&link, 3).await, Ok(3));
 }
@@ -341,7 +341,7 @@ async fn a_link_finds_a_process_that_was_restarted() {
     let mut process = Process::start(&address).await;
     let link = link(&process.address);
     for _ in 0..3 {
-        // A call in flight is lost with its process, and not sent again.
+        // A call in flight fails when the process stops, and is not sent again.
         let under_way = tokio::spawn({
             let link = link.clone();
             async move { call(&link, 1).await }
@@ -405,7 +405,7 @@ async fn idle_connections_lock_nobody_out() {
     assert_eq!(call(&link(&address), 2).await, Ok(2));
     let first = within(idle[0].read(&mut [0; 1])).await;
     assert!(matches!(first, Ok(0) | Err(_)), "{first:?}");
-    // This connection is older, but has an unanswered call.
+    // This connection is older, but was not evicted because it has an unanswered call.
     unanswered.send(ProbeResponse::Probe(1));
     assert_eq!(within(waiting).await.unwrap(), Ok(1));
     running.abort();

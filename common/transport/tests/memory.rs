@@ -36,8 +36,9 @@ static HEAP: Counting = Counting;
 /// The maximum memory for a message's lists, in addition to the frame itself.
 const LISTS_BYTES_MAX: usize = 8 << 20;
 
-/// Stretches the list of a message to about `bytes_max`. `one` and `two` are the message with one and two equal
-/// elements in the list. If `numbered`, each element begins with its own number instead of the byte in `one`.
+/// Builds a message of about `bytes_max` bytes by repeating the element of its list. `one` and `two` are the encoded
+/// message with one and with two equal elements in the list. If `numbered` is true, the first byte of each element is
+/// replaced by the element's index.
 fn stretched(one: &[u8], two: &[u8], numbered: bool, bytes_max: usize) -> Vec<u8> {
     let varint = |number: usize| postcard::to_stdvec(&number).unwrap();
     let count_at = one.iter().zip(two).position(|(a, b)| a != b).unwrap();
@@ -64,7 +65,8 @@ fn check<M: Wire>(what: &str, of: impl Fn(usize) -> M) {
 }
 
 fn check_numbered<M: Wire>(what: &str, numbered: bool, of: impl Fn(usize) -> M) {
-    // If numbered, the two elements differ. That is fine, because only the length of `two` counts.
+    // If `numbered` is true, the two elements differ. That is fine, because `two` is only used to find the position of
+    // the list and the size of an element.
     let [one, two] = [1, 2].map(|count| postcard::to_stdvec(&of(count)).unwrap());
     let message = stretched(&one, &two, numbered, FRAME_BYTES_MAX);
     let mut frame = BytesMut::new();

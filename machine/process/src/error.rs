@@ -33,7 +33,7 @@ impl Error {
         Self::Unavailable(why.to_string())
     }
 
-    /// The operating system refused to do `what`.
+    /// Returns a function that converts an I/O error to the error "cannot `what`", for use with `map_err`.
     pub fn cannot(what: &'static str) -> impl FnOnce(std::io::Error) -> Self {
         move |error| Self::Unavailable(format!("cannot {what}: {error}"))
     }

@@ -78,8 +78,8 @@ pub(crate) fn start(role: &str, address: Option<String>, log: &Log) -> Result<Gu
     Ok(guard)
 }
 
-/// Combines the trace and the log. Without a trace there must be no layer for it, not even an empty one: that would
-/// enable every span and event.
+/// Combines the trace and the log into one subscriber. If there is no trace, no trace layer is added, because even an
+/// empty layer would enable every span and event.
 fn subscriber(layers: Option<Layers>, filter: EnvFilter, format: Format) -> Dispatch {
     match layers {
         Some(layers) => {
@@ -171,9 +171,9 @@ fn file_name(name: &str) -> String {
 
 /// Parses `--log`.
 pub fn parse_filter(level: &str) -> Result<EnvFilter, Error> {
-    // tarpc's channels would log every call, and would log every missed deadline as an error. h2 would log each
-    // malformed frame from an unauthenticated client, and the consensus library each invalid message from a faulty
-    // machine.
+    // Turn off noisy dependencies. tarpc would log every call, and every missed deadline as an error. h2 would log each
+    // malformed frame from an unauthenticated client. The consensus library would log each invalid message from a
+    // faulty machine.
     let filter = match level {
         "error" | "warn" | "info" | "debug" | "trace" | "off" => {
             format!("{level},tarpc=off,h2=off,arc_malachitebft=off")

@@ -108,8 +108,8 @@ impl Process {
         self.supervisor.progress()
     }
 
-    /// Opens a port that gives access to the data, under the same rule as the main port. Returns `None` in a child of
-    /// `quorate up` if the port is taken, because such a cluster offers only the ports that are free.
+    /// Opens a gateway's port, with the same TLS requirement as the main port. In a child of `quorate up`, returns
+    /// `None` if the port is already in use, because such a cluster runs without the gateways whose ports are taken.
     pub fn open_gateway_port(&self, address: &str, flag: &str) -> Result<Option<Port>, Error> {
         Exposure::check(&self.options, address)?.warn(address);
         match (Port::open(address, flag), &self.mode) {
@@ -154,7 +154,8 @@ impl Process {
     /// Performs steps 6 and 7, and then calls [`run`](Self::run). The future that `role` returns must complete soon
     /// after the [`Stop`].
     ///
-    /// Readiness cannot wait for a majority: the first machine of a cluster would never get ready.
+    /// The process reports readiness without waiting for a majority, because otherwise the first machine of a cluster
+    /// would never become ready.
     pub fn serve<Work: Future<Output = Result<(), Error>>>(
         &mut self,
         name: &str,
@@ -178,7 +179,8 @@ impl Process {
     pub fn run<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Error> {
         let runtime = self.runtime.take().expect("a process runs one role");
         let ended = runtime.block_on(self.supervisor.watch(work));
-        // This closes the role's sockets. After a fault, its blocking tasks may never end, so do not wait for them.
+        // Shutting down closes the role's sockets. Do not wait for blocking tasks, because they might never finish
+        // after a fault.
         runtime.shutdown_background();
         Ok(ended?)
     }

@@ -1,4 +1,4 @@
-//! Certificates, and which ports may be open without them.
+//! Loads certificates, and decides which ports are allowed to be open without TLS.
 
 use std::sync::Arc;
 
@@ -18,8 +18,8 @@ pub(crate) enum Exposure {
 }
 
 impl Exposure {
-    /// Checks that a process may listen at `listen`. Without certificates, it may only listen on loopback, unless
-    /// `insecure` is set.
+    /// Checks that the process is allowed to listen at `listen`. Without certificates, only loopback addresses are
+    /// allowed, unless `insecure` is set.
     pub(crate) fn check(options: &Options, listen: &str) -> Result<Self, Error> {
         if options.tls.is_some() || is_loopback(listen) {
             return Ok(Self::Protected);

@@ -13,7 +13,8 @@ use super::preferences::Preferences;
 use super::tokens::Tokens;
 use crate::error::Error;
 
-/// The minimum time that a call must have had for its failure to say anything about the cluster.
+/// The minimum time between the start of a call and the request's deadline. If a call with less time fails, the failure
+/// says nothing about the cluster.
 const TIME_MIN: Millis = Millis(20);
 
 /// An input for one request.
@@ -28,7 +29,7 @@ pub(super) enum Input {
     Unreachable,
     /// The discovery round that the request was waiting for has ended.
     Discovered,
-    /// The target that the request follows was replaced.
+    /// Discovery has replaced the coordinator target that the request was using.
     NewCoordinator,
 }
 
@@ -81,7 +82,7 @@ pub(super) struct WaitState {
     pub(super) attempts: Vec<Attempt>,
     pub(super) wake_at: Option<Moment>,
     pub(super) awaits_round: bool,
-    /// The generation of the target, if the request must be notified when that target is replaced.
+    /// If set, the request is notified when the coordinator target with this generation is replaced.
     pub(super) follows: Option<u64>,
     /// The caller has stopped waiting and will not see the outcome.
     pub(super) is_cancelled: bool,
@@ -95,7 +96,8 @@ pub(super) struct Attempt {
     pub(super) call: CallId,
     pub(super) address: Address,
     pub(super) sent_at: Moment,
-    /// Whether to probe the connection if the call is slow. Set if the request has an alternative to a dead connection.
+    /// Whether to probe the connection if the call is slow. Set if the request could be retried on another connection
+    /// or node.
     pub(super) is_checked: bool,
 }
 

@@ -28,10 +28,10 @@ const ASK_TIMEOUT_MAX: Millis = Millis(4_000);
 /// The round trips of a call that needs a new connection: TCP, TLS, the hello, the call, and one to spare.
 const ASK_ROUND_TRIPS: u64 = 5;
 
-/// The time to wait for an unresponsive address before a disconnected observer may determine the cluster id.
+/// How long to wait for an unresponsive address before accepting the cluster id that a disconnected observer reports.
 const SILENT_MACHINE_TIMEOUT: Millis = Millis(2_000);
 
-/// The maximum age of the known addresses. A request that finds them older triggers a round to refresh them.
+/// The maximum age of the known addresses. If they are older, the next request triggers a discovery round.
 const ADDRESSES_AGE_MAX: Millis = Millis(10_000);
 
 /// The node currently believed to be the coordinator.
@@ -316,13 +316,14 @@ impl Discovery {
         }
         self.asks_everyone |= self.given.iter().all(|address| failures.contains_key(address));
         self.silence = answers.is_empty().then_some(failures);
-        // Ignore the addresses reported by a process without a cluster, because they could belong to any cluster.
+        // Ignore the addresses reported by a process that has no cluster id, because those addresses could belong to
+        // any cluster.
         let trusted = answers.into_values().filter(|found| Some(found.cluster) == self.cluster);
         self.learn(now, trusted.map(|found| found.info).collect());
     }
 
-    /// Returns whether only disconnected observers have responded, possibly just because they are closer than the
-    /// cluster's machines.
+    /// Returns whether only disconnected observers have responded so far, while a slower machine of the cluster might
+    /// still respond.
     fn may_miss_a_machine(
         &self,
         answers: &BTreeMap<Address, FindAnswer>,
@@ -371,8 +372,8 @@ impl Discovery {
             (Some((node, address)), Some(target))
                 if target.node == node && *target.address == *address =>
             {
-                // Requests in flight stay with the same coordinator. If it is dead, the next failed attempt puts it in
-                // doubt again.
+                // The coordinator is unchanged, so requests in flight are not resent. If it is dead, the next failed
+                // attempt marks it as doubted again.
                 target.epoch = best.epoch;
                 self.is_doubted = false;
             }
@@ -395,7 +396,7 @@ pub fn explain_silence(failures: &BTreeMap<Address, Failure>) -> ConnectError {
     const PLACEHOLDER: &str = "\0";
     let mut sharing: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for (address, failure) in failures {
-        // Discovery needs no password, so only a certificate can be refused.
+        // Discovery sends no password, so a refusal must be about the certificate.
         if matches!(failure, Failure::Refused(_)) {
             return ConnectError::CertificateRevoked;
         }

@@ -63,7 +63,7 @@ pub enum Route {
         timeout: Millis,
         max_age: Option<Millis>,
     },
-    /// Only this node or observer. The address of a server stands for the node on its machine.
+    /// Uses only this node or observer. If the address is a server's, the node on the same machine is used.
     OneNode {
         address: Address,
         max_age: Option<Millis>,
@@ -114,8 +114,8 @@ pub enum Effect {
     Abandon(CallId),
     /// Calls to this node are slow. Probe the connection, and report [`Event::Stalled`] or [`Event::Unreachable`].
     Check(Address),
-    /// Ask a process for the coordinator. Unless `is_node`, it may be a server. Report [`Event::Found`], at the deadline
-    /// at the latest.
+    /// Ask a process which node is the coordinator. If `is_node` is false, the process can be a server or a node.
+    /// Report [`Event::Found`] no later than the deadline.
     Find {
         to: Address,
         is_node: bool,

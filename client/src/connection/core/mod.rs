@@ -53,7 +53,7 @@ const CHECK_INTERVAL: Millis = Millis(100);
 pub struct Config {
     /// The initial addresses, of servers, nodes or observers.
     pub given: Vec<Address>,
-    /// The cluster, if it is known in advance. Otherwise the first answers decide.
+    /// The cluster id, if it is known in advance. Otherwise it is taken from the first discovery responses.
     pub cluster: Option<ClusterId>,
     /// The node in the same process, if any. Every discovery round queries it.
     pub own_node: Option<Address>,

@@ -8,7 +8,7 @@ use quorate_protocol::time::{Millis, Moment};
 
 use super::message::Address;
 
-/// The time during which an unresponsive node is tried only if no other node responds at all.
+/// How long an unresponsive node is avoided. During this time, it is tried only if no other node responds.
 const SILENT_FOR: Millis = Millis(3_000);
 
 #[derive(Debug, Default)]

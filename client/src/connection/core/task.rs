@@ -178,7 +178,7 @@ impl ChangeTask {
         self.handle(Input::Wake, cx)
     }
 
-    /// Handles the final reply for `token`. `is_uncertain` means that an attempt other than the answered one may have
+    /// Handles the final reply for `token`. `is_uncertain` means that another attempt, which got no reply, might have
     /// been applied.
     fn conclude(
         &mut self,
@@ -210,7 +210,8 @@ impl ChangeTask {
                 }
             }
             Ok((_, KvResponse::Change(ChangeReply::Expired { now }))) => {
-                // The index may decrease, because the previous one may belong to an abandoned history.
+                // The committed index can decrease, because the previous value might come from a log history that the
+                // cluster has abandoned.
                 cx.shared.committed = Some(now);
                 if is_own_token && !is_uncertain {
                     // This was the only attempt that arrived, and it was not applied. Either the token was too old,
@@ -327,7 +328,8 @@ fn too_old(by: NodeId, age: Millis, max_age: Millis) -> Error {
 #[derive(Debug)]
 pub(super) struct DiscoverTask {
     refusals_until: Moment,
-    /// The first round that starts after the request. Earlier rounds may have stale responses.
+    /// The number of the first discovery round that starts after the request. Earlier rounds might have stale
+    /// responses.
     first_round: Option<u64>,
 }
 

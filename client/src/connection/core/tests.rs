@@ -235,7 +235,7 @@ fn discovery_needs_a_round_that_began_after_it() {
 #[test]
 fn an_idle_core_has_no_timer() {
     let (mut shell, _) = Shell::connected();
-    // The check of the last call is still due.
+    // The timer that checks the last call for slowness is still set.
     shell.run_timer();
     assert!(shell.effects.is_empty());
     assert_eq!(shell.core.next_timer(), None);

@@ -14,7 +14,7 @@ use super::message::Failure;
 use super::preferences::Candidate;
 use crate::error::Error;
 
-/// If the state behind a weak read may be older than this, the other nodes are asked for a newer one.
+/// The maximum age of the state behind a weak read. If a node's state might be older, the client tries the other nodes.
 const AGE_MAX: Millis = Millis(1_000);
 
 #[derive(Debug)]
@@ -152,7 +152,7 @@ impl ToAnyNode {
     }
 }
 
-/// Returns how stale the state behind a response may be. Only weak reads have an age.
+/// Returns an upper bound on the age of the state behind a response. The age is zero except for weak reads.
 fn age(response: &KvResponse) -> Millis {
     match response {
         KvResponse::Read(ReadReply::Served { heard_ms_ago, .. }) => {

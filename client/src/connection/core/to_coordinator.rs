@@ -23,7 +23,8 @@ const COPIES_MAX: usize = 3;
 /// The delay before a lost copy is replaced while other copies are still in flight.
 const COPY_DELAY: Millis = Millis(100);
 
-/// If a coordinator refuses a request this close to the deadline, it saw the request too late.
+/// A refusal that arrives this close to the deadline is taken to mean that the coordinator received the request too
+/// late.
 const DEADLINE_MARGIN: Millis = Millis(5);
 
 #[derive(Debug)]
@@ -53,7 +54,7 @@ impl ToCoordinator {
         }
     }
 
-    /// Returns whether any attempt other than the answered one may have been executed. Call this after the exchange has
+    /// Returns whether an attempt that got no response might have been executed. Call this after the exchange has
     /// finished.
     pub(super) fn is_uncertain(&self) -> bool {
         self.is_uncertain
@@ -66,7 +67,7 @@ impl ToCoordinator {
         let reply = match input {
             Input::Cancel => Some(self.give_up(cx)),
             Input::Answered(_, Ok(response)) => {
-                // A refusal of one copy says nothing about the others.
+                // Even if this copy of the message was refused, the other copies might still be executed.
                 self.abandon_calls(cx);
                 self.take_response(response, cx)
             }

@@ -9,7 +9,7 @@ use quorate_protocol::ids::{ClientId, Index, RequestNumber};
 /// request that stays open would make the cluster keep all later results.
 const OPEN_MAX: u64 = 16_384;
 
-/// Issues tokens. Each token's `done` allows the cluster to drop older answers.
+/// Issues tokens. The `done` field of each token tells the cluster which older results it can discard.
 #[derive(Debug)]
 pub(super) struct Tokens {
     client: ClientId,

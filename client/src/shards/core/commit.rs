@@ -13,10 +13,10 @@ use super::{Applied, Shards};
 use crate::error::Error;
 use crate::token::SentCommit;
 
-/// Sends a command to the shard that it is for, and follows its keys if they move.
+/// Sends a command to the shards that own its keys. If the keys have moved, retries at their new owners.
 ///
 /// # Errors
-/// See [`Error`]. After `Unknown`, the request may be repeated only at the shard that its token belongs to.
+/// See [`Error`]. After `Unknown`, it is safe to repeat the request only at the shard that its token belongs to.
 pub async fn change(shards: &impl Shards, command: &Command) -> Result<Applied, Error> {
     let mut retries = Retries::default();
     loop {

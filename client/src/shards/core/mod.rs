@@ -34,7 +34,7 @@ pub use read::{cut, read};
 pub use retry::Retries;
 pub use watch::{Interrupted, Poll, Watcher};
 
-/// The access to the shards for one client request. Each method retries until the request's deadline.
+/// The operations on shards that one client request needs. Each method retries until the request's deadline.
 #[expect(
     async_fn_in_trait,
     reason = "callers know the concrete type, and so whether its futures are Send"

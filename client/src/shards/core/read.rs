@@ -16,11 +16,12 @@ use super::{Cut, Shards};
 use crate::error::Error;
 use crate::results::QueryResult;
 
-/// The number of attempts that may conflict with a change before the shards are asked to pause writes.
+/// A cross-shard read asks the shards to pause writes once this many of its attempts have conflicted with concurrent
+/// changes.
 const TRIES_BEFORE_PAUSE: u32 = 2;
 
-/// The number of attempts that may hit a lock before the shards are asked to pause writes. Under a heavy transaction
-/// load, a range is otherwise never free of locks.
+/// A cross-shard read asks the shards to pause writes once this many of its attempts have hit a lock. Without a pause,
+/// a range under a heavy transaction load is never free of locks.
 const LOCKS_BEFORE_PAUSE: u32 = 6;
 
 /// The maximum length of a write pause. The pause ends earlier if the read succeeds.
@@ -111,7 +112,8 @@ async fn read_until_quiet(
         if changed >= TRIES_BEFORE_PAUSE {
             *paused = asked;
             if !pause(shards, paused, PAUSE).await {
-                // Release the shards that paused. A partial pause is useless, and only uses up their pause allowance.
+                // Let the paused shards resume. Pausing only some shards does not help the read, and each shard allows
+                // only a limited amount of pause time.
                 pause(shards, &std::mem::take(paused), Millis(0)).await;
                 round = changed + TRIES_BEFORE_PAUSE;
             }
@@ -175,8 +177,8 @@ async fn read_twice(
             cut.0.push((range, *shard, revision));
         }
     }
-    // A transaction that only checks for changes is already the second round of its caller's own reads, so it needs no
-    // further round.
+    // Skip the second round if the transaction only checks for changes. Such a transaction is itself the second round
+    // for reads that the caller made earlier.
     let is_check = txn.then.is_empty()
         && txn
             .compares

@@ -1,4 +1,4 @@
-//! Retries a request after an error that means that nothing was applied and another attempt may succeed.
+//! Retries a request after a retryable error, which guarantees that nothing was applied.
 
 use quorate_protocol::command::{CommandError, ShardError};
 use quorate_protocol::ids::ShardId;

@@ -21,7 +21,7 @@ pub(super) struct Owners<'a> {
 /// A transaction across shards.
 pub(super) struct Split {
     pub(super) parts: BTreeMap<ShardId, Txn>,
-    /// For each operation, the shards of its pieces, in the order of their results.
+    /// For each operation, the shards that run a piece of it, in the order in which their results are joined.
     pub(super) places: Vec<Vec<ShardId>>,
 }
 
@@ -99,8 +99,8 @@ impl Owners<'_> {
     }
 }
 
-/// Returns whether a condition on a range holds whenever it holds on each piece. An empty piece counts as one missing
-/// key, so a missing key must satisfy the condition.
+/// Returns whether a condition on a range can be checked separately on each shard's piece of the range. A piece without
+/// keys is evaluated as one missing key, so a missing key must satisfy the condition.
 fn holds_piece_by_piece(compare: &Compare) -> bool {
     let number = match compare.target {
         Target::Unchanged(_) => return true,
@@ -131,7 +131,7 @@ pub(super) fn join(
     joined.collect::<Option<_>>().ok_or_else(Error::mismatch)
 }
 
-/// Adds the result of the next piece of an operation.
+/// Merges the result of an operation's next piece into `sum`, the result of its earlier pieces.
 fn add(
     operation: &Operation,
     sum: OperationResult,
@@ -143,7 +143,7 @@ fn add(
             previous.extend(others);
             Some(Delete { count: count + more, previous })
         }
-        // The page ends within an earlier piece.
+        // The page is already full with keys from an earlier piece, so ignore this piece.
         (_, Get(sum), Get(_)) if sum.next.is_some() => Some(Get(sum)),
         (Operation::Get(get), Get(GetResult { mut items, more, count, .. }), Get(piece)) => {
             let limit = get.limit.map_or(usize::MAX, |limit| limit as usize);

@@ -13,7 +13,7 @@ use quorate_protocol::shard::{Tenure, TenureEnd};
 
 use super::Cut;
 
-/// The position of a poll that only waits for a range to arrive.
+/// The position for a poll that needs no changes, and only waits for a range to move to the shard.
 const NEVER: WatchPosition = WatchPosition { revision: Revision(u64::MAX), changes: 0 };
 
 /// The parameters of the poll for one shard.
@@ -49,7 +49,8 @@ struct ShardWatch {
 struct Stream {
     tenures: RangeMap<Tenure>,
     tenures_seen: Revision,
-    /// The position, if it is in the middle of a revision. No new part joins the poll during that time.
+    /// The position, if it is in the middle of a revision. No new part of the range is added to the poll until that
+    /// revision is complete.
     partial: Option<WatchPosition>,
 }
 
@@ -66,7 +67,7 @@ impl Default for Stream {
 pub struct Watcher {
     places: RangeMap<Option<ShardWatch>>,
     streams: BTreeMap<ShardId, Stream>,
-    /// The watch started from a bare revision, and we do not know yet whether that revision belongs to this shard.
+    /// Whether the watch started from a revision without a shard id, and the guessed shard is not confirmed yet.
     is_guess: bool,
 }
 
@@ -128,7 +129,7 @@ impl Watcher {
             let parts = self.parts_at(*shard);
             let first = parts.first()?.0.first().clone();
             let end = parts.last()?.0.end();
-            // A user may have permission for exactly one key.
+            // Watch a single key as a key and not as a span, because the user might have permission for only that key.
             let range = if end == Some(first.successor()) {
                 Range::Key(first)
             } else {
@@ -160,8 +161,9 @@ impl Watcher {
     /// Returns the cut up to which the watch has returned complete revisions. [`after_cut`](Self::after_cut) resumes
     /// from it.
     ///
-    /// No part spans two tenures. So if the next response contains a change, the watch has all earlier revisions of
-    /// that change's part. This does not hold for a neighboring part that has left the shard in the meantime.
+    /// The cut is split at tenure boundaries. So when the next response contains a change, the watch has already
+    /// returned all earlier revisions of the part that contains the change. The same is not true of a neighboring part
+    /// that has moved to another shard in the meantime.
     #[must_use]
     pub fn cut(&self) -> Cut {
         let mut parts = Vec::new();
@@ -219,8 +221,8 @@ impl Watcher {
             stream.tenures.set(range, tenure);
             stream.tenures_seen = stream.tenures_seen.max(tenure.changed);
         }
-        // `up_to` is the position of the other parts. A part that has just arrived may be further behind, so it rejoins
-        // the poll as a new part.
+        // `up_to` applies only to the parts that were already at this shard. A part that has just arrived might be
+        // further behind, so it is added to the poll as a new part.
         for (range, place, _) in awaited {
             for (piece, tenure) in stream.tenures.cut(&range) {
                 if last_revision(tenure, place.after).is_some() {

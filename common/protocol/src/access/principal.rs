@@ -46,7 +46,7 @@ impl Name {
         std::str::from_utf8(self.0.as_bytes()).expect("a name is ASCII")
     }
 
-    /// Whether a name may contain this byte, under every state machine version.
+    /// Returns whether all state machine versions allow this byte in a name.
     #[must_use]
     pub fn may_contain(byte: u8) -> bool {
         byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-'
@@ -205,8 +205,8 @@ impl Principal {
         }
     }
 
-    /// Returns whether this principal is limited to a share of a process's memory and calls. Principals without this
-    /// limit could stop the cluster anyway.
+    /// Returns whether this principal can use only a limited share of a process's memory and calls. The other
+    /// principals are not limited, because they have permission to stop the cluster anyway.
     #[must_use]
     pub fn is_limited(&self) -> bool {
         match self {
@@ -316,7 +316,7 @@ pub enum Denial {
     Observer { what: String },
 }
 
-/// The action that a user has no permission for. It is displayed as the end of "user ann may not ...".
+/// The action that a user has no permission for. Its text completes the message "user ann may not ...".
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 // `remote = "Self"` derives inherent functions instead of trait impls. The module `protocol_21` uses them to implement
 // the traits.
@@ -352,8 +352,8 @@ impl Denial {
     }
 }
 
-/// Words a forbidden action for people. The store's own wording is part of the state machine's
-/// results, so it cannot change.
+/// Returns the user-facing text for a forbidden action. The store's original text cannot be reworded, because it is
+/// part of the state machine's results.
 fn describe_action(what: &impl ToString) -> String {
     let what = what.to_string();
     match what.as_str() {

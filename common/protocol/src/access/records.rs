@@ -159,7 +159,7 @@ pub struct Role {
 /// Permissions for a range of keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
-    /// A key or a prefix may contain [`USER_PLACEHOLDER`].
+    /// The keys that the grant covers. The key or prefix can contain [`USER_PLACEHOLDER`].
     pub keys: Range,
     /// Whether the grant allows reading and watching the keys.
     pub read: bool,

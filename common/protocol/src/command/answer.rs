@@ -18,8 +18,8 @@ use crate::units::{self, SIZES};
 /// nothing.
 pub const ANSWER_BYTES_MAX: usize = 16 << 20;
 
-/// The approximate maximum number of record bytes that the conditions and reads of one transaction may scan, whether or
-/// not they are returned. Looking up a record counts as well: see G-10 in `docs/internals/guarantees.md`.
+/// The approximate limit on the record bytes that the conditions and reads of one transaction scan, including records
+/// that are not returned. Each record lookup also counts towards the limit: see G-10 in `docs/internals/guarantees.md`.
 pub const SCANNED_BYTES_MAX: u64 = 512 << 20;
 
 /// The maximum number of leases per user. Root has no limit.
@@ -76,7 +76,7 @@ pub enum Answer {
 /// The result of a shard command that returns data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ShardAnswer {
-    /// Whether an attempt has committed.
+    /// Whether an attempt at a cross-shard transaction has committed.
     Resolved {
         commit: bool,
     },
@@ -93,7 +93,7 @@ pub enum ShardAnswer {
 pub struct TxnResult {
     /// The store's revision after the transaction.
     pub revision: Revision,
-    /// Whether the compares held: `then` ran, not `otherwise`.
+    /// Whether all compares held. If true, `then` ran. If false, `otherwise` ran.
     pub succeeded: bool,
     /// One result for each operation that ran.
     #[serde(deserialize_with = "bounded")]
@@ -257,7 +257,7 @@ pub enum CommandError {
     Limit(Box<LimitError>),
 }
 
-/// A limit that protects the other users.
+/// The error for a request that exceeds a per-user limit. These limits protect other users.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum LimitError {
     #[error(
@@ -298,7 +298,7 @@ pub enum ShardError {
     /// The attempt took too long. The client should start a new attempt.
     #[error("the transaction took too long and was aborted")]
     TooLate,
-    /// The plan of a slice is out of date. The sender should make a new plan.
+    /// The plan for a slice of a range move is out of date. The sender should make a new plan.
     #[error("the shard's state has changed since this slice of the move was planned")]
     Outdated,
     #[error(

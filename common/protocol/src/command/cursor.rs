@@ -33,7 +33,7 @@ impl CursorName {
         &self.0
     }
 
-    /// Whether only a machine may set this cursor.
+    /// Returns whether only machines are allowed to set this cursor.
     #[must_use]
     pub fn is_reserved(&self) -> bool {
         self.0.starts_with("quorate.")
@@ -127,7 +127,8 @@ pub struct CursorInfo {
     pub is_held: bool,
     /// The number of revisions by which the cursor lags behind the state, counting revisions of all keys.
     pub behind: u64,
-    /// The size of the history after the cursor. Once this reaches the history size limit, the cursor loses changes.
+    /// The size of the history after the cursor's position. Once this size reaches the history size limit, changes are
+    /// dropped before the cursor's reader has seen them.
     pub history_bytes: u64,
     /// If the history was compacted past the cursor, the revision to which it was compacted.
     pub lost_through: Option<Revision>,

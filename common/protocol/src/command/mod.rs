@@ -91,8 +91,8 @@ pub enum Command {
     RaiseRules {
         to: u32,
     },
-    /// Starts a new history at this revision, unless the store has already reached it. Clients that remember revisions
-    /// of another store are then told that those revisions are compacted.
+    /// Advances the store to this revision and starts a new history, unless the store has already reached the revision.
+    /// A client that still uses revisions from another store is then told that they are compacted.
     SkipTo {
         revision: Revision,
     },
@@ -100,9 +100,9 @@ pub enum Command {
     Shrink {
         revision: Revision,
     },
-    /// A transaction of a layer, which may also use the keys that start with [`Key::LAYER_PREFIX`]. If a gateway sends
-    /// it on behalf of a user, the layer keys count as the gateway's, and all other keys are checked against the user's
-    /// permissions. Any other sender must be an administrator.
+    /// A transaction of a layer, which is also allowed to use the keys that start with [`Key::LAYER_PREFIX`]. If a
+    /// gateway sends it on behalf of a user, layer keys are checked against the gateway's permissions, and all other
+    /// keys against the user's. Any other sender must be an administrator.
     Layer {
         txn: Txn,
         /// If set, a full store refuses the transaction. Otherwise a full store accepts its changes to layer keys.
@@ -153,7 +153,7 @@ impl Command {
         }
     }
 
-    /// Returns whether the command may make the state larger, in which case a full store refuses it.
+    /// Returns whether the command can make the state larger. A full store refuses such commands.
     #[must_use]
     pub fn grows(&self) -> bool {
         match self {

@@ -45,8 +45,8 @@ impl Drop for OpenList {
     }
 }
 
-/// Decodes one list of a transaction or of its result. Fails if it nests too deep, or has too many elements, counting
-/// those of the lists in it.
+/// Decodes one list of a transaction or of its result. Fails if the list is nested too deeply or has too many elements.
+/// Elements of nested lists count towards the limit.
 pub(super) fn bounded<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     from: D,
 ) -> Result<Vec<T>, D::Error> {

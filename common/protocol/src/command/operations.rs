@@ -23,7 +23,8 @@ pub struct Get {
     pub keys_only: bool,
     /// Also count all keys in the range, including those beyond `limit`. The cost grows with the number of keys.
     pub count: bool,
-    /// Read [system keys](crate::access::SystemKey). Otherwise the range ends before them. For administrators only.
+    /// Whether to read [system keys](crate::access::SystemKey), which only administrators are allowed to do. If false,
+    /// system keys are excluded from the range.
     pub system: bool,
 }
 

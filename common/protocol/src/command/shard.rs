@@ -16,11 +16,11 @@ use crate::record::{Key, Value};
 use crate::shard::{SHARDS_MAX, ShardMap, Site};
 use crate::time::Millis;
 
-/// The maximum number of prepared transactions in one shard, and also of decisions. At the limit, new ones fail with
-/// `Locked`.
+/// The maximum number of prepared transactions in one shard. The same limit applies to commit decisions. At the limit,
+/// a further prepare or commit fails with `Locked`.
 pub const ATTEMPTS_MAX: usize = 16_384;
 
-/// The maximum number of keys in a slice, and also of leases.
+/// The maximum number of keys in a slice. The same limit applies to the slice's leases.
 pub const SLICE_KEYS_MAX: usize = 100_000;
 
 /// The maximum number of users and roles that can be copied to a shard.
@@ -43,9 +43,9 @@ pub struct Attempt {
 /// A command that only a shard accepts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ShardCommand {
-    /// Sent by a client to each participant other than the deciding shard. The participant runs its part of the
-    /// transaction and undoes it. If the conditions hold, it saves the writes for later and locks the keys that the
-    /// part uses.
+    /// Sent by a client to each participant other than the deciding shard. The participant executes its part of the
+    /// transaction to get the result, and then rolls the writes back. If the conditions held, it saves the writes until
+    /// the commit, and locks the keys that the part uses.
     Prepare { attempt: Attempt, txn: Txn },
     /// Sent by the client to the deciding shard once all other participants are prepared. If the conditions hold, the
     /// shard records a commit decision.
@@ -57,8 +57,8 @@ pub enum ShardCommand {
     },
     /// Commits or aborts a prepared transaction, and releases its locks. Only a machine may commit.
     Finish { attempt: AttemptId, commit: bool },
-    /// Sent to the deciding shard by a participant that has been prepared for a long time. If there is no commit
-    /// decision yet, the attempt can never commit.
+    /// Sent to the deciding shard by a participant that has been prepared for a long time, to learn the outcome. If
+    /// there is no commit decision yet, this command ensures that the attempt never commits.
     Resolve { attempt: Attempt },
     /// Sent by the deciding shard's recovery task once all participants have finished these attempts.
     Forget {
@@ -118,8 +118,8 @@ pub struct Plan {
     pub leases: Vec<LeaseId>,
 }
 
-/// Keys in transit from one shard to another. A slice with an empty range only releases the reservation that was made
-/// for it.
+/// Keys in transit from one shard to another. A slice with an empty range carries no keys, and only releases the space
+/// that the target reserved for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slice {
     pub from: ShardId,

@@ -160,7 +160,8 @@ impl Txn {
         self.validation_error_unless(Range::is_layer)
     }
 
-    /// Returns the reason, if any, why this cannot be a cross-shard transaction or a part of one.
+    /// Returns a validation error if this transaction cannot run across shards, either as a whole or as one shard's
+    /// part.
     #[must_use]
     pub fn validation_error_across_shards(&self) -> Option<&'static str> {
         if !self.otherwise.is_empty() {
@@ -217,7 +218,8 @@ impl Txn {
     }
 }
 
-/// A condition that every key of a range must meet. For a missing key all numbers are zero.
+/// A condition that every key of a range must meet. For a missing key, the revisions, the change count and the lease id
+/// are treated as zero.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compare {
     pub range: Range,
@@ -286,7 +288,7 @@ pub enum Description<'a> {
 /// derived from the footprint.
 #[derive(Clone, Debug)]
 pub struct Footprint<'a> {
-    /// The name in traces of a transaction that has only this operation.
+    /// The name that traces show for a transaction that consists of only this operation.
     pub traced_as: &'static str,
     pub range: Cow<'a, Range>,
     /// Whether the operation returns the contents of the keys.

@@ -1,5 +1,5 @@
-//! Keys. Short ones are stored inline: every node decodes every key that is written, and an allocation for each would
-//! cost more than copying a few bytes.
+//! Keys. Short keys are stored inline, because every node decodes every key that is written, and an allocation for each
+//! key would cost more than copying a few bytes.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -13,8 +13,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// The maximum number of bytes of a key that logs and messages show.
 pub const KEY_SHOWN_BYTES_MAX: usize = 64;
 
-/// The maximum length of an inline key. At this length, inline storage does not make a [`Key`] larger than a
-/// heap-allocated key requires.
+/// The maximum length of an inline key. Up to this length, inline storage does not increase the size of [`Key`].
 const SHORT_BYTES_MAX: usize = 22;
 const _: () = assert!(size_of::<Key>() == 24);
 
@@ -179,7 +178,7 @@ impl Ord for Key {
     #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
         match (&self.0, &other.0) {
-            // If all bytes are equal, the keys differ at most in zeros at the end, so the shorter one is first.
+            // If the padded bytes are equal, the keys differ at most in trailing zeros, so the shorter key sorts first.
             (
                 Repr::Short { length, bytes },
                 Repr::Short { length: other_length, bytes: other_bytes },

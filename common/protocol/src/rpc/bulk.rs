@@ -10,7 +10,7 @@ use crate::entry_id::EntryId;
 use crate::ids::{Incarnation, NodeId};
 use crate::rpc::ReplicaRefused;
 
-/// The calls that a node answers while another one copies its state.
+/// The calls that a node answers while it is the source of a snapshot transfer.
 #[tarpc::service(derive = [Clone, Serialize, Deserialize])]
 pub trait Bulk {
     /// Takes a snapshot. The node keeps the snapshot and the log after it until `close` is called or the session times

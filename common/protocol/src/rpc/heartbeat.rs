@@ -35,6 +35,6 @@ pub struct Beat {
     /// The memory that the sender's machine has available for the state.
     pub state_bytes_max: u64,
     /// Whether the sender is the coordinator and has failed to reach the server `reconnect_attempts` times. If so,
-    /// nodes that can still reach the server may depose it.
+    /// nodes that can still reach the server are allowed to depose the sender.
     pub lost_server: bool,
 }

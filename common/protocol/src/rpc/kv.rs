@@ -55,9 +55,10 @@ pub trait Kv {
     /// Returns the node's status. Like `coordinator`, this call works without a login, and even if the node has no
     /// state.
     async fn status() -> Box<NodeStatus>;
-    /// Returns the node's metrics. They contain keys, so callers other than administrators get empty metrics.
+    /// Returns the node's metrics. Callers other than administrators get empty metrics, because the metrics contain
+    /// keys.
     async fn metrics(user: Option<Principal>) -> Box<Metrics>;
-    /// Lists the cursors that the user may change, on any node.
+    /// Lists the cursors that the user is allowed to change. Any node answers this call.
     async fn cursors(user: Option<Principal>) -> Result<Cursors, Refused>;
     /// Returns the permissions of the given users to a gateway, on any node. For administrators only.
     async fn rights(of: Principals) -> Result<RightsReply, Refused>;
@@ -162,11 +163,11 @@ pub enum ReadReply {
     Refused(Refused),
 }
 
-/// The age of a weak read at an observer that has started from its checkpoint, and has not caught up since.
+/// The age that an observer reports for a weak read if it has started from its checkpoint and has not caught up yet.
 pub const AGE_UNKNOWN: Millis = Millis(u64::MAX);
 
-/// The members that confirmed a read. A read does not wait for more than a majority, so slower members are in neither
-/// list.
+/// The members that took part in confirming a read. A read waits only for a majority, so slower members appear in
+/// neither list.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Agreement {
     /// The members that had the same fingerprint, the coordinator included.
@@ -232,7 +233,7 @@ pub enum WatchReply {
     Compacted { oldest: Revision },
     /// The node refused.
     Refused(Refused),
-    /// Part of the range has moved to or from this shard. No key in the range has changed up to `up_to`.
+    /// Part of the range has moved to or from this shard. There are no key changes in the range up to position `up_to`.
     Tenures {
         #[serde(deserialize_with = "list::at_most::<_, _, RANGES_MAX>")]
         tenures: Vec<(Range, Tenure)>,
@@ -317,7 +318,7 @@ impl KvRequest {
         }
     }
 
-    /// Builds the refusal of this call. `None` for calls that are always answered.
+    /// Builds the response that refuses this call. Returns `None` for calls that cannot be refused.
     #[must_use]
     pub fn refusal(&self, why: Refused) -> Option<KvResponse> {
         Some(match self {
@@ -416,7 +417,7 @@ pub enum Refused {
     /// This node's state is damaged and is being replaced.
     #[error("this node's state is damaged and is being replaced")]
     Damaged,
-    /// This node's state may be stale, so the node does not let watches wait. Ask another node.
+    /// This node refuses to hold a watch open, because its state might be stale. Ask another node.
     #[error("this node has no contact with a coordinator, or is still catching up")]
     Behind,
     /// This observer has no answer from the coordinator. Try again.
@@ -492,8 +493,8 @@ pub struct NodeStatus {
     pub keys: u64,
     /// The approximate memory use of the node's state.
     pub state_bytes: u64,
-    /// The part of `state_bytes` that keys and leases use. The history is excluded because it is dropped to free space,
-    /// and sessions because they have their own limit.
+    /// The part of `state_bytes` that keys and leases use. The history is excluded because it can be dropped to free
+    /// space. Sessions are excluded because they have their own limit.
     pub live_bytes: u64,
     /// A breakdown of the state's memory use.
     pub memory: StateMemory,
@@ -519,7 +520,7 @@ pub struct NodeStatus {
     pub etcd_port: Option<u16>,
     /// The port of the node's MQTT gateway, if it has one.
     pub mqtt_port: Option<u16>,
-    /// The MQTT gateway's counts. `None` until the first device connects to the cluster, and while the gateway is
+    /// The device counts of the node's gateway. `None` until the first device connects to the cluster, and while the gateway is
     /// unavailable.
     pub devices: Option<DeviceCounts>,
     pub cursors: CursorCounts,
@@ -561,13 +562,13 @@ pub struct ObserverReport {
     pub age: Option<Millis>,
     /// The newest state machine version that the observer's program supports.
     pub rules_known: u32,
-    /// The reason why the observer is not following a node, if that is the case.
+    /// The reason why the observer is not following a node. `None` while it is following one.
     pub problem: Option<String>,
     /// The age of this report.
     pub heard_ago: Millis,
 }
 
-/// The status of an MQTT gateway. It contains no names, because a status request needs no login.
+/// The status of a device gateway. It contains only counts and no names, because status requests need no login.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeviceCounts {
     /// The number of connections to this gateway.

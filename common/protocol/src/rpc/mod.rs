@@ -29,8 +29,8 @@ use crate::ids::Incarnation;
 /// The reason why a node refuses a coordinator's request. A refusal never counts as a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ReplicaRefused {
-    /// The node promised a higher epoch, or this epoch to another coordinator. If the promised epoch is
-    /// the caller's own or higher, the caller is deposed and steps down.
+    /// The node has promised a higher epoch, or has promised this epoch to another coordinator. If `promised` has the
+    /// caller's epoch or a higher one, the caller has been deposed and steps down.
     #[error("the node has already promised {promised}")]
     Fenced { promised: Promise },
     /// The node lost data that it had acknowledged. It counts in no quorum until the coordinator has removed it

@@ -41,8 +41,8 @@ pub trait Registry {
     async fn admin(command: AdminCommand) -> Result<(), RegistryError>;
     /// Returns the cluster's status as this server sees it. Anyone may call this.
     async fn status() -> ServerStatus;
-    /// Sent by a node that no coordinator is contacting, and that may have missed an announcement. If the node was
-    /// removed, the response is `UnknownNode`, and the node must stop.
+    /// Sent by a node that has not heard from any coordinator, to fetch an announcement that it might have missed. If
+    /// the node was removed, the response is `UnknownNode`, and the node must stop.
     async fn check_in(node: NodeId) -> Result<Announcement, RegistryError>;
 }
 
@@ -77,8 +77,8 @@ pub struct Identity {
     pub promised: Promise,
     /// The last entry in the node's durable log.
     pub position: EntryId,
-    /// Whether the node itself knows that it lost data: its log is damaged, or the server marked it earlier as having
-    /// lost data.
+    /// Whether the node already knows that it has lost data, either because its log is damaged or because the server
+    /// told it so earlier.
     pub lost_data: bool,
 }
 
@@ -129,7 +129,8 @@ pub struct Report {
     /// The epoch of the unresponsive coordinator. The report is ignored unless this is the newest epoch.
     pub epoch: Epoch,
     pub reporter: NodeId,
-    /// The lowest node id that the reporter believes alive and within one batch of the best position.
+    /// The reporter's vote: the lowest id among the nodes that it considers alive and whose logs are at most one batch
+    /// behind the most advanced log.
     pub vote: NodeId,
 }
 
@@ -156,8 +157,8 @@ pub struct Proposal {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Live {
     pub claim: Promise,
-    /// Each live node with its new floor: the last entry that it acknowledged as durable, or the last
-    /// committed one if that is lower.
+    /// Each live node with its new floor. The floor is the last entry that the node acknowledged as durable, capped at
+    /// the last committed entry.
     #[serde(deserialize_with = "list::at_most::<_, _, NODES_MAX>")]
     pub positions: Vec<(NodeId, EntryId)>,
 }
@@ -245,9 +246,9 @@ pub enum RegistryError {
          node to its own cluster, or start it with an empty directory"
     )]
     OtherCluster { mine: ClusterId, theirs: ClusterId },
-    /// The node is known, but its process is new, and must register again with this number to prove that it is running.
-    /// Without this check, a delayed call from a dead process would report an old position, which would look like a
-    /// loss of data.
+    /// A known node is registering from a new process. The process must register again with this number, to prove that
+    /// it is still running. Without this check, a delayed call from a dead process could report an old log position,
+    /// which would look like data loss.
     #[error("register again with proof {proof}, to show that this process is still running")]
     Prove { proof: u64 },
     #[error(
@@ -271,7 +272,7 @@ pub enum RegistryError {
     #[error("permission denied for {who}; {}", how_to_get_access(*.for_machines))]
     Denied {
         who: String,
-        /// Whether the call needs a machine certificate. Otherwise the administrator may make it.
+        /// Whether the call needs a machine certificate. If false, the administrator is also allowed to make the call.
         for_machines: bool,
     },
     #[error("{why}")]
@@ -333,8 +334,8 @@ pub struct SeatStatus {
     pub address: String,
     /// Whether a server responds at this address.
     pub heard: bool,
-    /// Whether that server votes in the registry and has the registry on its disk. A server with an emptied disk
-    /// responds before it can vote.
+    /// Whether this server votes in the registry and has the registry on its disk. A server whose disk was wiped
+    /// already responds, but cannot vote yet.
     pub votes: bool,
 }
 
@@ -346,8 +347,8 @@ impl ServerStatus {
         servers.find(|server| node_beside(server).is_some_and(|it| it == node_address)).cloned()
     }
 
-    /// Returns whether the registry has no leader, as far as this server knows. A follower that has a leader reports no
-    /// `waiting_for`.
+    /// Returns whether the registry has no leader, as far as this server knows. This relies on a follower setting
+    /// `waiting_for` only when it has no leader.
     #[must_use]
     pub fn is_leaderless(&self) -> bool {
         !self.leads && self.waiting_for.is_some()
@@ -366,7 +367,7 @@ pub enum Authority {
     Administrator,
 }
 
-/// Builds the answer that refuses one kind of call.
+/// A function that builds the refusal response for one kind of call.
 pub type Refusal = fn(RegistryError) -> RegistryResponse;
 
 impl RegistryRequest {
@@ -382,8 +383,8 @@ impl RegistryRequest {
         }
     }
 
-    /// Builds the refusal of this call. `None` for calls that every server answers from its own
-    /// state, however old.
+    /// Returns the function that builds a refusal for this call. Returns `None` for calls that are never refused,
+    /// because every server answers them from its own, possibly stale, state.
     #[must_use]
     pub fn refusal(&self) -> Option<Refusal> {
         use RegistryResponse as Answer;

@@ -20,9 +20,9 @@ pub trait Replica {
     /// Tells the receiver to fetch a snapshot. The coordinator sends this if its log no longer has the entries that the
     /// receiver lacks.
     async fn copy_from(order: CopyOrder) -> Result<(), ReplicaRefused>;
-    /// Sent by any node to the coordinator, to confirm the state of the majority. The node can then answer majority
-    /// reads from its own state. If the calling node may count towards a quorum, `follower` is its id and its promise
-    /// at the time of the call.
+    /// Sent by any node to the coordinator, to learn which state a majority holds. The node can then answer majority
+    /// reads from its own state. If the calling node is eligible to count towards a quorum, `follower` is its id and
+    /// its promise at the time of the call.
     async fn confirm(follower: Option<(NodeId, Promise)>) -> Result<Confirmed, Refused>;
     /// Sent by any node to the coordinator, to report that another node is unresponsive.
     async fn report_node(report: NodeReport);
@@ -45,7 +45,8 @@ pub struct Prepared {
     /// The base of the node's log. The log contains the entries after this one.
     pub log_base: EntryId,
     pub applied: EntryId,
-    /// The newest state machine version that the node knows. Zero from release 1.0, which knows version 1.
+    /// The newest state machine version that the node supports. Nodes of release 1.0 support version 1 but do not send
+    /// this field, so it decodes as zero.
     #[serde(with = "crate::since::Since::<22>")]
     pub rules_known: u32,
 }
@@ -65,17 +66,17 @@ pub struct Append {
     pub prev: EntryId,
     /// The frames of the entries, exactly as they go into the log; may be empty.
     pub batch: Bytes,
-    /// The newest entry that the sender may declare committed.
+    /// The newest entry that the sender can safely declare committed.
     pub committed: EntryId,
-    /// The number of the read round, if this message is one. The number increases within an epoch. The receiver
-    /// responds once it has applied `committed`.
+    /// The number of the read round, if this message is a read round. The number increases within an epoch. The
+    /// receiver responds once it has applied `committed`.
     pub round: Option<u64>,
 }
 
 /// A member's answer to an append.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Appended {
-    /// The entries up to `last` are durable. That is the whole batch, unless the log is full.
+    /// The entries up to `last` are durable. This covers the whole batch, unless the log is full.
     Held {
         /// The last durable entry of the batch; `prev` if the batch is empty.
         last: EntryId,
@@ -85,8 +86,9 @@ pub enum Appended {
         /// counts as alive.
         room: bool,
     },
-    /// The log lacks `prev` or, in a read round, `committed`. This response does not count towards any quorum. The hint
-    /// is the newest entry that both logs may share: neither its epoch nor its index is above that of `prev`.
+    /// The log does not contain `prev` or, in a read round, `committed`. This response does not count towards any
+    /// quorum. `hint` is the newest entry that the two logs could have in common. Its epoch and index are both at most
+    /// those of `prev`.
     Gap { hint: EntryId },
     /// The node refuses.
     Refused(ReplicaRefused),
@@ -147,7 +149,7 @@ pub struct Pull {
 pub enum Pulled {
     /// The frames of the entries after `after`; empty at the end of the log.
     Entries { batch: Bytes },
-    /// The log lacks `after`. The hint is the newest entry that both logs may have.
+    /// The log does not contain `after`. `hint` is the newest entry that the two logs could have in common.
     Gap { hint: EntryId },
     /// The log starts at `base`, which is later than `after`. The caller needs a snapshot transfer.
     TooOld { base: EntryId },

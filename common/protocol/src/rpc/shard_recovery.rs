@@ -21,8 +21,8 @@ pub struct ShardStatus {
     /// The ranges that the shard actually owns.
     #[serde(deserialize_with = "list::at_most::<_, _, RANGES_MAX>")]
     pub owned: Vec<Range>,
-    /// The revision of the first shard at which this shard copied the users. The first shard itself reports the
-    /// revision of the last change to its users.
+    /// The first shard's revision at the time when this shard copied the users from it. On the first shard itself, this
+    /// is the revision of the last change to the users.
     pub users_at: Revision,
     /// The range that an operator has ordered the shard to move, and the target shard.
     pub order: Option<(Range, ShardId)>,
@@ -66,7 +66,8 @@ pub struct Chores {
     /// A number that changes when there is new work to do immediately.
     pub version: u64,
     pub status: ShardStatus,
-    /// Whether the shard must send a claim, because the map does not yet show that it has acquired one of its ranges.
+    /// Whether the shard must send a claim to the first shard, because the shard map does not yet list it as the owner
+    /// of a range that it has acquired.
     pub must_claim: bool,
     #[serde(deserialize_with = "list::at_most::<_, _, ATTEMPTS_MAX>")]
     pub parts: Vec<Attempt>,

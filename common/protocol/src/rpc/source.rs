@@ -1,4 +1,4 @@
-//! Calls from an observer to a node. The node that it follows is its *source*.
+//! Calls from an observer to a node. The node that an observer follows is its *source*.
 //!
 //! The observer initiates every call, so it only needs outgoing connections. No decision of the cluster depends on what
 //! an observer reports.
@@ -34,7 +34,8 @@ pub trait Source {
     async fn close(observer: NodeId);
     /// Sent to the coordinator to confirm the state of the majority, for majority reads.
     async fn confirm() -> Result<Confirmed, Refused>;
-    /// Forwards to the coordinator one attempt of a request that only the coordinator can answer.
+    /// Forwards a request to the coordinator, for requests that only the coordinator can answer. Each call carries one
+    /// attempt.
     async fn forward(author: Author, request: Box<KvRequest>) -> Box<KvResponse>;
 }
 
@@ -50,9 +51,9 @@ pub struct Position {
 }
 
 impl Position {
-    /// Returns whether this state may replace `other`. Epochs also increase in a cluster whose disks were all rolled
-    /// back, so within one history the revision must not decrease either. A newer history is exempt, because it may
-    /// start from an empty node.
+    /// Returns whether this state can safely replace `other`. A higher epoch is not enough, because epochs also
+    /// increase after all disks of a cluster were rolled back. So the revision must not decrease either. The revision
+    /// check is skipped for a newer history, which can start from an empty node.
     #[must_use]
     pub fn is_ahead_of(&self, other: &Self) -> bool {
         let is_later = (self.incarnation, self.applied) > (other.incarnation, other.applied);

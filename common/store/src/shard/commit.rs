@@ -1,8 +1,8 @@
 //! Cross-shard transactions, using two-phase commit: the participants prepare, the deciding shard decides, and the
 //! participants finish.
 //!
-//! A prepared transaction can no longer fail. Its locks keep its keys as they were when it first ran, so running its
-//! writes again has the same effect.
+//! A prepared transaction can no longer fail. Its locks prevent changes to its keys, so running its writes again at
+//! commit has the same effect as the first run.
 
 use std::sync::Arc;
 
@@ -69,11 +69,12 @@ impl Shard {
         }
         let commit = self.decisions.contains_key(&attempt.id);
         if !commit && self.head.is_suspended {
-            // The decision may be in the data that this shard has lost.
+            // Refuse to answer, because the decision might have been in the data that this shard lost.
             return Err(ShardError::Suspended(self.head.id).into());
         }
         if !commit {
-            // Never raise the horizon beyond this entry, or one forged attempt would abort all later attempts.
+            // Cap the horizon at the current entry. Otherwise one attempt with a forged start entry would abort all
+            // later attempts.
             let above =
                 EntryId { index: Index(attempt.born.index.0.saturating_add(1)), ..attempt.born };
             self.edit(|head| head.horizon = head.horizon.max(above.min(now)));

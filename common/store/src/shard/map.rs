@@ -16,8 +16,8 @@ use super::Shard;
 use crate::Store;
 use crate::changes::Origin;
 
-/// Returns whether a system key is copied to all shards. The state machine version is not, because each shard has its
-/// own.
+/// Returns whether a system key is copied to all shards. The state machine version is not copied, because each shard
+/// has its own version.
 pub(super) fn is_copied(key: &Key) -> bool {
     SystemKey::of(key).is_some_and(|key| key != SystemKey::StateMachineVersion)
 }
@@ -58,8 +58,8 @@ impl Shard {
         Ok(Answer::Done)
     }
 
-    /// Retires this shard. Fails while it owns a range or has a prepared transaction, a decision or a slice in
-    /// progress. A shard that is no longer in the map therefore has none of these.
+    /// Retires this shard. Fails while the shard owns a range, or has a prepared transaction, a decision or a slice in
+    /// progress. This guarantees that a shard has no unfinished work when it is removed from the map.
     pub(super) fn retire(&mut self) -> Result<Answer, CommandError> {
         let head = &self.head;
         let is_moving = self.outgoing.is_some() || !head.reserved.is_empty();
@@ -194,7 +194,7 @@ impl Store {
         origin: &Origin,
     ) -> Result<Answer, CommandError> {
         let head = &self.shard()?.head;
-        // A shard that never owned a range may take over the ranges of a permanently lost shard.
+        // A shard that never owned a range is allowed to take over the ranges of a permanently lost shard.
         let is_new = head.tenures.iter().all(|(_, tenure)| tenure.end == TenureEnd::Unknown);
         if !head.is_suspended && !is_new {
             return Ok(Answer::Done);
@@ -202,13 +202,13 @@ impl Store {
         // Our claims must be newer than those of any previous owner.
         let claimed =
             head.map.owners.iter().map(|(_, owner)| owner.revision).max().unwrap_or_default();
-        // A lost owner kept creating revisions after its claim. They must not be reused, because they may be fencing
-        // tokens.
+        // A lost owner kept creating revisions after its last claim. Skip past those revisions, because they might have
+        // been used as fencing tokens.
         let gap = if is_new || claimed > self.revision { REVISION_GAP } else { 0 };
         let least = Revision(claimed.0.saturating_add(gap));
         self.revision = self.revision.max(least.min(crate::SKIPPED_REVISION_MAX));
         let revision = self.revision.next();
-        // No watch may continue across this revision.
+        // Reset all tenures, so that no watch can continue across this revision.
         let lost =
             Tenure { after: revision, from: revision, end: TenureEnd::Unknown, changed: revision };
         let mut tenures = RangeMap::of(lost);
@@ -227,7 +227,7 @@ impl Store {
         }
         self.revision = revision;
         self.owners_changed = revision;
-        // The other shards may have changes to users that the first shard has lost.
+        // Mark the users as changed, because the other shards might have user changes that the first shard has lost.
         self.access_changed = revision;
         let shard = self.shard_mut()?;
         // Prepared transactions for keys that have since moved away were finished long ago.
@@ -241,8 +241,8 @@ impl Store {
             head.order = None;
             head.wanted = None;
             if head.id == ShardId::FIRST {
-                // The other shards may have a version of the map that we have lost. They claim their ranges again once
-                // they receive ours.
+                // Raise the map's version, because the other shards might have a newer map that this shard has lost.
+                // They claim their ranges again when they receive this map.
                 head.map.version = at;
             }
         });

@@ -43,7 +43,7 @@ pub struct Head {
     /// The revision of the first shard at which this shard's copy of the users was made.
     users_at: Revision,
     tenures: RangeMap<Tenure>,
-    /// An attempt that started before this entry cannot commit here.
+    /// An attempt that started before this entry cannot commit at this shard.
     horizon: EntryId,
     is_suspended: bool,
     is_retired: bool,
@@ -54,8 +54,8 @@ pub struct Head {
     /// The number of the last slice that this shard received from each source.
     taken: BTreeMap<ShardId, u64>,
     reserved: BTreeMap<ShardId, Reservation>,
-    /// The range of a `Give`, and the leases of the coordinator's `Revoke`s, that a lock has blocked. No new
-    /// transaction is prepared on them, so that those commands do not starve.
+    /// The range whose `Give` a lock has blocked, and the leases whose `Revoke` by the coordinator a lock has blocked.
+    /// No new transaction is prepared on this range or these leases, so that the blocked commands do not starve.
     wanted: Option<Range>,
     wanted_leases: BTreeSet<LeaseId>,
 }
@@ -77,7 +77,7 @@ pub enum Piece {
     Decision(Decision),
 }
 
-/// The sum of the hashes of some pieces, and of their sizes.
+/// The sum of the hashes and the total size of a set of pieces.
 #[derive(Clone, Copy, Debug, Default)]
 struct Digest {
     hash: u128,
@@ -172,11 +172,12 @@ impl Shard {
         }
     }
 
-    /// Handles the start of an epoch. A new history suspends the shard, because it may lack ranges, prepared
-    /// transactions and decisions that other shards rely on.
+    /// Handles the start of an epoch. If the epoch starts a new history, the shard is suspended. It might have lost
+    /// ranges, prepared transactions or decisions that other shards rely on.
     pub(crate) fn open_epoch(&mut self, barrier: EntryId, is_new_history: bool) {
         self.edit(|head| {
-            // The next coordinator restarts the full time to live of every lease.
+            // These leases are no longer about to expire, because the next coordinator resets every lease to its full
+            // time to live.
             head.wanted_leases.clear();
             if is_new_history {
                 head.is_suspended = true;

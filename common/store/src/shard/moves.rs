@@ -50,7 +50,8 @@ impl Head {
         Some((owned, *to))
     }
 
-    /// Merges adjacent tenures whose differences are too old for any watcher to ask about.
+    /// Merges adjacent tenures that last changed at or before revision `oldest`. No watcher can still need to tell them
+    /// apart.
     pub(super) fn join_tenures(&mut self, oldest: Revision) {
         self.tenures.join(|one, other| {
             let end = match (one.end, other.end) {
@@ -354,7 +355,8 @@ impl Store {
         {
             return Err(ShardError::LeaseKnown(*id).into());
         }
-        // A deposed shard recovery task may still hand over a slice from an earlier plan with this number.
+        // Extend the existing reservation instead of replacing it, because a deposed shard recovery task can still hand
+        // over a slice from an earlier plan with the same number.
         let mut reservation =
             if known.number == plan.number { known } else { Reservation::default() };
         reservation.number = plan.number;
@@ -421,8 +423,8 @@ impl Store {
     }
 }
 
-/// Returns the shortest key that is above `last` and at most `next`. Every user can see shard boundaries, so the key
-/// should reveal as little as possible.
+/// Returns the shortest key that is greater than `last` and not greater than `next`. The key becomes a shard boundary,
+/// which every user can see, so it should reveal as little as possible.
 fn separator(last: &Key, next: &Key) -> Key {
     let common = last.as_bytes().iter().zip(next.as_bytes()).take_while(|(a, b)| a == b).count();
     next.as_bytes()[..=common].into()

@@ -1,5 +1,5 @@
-//! Decides which requests a shard may answer. The shard must own the keys, and no prepared transaction may have locked
-//! them.
+//! Decides which requests a shard is allowed to answer. The shard must own the keys, and the keys must not be locked by
+//! a prepared transaction.
 
 use quorate_protocol::command::{CommandError, Range, ShardError, Txn};
 use quorate_protocol::ids::{Index, LeaseId, Revision, ShardId};
@@ -119,7 +119,7 @@ impl Store {
         self.shard.as_deref().map_or(Revision(0), since)
     }
 
-    /// Fails unless this store may change users. In a sharded cluster, only the first shard may.
+    /// Fails unless this store is allowed to change users. In a sharded cluster, only the first shard changes users.
     pub(crate) fn keeps_users(&self) -> Result<(), CommandError> {
         match self.shard_id() {
             None | Some(ShardId::FIRST) => Ok(()),

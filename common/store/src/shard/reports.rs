@@ -15,12 +15,13 @@ use super::map::is_copied;
 use crate::Store;
 
 impl Head {
-    /// Returns whether this shard must send a claim to the first shard. The correct owner in the map is not enough: if
-    /// a range has moved away and back, clients may have hints from the time in between, and only a newer claim
-    /// replaces those.
+    /// Returns whether this shard must send a claim to the first shard. A claim can be needed even if the map already
+    /// shows the correct owner. If a range has moved away and back, clients might still have hints for the intermediate
+    /// owner, and only a newer claim replaces those hints.
     ///
-    /// A claim also stays close to the shard's `revision`, even after a jump. If the shard is lost, and the clock is wrong,
-    /// its successor continues [`REVISION_GAP`] above the claim.
+    /// The shard also renews a claim that has fallen far behind its `revision`, for example after a revision jump. If
+    /// the shard is lost while the clock is wrong, its successor continues at [`REVISION_GAP`] above the claim, which
+    /// must be above all of this shard's revisions.
     fn must_claim(&self, revision: Revision) -> bool {
         let recent = Revision(revision.0.saturating_sub(REVISION_GAP / 2));
         let is_claimed = |(range, tenure): (Range, &Tenure)| {

@@ -109,7 +109,8 @@ impl Model {
         Ok(())
     }
 
-    /// `before` is the model before the first change: all conditions are evaluated there.
+    /// Runs a transaction. All conditions are evaluated against `before`, the model before the transaction's first
+    /// change.
     fn run(&mut self, txn: &Txn, before: &Self) -> Result<TxnResult, CommandError> {
         let succeeded = txn.compares.iter().all(|compare| before.holds(compare));
         let now = self.revision.next();
@@ -357,8 +358,8 @@ fn load(bytes: &[u8]) -> Store {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 1_500, ..ProptestConfig::default() })]
 
-    /// Checks that every result matches the model, that every kept revision can be read and watched, and that a
-    /// snapshot read between commands has the state from when it was opened.
+    /// Checks three properties. Every result matches the model. Every retained revision can be read and watched. A
+    /// snapshot keeps the state from when it was opened, even if commands run while it is read.
     #[test]
     fn a_store_matches_the_model(
         commands in prop::collection::vec((command(), 0..4usize), 1..24),
@@ -369,7 +370,8 @@ proptest! {
         let mut model =
             Model { entry_ids: Vec::new(), revision, oldest: revision, leases: Vec::new(), time };
         let mut store = Store::new();
-        // Holds a snapshot that is read gradually between commands, and the same snapshot read all at once.
+        // A snapshot that is read a few parts at a time while commands run. The tuple holds its id, the bytes read so
+        // far, and the expected bytes.
         let mut slow = None;
         for (at, (command, parts)) in commands.into_iter().enumerate() {
             if at == snapshot_at {

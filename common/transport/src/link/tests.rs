@@ -58,7 +58,7 @@ async fn requests_over_the_bound_wait_and_dropped_ones_are_never_sent() {
     let request = acceptor.next().await;
     assert!(matches!(request, Some(Ok(Call::Request { id, .. })) if id == expected));
 
-    // The connection ends with the last call and the last link.
+    // The connection closes once all calls and all clones of the link are dropped.
     drop(calls);
     assert!(link.shared.state().queue.is_empty());
     drop(link);

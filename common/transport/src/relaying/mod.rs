@@ -1,9 +1,9 @@
 //! The relay: connects clients to other processes of the cluster, and of its shards. [`relay`](crate::relay) describes the
 //! protocol.
 //!
-//! The [`Listener`](crate::Listener)s of a process pass such clients to one [`Relay`], which runs on its own thread.
-//! Logins are end to end, so the relay cannot distinguish a user from an unauthenticated client, and therefore never
-//! evicts a connection. Instead it divides its capacity evenly among the processes that it knows, and reports each
+//! The [`Listener`](crate::Listener)s of a process pass these clients to one [`Relay`], which runs on its own thread.
+//! The relay never evicts a connection, because logins are end to end and it cannot distinguish a user from an
+//! unauthenticated client. Instead it divides its capacity evenly among the processes that it knows, and reports each
 //! target's share to that target. The target stays well below its share, and decides which connections to close.
 //!
 //! * `targets`: finds the address of a target.
@@ -42,24 +42,24 @@ use crate::tls::{Socket, into_tcp};
 /// The maximum number of relayed handshakes in progress at a target.
 pub const RELAYED_HANDSHAKES_MAX: usize = 256;
 
-/// The maximum number of connections to one target. The target's own limit is lower, so clients that only hold
-/// connections open cannot exhaust this one.
+/// The maximum number of connections from a relay to one target. The target's own connection limit is lower, so clients
+/// cannot exhaust the relay's limit just by holding connections open.
 pub const TARGET_CONNECTIONS_MAX: usize = CLIENT_CONNECTIONS_MAX + RELAYED_HANDSHAKES_MAX + 256;
 
 /// The minimum number of connections that a target is allotted. With fewer, even a single client could not work.
 const SHARE_MIN: usize = 16;
 
-/// The maximum number of concurrent handshakes between a relay and one target. They count towards the same limit at the
-/// target as the handshakes of its peers.
+/// The maximum number of concurrent handshakes between a relay and one target. It is limited because, at the target,
+/// these handshakes share one limit with the handshakes of peers.
 pub const TARGET_DIALS_MAX: usize = 8;
 
-/// The maximum number of connections from one client address to one target that are being dialed or waiting to be
-/// dialed. This keeps a flood from delaying established connections and clients at other addresses. The limit is lower
-/// if the target's share is small.
+/// The maximum number of pending dials from one client address to one target, including dials that have not started
+/// yet. This keeps a connection flood from delaying established connections and clients at other addresses. The limit
+/// is lower if the target's share is small.
 pub const ADDRESS_DIALS_MAX: usize = 32;
 
-/// The maximum number of clients that can wait for the lookup of an unknown target, and also of clients that can wait
-/// for the relay's thread.
+/// The maximum number of clients that can wait for the lookup of an unknown target. The same limit applies to clients
+/// that wait for the relay's thread.
 pub const WAITING_MAX: usize = 256;
 
 /// The timeout for connecting to a target. It is shorter than a client's dial timeout, so that the client learns the
@@ -137,7 +137,7 @@ impl Relay {
         });
         let work = async move {
             while let Some(client) = arrivals.recv().await {
-                // An error concerns one connection, and only its client can act on it.
+                // Ignore the task's result. An error affects only one connection, and only its client can act on it.
                 tokio::spawn(Arc::clone(&shared).serve(client));
             }
         };
@@ -227,7 +227,7 @@ impl Shared {
                 self.targets.look_up(own_cluster, target).await.ok_or(Refusal::UnknownTarget)?
             }
         };
-        // The second attempt is for a target that has moved.
+        // If the target turns out to have moved, try a second time at its new address.
         let moved = self.targets.moved(own_cluster, target, address.clone());
         let mut moved = std::pin::pin!(moved);
         address = tokio::select! {

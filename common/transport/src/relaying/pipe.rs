@@ -52,7 +52,8 @@ async fn copy(from: &TcpStream, to: &TcpStream) {
             // The side that failed may have sent a final response, so give the other direction time to copy it.
             return sleep(LINGER).await;
         }
-        // Waiting for readiness does not yield, and one fast connection must not starve the others.
+        // Yield to the runtime, so that one fast connection cannot starve other connections. Waiting for readiness does
+        // not yield by itself.
         consume_budget().await;
     }
 }

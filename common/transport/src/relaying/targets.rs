@@ -41,8 +41,8 @@ pub const LOOKUPS_MAX: usize = 128;
 /// The maximum number of nodes per cluster that are queried.
 const NODES_ASKED_MAX: usize = 8;
 
-/// The time during which a response is not replaced by a lower-ranked one. After that it can be replaced, because its
-/// source may no longer exist.
+/// How long a response is protected from being replaced by a lower-ranked response. The protection expires because the
+/// process that sent the response might no longer exist.
 const PREFERRED_FOR: Duration = Duration::from_secs(3);
 
 /// The addresses that a relay knows.
@@ -57,9 +57,10 @@ pub(super) struct Targets {
 
 #[derive(Default)]
 struct State {
-    /// Only the relay's own cluster and the clusters in `sites` are ever queried, so only they get an entry.
+    /// The known addresses of each cluster. Only the relay's own cluster and the clusters in `sites` are queried, so no
+    /// other cluster has an entry.
     clusters: BTreeMap<ClusterId, Cluster>,
-    /// The addresses in the shard map, ranked by its version.
+    /// The addresses in the shard map, ranked by the map's version.
     sites: Ranked<EntryId, BTreeMap<ClusterId, Vec<String>>>,
     /// The lookups that are in progress, or pausing before they may be repeated.
     lookups: BTreeSet<Lookup>,
@@ -266,7 +267,7 @@ impl State {
     fn lookups_in(&self, cluster: ClusterId, servers: &[String], nodes: &[String]) -> Vec<Lookup> {
         let known = self.clusters.get(&cluster);
         let more_servers = known.into_iter().flat_map(|it| &it.registry.value.servers);
-        // The newest nodes are the most likely to exist still.
+        // Query the newest nodes, because they are the most likely to still exist.
         let more_nodes = known.into_iter().flat_map(|it| it.nodes.value.values().rev());
         let servers = servers.iter().chain(more_servers).map(|at| (at, TargetQuery::Registry));
         let nodes = nodes.iter().chain(more_nodes.take(NODES_ASKED_MAX));

@@ -182,7 +182,7 @@ impl Process {
         ServerStatus { nodes, address: self.address.clone(), ..ServerStatus::default() }
     }
 
-    /// The coordinator's address in an answer is always that of this process.
+    /// Answers a lookup. The response always gives this process's address as the coordinator's address.
     fn answer(&self, request: &KvRequest) -> KvResponse {
         if let KvRequest::Shard { .. } = request {
             let mut status = ShardStatus::default();

@@ -187,7 +187,7 @@ async fn the_client_itself_refuses_an_observer_certificate_behind_a_relay() {
     assert!(is_refused, "{outcome:?}");
 }
 
-/// Forwards a connection to `first`, and from its second TLS handshake on to `second`.
+/// Forwards a connection to `first`, and switches to `second` when the client starts its second TLS handshake.
 async fn switch_at_second_handshake(
     mut stream: TcpStream,
     first: String,
@@ -398,7 +398,7 @@ async fn an_attempt_to_reach_a_silent_target_ends_when_the_client_hangs_up() {
         outcome = relay.relay(&root, (HOME, &member), Service::Kv) => panic!("{outcome:?}"),
         stream = relayed => stream,
     };
-    // The relay's own timeout is twice as long.
+    // The connection must close before the relay's own timeout, which is twice as long as this one.
     timeout(Duration::from_secs(1), stream.read_to_end(&mut Vec::new())).await.unwrap().unwrap();
 }
 
