@@ -19,8 +19,8 @@ use tokio::time::sleep;
 
 use quorate_client::router::{POLL_TIMEOUT, Polled, Router, poll_reply};
 
-/// The maximum size of a mailbox; a larger one overflows. Each change counts its length once, plus [`LETTER_BYTES`] for
-/// each watch that receives it.
+/// The maximum size of a mailbox. A mailbox that exceeds this size overflows. Each change adds its own length once,
+/// plus [`LETTER_BYTES`] for each watch that receives the change.
 pub(super) const MAILBOX_BYTES_MAX: usize = 8 << 20;
 const LETTER_BYTES: usize = 32;
 
@@ -73,8 +73,8 @@ pub(super) struct State<Encoded> {
     index: RangeIndex<(MailboxId, WatchId)>,
     mailboxes: HashMap<MailboxId, Mailbox<Encoded>>,
     next_mailbox: MailboxId,
-    /// The mailboxes to wake when `position` advances. They hold an incomplete revision, or wait for the feed to reach
-    /// a revision.
+    /// The mailboxes to wake when `position` advances. Each of these mailboxes either holds part of a revision, or
+    /// waits for the feed to reach a revision.
     waiting: Vec<MailboxId>,
 }
 
@@ -83,8 +83,8 @@ pub(super) type MailboxId = u64;
 /// A list of changes, each with the watch that receives it.
 pub(super) type WatchChanges<Encoded> = Vec<(WatchId, Arc<FeedItem<Encoded>>)>;
 
-/// The memory that one change reserves in each budget. A change is in memory only once, however many of a user's
-/// subscribers wait for it.
+/// The reservations for one change, keyed by budget. The change is reserved only once in each user's budget, because
+/// all subscribers share one copy of the change.
 type Shares = HashMap<*const Budget, Arc<Held>>;
 
 #[derive(Debug)]
@@ -132,7 +132,8 @@ impl<Encoded: Default> Feed<Encoded> {
             };
             let polled = poll_reply(&self.client, watch, POLL_TIMEOUT).await;
             let woken = match (self.lock(), polled) {
-                // All watches ended during the poll, and a new one started at a later position.
+                // The result is stale, because all watches ended during the poll and a new watch started at a later
+                // position.
                 (state, _) if state.position != after => continue,
                 (mut state, Ok(WatchReply::Changes { changes, up_to, access_changed })) => {
                     state.dispatch(Polled { changes, up_to, access_changed })
@@ -158,8 +159,8 @@ impl<Encoded: Default> Feed<Encoded> {
         self.state.lock()
     }
 
-    /// Makes a watch live, unless the feed is ahead of the watch. The watch has all changes up to `after`, and knows of
-    /// all range moves up to `tenures_seen`. `now` is the node's revision.
+    /// Makes a watch live, unless the feed is ahead of the watch. The watch must already have received all changes up
+    /// to `after`, and seen all range moves up to `tenures_seen`. `now` is the node's revision.
     pub(super) fn join(
         &self,
         (mailbox, watch): (MailboxId, WatchId),
@@ -245,8 +246,8 @@ impl<Encoded: Default> State<Encoded> {
         self.mailboxes.get_mut(&id).expect("it is open as long as its subscriber lives")
     }
 
-    /// Removes a watch from the index. Also removes its changes from the mailbox, because another watch may reuse its
-    /// id.
+    /// Removes a watch from the index. Also removes the watch's changes from the mailbox, because a later watch can
+    /// reuse the same id.
     pub(super) fn leave(&mut self, id: MailboxId, watch: WatchId) {
         if let Some(range) = self.mailbox(id).live.remove(&watch) {
             self.index.remove(&range, (id, watch));
@@ -320,8 +321,8 @@ impl<Encoded: Default> State<Encoded> {
         }
     }
 
-    /// Empties a mailbox and marks its watches as no longer live. Their changes up to `reached` had been delivered, or
-    /// at least put into the mailbox.
+    /// Empties a mailbox and marks its watches as no longer live. Every change up to `reached` must already have been
+    /// delivered or put into the mailbox.
     fn overflow(&mut self, id: MailboxId, reached: Revision) {
         let mailbox = self.mailbox(id);
         let first = std::mem::take(&mut mailbox.letters).first().map(|(_, it)| it.change.revision);
@@ -336,7 +337,8 @@ impl<Encoded: Default> State<Encoded> {
         }
     }
 
-    /// Skips changes that the node has compacted. Each watch then checks for itself whether it needed them.
+    /// Advances the feed past changes that the node has compacted. Each watch then checks whether it needed any of the
+    /// skipped changes.
     fn skip_to(&mut self, oldest: Revision) -> usize {
         for id in self.mailboxes.keys().copied().collect::<Vec<_>>() {
             self.overflow(id, self.position.revision);

@@ -1,4 +1,4 @@
-//! Connects a gateway to the node of its own process, without a socket.
+//! Connects a gateway to the node in the same process, without a socket.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -13,8 +13,8 @@
 //! caught up with the feed. If a mailbox overflows, its watches lag again. A slow consumer therefore delays no other
 //! consumer, and misses no change that is still in the history.
 //!
-//! The feed reads with a machine's permissions. When users or roles change, a subscriber has the store check the
-//! permissions of its watches again before it delivers any later change.
+//! The feed reads with a machine's permissions. When users or roles change, each subscriber asks the store to recheck
+//! the permissions of its watches. The subscriber delivers no later change until that check is complete.
 //!
 //! A gateway serves one shard. When a range moves to or from that shard, the watches that overlap the range lag again.
 //! They learn of the move from their own polls, and end with `Compacted`.

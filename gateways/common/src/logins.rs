@@ -33,7 +33,8 @@ impl<'a> Logins<'a> {
 
     /// Fails unless the store accepts this client as an administrator.
     pub async fn check_administrator(self, options: ReadOptions) -> Result<(), Error> {
-        // An observer can read everything that an administrator can, so it would pass the store's check below.
+        // Reject observers first. An observer can read everything that an administrator can, so it would pass the
+        // store's check below.
         if self.0.acts_for() == Some(Principal::Observer) {
             let denial = Denial::Observer { what: "do what only root may".to_owned() };
             // No node sees this request, so the gateway must log the refusal.

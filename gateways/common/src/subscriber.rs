@@ -45,9 +45,9 @@ pub struct Subscriber<Encoded: Default> {
     watches: BTreeMap<WatchId, Watched>,
     /// The watches that are not live. They take turns reading the history.
     lagging: VecDeque<WatchId>,
-    /// The incomplete revision that the first lagging watch has read, if any.
+    /// The changes that the first lagging watch has read so far from a revision that it has not finished reading.
     partial: Option<Partial<Encoded>>,
-    /// The watches that start after a revision that the node had not yet reached.
+    /// The watches that start in the future: the node had not reached their start revision when they were added.
     ahead: BTreeSet<(Revision, WatchId)>,
     /// The budget reservations for the last delivered changes. They are held until the consumer is ready for more.
     handed_out: Vec<Arc<Held>>,
@@ -135,7 +135,7 @@ impl<Encoded: Default> Subscriber<Encoded> {
         if after > now {
             self.ahead.insert((after, id));
         }
-        // Each shard has its own copy of such a key, so range moves do not affect the watch.
+        // Keys outside the shard map exist separately on each shard, so range moves do not affect a watch on them.
         let tenures_seen = if is_in_no_map(&range) { Revision(u64::MAX) } else { after.min(now) };
         self.watches.insert(id, Watched { range, after, tenures_seen, is_live: false });
         if self.join(id, now).is_err() {
@@ -152,7 +152,8 @@ impl<Encoded: Default> Subscriber<Encoded> {
             return self.feed.lock().leave(self.mailbox, id);
         }
         if self.lagging.front() == Some(&id) {
-            // A compaction ends all lagging watches through this branch, so the branch must not search the queue.
+            // Do not search the queue in this branch. A compaction ends every lagging watch through this branch, so a
+            // search would take quadratic time.
             self.partial = None;
             self.lagging.pop_front();
         } else {
@@ -160,7 +161,7 @@ impl<Encoded: Default> Subscriber<Encoded> {
         }
     }
 
-    /// Waits until [`take`](Self::take) may have something to do. Cancel safe.
+    /// Waits until it is worth calling [`take`](Self::take) again. Spurious wakeups are possible. Cancel safe.
     pub async fn ready(&mut self) {
         self.handed_out = Vec::new();
         if self.lagging.is_empty() {
@@ -205,9 +206,11 @@ impl<Encoded: Default> Subscriber<Encoded> {
         deliveries
     }
 
-    /// Returns a revision such that every watch has received all of its changes up to that revision, and none after it.
-    /// Returns `None` if no such revision at or after `at_least` exists yet; [`ready`](Self::ready) then completes when
-    /// one may exist.
+    /// Returns the revision for a progress report. Every watch has received all of its changes up to that revision, and
+    /// no later change.
+    ///
+    /// Returns `None` if there is no such revision at or after `at_least` yet. In that case, wait for
+    /// [`ready`](Self::ready) and try again.
     pub fn progress(&mut self, at_least: Revision) -> Option<Revision> {
         if self.watches.is_empty() {
             self.newest = self.newest.max(at_least);
@@ -248,7 +251,7 @@ impl<Encoded: Default> Subscriber<Encoded> {
         Ok(())
     }
 
-    /// Sorts the contents of the mailbox by watch.
+    /// Groups the changes from the mailbox by watch, and adds them to `deliveries`.
     fn hand_out(
         &self,
         mut letters: WatchChanges<Encoded>,
@@ -293,7 +296,8 @@ impl<Encoded: Default> Subscriber<Encoded> {
             Ok(WatchReply::Refused(why)) => return Some(self.end(id, Error::Refused(why))),
             Err(Error::Unavailable { .. }) => return None,
             Ok(WatchReply::Compacted { oldest }) => {
-                // The watch may have needed the changes of `oldest` itself.
+                // The watch may need the changes of revision `oldest` itself, so make sure that the reported revision
+                // is later than the watch's start.
                 let oldest = oldest.max(after.next().next());
                 return Some(self.end(id, Error::Compacted { oldest }));
             }
@@ -322,7 +326,7 @@ impl<Encoded: Default> Subscriber<Encoded> {
                 self.lagging.push_back(id);
             }
         } else {
-            // The values belong to the history, so they are not counted here.
+            // Do not count the values, because the history already holds them in memory.
             let Some(_held) = self.budget.try_hold(rest.len() * size_of::<FeedItem<Encoded>>())
             else {
                 return Some(self.end(id, Error::Refused(Refused::Busy)));
@@ -335,7 +339,7 @@ impl<Encoded: Default> Subscriber<Encoded> {
         (!changes.is_empty()).then_some(Delivery::Changes(id, changes))
     }
 
-    /// Ends a watch if another shard has some of the changes that it needs.
+    /// Ends a watch if a range move has left some of the changes that the watch needs on another shard.
     fn note_moves(
         &mut self,
         id: WatchId,
@@ -361,7 +365,8 @@ impl<Encoded: Default> Subscriber<Encoded> {
         let mut groups: Vec<_> = ids.chunks(count).collect();
         while let Some(group) = groups.pop() {
             let looks = group.iter().map(|id| look_at(self.watches[id].range.clone()));
-            // The store checks permissions for both branches, but never executes `otherwise` here.
+            // Put the reads in `otherwise`. The store checks the permissions of both branches, but never executes
+            // `otherwise`, because the transaction has no conditions.
             let txn = Txn { otherwise: looks.map(Operation::Get).collect(), ..Txn::default() };
             match (self.client.query(txn, options.timeout(CALL_TIMEOUT)).await, group) {
                 (Ok(_), _) => {}

@@ -1,8 +1,9 @@
 //! Authenticates the caller before any of the request body is read.
 //!
 //! A caller authenticates with the certificate of its connection, or with a token that it obtained with a password. The
-//! gateway asks the store whether it accepts the caller, and caches the result for one second, or until the store
-//! refuses a request. The cached result only decides whether the body is read: the store checks each request again.
+//! gateway asks the store whether the caller is accepted. It caches the result for one second, or until the store
+//! refuses a request. The cached result only decides whether the gateway reads the body, because the store checks each
+//! request again.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -93,7 +94,7 @@ impl Auth {
             let checked =
                 Box::pin(Access::new(&caller.client).check_login(options().level(Level::Weak)))
                     .await;
-            // If no node responds, continue: the call itself will report that error.
+            // If no node responds, continue, because the client's call will report the same error.
             if matches!(checked, Err(Error::Refused(Refused::Denied(_)))) {
                 self.lock().remove(credentials);
                 return None;
@@ -110,7 +111,7 @@ impl Auth {
             None => (peer.clone(), u64::MAX),
             Some(token) => match self.user_of(token).await? {
                 Some(user) => user,
-                // Clients keep sending their token after access control was turned off.
+                // Ignore an invalid token if access control is off, because clients keep sending their old token.
                 None if !self.is_on().await? => (peer.clone(), u64::MAX),
                 None => {
                     audit::refusal(&Principal::Stranger, "a token is forged or no longer valid");

@@ -3,8 +3,9 @@
 //! Old Go clients send an authority that is not a host name, such as `#initially=[http://10.0.0.1:2379]`, and hyper
 //! would reset their streams. The gateway does not use the authority, so this filter replaces each one with `x`.
 //!
-//! Both ends keep a table of recent headers (HPACK). The replaced entry is never longer than the client's entry, so our
-//! table contains everything that the client's table does, at the same positions.
+//! The client and the server each keep a table of recent headers (HPACK), and the replacement does not break those
+//! tables. The new value is never longer than the client's value, so the server's table still contains every entry of
+//! the client's table, at the same position.
 
 use std::io;
 use std::ops::Range;
@@ -41,7 +42,7 @@ pub(crate) struct WithoutAuthority<S> {
 
 #[derive(Default)]
 struct Filter {
-    /// Input that has not been processed yet. Between two reads, this is less than one frame.
+    /// Input that has not been processed yet. Between reads, this buffer holds less than one frame.
     input: BytesMut,
     output: BytesMut,
     has_begun: bool,

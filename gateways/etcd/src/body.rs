@@ -17,9 +17,9 @@ pub(crate) const CALL_BYTES: usize = 8 << 10;
 /// Reads the messages in the body of a request.
 pub(crate) struct Frames {
     body: Incoming,
-    /// Set if the body is JSON that was not read yet.
+    /// The method's descriptor, if the body is JSON and has not been read yet.
     json: Option<MethodDescriptor>,
-    /// The bytes of the next messages that have arrived so far.
+    /// The bytes that have been received but not yet returned as messages.
     bytes: BytesMut,
     message_bytes_max: usize,
     /// The call's reservation in its user's budget.

@@ -18,12 +18,12 @@ use tokio::time::timeout;
 use crate::status::Status;
 use crate::{convert, errors, pb};
 
-/// The time that a stream that requires a leader may continue without one. Closing the stream would force its client to
-/// list all keys again.
+/// The grace period after the leader is lost, before streams that require a leader are closed. Closing a stream is
+/// expensive, because its client must then list all keys again.
 const NO_LEADER_GRACE: Duration = Duration::from_secs(2);
 
-/// The maximum memory that one user's calls may hold on this machine, for requests being read and responses that the
-/// client has not read yet. Calls that exceed the limit fail.
+/// The maximum memory that one user's calls can hold on this machine. This covers incoming requests, and responses that
+/// the client has not read yet. Calls that exceed the limit fail.
 const USER_BYTES_MAX: usize = 64 << 20;
 
 /// The state of this machine that the etcd methods share.
@@ -34,7 +34,7 @@ pub(crate) struct Machine {
     pub(crate) feed: Arc<Feed<EncodedEvent>>,
     /// The etcd API ports that the other machines last reported.
     pub(crate) ports: Mutex<BTreeMap<NodeId, u16>>,
-    /// The port of this API.
+    /// The port on which this machine serves the etcd API.
     pub(crate) port: u16,
     pub(crate) has_tls: bool,
     /// One permit for each long list that is being sorted.
@@ -44,7 +44,7 @@ pub(crate) struct Machine {
     pub(crate) budgets: PerKey<Option<Name>, Budget>,
 }
 
-/// A change encoded as a field of a watch response, once without and once with the previous value.
+/// The two cached encodings of a change as a watch response field: without the previous value, and with it.
 pub(crate) type EncodedEvent = [OnceLock<Vec<u8>>; 2];
 
 impl Machine {
@@ -57,7 +57,7 @@ impl Machine {
     pub(crate) async fn leader_lost(&self) {
         let mut standing = self.node.standing();
         loop {
-            // The sender lives as long as `self`.
+            // The wait cannot fail, because the channel's sender lives as long as `self`.
             drop(standing.wait_for(|it| !it.is_current).await);
             if timeout(NO_LEADER_GRACE, standing.wait_for(|it| it.is_current)).await.is_err() {
                 return;
@@ -65,8 +65,9 @@ impl Machine {
         }
     }
 
-    /// Waits up to `wait` for the node to have caught up once since it started, and fails otherwise. Until then, the
-    /// node's state comes from a checkpoint, and may be older than what this machine has already returned to clients.
+    /// Waits until the node has caught up for the first time since it started. Fails if that takes longer than `wait`.
+    /// Before the node catches up, its state comes from a checkpoint, and can be older than data that this machine has
+    /// already returned to clients.
     pub(crate) async fn check_caught_up(&self, wait: Duration) -> Result<(), Status> {
         if self.node.with_standing(|it| it.has_caught_up) {
             return Ok(());

@@ -28,7 +28,7 @@ use crate::{TIMEOUT, VERSION, errors, pb};
 /// The time that a member listing waits for an unresponsive member.
 const SURVEY_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// The length of a snapshot without its checksum is a multiple of this.
+/// The page size of a snapshot. A snapshot is padded to a whole number of pages before its checksum is appended.
 const PAGE_BYTES: usize = 512;
 
 impl Caller {
@@ -58,11 +58,12 @@ impl Caller {
         server.ok().map(|(_, server)| server).filter(|server| server.leads)
     }
 
-    /// Refreshes the ports whenever the cluster changes, so that they are still known if the majority is lost.
+    /// Refreshes the etcd API ports of the other machines whenever the cluster changes, so that the ports are still
+    /// known if the majority is lost.
     pub(crate) async fn follow_ports(&self) -> Infallible {
         let mut standing = self.machine.node.standing();
         loop {
-            // The sender lives as long as `self`.
+            // The wait cannot fail, because the channel's sender lives as long as `self`.
             let _ = standing.changed().await;
             self.survey().await;
         }
@@ -154,7 +155,7 @@ pub(crate) async fn remove(
     let deadline = Instant::now() + TIMEOUT;
     loop {
         match Operator::new(&caller.client).admin(command.clone(), TIMEOUT).await {
-            // If the machine to remove leads the registry, it steps down first, so retry.
+            // Retry, because a machine that leads the registry must step down before it can be removed.
             Err(OperatorError::Unavailable { .. } | OperatorError::Unknown { .. })
                 if Instant::now() < deadline =>
             {
@@ -163,7 +164,7 @@ pub(crate) async fn remove(
             removed => break removed.map_err(errors::of_admin)?,
         }
     }
-    // The registry sees only that a machine made the request, so log the user here.
+    // Write the user to the audit log, because the registry sees only the machine that forwarded the request.
     tracing::info!(target: AUDIT, who = %caller.who, what = format!("remove {node}"), "changed");
     let header = caller.plain_header();
     let members = caller.members().await;
@@ -218,8 +219,9 @@ pub(crate) async fn alarm(
 /// The time that `Status` waits for a node that has just started.
 const START_WAIT: Duration = Duration::from_secs(2);
 
-/// Handles `Status`, which, like `quorate status`, needs neither a login nor a majority. A restarted node must catch up
-/// first: until then it does not know its revision, and it must not report an older one than before.
+/// Handles etcd's `Status` call. Like `quorate status`, the call needs neither a login nor a majority. A restarted node
+/// must catch up before it responds, because otherwise it could report an older revision than it did before the
+/// restart.
 pub(crate) async fn status(
     auth: Arc<Auth>,
     _: IpAddr,
@@ -250,7 +252,7 @@ pub(crate) async fn status(
     })
 }
 
-/// Does nothing: the state is in memory.
+/// Handles `Defragment` by doing nothing, because Quorate keeps its state in memory.
 pub(crate) async fn defragment(
     caller: Arc<Caller>,
     _: pb::DefragmentRequest,

@@ -17,7 +17,7 @@ use crate::status::Status;
 /// The range end that means "up to the last key".
 const TO_THE_END: &[u8] = &[0];
 
-/// Converts to etcd's signed integers. Real values never come near the limit.
+/// Converts a number to etcd's signed integer type, saturating at `i64::MAX`. Real values never come near that limit.
 pub(crate) fn signed(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }

@@ -31,8 +31,8 @@ pub(crate) fn method(path: &str) -> MethodDescriptor {
 
 /// Converts any number of requests from JSON to gRPC frames.
 pub(crate) fn decode(method: &MethodDescriptor, bytes: &[u8]) -> Result<BytesMut, Status> {
-    // Limit the number of JSON objects, because each one decodes into hundreds of bytes. An operation has up to three
-    // objects, and Base64 contains no braces.
+    // Limit the number of JSON objects, because each object decodes into hundreds of bytes. An operation has up to
+    // three objects. Keys and values do not affect the count of braces, because they are in Base64.
     if bytes.iter().filter(|byte| **byte == b'{').count() > 3 * OPERATIONS_MAX {
         return Err(errors::too_many_operations());
     }

@@ -33,8 +33,8 @@ impl Caller {
         Ok((found.result, header))
     }
 
-    /// Returns the options for reading keys, either now or `at` a revision. The read sees everything that this machine
-    /// has already returned or acknowledged.
+    /// Returns the options for reading keys at revision `at`, or at the newest revision if `at` is `None`. The read
+    /// sees everything that this machine has already returned or acknowledged.
     pub(crate) fn key_options(&self, serializable: bool, at: Option<Revision>) -> ReadOptions {
         let known = self.client.connection().known_revision();
         let options = read_options(serializable).at_least(at.map_or(known, |at| at.min(known)));
@@ -138,7 +138,7 @@ fn is_serializable(txn: &pb::TxnRequest) -> bool {
             .all(|it| matches!(&it.request, Some(Request::RequestRange(it)) if it.serializable))
 }
 
-/// Fails if one operation of a branch may put a key that another operation of that branch puts or deletes. As in etcd,
+/// Fails if a branch contains a put of a key and a second operation that can put or delete the same key. As in etcd,
 /// the check applies even if the branch would not run or the key does not exist.
 fn check_changes_once(txn: &Txn) -> Result<(), Status> {
     for branch in [&txn.then, &txn.otherwise] {

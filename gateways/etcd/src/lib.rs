@@ -1,4 +1,4 @@
-//! The etcd v3 API. etcd clients work with Quorate after only a change of address.
+//! The etcd v3 API. To use Quorate, an etcd client only needs to change the address that it connects to.
 //!
 //! This crate is a thin translation layer on top of the client library. The node in this process serves reads and feeds
 //! the watches. Writes go to the coordinator, and are retried with the same request token. Any machine can therefore
@@ -92,7 +92,7 @@ use self::caller::{Caller, Machine};
 use self::counts::Counts;
 use self::rpc::Connection;
 
-/// The version of etcd that clients see. Kubernetes disables features for older ones.
+/// The etcd version that the gateway reports to clients. Kubernetes disables features if the version is older.
 pub const VERSION: &str = "3.5.21";
 
 /// The timeout of a request. The timeout is long enough to outlast a failover.
@@ -101,8 +101,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of connections. The limit leaves file descriptors for the node in this process.
 const CONNECTIONS_MAX: usize = 2_048;
 
-/// The number of unauthenticated calls that each connection may always have, and the number of further ones that all
-/// connections share.
+/// The limits on concurrent unauthenticated calls. Each connection has a small allowance of its own, and takes further
+/// calls from a pool that all connections share.
 const UNAUTHENTICATED_CALLS_OWN: usize = 2;
 const UNAUTHENTICATED_CALLS_MAX: usize = 2_048;
 
@@ -112,8 +112,9 @@ const HTTP1_BUFFER_BYTES: usize = 32 << 10;
 /// The maximum number of requests and watches on one connection. Some clients open a stream for each watch.
 const STREAMS_MAX: u32 = 10_000;
 
-/// The maximum number of calls that a client may cancel before the gateway reads them. Exceeding it closes the
-/// connection. After this process was paused, all calls that timed out in the meantime arrive at once.
+/// The maximum number of calls that a client can cancel before the gateway reads them. The gateway closes a connection
+/// that exceeds the limit. The limit is high because, after a pause of this process, all calls that timed out during
+/// the pause arrive at once.
 const CANCELLED_MAX: usize = 1_024;
 
 /// The interval between pings on HTTP/2 connections.
@@ -129,7 +130,7 @@ pub type Metrics = Box<dyn Fn() -> Pin<Box<dyn Future<Output = Scrape> + Send>> 
 /// Serves etcd clients until the process exits.
 ///
 /// `client` is the machine's own client, which makes calls on behalf of each caller. `node` is this machine's node, and
-/// `cluster` is that node's knowledge of its cluster.
+/// `cluster` holds what that node knows about its cluster.
 ///
 /// # Errors
 /// Fails if the port cannot be used.
@@ -162,8 +163,8 @@ pub async fn serve(
     let counts = Arc::new(Counts::default());
     let gateway = auth.gateway.clone();
     let mut server = auto::Builder::new(TokioExecutor::new());
-    // The header timeout would also close the idle connections that clients keep open. Idle connections are closed
-    // anyway when the port reaches its connection limit.
+    // Disable the header timeout, because it would also close the idle connections that clients keep open on purpose.
+    // Idle connections are still closed when the port reaches its connection limit.
     server.http1().header_read_timeout(None);
     // Without `writev`, hyper would copy each response into a buffer that counts against no user's budget.
     server.http1().max_buf_size(HTTP1_BUFFER_BYTES).writev(true);

@@ -38,7 +38,7 @@ impl Drop for Waiter {
     }
 }
 
-/// Runs an operation only if the key was not deleted since the revision `created`.
+/// Returns a transaction that runs `operation` only if the key that was created at revision `created` still exists.
 fn if_held(key: Key, created: Revision, operation: Operation) -> Txn {
     Txn { compares: vec![held_condition(key, created)], ..Txn::of([operation]) }
 }
@@ -57,7 +57,7 @@ async fn acquire(
     if name.is_empty() {
         return Err(errors::empty_key());
     }
-    // A caller who cannot see the queue must not join it.
+    // Check the read permission first, because a caller that cannot read the queue must not join it.
     caller
         .run(Txn::of([Operation::Get(Get { limit: Some(0), ..Get::of(queue(name)) })]), false)
         .await?;

@@ -119,7 +119,8 @@ pub(crate) async fn answer(
 async fn route(connection: Arc<Connection>, request: Request<Incoming>) -> HttpResponse {
     let kind = request.headers().get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
     let path = request.uri().path();
-    // Browsers send this content type only to a page's own origin, and never use HTTP/2 without TLS.
+    // gRPC over HTTP/2 needs no browser check. Browsers send this content type only to a page's own origin, and never
+    // use HTTP/2 without TLS.
     let is_grpc = kind.starts_with(b"application/grpc");
     if !(is_grpc && request.version() == Version::HTTP_2)
         && let Err(why) = check_browser(&request, connection.is_loopback)
@@ -160,8 +161,8 @@ async fn route(connection: Arc<Connection>, request: Request<Incoming>) -> HttpR
                     format!("{path} was not found"),
                 ));
             };
-            // Web pages can send these requests without a CORS preflight, so reject them. The form content type must be
-            // accepted, because `curl -d` sends it.
+            // Reject the methods and content types that a web page can send without a CORS preflight. The form content
+            // type is an exception, because `curl -d` sends it.
             let kind = kind.to_ascii_lowercase();
             if request.method() != hyper::Method::POST
                 || kind.starts_with(b"text/")
@@ -177,8 +178,8 @@ async fn route(connection: Arc<Connection>, request: Request<Incoming>) -> HttpR
 
 fn check_browser(request: &Request<Incoming>, is_loopback: bool) -> Result<(), &'static str> {
     let header = |name| request.headers().get(name).map(|it| it.to_str().unwrap_or_default());
-    // The authority of HTTP/2 requests has been replaced, so ignore it. That is safe: browsers use HTTP/2 only with
-    // TLS, and this port serves no pages that could be their origin.
+    // Ignore the authority of an HTTP/2 request, because the `authority` module has replaced it. This is safe because
+    // browsers use HTTP/2 only with TLS, and no web page has this port as its origin.
     let authority = request.uri().authority().filter(|_| request.version() != Version::HTTP_2);
     let host = header(HOST).or(authority.map(Authority::as_str));
     browser::check(host, header(ORIGIN), is_loopback)

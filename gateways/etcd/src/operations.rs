@@ -18,8 +18,8 @@ fn count_within(txn: &[u8], depth_left: u32) -> usize {
     let nested = |(tag, operation): (u32, &[u8])| {
         let fields =
             messages(operation).filter(|(inner, _)| BRANCHES.contains(&tag) && *inner == NESTED);
-        // A transaction that is nested too deeply is refused later. Here it counts as the most operations that its
-        // length allows.
+        // Beyond the depth limit, count one operation for each byte, which is an upper bound. A transaction that is
+        // nested so deeply is refused later.
         fields
             .map(|(_, txn)| {
                 depth_left.checked_sub(1).map_or(txn.len(), |left| count_within(txn, left))
@@ -29,7 +29,7 @@ fn count_within(txn: &[u8], depth_left: u32) -> usize {
     messages(txn).map(|field| 1 + nested(field)).sum()
 }
 
-/// Returns the fields of a message that may themselves be messages, each with its tag.
+/// Returns the length-delimited fields of a message, each with its tag. Only these fields can contain nested messages.
 fn messages(mut rest: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     std::iter::from_fn(move || {
         loop {

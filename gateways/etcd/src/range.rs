@@ -151,7 +151,7 @@ pub(crate) async fn range(
     let mut bytes = 0;
     let mut held = caller.budget.hold(0);
     while let Some(page) = pages.next().await? {
-        // The first page is always allowed, like any short response.
+        // The first page always passes this check, because short responses are never refused.
         if !held.grow_to(bytes) {
             return Err(errors::too_many_requests());
         }
@@ -190,7 +190,8 @@ async fn long_range(
         end = pages.end(&request);
         let get = convert::get(&request)?;
         let again = Get { at: get.at.or(Some(pages.revision)), count: false, ..get };
-        // The node already has that revision, so a serializable read is enough.
+        // A serializable read is enough for the second pass, because the node already has the revision of the first
+        // pass.
         pages = Pages::new(pages.caller, again, true);
     }
     bytes += end.encoded_len();

@@ -83,7 +83,7 @@ impl Encoding {
         })
     }
 
-    /// Encodes responses of a stream.
+    /// Encodes a batch of gRPC frames for a streaming response. In JSON, each frame becomes one line.
     pub(crate) fn stream_messages(&self, frames: Bytes) -> Bytes {
         if matches!(self, Self::Protobuf) {
             return frames;

@@ -45,7 +45,7 @@ const OPERATION_BYTES: usize = 1 << 10;
 
 pub(crate) type ResponseFuture = Pin<Box<dyn Future<Output = HttpResponse> + Send>>;
 
-/// Turns an encoded request into a length-prefixed response.
+/// The future of a unary handler, which resolves to the length-prefixed response.
 type Handled = Pin<Box<dyn Future<Output = Result<Framed, Status>> + Send>>;
 
 /// A client's connection, and the state that all connections share.
@@ -69,8 +69,8 @@ impl Connection {
             .ok_or_else(errors::too_many_requests)
     }
 
-    /// Counts a response that belongs to no user's budget as an unauthenticated call, until the response has been sent.
-    /// If there are too many such calls, returns a refusal without a body instead.
+    /// Counts a response as an unauthenticated call until the response has been sent. Use this for responses that count
+    /// against no user's budget. If there are too many unauthenticated calls, returns a refusal without a body instead.
     pub(crate) fn for_unauthenticated(&self, mut response: HttpResponse) -> HttpResponse {
         let ResponseBody::One(Some(body), _) = response.body_mut() else { return response };
         match self.unauthenticated_call() {
@@ -93,8 +93,8 @@ pub(crate) struct Call {
     credentials: Credentials,
     body: Incoming,
     encoding: Encoding,
-    /// Whether the client prefers an error, so that it can try another machine, to waiting on a machine without a
-    /// leader.
+    /// Whether the call must fail instead of waiting if this machine has no leader. The client can then try another
+    /// machine.
     requires_leader: bool,
     /// Counts the operations in an encoded request.
     operations: fn(&[u8]) -> usize,

@@ -1,8 +1,9 @@
 //! Watch streams, each of which carries many watches.
 //!
 //! One task serves each stream. The task takes the pending changes for its watches from the
-//! [feed](quorate_client::feed), and sends them before it takes more, so responses are sent in the order in which they
-//! were produced. A progress notification follows all events up to its revision, and precedes all later events.
+//! [feed](quorate_client::feed), and sends them before it takes more. Responses are therefore sent in the order in
+//! which they were produced. A progress notification follows all events up to its revision, and precedes all later
+//! events.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -40,7 +41,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// machine's revision.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The size above which a response is split: between two revisions, or anywhere if the client accepts fragments.
+/// The size above which a response is split. The split falls between two revisions, unless the client accepts
+/// fragments.
 const RESPONSE_BYTES: usize = 1 << 20;
 
 /// The maximum size of a batch of changes whose encoding is cached for other watches.
@@ -49,7 +51,7 @@ const SHARED_BYTES_MAX: usize = 8 << 20;
 /// Short responses are concatenated up to this size, so that the connection handles them in one step.
 const PIECE_BYTES: usize = 32 << 10;
 
-/// The watch id that refers to all watches of a stream, or to no watch.
+/// The special watch id of a response that applies to the whole stream instead of one watch.
 const ALL: WatchId = -1;
 
 pub(crate) async fn watch(
@@ -66,7 +68,7 @@ pub(crate) async fn watch(
         tokio::select! {
             () = stream.subscriber.ready() => stream.deliver().await?,
             request = requests.next(), if has_requests => match request? {
-                // Box this future, or every idle stream would reserve memory for it.
+                // Box this future, because otherwise every idle stream would reserve memory for it.
                 Some(request) => Box::pin(stream.handle(request)).await?,
                 None => has_requests = false,
             },
@@ -100,7 +102,7 @@ struct Watch {
     /// Set if the watch started exactly at the compacted revision. etcd has no previous values for that revision.
     compacted_start: Option<Revision>,
     wants_progress: bool,
-    /// Whether the client accepts a revision in several responses.
+    /// Whether the client allows the events of one revision to be split across several responses.
     accepts_fragments: bool,
     /// Whether the watch has had no event since the last progress tick.
     is_idle: bool,
@@ -173,7 +175,8 @@ impl WatchStream {
             Err(compacted @ Error::Compacted { .. }) => {
                 (self.caller.client.connection().known_revision(), Some(compacted))
             }
-            // For example, another shard owns the keys. The other watches of the stream continue.
+            // Refuse only this watch, and keep the stream open. This happens, for example, if another shard owns the
+            // keys.
             Err(refusal @ (Error::Refused(_) | Error::Failed(_))) => {
                 return Err(refused(&errors::of(refusal).message));
             }
@@ -211,7 +214,8 @@ impl WatchStream {
     }
 
     /// Adds a watch to the subscriber. A watch without a start revision must not report a change that another machine
-    /// has already acknowledged, so it starts at a majority-confirmed revision if a majority is available.
+    /// has already acknowledged. Such a watch therefore starts at a revision that a majority has confirmed, if a
+    /// majority is available.
     async fn subscribe(
         &mut self,
         id: WatchId,
@@ -271,8 +275,8 @@ impl WatchStream {
         };
         let wanted: Vec<_> = changes.iter().filter(is_wanted).collect();
         watch.is_idle &= wanted.is_empty();
-        // Only a read of the history returns a batch above the limit. Such a batch is for this watch alone, so each
-        // event is encoded when it is sent instead of being cached.
+        // Do not cache the encodings of a batch above the size limit. Such a batch always comes from a read of the
+        // history, so no other watch shares it.
         let is_shared = wanted.iter().map(|fed| fed.bytes()).sum::<usize>() <= SHARED_BYTES_MAX;
         let has_previous =
             |fed: &FeedItem<_>| wants_previous && compacted_start != Some(fed.change.revision);
@@ -396,7 +400,7 @@ impl WatchStream {
 enum NotCreated {
     /// The client receives this reason, and the stream continues.
     Refused(String),
-    /// The stream ends, and the client may try another machine.
+    /// The stream ends with this error, and the client can try another machine.
     Failed(Status),
 }
 

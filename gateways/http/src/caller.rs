@@ -30,16 +30,16 @@ use crate::CLUSTER_TIMEOUT;
 use crate::gateway::Gateway;
 use crate::problem::{Code, Problem};
 
-/// The maximum memory that one user's requests may hold on this machine, for request bodies and for responses that the
-/// client has not read yet.
+/// The maximum memory that one user's requests can hold on this machine. This covers request bodies, and responses that
+/// the client has not read yet.
 const USER_BYTES_MAX: usize = 64 << 20;
 
-/// The minimum number of bytes that each request or stream counts against that limit. A user can therefore have at most
-/// 512, which occupy at most half of the connections.
+/// The minimum number of bytes that each request or stream counts against `USER_BYTES_MAX`. A user can therefore have
+/// at most 512 open requests and streams, which occupy at most half of the gateway's connections.
 const REQUEST_BYTES: usize = 128 << 10;
 
-/// The maximum number of one user's requests that run at once. Further requests wait. This bounds the memory of
-/// responses that have not been counted yet.
+/// The maximum number of one user's requests that run at once. Further requests wait. The limit bounds the memory of
+/// responses that are still being built, and so do not count against the user's budget yet.
 const USER_TURNS_MAX: usize = 16;
 
 /// The maximum size of data that is converted to JSON inline. Larger data is converted on another thread: see
@@ -49,8 +49,8 @@ const INLINE_BYTES_MAX: usize = 4 << 10;
 /// A client's connection.
 pub(crate) struct Connection {
     pub(crate) visitor: Arc<Visitor>,
-    /// The last `Authorization` header verified on this connection, and the resulting login. The cache is per
-    /// connection: with a shared cache, anybody could guess passwords without paying for the key derivation.
+    /// The last `Authorization` header verified on this connection, and the resulting login. Each connection has its
+    /// own cache, because a shared cache would let an attacker test passwords without the cost of the key derivation.
     login: tokio::sync::Mutex<Option<(HeaderValue, Login)>>,
 }
 
@@ -154,8 +154,8 @@ pub(crate) async fn despite_outage<T, Read: Future<Output = Result<T, Error>>>(
     }
 }
 
-/// Fails if the store denies this client all access. Succeeds if no node can answer, because the store checks each
-/// request again.
+/// Fails if the store denies this client all access. Succeeds if no node responds, which is safe because the store
+/// checks each request again.
 async fn check_admitted(gateway: &Gateway, who: &Principal) -> Result<(), Error> {
     let client = gateway.client.on_behalf_of(who.clone());
     let check = |options| Access::new(&client).check_login(options);
@@ -166,7 +166,8 @@ async fn check_admitted(gateway: &Gateway, who: &Principal) -> Result<(), Error>
     };
     let mut checked =
         check(ReadOptions::default().timeout(CLUSTER_TIMEOUT).level(Level::Weak)).await;
-    // The node that answered the weak read may not know a new user yet.
+    // Repeat a denied check with a linearizable read, because the node that served the weak read may not know a new
+    // user yet.
     if is_denied(&checked) && who.name().is_some() {
         checked = despite_outage(check).await;
     }
@@ -193,7 +194,8 @@ pub(crate) async fn admit(
 ) -> Result<Response, Problem> {
     let (mut head, body) = request.into_parts();
     let login = Connection::of(&head).log_in(&gateway, &head).await?;
-    // The other ports of a cluster with TLS also refuse writes without a certificate or a login.
+    // With TLS, refuse writes from a client that has neither a certificate nor a login, as the cluster's other ports
+    // do.
     if gateway.has_tls() && login.who == Principal::Unknown && !head.method.is_safe() {
         let why =
             "this cluster uses TLS, so changes require a login; enable access control, and log in";
@@ -202,7 +204,8 @@ pub(crate) async fn admit(
     let caller = Caller::new(gateway, login).await?;
     head.extensions.insert(caller.clone());
     let (head, mut body) = next.run(Request::from_parts(head, body)).await.into_parts();
-    // A streaming response counts its parts against the budget itself.
+    // Count only complete responses against the budget. A streaming response counts each part when the part is
+    // produced.
     if body.size_hint().exact().is_some() {
         let bytes = axum::body::to_bytes(body, usize::MAX).await.expect("it is in memory");
         body = Body::from(caller.counted(bytes));
@@ -227,7 +230,7 @@ impl Caller {
         if is_limited {
             let turns = gateway.turns.get(who.account(), || Semaphore::new(USER_TURNS_MAX));
             turn = turns.acquire_owned().await.ok();
-            // Check the budget again, because earlier requests produced their responses while this one waited.
+            // Check the budget again, because earlier requests can have produced responses while this request waited.
             if budget.held() > USER_BYTES_MAX {
                 return Err(over_budget());
             }
@@ -243,8 +246,9 @@ impl Caller {
         self.held.lock().grow_to(REQUEST_BYTES.max(bytes)).then_some(()).ok_or_else(over_budget)
     }
 
-    /// Waits until no other large request of this user is running, if the user is subject to limits. A large request is
-    /// one that can return megabytes. It cannot be refused after it has run, because it may have changed keys.
+    /// Waits until no other large request of this user is running. Does not wait if the user is exempt from limits. A
+    /// large request is a request that can return megabytes. The limit applies before the request runs, because a
+    /// request that has changed keys can no longer be refused.
     pub(crate) async fn begin_large_request(
         &self,
     ) -> Result<Option<OwnedSemaphorePermit>, Problem> {
@@ -257,8 +261,8 @@ impl Caller {
         self.check_budget().map(|()| permit)
     }
 
-    /// Runs `work`, which converts about `bytes` bytes to or from JSON. All requests share one thread, so large
-    /// conversions run on other threads, where users take turns.
+    /// Runs `work`, which converts about `bytes` bytes to or from JSON. A large conversion runs on a separate thread,
+    /// because it would block the thread that serves all requests. Users take turns on the conversion threads.
     pub(crate) async fn convert<T: Send + 'static>(
         &self,
         bytes: usize,
@@ -305,14 +309,15 @@ impl Caller {
         Bytes::from_owner(BudgetedBytes { _held: self.budget.hold(bytes.len()), bytes })
     }
 
-    /// Lets the user's other requests run while this one waits. Returns the router to use for the long poll.
+    /// Releases this request's permit, so that the user's other requests can run during a long poll. Returns the router
+    /// to use for the long poll.
     pub(crate) fn begin_waiting(&self) -> Router {
         self.turn.lock().take();
         self.gateway.waiter.on_behalf_of(self.login.who.clone())
     }
 
-    /// Returns the time until the caller's token expires. The store detects all other ways in which a login becomes
-    /// invalid.
+    /// Returns the time until the caller's token expires. The gateway must check only the expiry, because the store
+    /// detects all other ways in which a login becomes invalid.
     pub(crate) fn login_time_left(&self) -> Duration {
         Duration::from_millis(self.login.until_ms.saturating_sub(now_ms()))
     }
@@ -331,7 +336,7 @@ async fn run_in_turn<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> T {
     let Some(turn) = turn else { return work() };
-    // The thread owns the permits, so that a client cannot get another turn by disconnecting.
+    // Move the permits to the thread, so that a client cannot release them early by disconnecting.
     let running = tokio::task::spawn_blocking(move || (work(), turn));
     running.await.expect("converting does not panic").0
 }

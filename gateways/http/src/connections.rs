@@ -24,7 +24,7 @@ use crate::caller::Connection;
 /// The maximum number of connections. Beyond it, the gateway closes a connection of the user with the most connections.
 const CONNECTIONS_MAX: usize = 1_024;
 
-/// The maximum size of a request head, and of the buffered body data that no handler is reading yet.
+/// The maximum size of a request head. The same limit applies to body data that is buffered before a handler reads it.
 const HEAD_BYTES_MAX: u32 = 64 << 10;
 
 /// The maximum number of requests in flight on one connection.
@@ -57,7 +57,8 @@ async fn serve_one(socket: Socket, visitor: Arc<Visitor>, routes: axum::Router) 
         let counted = InFlight::new(&counter);
         let responding = routes.clone().call(request);
         async move {
-            // The closure only ties `counted` to the body, so that a stream counts until it ends.
+            // This closure exists only to keep `counted` alive as long as the body, so that a streaming request stays
+            // in flight until its body ends.
             let count = move |error| {
                 let _ = &counted;
                 error

@@ -127,7 +127,7 @@ fn options() -> ReadOptions {
     ReadOptions::default().timeout(CLUSTER_TIMEOUT)
 }
 
-/// Collects the metrics of all responding nodes, to the extent that this client may see them.
+/// Collects the metrics of all responding nodes. Omits the metrics that this client has no permission to see.
 async fn sample(client: &Router, health: &Health) -> Sample {
     let mut sample = Sample::new();
     for node in health.found.nodes.iter().filter(|node| node.status.is_ok()) {

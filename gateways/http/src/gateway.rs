@@ -30,12 +30,12 @@ pub struct Config {
     pub servers: Vec<String>,
     /// The address of this machine's node.
     pub node: String,
-    /// The node's knowledge of its cluster.
+    /// The information that the node has about its cluster.
     pub cluster: KnownCluster,
     /// The metrics and the sections that layers add.
     pub extensions: Vec<Arc<dyn Extension>>,
     pub progress: ThreadProgress,
-    /// The web origins that may call the API, as returned by [`parse_origin`](crate::parse_origin).
+    /// The web origins that are allowed to call the API, as returned by [`parse_origin`](crate::parse_origin).
     pub origins: Vec<String>,
     /// The host names of this port, as [`parse_host`](crate::parse_host) returns them.
     pub hosts: Vec<String>,
@@ -69,7 +69,7 @@ impl Gateway {
         in_process: &Router,
         is_loopback: bool,
     ) -> Result<Self, ConnectError> {
-        // Include the node, which can identify the cluster even while the servers are down.
+        // Add the local node to the addresses, because it can identify the cluster even while the servers are down.
         let servers = config.servers.iter().filter(|server| **server != config.node);
         let credentials = config.cluster.credentials().clone();
         Ok(Self {
@@ -90,7 +90,8 @@ impl Gateway {
         })
     }
 
-    /// Returns whether the cluster uses TLS. Even then, this port does not use TLS on a loopback address.
+    /// Returns whether the cluster uses TLS. The HTTP port itself never uses TLS on a loopback address, even if the
+    /// cluster does.
     pub(crate) fn has_tls(&self) -> bool {
         self.config.cluster.credentials().tls.is_some()
     }

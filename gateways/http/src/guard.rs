@@ -17,8 +17,8 @@ use quorate_transport::browser;
 use crate::gateway::Gateway;
 use crate::problem::{Code, Problem};
 
-/// The content security policy for stored data. Any writer controls the values, so a browser must never run a value as
-/// a page of this origin.
+/// The content security policy for responses that contain stored values. Any user who can write keys can store HTML, so
+/// a browser must never run a value as a page of this origin.
 const DATA_POLICY: &str = "sandbox; default-src 'none'; frame-ancestors 'none'";
 
 /// Parses a value of `--http-origin`, and returns it as browsers send it.
@@ -90,7 +90,8 @@ fn check_page(gateway: &Gateway, request: &Request, is_allowed: bool) -> Result<
                 .to_owned(),
         );
     }
-    // Without TLS, only this check stops DNS rebinding, where a page points its own host name at this machine.
+    // Without TLS, this check is the only protection against DNS rebinding. In that attack, a web page makes its own
+    // host name resolve to this machine.
     let is_plaintext_write = !gateway.has_tls() && !request.method().is_safe();
     let is_exposed = gateway.is_loopback || is_plaintext_write;
     let name = host.and_then(|host| parse_host(host).ok());

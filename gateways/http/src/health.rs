@@ -41,7 +41,8 @@ async fn own_status(gateway: &Gateway) -> Result<NodeStatus, String> {
         .map_err(|why| why.to_string())
 }
 
-/// Checks that this machine's node is a member or an observer that accepts requests, and that no thread is hung.
+/// Checks that this machine's node is a member or an observer, that the node accepts requests, and that no thread is
+/// hung.
 async fn check_ready(gateway: &Gateway) -> Result<(), String> {
     gateway.config.progress.check()?;
     let status = own_status(gateway).await?;

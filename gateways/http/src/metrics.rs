@@ -66,8 +66,8 @@ async fn is_administrator(gateway: &Gateway, request: &Parts) -> bool {
     Logins::new(&client).check_administrator(options).await.is_ok()
 }
 
-/// Collects this machine's Prometheus metrics. For the etcd port, pass the etcd version that the port reports; some
-/// metrics are then also exported under etcd's names.
+/// Collects this machine's Prometheus metrics. If `etcd_version` is given, also exports some metrics under etcd's
+/// names. The etcd port passes the version that it reports to clients.
 #[boxed]
 pub async fn scrape(
     client: &Router,
@@ -270,8 +270,8 @@ fn render_costs(scrape: &mut Scrape, node: Option<&NodeStatus>, metrics: &Metric
     );
 }
 
-/// Adds the quota metrics. A prefix reveals part of a key, so only administrators see the per-prefix series. The alert
-/// does not need them.
+/// Adds the quota metrics. Only administrators see the per-prefix series, because a prefix reveals part of a key. The
+/// quota alert does not need those series.
 fn render_quotas(scrape: &mut Scrape, quotas: &[QuotaUsage], shows_prefixes: bool) {
     let percents = quotas.iter().filter_map(|it| (it.bytes * 100).checked_div(it.bytes_max));
     let percent = percents.max().unwrap_or(0);

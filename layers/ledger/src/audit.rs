@@ -1,7 +1,7 @@
 //! The audit, which replays the blocks without trusting any machine. This module does no I/O.
 //!
 //! The audit verifies every certificate, every writer's signature and every root. It also compares the tree heads that
-//! machines have signed with the tree that it builds itself. A machine that has signed two incompatible tree heads has
+//! machines have signed with the tree that the audit builds. A machine that has signed two incompatible tree heads has
 //! provably lied, no matter how many other machines lie.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,13 +47,13 @@ impl Claim {
 #[derive(Debug)]
 pub struct Audit {
     state: State,
-    /// The claims for trees larger than the one replayed so far.
+    /// The claims that cannot be checked yet, because their trees are larger than the tree replayed so far.
     open: BTreeSet<Claim>,
-    /// For each machine, the largest claim that the blocks agree with.
+    /// For each machine, the claim with the largest tree size that matches the blocks.
     confirmed: BTreeMap<PublicKey, Claim>,
-    /// All tree heads of claims that the blocks agree with.
+    /// The tree heads of all claims that match the blocks.
     heads: BTreeSet<TreeHead>,
-    /// For each machine, the smallest claim that the blocks contradict.
+    /// For each machine, the claim with the smallest tree size that contradicts the blocks.
     contradicted: BTreeMap<PublicKey, Claim>,
 }
 
@@ -117,13 +117,13 @@ impl Audit {
         }
     }
 
-    /// Whether a claim with this head was compared, and the blocks agree with it.
+    /// Returns whether the audit has checked a claim with this tree head, and found that it matches the blocks.
     #[must_use]
     pub fn has_confirmed(&self, head: &TreeHead) -> bool {
         self.heads.contains(head)
     }
 
-    /// The claims beyond the last block.
+    /// Returns the claims that cannot be checked yet, because they extend beyond the last replayed block.
     pub fn open(&self) -> impl Iterator<Item = &Claim> {
         self.open.iter()
     }
@@ -132,14 +132,14 @@ impl Audit {
         self.confirmed.values()
     }
 
-    /// Returns the claims of the machines that have signed a different history. If there are more than `f`, the ledger
-    /// has forked, and some of those machines may be honest.
+    /// Returns the claims that contradict the audited blocks, one for each machine. If there are more than `f` such
+    /// claims, the ledger has forked, and some of the machines that signed them may be honest.
     pub fn contradicted(&self) -> impl ExactSizeIterator<Item = &Claim> {
         self.contradicted.values()
     }
 
-    /// Returns the machines that have signed a different history, and have also signed the audited history up to the
-    /// same size or beyond.
+    /// Returns the machines that have signed two conflicting histories. Each has signed a tree head that contradicts
+    /// the audited blocks, and also a matching tree head of the same or a larger size.
     #[must_use]
     pub fn liars(&self) -> Vec<PublicKey> {
         let has_signed_both = |other: &&Claim| {

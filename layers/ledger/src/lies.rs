@@ -86,8 +86,8 @@ pub struct Liar {
     lie: Lie,
     key: SecretKey,
     rng: SeededRng,
-    /// Each entry records a machine, and the false block that it was shown in place of a true one. Votes sent to that
-    /// machine are rewritten to match.
+    /// The false blocks that this liar has sent in place of true blocks. Each entry records the receiving machine and
+    /// the two block hashes. Votes sent to that machine are rewritten to match the false block.
     shown: VecDeque<(PublicKey, Hash, Hash)>,
     requests: VecDeque<Request>,
     answers: VecDeque<Reply>,

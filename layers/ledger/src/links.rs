@@ -12,7 +12,7 @@ use quorate_transport::{Credentials, KnownCluster, Link, Service, Tls, Traced};
 
 use crate::format::{Ask, Gossip, Hash, Member, PublicKey, Query, Reply, SecretKey, VoteKind};
 
-/// A machine's only RPC service. The modules without I/O see only its `Ask` and `Reply`.
+/// A machine's only RPC service. The modules without I/O use only the `Ask` and `Reply` types, not the service.
 #[tarpc::service]
 pub(crate) trait Ledger {
     async fn ask(ask: Ask) -> Reply;
@@ -33,7 +33,8 @@ impl Links {
         Self { ledger, key, links: Mutex::default() }
     }
 
-    /// Calls a machine. Only the owner of the member's key can reply. An error gives the reason why there is no reply.
+    /// Calls a machine. TLS ensures that the reply comes from the holder of `member`'s key. If there is no reply,
+    /// returns the reason as the error.
     pub(crate) fn call(
         &self,
         member: &Member,

@@ -172,7 +172,8 @@ fn a_receipt_counts_only_machines_that_the_reader_knows() {
     assert_eq!((receipt.retired(&later), receipt.stands_alone(&later)), (vec![Seat(1)], true));
     assert!(!receipt.stands_alone(&replace(later, 2)));
 
-    // The administrator single-handedly assigns all seats to its own keys, and signs with those keys.
+    // Forge a receipt: the administrator alone replaces every signer with a key that it controls, and signs with those
+    // keys.
     let mut forged = receipt.clone();
     for (seat, signature) in &mut forged.signatures {
         let replacement = forged.file.replacement(*seat, member(20 + seat.0), &key(ADMINISTRATOR));

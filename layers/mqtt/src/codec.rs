@@ -13,13 +13,13 @@ use rmqtt_codec::v5::{self, ConnectAckReason, DisconnectReasonCode, Packet, Subs
 use rmqtt_codec::version::{ProtocolVersion, VersionCodec};
 use tokio_util::codec::{Decoder as _, Encoder as _};
 
-/// The expiry of a session that never expires.
+/// The session expiry interval that means "never expires".
 pub const NEVER: u32 = u32::MAX;
 
 /// The first byte of a CONNECT.
 pub(crate) const CONNECT: u8 = 0x10;
 
-/// The minimum size of a payload that is shared between subscribers instead of being copied.
+/// The minimum payload size at which subscribers share one copy of the payload. Smaller payloads are copied.
 const SHARED_BYTES_MIN: usize = 4 << 10;
 
 /// The maximum size of a packet that carries no message payload. Decoding such a packet takes up to twenty times its
@@ -78,7 +78,7 @@ pub enum BadConnect {
 #[derive(Debug)]
 pub enum Codec {
     V3(v3::Codec),
-    /// The MQTT 5 codec, which remembers whether the device wants reason strings.
+    /// The MQTT 5 codec, which remembers whether the device has requested reason strings.
     V5(v5::Codec),
 }
 
@@ -126,7 +126,8 @@ impl Codec {
         }
     }
 
-    /// Decodes one complete packet from a device. The result keeps only the packet's own bytes in memory.
+    /// Decodes one complete packet from a device. The packet is copied, so the result does not keep the connection's
+    /// read buffer in memory.
     ///
     /// # Errors
     /// Fails if the packet is malformed. The codec must not be used for decoding after that.
@@ -151,8 +152,8 @@ impl Codec {
         .ok_or(DecodeError::MalformedPacket)
     }
 
-    /// Encodes a packet for a device, and appends it to `out`. A large payload is returned instead of being copied, and
-    /// must be written next.
+    /// Encodes a packet for a device, and appends it to `out`. A large payload is not copied into `out`. Instead it is
+    /// returned, and the caller must write it directly after `out`.
     #[must_use]
     pub fn encode(&mut self, mut packet: Packet, out: &mut BytesMut) -> Option<Bytes> {
         let payload = match &mut packet {
@@ -198,7 +199,7 @@ fn property_bytes(packet: &[u8]) -> Option<usize> {
     Some(variable_integer(properties).ok()??.1)
 }
 
-/// Returns the encoded size of an MQTT 5 PUBLISH, including its future packet id.
+/// Returns the encoded size of an MQTT 5 PUBLISH, including the packet id that will be assigned when it is sent.
 pub(crate) fn publish_bytes(publish: &Publish) -> usize {
     let packet_id = (publish.qos != QoS::AtMostOnce).then_some(std::num::NonZeroU16::MIN);
     let packet = Packet::Publish(Box::new(Publish { packet_id, ..publish.clone() }));
@@ -207,7 +208,7 @@ pub(crate) fn publish_bytes(publish: &Publish) -> usize {
     head.len() + payload.map_or(0, |payload| payload.len())
 }
 
-/// Converts an MQTT 3 packet to MQTT 5. Returns `None` for a packet that only a broker may send.
+/// Converts an MQTT 3 packet to MQTT 5. Returns `None` for a packet that only a broker is allowed to send.
 fn from_v3(packet: v3::Packet) -> Option<Packet> {
     let ack = |packet_id| v5::PublishAck { packet_id, ..Default::default() };
     let ack2 = |packet_id| v5::PublishAck2 { packet_id, ..Default::default() };

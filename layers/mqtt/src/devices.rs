@@ -49,8 +49,8 @@ pub struct Device {
     pub waiting_messages: usize,
     /// The total payload size of the unacknowledged messages.
     pub waiting_bytes: usize,
-    /// Whether messages after the session's position were cut from the log, or fell into a gap. The log does not record
-    /// which sessions those messages were for.
+    /// Whether the session may have lost messages, because messages after its position were deleted from the log or
+    /// fell into a gap. The loss is not certain, because the log does not record the recipients of those messages.
     pub may_have_lost: bool,
 }
 
@@ -66,7 +66,7 @@ pub struct Connection {
 /// `mqtt_prefix` applies.
 ///
 /// # Errors
-/// Fails if the read fails. Only an administrator may read the prefix.
+/// Fails if the read fails. Only an administrator is allowed to read the prefix.
 pub async fn fixed_prefix(client: &Router, options: ReadOptions) -> Result<Option<String>, Error> {
     let found =
         Listing::new(client, Get::system(Range::Key(records::prefix_key())), options).all().await?;
@@ -74,13 +74,13 @@ pub async fn fixed_prefix(client: &Router, options: ReadOptions) -> Result<Optio
 }
 
 impl Devices {
-    /// Reads all keys of the broker, including the message log. Only an administrator may do this.
+    /// Reads all keys of the broker, including the message log. Requires an administrator's permissions.
     ///
     /// # Errors
     /// Fails if the read fails.
     pub async fn read(client: &Router, options: ReadOptions) -> Result<Self, Error> {
         let items = Listing::new(client, Get::system(records::all_keys()), options).all().await?;
-        // Prefix and revision only matter to a mirror that follows a feed.
+        // Pass dummy values for the prefix and the revision, because they matter only to a mirror that follows a feed.
         Ok(Self::of(&Mirror::load(String::new(), &items, Revision(0))))
     }
 

@@ -30,7 +30,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Nanoseconds per round: the median of many batches, because other work on the machine slows some down.
+/// Returns the nanoseconds per round. Uses the median of many batches, because other work on the machine slows some
+/// batches down.
 fn time(mut each: impl FnMut(u32)) -> f64 {
     let mut batches: Vec<_> = (0..ROUNDS / BATCH)
         .map(|batch| {
@@ -61,7 +62,8 @@ fn measure(hosts: usize) -> Result<(), Box<dyn Error>> {
         })
     };
     let other = start("node-2")?;
-    // From now on, the stamps of `other` include all hosts, and each stamp has one count that is new to `node`.
+    // After this receive, the vector clock of `other` includes all hosts. Each message that `other` then sends carries
+    // a full clock, in which exactly one counter is higher than in the clock of `node`.
     other.unpack_receive(&send(0).ok_or("no stamp")?, Level::Debug, "append", |_| ());
     let stamps: Vec<_> =
         (0..ROUNDS).filter_map(|_| other.prepare_send(Level::Debug, "append", |_| ())).collect();

@@ -67,7 +67,8 @@ pub const WAITING_MAX: u64 = 64 * 1024;
 /// Options of a [`ChromeTrace`].
 #[derive(Clone, Default)]
 pub struct SpanOptions {
-    /// Limits the size of the files. Spans that are already queued may still be written to a full file.
+    /// The limits on the size of the files. A file can exceed its limit slightly, because spans that are already queued
+    /// are still written to it.
     pub bounds: Bounds,
     /// Called if writing has to stop, or if spans are dropped.
     pub on_error: Option<OnError>,
@@ -100,7 +101,8 @@ struct Shared {
 #[derive(Default)]
 struct FlushState {
     stopping: bool,
-    /// Set when the writer thread has paused, and needs another flush in its queue in order to pause again.
+    /// Set when the writer thread has paused. The thread pauses only at a flush, so the supervisor must queue another
+    /// flush to make it pause again.
     wants_flush: bool,
     /// The number of flushes in the writer's queue: one for each pause, and one for each file to close.
     flushes_queued: u32,
@@ -125,7 +127,8 @@ impl ChromeTrace {
         let file = File::options().append(true).create_new(true).mode(0o600).open(&path);
         let file = file.map_err(|why| TraceError::Unwritable { path: path.clone(), why })?;
         let shared = Arc::new(Shared::new(path));
-        // tracing-chrome counts times from when its layer is built, a moment later.
+        // Take the start time now. tracing-chrome measures times from the moment its layer is built, which happens just
+        // below.
         let unix_ns = recorder.time().at(Instant::now());
         let header = SpanHeader { host: recorder.host().to_string(), unix_ns };
         let writer = SpanFile::new(file, &header, &shared);
@@ -183,8 +186,8 @@ impl Shared {
         state
     }
 
-    /// Pauses the writer thread, so that new spans do not have to wake it. Returns once the writer's queue contains the
-    /// flush that will pause it again.
+    /// Pauses the writer thread, so that new spans do not have to wake it. Returns once the next flush is in the
+    /// writer's queue. That flush pauses the thread again.
     fn pause_writer(&self) {
         {
             let mut state = self.state();
@@ -281,7 +284,7 @@ impl Supervisor {
                 *self.shared.file.lock() = path;
                 self.shared.bytes.store(0, Ordering::Relaxed);
                 let file = SpanFile::new(file, &self.header, &self.shared);
-                // This also flushes the old file, which pauses the writer once more.
+                // Starting a new file also flushes the old file, so count one more flush.
                 let mut state = self.shared.state();
                 self.guard.start_new(Some(Box::new(file)));
                 state.flushes_queued += 1;

@@ -10,9 +10,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// The maximum length of a host name.
 pub const HOST_BYTES_MAX: usize = 64;
 
-/// The maximum number of hosts in a clock. A full clock ignores new hosts, and still orders the events of the others.
-/// Every event and every message carries a clock, so a higher limit would make traces with many short-lived processes
-/// much larger.
+/// The maximum number of hosts in a vector clock. A full clock ignores new hosts, but still orders the events of the
+/// hosts that it has. Every event and every message carries a clock, so a higher limit would make traces with many
+/// short-lived processes much larger.
 pub const CLOCK_HOSTS_MAX: usize = 64;
 
 /// The name of one process in a trace: printable ASCII without spaces, quotes or backslashes, so
@@ -65,7 +65,8 @@ impl Serialize for Host {
 
 impl<'de> Deserialize<'de> for Host {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        // Deserializing a `String` first would cost an allocation for each host of each message.
+        // Use a visitor, because deserializing a `String` first would cost an extra allocation for each host of each
+        // message.
         struct Visitor;
 
         impl serde::de::Visitor<'_> for Visitor {
@@ -86,8 +87,8 @@ impl<'de> Deserialize<'de> for Host {
 
 /// A vector clock: the number of known events of each host. A missing host counts as zero.
 ///
-/// `<` means "happened before": every count is lower or equal, and one is lower. `partial_cmp` returns
-/// `None` for concurrent events.
+/// `a < b` means that `a` happened before `b`: no counter of `a` is higher than the same counter of `b`, and at least
+/// one is lower. `partial_cmp` returns `None` for concurrent events.
 ///
 /// Invariants: no count is zero (so equal clocks have equal lists), the list is sorted by host, each
 /// host is in it once, and it has at most [`CLOCK_HOSTS_MAX`] entries.
@@ -104,16 +105,17 @@ impl VectorClock {
         Self::default()
     }
 
-    /// Counts one event of `host` and returns the new count, or 0 if a full clock ignores the host.
+    /// Increments the counter of `host`, and returns its new value. Returns 0 if the clock is full and does not contain
+    /// `host`.
     ///
-    /// The count saturates, because a decoded clock may already have the highest one.
+    /// The counter saturates, because a decoded clock can already contain `u64::MAX`.
     pub fn tick(&mut self, host: &Host) -> u64 {
         let Some(count) = self.entry(host) else { return 0 };
         *count = count.saturating_add(1);
         *count
     }
 
-    /// Takes the higher count of each host.
+    /// Merges `other` into this clock, keeping the higher counter for each host.
     pub fn merge(&mut self, other: &Self) {
         for (host, theirs) in &other.counts {
             if let Some(mine) = self.entry(host) {
@@ -125,7 +127,7 @@ impl VectorClock {
     /// Merges the clock of a message that `host` receives, and counts the receipt as an event. The
     /// sender's count for `host` itself is ignored: only `host` counts its own events.
     pub fn receive(&mut self, host: &Host, sender: &Self) {
-        // Insert `host` first: the hosts of the sender may fill the clock.
+        // Insert `host` before merging, because the sender's hosts could fill the clock.
         let own = self.entry(host).map(|count| *count);
         self.merge(sender);
         if let (Some(own), Some(count)) = (own, self.entry(host)) {
@@ -197,7 +199,7 @@ impl VectorClock {
         self.counts.binary_search_by(|(known, _)| known.cmp(host))
     }
 
-    /// Whether every count is lower than or equal to the other's.
+    /// Returns whether every counter of this clock is less than or equal to the same counter of `other`.
     fn within(&self, other: &Self) -> bool {
         self.counts.iter().all(|(host, count)| *count <= other.get(host))
     }
@@ -286,7 +288,8 @@ mod tests {
     }
 
     prop_compose! {
-        /// Few hosts and low counts, so that every outcome of a comparison occurs.
+        /// Generates clocks with few hosts and low counters, so that the tests see every possible outcome of a
+        /// comparison.
         fn clock()(counts in prop::collection::btree_map("[a-d]", 0u64..4, 0..5)) -> VectorClock {
             let counts = counts.into_iter().map(|(name, count)| (host(&name), count)).collect();
             VectorClock::from_counts(counts).unwrap()
@@ -326,7 +329,8 @@ mod tests {
             let me = host(&name);
             received.receive(&me, &b);
             prop_assert!(received > a);
-            // Only a host's own events raise its own count. For all other hosts, it takes the higher count.
+            // A receive increments the receiver's own counter by exactly one. Every other counter is at least as high
+            // as in the sender's clock.
             prop_assert_eq!(received.get(&me), a.get(&me) + 1);
             prop_assert!(b.iter().all(|(other, count)| *other == me || received.get(other) >= count));
         }

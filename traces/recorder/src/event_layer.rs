@@ -92,7 +92,8 @@ impl EventVisitor {
     }
 }
 
-/// The message as one word, without the details after its first `;`, `:` or `,`.
+/// Converts a log message into an event kind. Cuts the message at its first `;`, `:` or `,`, and replaces spaces with
+/// underscores.
 fn kind_of(message: &str) -> String {
     let short = message.split([';', ':', ',']).next().unwrap_or_default();
     short.trim().replace(' ', "_")

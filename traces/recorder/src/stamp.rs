@@ -12,9 +12,9 @@ pub const STAMP_BYTES_MAX: usize = 1 + CLOCK_HOSTS_MAX * (1 + HOST_BYTES_MAX + 1
 
 /// Identifies the event that sent a message, and contains the sender's clock.
 ///
-/// Encoded as the sender, its count, and a map of the other counts. A stamp comes from a peer, so
-/// decoding checks it: more than [`CLOCK_HOSTS_MAX`] hosts, an invalid [`Host`], or a sender with a
-/// count of zero is an error.
+/// A stamp is encoded as the sender's name, the sender's own counter, and a map of the other counters. Decoding
+/// validates the stamp, because it comes from a peer. Decoding fails if there are more than [`CLOCK_HOSTS_MAX`] hosts,
+/// if a [`Host`] is invalid, or if the sender's counter is zero.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stamp {
     host: Host,
@@ -22,7 +22,7 @@ pub struct Stamp {
     clock: VectorClock,
 }
 
-/// A clock that cannot be sent, because it does not count the send event.
+/// The error for a vector clock that cannot be attached to a message, because the sender's own counter is zero.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the vector clock of a message has no event of its sender {host}; tick the clock before \
@@ -34,7 +34,7 @@ pub struct NoSendEvent {
 }
 
 impl Stamp {
-    /// The stamp of a message that `host` sends at this clock.
+    /// Creates the stamp for a message from `host`, whose vector clock is `clock`.
     ///
     /// # Errors
     /// Fails if the clock counts no event of `host`.

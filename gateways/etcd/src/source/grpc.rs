@@ -52,7 +52,7 @@ impl Channel {
         Ok(Self { sender, url: endpoint.to_string(), timeout })
     }
 
-    /// Calls a method. `token` is empty without a login.
+    /// Calls a method. `token` is empty if the client has not logged in.
     pub(super) async fn call<Response: Message + Default>(
         &self,
         method: &str,

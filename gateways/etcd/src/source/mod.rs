@@ -26,16 +26,17 @@ use crate::pb;
 /// page.
 const PAGE_BYTES: usize = 8 << 20;
 
-/// The number of keys in the first page. That many keys fit even if each value has etcd's default maximum size.
+/// The number of keys in the first page. The page fits the size limit even if every value has etcd's default maximum
+/// size.
 const PAGE_KEYS_FIRST: usize = 16;
 
-/// The bounds on the page limit, which is otherwise a hundredth of all keys. Short pages protect etcd's memory when
-/// large values follow small ones. But etcd counts all remaining keys for each page, so there must not be too many
-/// pages.
+/// The bounds on the maximum number of keys in a page. Within these bounds, the maximum is a hundredth of all keys.
+/// Small pages protect etcd's memory when large values follow small values. However, many small pages are slow, because
+/// etcd counts all remaining keys for each page.
 const PAGE_KEYS_MAX: (usize, usize) = (500, 10_000);
 const PAGES_WANTED: usize = 100;
 
-/// The factor by which the page limit shrinks after a page was too large.
+/// The factor by which the number of keys per page is reduced after a page was too large.
 const PAGE_SHRINKS_BY: usize = 8;
 
 /// A key read from etcd, with its value and lease.

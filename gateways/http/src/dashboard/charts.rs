@@ -70,7 +70,8 @@ impl TimeRange {
 }
 
 impl Charts {
-    /// Records the requests since the last sample. Each node counts the requests that it answered itself.
+    /// Records the requests since the last sample. Each node reports only the requests that it answered, so the counts
+    /// of all nodes are added.
     pub(super) fn add(&mut self, at_ms: u64, sample: Sample, is_available: bool) {
         if let Some((before_ms, before)) = &self.last {
             for range in RANGES {
@@ -131,7 +132,8 @@ fn add_growth(sum: &mut Histogram, before: &Histogram, now: &Histogram) {
 mod tests {
     use super::*;
 
-    /// Two nodes that have answered this many changes, each within a millisecond.
+    /// Returns a sample of two nodes. `counts` gives the number of writes that each node has answered, all within a
+    /// millisecond.
     fn sample(counts: [u64; 2]) -> Sample {
         let node = |(at, count): (usize, u64)| {
             let mut metrics = Metrics::default();

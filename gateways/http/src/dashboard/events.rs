@@ -17,7 +17,7 @@ const EVENTS_MAX: usize = 100;
 pub(super) struct Events {
     view: Option<View>,
     service: Service,
-    /// Whether the events are seen from an observer, which cannot distinguish an outage from being partitioned.
+    /// Whether this machine is an observer. An observer cannot tell whether the cluster is down or only unreachable.
     is_of_observer: bool,
     /// Whether each node answered at the last poll.
     answers: BTreeMap<NodeId, bool>,
@@ -26,7 +26,7 @@ pub(super) struct Events {
 
 #[derive(Clone, Copy, Default)]
 enum Service {
-    /// The cluster has not been seen available yet. Startup does not count as an outage.
+    /// The cluster has not been available since polling started. Startup does not count as an outage.
     #[default]
     Starting,
     Serving,

@@ -42,8 +42,8 @@ struct LeasesJson {
     locks: Vec<LockJson>,
 }
 
-/// Returns the user's first leases, and the lock queues in which those leases have a key. Locks and elections are
-/// indistinguishable here.
+/// Returns up to `LEASES_MAX` of the user's leases, and the lock queues in which those leases have a key. The result
+/// does not distinguish elections from locks, because their keys look the same.
 pub(super) async fn all(client: &Router) -> Result<Json, Error> {
     let all = Leases::new(client).list(None, CLUSTER_TIMEOUT).await?;
     let mut leases = Vec::new();
@@ -66,7 +66,7 @@ pub(super) async fn all(client: &Router) -> Result<Json, Error> {
     let mut locks = Vec::new();
     for name in names.into_iter().take(LEASES_MAX) {
         let queue = match LockQueue::new(client, name.as_bytes()).read().await {
-            // The user may read its own key, but not the other keys in the queue.
+            // Skip the queue if the user has permission to read its own key, but not the other keys in the queue.
             Err(Error::Refused(_)) => continue,
             found => found?.0,
         };

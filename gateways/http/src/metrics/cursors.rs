@@ -1,4 +1,5 @@
-//! Metrics for the history that cursors keep from being compacted. A cluster without cursors has none of these metrics.
+//! Metrics that show how much history each cursor protects from compaction. A cluster without cursors has none of these
+//! metrics.
 
 use std::cmp::Reverse;
 

@@ -20,7 +20,8 @@ pub(crate) fn render(
         help,
         [(vec![("server_version", version.to_owned())], 1_u64)],
     );
-    // Report this metric even if the node does not respond, because its alert needs a zero.
+    // Report this metric even if the node does not respond, because the alert fires on a value of zero, not on a
+    // missing metric.
     let has_leader = u64::from(node.is_some_and(has_leader));
     let help = "Whether this node is in contact with an active coordinator.";
     scrape.gauge("etcd_server_has_leader", help, has_leader);
@@ -55,8 +56,9 @@ fn render_status(scrape: &mut Scrape, node: &NodeStatus) {
         "Index of the last entry that this node has applied.",
         node.applied.index.0,
     );
-    // The alerts compare this size with the quota, so report only the bytes that count against the limit. The history
-    // grows into free space and shrinks on demand; including it would trigger the alerts on a healthy cluster.
+    // Report only the bytes that count against the quota, because the alerts compare this size with the quota. The
+    // history is excluded: it fills free space and shrinks on demand, so it would trigger the alerts on a healthy
+    // cluster.
     gauge(
         "etcd_mvcc_db_total_size_in_bytes",
         "Memory used by keys and leases. Excludes the history, which is dropped when space is \

@@ -5,7 +5,8 @@ use std::fs;
 
 use quorate_metrics::Scrape;
 
-/// The unit of times in `/proc`. It does not depend on the kernel's own tick.
+/// The number of clock ticks per second in the times that `/proc` reports. The value does not depend on the kernel's
+/// timer frequency.
 const TICKS_PER_SECOND: f64 = 100.0;
 
 /// Fields of `/proc/self/stat`, numbered as in proc(5).

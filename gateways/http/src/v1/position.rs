@@ -69,15 +69,15 @@ pub(super) struct StreamPosition {
     pub(super) next_key: Option<Key>,
 }
 
-/// A revision of which only the first changes in a range were sent.
+/// A revision that has been sent only in part: the client has received the first `sent` changes in `range`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Unfinished {
-    /// `None` is the whole range, which keeps the usual id short.
+    /// The part of the watched range. `None` means the whole range, which keeps the event id short in the common case.
     range: Option<Range>,
     revision: Revision,
     sent: u64,
-    /// The number of this revision's changes that the current stream has seen. A resumed stream sees the already sent
-    /// changes again.
+    /// The number of this revision's changes that the current stream has read. A resumed stream reads the revision from
+    /// its start, and skips the changes that were already sent.
     #[serde(skip)]
     met: u64,
 }
@@ -110,7 +110,8 @@ impl StreamPosition {
         &self.cut
     }
 
-    /// Returns the approximate size of the position in memory. No event id is larger than that.
+    /// Returns the approximate size of the position in memory. The size is also an upper bound for the position's event
+    /// id.
     pub(super) fn size(&self) -> usize {
         let parts = self.cut.0.iter().map(|(range, ..)| size_of::<Range>() + range.bytes());
         let unfinished = self
@@ -131,7 +132,8 @@ impl StreamPosition {
         }
     }
 
-    /// Watches from the last complete revisions. Pass each change to [`take`](Self::take).
+    /// Starts a watch after the last completely sent revision of each part. Pass each change of the watch to
+    /// [`take`](Self::take).
     pub(super) fn changes(&self, client: &Router) -> Result<Changes, Problem> {
         let after = |revision| Changes::new(client, self.scope.range.clone(), revision);
         let changes = match client.is_sharded() {

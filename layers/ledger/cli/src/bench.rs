@@ -20,7 +20,7 @@ use serde::Serialize;
 use crate::args::{Bench, Workload};
 use crate::connect::{FoundLedger, failure};
 
-/// The approximate size of a transaction that writes the keys before they are read.
+/// The approximate size of each transaction that fills the store with keys before a read benchmark.
 const FILL_BYTES: u32 = 64 << 10;
 
 /// The measured results. Latency covers the requests that start during the measurement, and throughput covers those

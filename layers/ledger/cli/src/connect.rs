@@ -50,7 +50,7 @@ impl FoundLedger {
     }
 }
 
-/// Fails if the ledger of `up` in `dir` is stopped.
+/// Fails if the local ledger that `quorate ledger up` created in `dir` is not running.
 pub(crate) fn check_running(dir: &Path) -> Result<(), Failure> {
     if RuntimeFile::read(dir)?.is_some_and(|runtime| runtime.is_running()) {
         return Ok(());

@@ -11,7 +11,8 @@ use tempfile::NamedTempFile;
 use quorate_cli_common::exit::Failure;
 use quorate_ledger::format::RECEIPT_MARK;
 
-/// The file in the directory of `quorate ledger up` that holds the key with which commands sign requests.
+/// The name of the key file that commands use to sign requests to a local ledger. The file is in the data directory of
+/// `quorate ledger up`.
 pub(crate) const LOCAL_IDENTITY: &str = "administrator.key";
 
 pub(crate) fn read_file(path: &Path) -> Result<LedgerFile, Failure> {
@@ -87,8 +88,8 @@ impl NewFile {
     }
 }
 
-/// Creates the file for a receipt. Only another receipt may be overwritten, so that a typing mistake cannot destroy a
-/// secret key.
+/// Creates the file for a receipt. Refuses to overwrite a non-empty file that is not a receipt, so that a mistyped path
+/// cannot destroy a secret key.
 pub(crate) fn new_receipt(path: &Path) -> Result<NewFile, Failure> {
     let file = NewFile::public(path)?;
     let mut start = Vec::new();

@@ -63,13 +63,15 @@ pub(crate) fn replaced(file: &LedgerFile, seat: Seat) -> Option<String> {
     ))
 }
 
-/// Starts a machine. If the runtime file assigns it a lie, the machine tells that lie.
+/// Starts a machine. If the runtime file assigns a lie (a simulated Byzantine fault) to the machine, the machine starts
+/// with that fault enabled.
 pub(crate) fn start_machine(
     cluster: &mut Cluster,
     seat: Seat,
     member: &Member,
 ) -> Result<Process, Failure> {
-    // The machine's own error would suggest --listen, which cannot help here.
+    // Check the address before starting the machine. The machine's own error message would suggest --listen, which does
+    // not help with a local ledger.
     if let Err(error) = TcpListener::bind(&member.address) {
         return Err(Failure::unavailable(format!(
             "{seat} cannot listen on {}: {error}; the ledger file requires this address, so stop \

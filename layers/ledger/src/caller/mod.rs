@@ -34,7 +34,7 @@ use tally::ReplyTally;
 /// The timeout of the first round. Later rounds wait up to four times as long.
 const ROUND_TIMEOUT: Millis = Millis(500);
 
-/// The time that a round waits for the remaining machines, once `2f + 1` have replied without agreeing.
+/// The time that a round waits for the remaining machines after `2f + 1` machines have replied but do not agree.
 const STRAGGLER_WAIT: Millis = Millis(10);
 
 /// The longest pause before the next round, if all machines have replied or failed.
@@ -50,8 +50,8 @@ pub enum Strength {
 pub enum Task {
     /// Submits these actions to be ordered.
     Submit(Vec<Action>, Strength),
-    /// Sends a request again, exactly as it was signed. The call never signs another one, so the actions are applied at
-    /// most once, however often the request is sent.
+    /// Sends a request again, exactly as it was signed. The call never signs a new request, so the actions are applied
+    /// at most once, however often the request is sent.
     Resend(Request, Strength),
     Read(Txn, Strength),
     Watch(WatchQuery),
@@ -65,7 +65,8 @@ pub enum CallResult {
     Found(Found, Vec<Seat>),
 }
 
-/// The reason why a call failed. A change may have been applied only if the error is `Unknown` or `Forgotten`.
+/// The reason why a call failed. After `Unknown` or `Forgotten`, the write may have been applied. After any other
+/// error, it was not applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     #[error("this request needs a writer's key; specify its file with --identity")]
@@ -103,7 +104,7 @@ pub struct CallRound {
 
 #[derive(Debug)]
 enum CallStage {
-    /// Sends a query, which is not ordered.
+    /// Sends a query, which the machines answer without including it in a block.
     Query,
     /// Fetches the terms (anchor and `since` height) that a signed request must include.
     Terms,
@@ -123,8 +124,8 @@ pub struct Call {
     rounds: u32,
     /// The oldest revision that is acceptable for a weak read.
     floor: Revision,
-    /// Set if the key is not a writer. A strong read then cannot fall back to being ordered, and must keep retrying as
-    /// a query.
+    /// Set if the client's key is not a writer. Only writers can submit requests, so a strong read must keep retrying
+    /// as a query instead of falling back to a request in a block.
     cannot_order: bool,
     wake_at: Moment,
 }
@@ -159,7 +160,7 @@ impl Call {
         self.wake_at
     }
 
-    /// The signed request that the machines may still apply, if there is one.
+    /// Returns the signed request of this call, if the machines might still apply it.
     #[must_use]
     pub fn request(&self) -> Option<&Request> {
         match &self.stage {
@@ -253,7 +254,8 @@ impl Call {
     /// Returns the number of equal replies that the current question needs.
     fn quorum(&self, session: &LedgerSession) -> usize {
         let strength = match (&self.stage, &self.task) {
-            // With a smaller quorum, a lagging machine and a liar together could supply an expired anchor.
+            // The terms need a strong quorum. With a smaller quorum, a lagging machine and a lying machine could agree
+            // on an expired anchor.
             (CallStage::Terms, _) => return session.file().strong_quorum(),
             (_, Task::Writers) => Strength::Strong,
             (_, Task::Submit(_, strength) | Task::Resend(_, strength)) => *strength,
@@ -334,7 +336,8 @@ impl Call {
         let receipt = Receipt { file, height, request, outcomes, index, proof, head, signatures };
         let outcomes = receipt.decode_outcomes();
         if outcomes.first() == Some(&Outcome::Failed(Failure::Busy)) && !self.is_resend() {
-            // If the first action failed as busy, all the others did too, so it is safe to sign a new request.
+            // If the first action failed as busy, every action did. Nothing was applied, so it is safe to sign a new
+            // request.
             self.enter(CallStage::Terms);
             return None;
         }
@@ -346,7 +349,8 @@ impl Call {
         Some(Ok(CallResult::Ordered(receipt)))
     }
 
-    /// Counts a refusal. A refusal is final, so `f + 1` equal ones, which include an honest machine's, are enough.
+    /// Counts a refusal. `f + 1` equal refusals are enough, because at least one comes from an honest machine, and a
+    /// refusal is final.
     fn count_refusal(
         &mut self,
         session: &mut LedgerSession,

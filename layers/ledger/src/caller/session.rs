@@ -59,7 +59,8 @@ impl LedgerSession {
     }
 
     /// Records a ledger file reported by a machine, and adopts the newest file that `f + 1` machines have reached. The
-    /// administrator's signature alone does not prove that a replacement was ordered.
+    /// administrator's signature on a file is not enough, because it does not prove that the replacement was included
+    /// in a block.
     pub fn hear_of_file(&mut self, from: Seat, file: LedgerFile) {
         if !file.extends(&self.file) {
             return;

@@ -20,7 +20,8 @@ pub(super) struct ReplyTally {
     read_at: BTreeSet<(Revision, Seat)>,
     /// The error of the last call to each machine, or `None` if the machine replied.
     last: BTreeMap<Seat, Option<String>>,
-    /// For each machine whose call in this round has ended, whether it replied.
+    /// The machines whose call in this round has finished. The value is `true` if the machine replied, and `false` if
+    /// the call failed.
     this_round: BTreeMap<Seat, bool>,
 }
 
@@ -103,7 +104,8 @@ impl ReplyTally {
         self.read_at.insert((at, from));
     }
 
-    /// Returns the machines that read a different result at the same revision.
+    /// Returns the machines that answered a read at revision `at` but are not in `agreed`. Their results differ from
+    /// the agreed result.
     pub(super) fn read_otherwise(&self, at: Revision, agreed: &[Seat]) -> Vec<Seat> {
         let same = self.read_at.iter().filter(|(revision, _)| *revision == at);
         same.map(|(_, seat)| *seat).filter(|seat| !agreed.contains(seat)).collect()

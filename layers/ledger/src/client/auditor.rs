@@ -17,8 +17,8 @@ use crate::state::{BlockError, Limits};
 
 #[derive(Debug)]
 pub struct AuditReport {
-    /// The audit state to save for the next run. Do not save it if the ledger is broken: the old state records the
-    /// history that the ledger has since contradicted.
+    /// The audit state to save for the next run. Do not save the state if the ledger is broken. It would overwrite the
+    /// old state, which records the history that the ledger now contradicts.
     pub audit: Audit,
     /// The last block of the earlier audit from which this audit continued.
     pub from: Height,
@@ -64,8 +64,8 @@ impl Ledger {
     /// with the last checked block and the last existing block.
     ///
     /// # Errors
-    /// Fails if fewer than `2f + 1` machines respond or if blocks are missing, unless the available data already shows
-    /// that the ledger is broken.
+    /// Fails if fewer than `2f + 1` machines respond, or if blocks are missing. However, if the available data already
+    /// shows that the ledger is broken, returns the report instead of failing.
     pub async fn audit(
         &self,
         earlier: Option<Audit>,
@@ -95,8 +95,8 @@ impl Ledger {
         let mut report = replay(earlier.unwrap_or_else(|| Audit::new(file, Limits::REAL))).await;
         let is_incomplete = report.is_broken() || report.audit.state().tip().height < end;
         if report.from > Height(0) && is_incomplete {
-            // The machines may be on the other side of a fork. Only a replay of that side from block 0 shows which
-            // machines signed both sides.
+            // The machines may follow a different branch of a fork than the earlier audit did. Replay their branch from
+            // block 0, to find out which machines signed both branches.
             let mut broken = std::mem::take(&mut report.findings);
             report = replay(Audit::new(file, Limits::REAL)).await;
             broken.retain(|it| it.breaks_the_ledger() && !report.findings.contains(it));
@@ -123,8 +123,9 @@ impl Ledger {
         Err(CallError::Unavailable(why))
     }
 
-    /// Returns whether some machine's last block and a different block at the same height were both decided. If so,
-    /// that machine is not an outvoted liar, and may be the only machine that holds the first side of a fork.
+    /// Returns whether the ledger has forked at the last block of some machine: both that block and a different block
+    /// at the same height were decided. In that case the machine is not simply lying, and it may hold the only copy of
+    /// the original branch.
     async fn has_two_sides(&self, survey: &LedgerSurvey, timeout: Duration) -> bool {
         let files: Vec<_> = (1..=survey.file.number()).map(|it| survey.file.as_of(it)).collect();
         let decided_at = async |source: &SurveyedMachine, height| {
@@ -144,7 +145,7 @@ impl Ledger {
         false
     }
 
-    /// Feeds the audit every block that any machine has. Returns the findings about those blocks.
+    /// Fetches all blocks from the machines, and passes them to the audit. Returns the findings about those blocks.
     async fn fetch(
         &self,
         survey: &LedgerSurvey,
@@ -152,7 +153,7 @@ impl Ledger {
         timeout: Duration,
         mut progress: impl FnMut(Height),
     ) -> Vec<Finding> {
-        // Start with the longest chain: if there is a fork, that side has the proof.
+        // Start with the longest chain. If the ledger has forked, the longest branch contains the proof of the fork.
         let mut sources: Vec<_> = survey.statuses().collect();
         sources.sort_by_key(|(_, status)| Reverse(status.height));
         let mut sources = VecDeque::from(sources);
@@ -205,7 +206,8 @@ fn judge(survey: &LedgerSurvey, audit: &Audit, claims: &[Claim], seen: Height) -
         claims.iter().filter(has_twin).map(|it| it.key).chain(audit.liars()).collect();
     let others: Vec<_> =
         audit.contradicted().map(|it| it.key).filter(|key| !liars.contains(key)).collect();
-    // The keys of retired machines may have leaked, so a fork needs more signers if retired keys are among them.
+    // The keys of replaced machines may have leaked. A fork therefore needs either `f + 1` current machines as signers,
+    // or `2f + 1` signers including replaced machines.
     let members = liars.iter().chain(&others).filter(|key| file.seat_of(key).is_some()).count();
     let is_fork =
         members >= file.weak_quorum() || liars.len() + others.len() >= file.strong_quorum();

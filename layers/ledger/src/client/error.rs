@@ -14,7 +14,7 @@ pub enum Error {
     /// The transaction is invalid, and was not sent.
     #[error("{0}")]
     Invalid(String),
-    /// The machines ordered the transaction, and it changed nothing. The receipt proves that.
+    /// The transaction was included in a block, but failed and changed nothing. The receipt proves the failure.
     #[error("{failure}")]
     Failed { failure: Failure, receipt: Box<Receipt> },
     /// The store cannot answer a read or a watch, for example because the revision is no longer in the history.
@@ -37,7 +37,7 @@ impl Error {
             (CallError::Unknown(_) | CallError::Forgotten(_), Some(request)) => {
                 Self::Unknown { request: request.clone(), why }
             }
-            // Only lying machines refuse a request that was never sent.
+            // No request was sent, so nothing was applied. Only lying machines can cause these errors in that case.
             (CallError::Unknown(_) | CallError::Forgotten(_), None) => {
                 Self::NotApplied(CallError::Unavailable(why))
             }

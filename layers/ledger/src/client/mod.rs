@@ -39,8 +39,8 @@ use error::MISMATCH;
 /// The time for which a reply is still accepted after the next round has started.
 const LATE_REPLY: Duration = Duration::from_secs(10);
 
-/// A ledger client. Cloning is cheap. All clones share their connections, and no clone reads an older state than any
-/// clone has already seen.
+/// A ledger client. Cloning is cheap, and all clones share their connections. Once a clone has seen a state, no clone
+/// reads an older state.
 #[derive(Clone, Debug)]
 pub struct Ledger {
     shared: Arc<Shared>,
@@ -143,12 +143,13 @@ impl Ledger {
         self.order(Task::Submit(actions, options.strength), options.timeout).await
     }
 
-    /// Sends the request of an [`Error::Unknown`] again. It is applied at most once, and the receipt is that of its
-    /// first execution. Any client of the same ledger can do this, even one without an identity.
+    /// Sends the request of an [`Error::Unknown`] again. The request is applied at most once, and the receipt describes
+    /// its first execution. Any client of the same ledger can resend the request, even a client without an identity.
     ///
     /// The outcome stays unknown if too few machines answer, or if they no longer remember the request.
     pub async fn resend(&self, request: Request, options: Options) -> Result<Receipt, Error> {
-        // The machines of another ledger would refuse it, which says nothing about its outcome.
+        // If the request was signed for another ledger, this ledger would refuse it. That refusal would not show
+        // whether the other ledger applied the request, so the outcome stays unknown.
         if !request.is_signed(self.file().id()) {
             let why = "the request was signed for another ledger".to_owned();
             return Err(Error::Unknown { request, why });
@@ -192,7 +193,7 @@ impl Ledger {
         Changes::new(self.clone(), range, after)
     }
 
-    /// The keys that may sign requests, the administrator's included.
+    /// Returns the keys that are allowed to sign requests, including the administrator's key.
     pub async fn writers(&self, timeout: Duration) -> Result<Vec<(PublicKey, Writer)>, Error> {
         match self.run(Task::Writers, timeout).await? {
             CallResult::Found(Found::Writers(writers), _) => Ok(writers),
@@ -203,7 +204,7 @@ impl Ledger {
     async fn order(&self, task: Task, timeout: Duration) -> Result<Receipt, Error> {
         match self.run(task, timeout).await? {
             CallResult::Ordered(receipt) => Ok(receipt),
-            // A call accepts such an answer only while it has no request in flight.
+            // A call accepts a query result only while it has no request in flight, so nothing was applied.
             CallResult::Found(..) => Err(Error::mismatch()),
         }
     }

@@ -15,7 +15,7 @@ use crate::format::{Found, WatchQuery};
 /// The approximate size of one page of a list.
 const PAGE_BYTES: u32 = 1 << 20;
 
-/// The maximum time that the machines may hold a long poll for future changes.
+/// The maximum time that a machine waits for new changes before it responds to a long poll.
 const POLL_WAIT: Millis = Millis(10_000);
 
 /// A paginated list, with all pages read at the same revision. See [`Ledger::list`].
@@ -99,8 +99,8 @@ impl Changes {
         }
     }
 
-    /// Returns the next changes up to the revision `last`, which must exist, or `None` once all of them have been
-    /// returned. Later changes are left for the next call. `timeout` applies to each request.
+    /// Returns the next changes up to revision `last`, or `None` once all of those changes have been returned. Revision
+    /// `last` must exist. Later changes are left for the next call. `timeout` applies to each request.
     pub async fn next_until(
         &mut self,
         last: Revision,

@@ -20,7 +20,8 @@ const PROBED_KEYS: u32 = 8;
 pub struct LedgerSurvey {
     pub file: LedgerFile,
     pub machines: Vec<SurveyedMachine>,
-    /// Verified evidence, at most one piece per key. It may concern a machine that has been replaced.
+    /// Verified evidence of lies, at most one piece per key. A key can belong to a machine that has since been
+    /// replaced.
     pub evidence: BTreeMap<PublicKey, Evidence>,
 }
 
@@ -31,7 +32,8 @@ pub struct SurveyedMachine {
     pub member: Member,
     /// The machine's status, or the reason why there is none.
     pub status: Result<Status, String>,
-    /// A description of how the machine contradicted `f + 1` others, or itself, if it did.
+    /// A description of an inconsistency in this machine's responses, or `None` if the survey found none. A response is
+    /// inconsistent if it contradicts `f + 1` other machines, or another response of the same machine.
     pub differs: Option<&'static str>,
 }
 
@@ -40,8 +42,7 @@ impl LedgerSurvey {
         self.machines.iter().filter_map(|it| Some((it, it.status.as_ref().ok()?)))
     }
 
-    /// Returns the highest value that `f + 1` machines have reached, and that at least one honest machine has therefore
-    /// reached.
+    /// Returns the highest value that `f + 1` machines have reached. At least one of those machines is honest.
     pub fn vouched_by<T: Ord>(&self, figure: impl Fn(&Status) -> T) -> Option<T> {
         let mut all: Vec<_> = self.statuses().map(|(_, status)| figure(status)).collect();
         all.sort_unstable();

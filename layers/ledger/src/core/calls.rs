@@ -10,7 +10,7 @@ use crate::format::{
 };
 use crate::state::Eligibility;
 
-/// The maximum number of waiting watches. A further watch makes the oldest one return early.
+/// The maximum number of waiting watches. When another watch arrives, the oldest watch returns early.
 const WATCHERS_MAX: usize = 1_024;
 const WATCH_WAIT_MAX: Millis = Millis(30_000);
 
@@ -36,8 +36,8 @@ impl Machine {
             Ask::Submit { request, .. } => self.submit(call, &request),
             Ask::Query { query, .. } => self.query(call, query),
             Ask::Status => Some(Reply::Status(Box::new(self.status()))),
-            // The shell turns these into other events. They arrive here only if an unauthenticated client poses as a
-            // machine.
+            // The shell converts these calls into other events. They reach this branch only if an unauthenticated
+            // client pretends to be a machine.
             Ask::Tell(_) | Ask::Blocks(_) => Some(Reply::Later),
         };
         self.effects.extend(reply.map(|reply| Effect::Reply { call, reply }));
@@ -170,8 +170,8 @@ impl Machine {
         )
     }
 
-    /// Returns whether other machines may already be running under a newer ledger file. Their quorums then need not
-    /// intersect ours (INV-20).
+    /// Returns whether other machines might already be using a newer ledger file. If they are, their quorums might not
+    /// intersect this machine's quorums (INV-20).
     fn may_be_replaced(&self) -> bool {
         let Some(voting) = &self.voting else { return true };
         let requests = voting.precommitted().flat_map(Block::requests);

@@ -13,9 +13,11 @@ pub enum Event {
     Message { from: PublicKey, message: Message },
     /// A call from any client. Each call gets exactly one [`Effect::Reply`].
     Ask { call: CallId, ask: Ask },
-    /// The result of an [`Effect::Fetch`]; every fetch gets one. `blocks` is empty if the call failed.
+    /// The result of an [`Effect::Fetch`]. Every fetch produces exactly one such event. `blocks` is empty if the call
+    /// failed.
     Fetched { from: PublicKey, blocks: Vec<Decided> },
-    /// Sent instead of an [`Ask::Blocks`], with the blocks that the shell has read from disk for that call.
+    /// A call that asks for blocks ([`Ask::Blocks`]). The shell reads the requested blocks from disk, and passes them
+    /// in this event instead of passing the call itself.
     Loaded { call: CallId, blocks: Vec<Decided> },
 }
 
@@ -44,7 +46,7 @@ pub enum Effect {
         call: CallId,
         reply: Reply,
     },
-    /// A decided block certifies different answers than this machine computed. Discard the checkpoint, and replay all
-    /// blocks.
+    /// The results that this machine computed differ from the results that a decided block certifies. Discard the
+    /// checkpoint, and replay all blocks.
     Diverged,
 }

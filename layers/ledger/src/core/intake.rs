@@ -1,14 +1,16 @@
 //! Validates and bounds the other machines' messages for the current height before the voting library sees them.
 //!
-//! The library verifies nothing and stores everything. It therefore receives only votes with valid signatures, only
-//! proposals from the round's proposer, and nothing for a future round until `f + 1` machines have reached that round.
+//! The library verifies nothing and stores everything, so this module filters its input. Votes must have valid
+//! signatures, and proposals must come from the round's proposer. Messages for a future round are held back until `f +
+//! 1` machines have reached that round.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::voting::{Input, Voting};
 use crate::format::{Evidence, Polka, Proposal, Seat, Signed, Vote, VoteKind};
 
-/// Buffers the votes and proposals that arrived early: one future round for each machine.
+/// Buffers the votes and proposals that arrived for future rounds. For each machine, only the messages of one round are
+/// kept.
 #[derive(Debug, Default)]
 pub(super) struct Intake {
     votes: BTreeMap<(Seat, VoteKind), Vote>,
@@ -18,7 +20,7 @@ pub(super) struct Intake {
 }
 
 impl Intake {
-    /// Returns the votes that may be passed to the library now, and buffers those for future rounds.
+    /// Returns the votes that are ready for the voting library, and buffers the votes for future rounds.
     pub(super) fn votes(&mut self, voting: &Voting, votes: Vec<Vote>) -> Vec<Vote> {
         let mut all: Vec<_> = votes.into_iter().filter(|it| self.is_new(voting, it)).collect();
         all.extend(std::mem::take(&mut self.votes).into_values());
@@ -68,7 +70,7 @@ impl Intake {
         Some(Input::Polka(polka))
     }
 
-    /// Returns the proposal if it may be passed to the library now. Its block has not been validated yet.
+    /// Returns the proposal if it is ready for the voting library. The caller must still validate the proposed block.
     pub(super) fn proposal(&mut self, voting: &Voting, proposal: Proposal) -> Option<Proposal> {
         let round = proposal.round;
         let signed = proposal.signed();

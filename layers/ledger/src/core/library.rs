@@ -1,6 +1,7 @@
 //! Adapts the ledger's types to the traits of the voting library.
 //!
-//! The library receives hashes instead of blocks, and no signatures, because it would verify neither.
+//! The library receives block hashes instead of blocks, and receives no signatures, because it verifies neither blocks
+//! nor signatures.
 
 use std::convert::Infallible;
 

@@ -48,8 +48,8 @@ pub const ROUND_TIMEOUT: Millis = Millis(500);
 #[derive(Clone, Debug)]
 pub struct Config {
     pub key: SecretKey,
-    /// The ledger file given by the operator. It may be newer than the file in the state, and then provides the
-    /// addresses of the other machines.
+    /// The ledger file given by the operator. If this file is newer than the file in the state, the addresses of the
+    /// other machines come from this file.
     pub file: LedgerFile,
     pub round_timeout: Millis,
 }
@@ -66,12 +66,13 @@ pub struct Recovered {
 pub struct Machine {
     config: Config,
     state: State,
-    /// The rounds of the current height. `None` if this machine has no seat, or has not yet reached the height in
-    /// `resume`.
+    /// The rounds of the current height. `None` if this machine is not in the ledger file, or has not yet reached the
+    /// height in `resume`.
     voting: Option<Voting>,
     intake: Intake,
-    /// The last height in the vote log with its inputs, if blocks before that height were lost. This machine may
-    /// already have voted on those blocks, so it does not vote until it reaches that height.
+    /// The last height in the vote log, with the inputs for that height. Set only if this machine has lost blocks below
+    /// that height. The machine does not vote until it reaches that height again, because it may already have voted on
+    /// the lost blocks.
     resume: Option<(Height, Vec<Input>)>,
     /// The start times of this round's running timers.
     timers: BTreeMap<(u32, Timer), Moment>,

@@ -24,7 +24,7 @@ impl Machine {
             Gossip::Heartbeat { .. } => {}
             _ if message.height > height => self.peers.hold(from, message),
             _ if message.height < height => {}
-            // Each step may decide the block. The following steps then see a different height, and do nothing.
+            // Any of these steps can decide the block, which advances the height. The remaining steps then do nothing.
             Gossip::Proposal(proposal, polka) => {
                 self.take_polka(height, polka);
                 self.take_proposal(height, proposal);
@@ -71,8 +71,8 @@ impl Machine {
     fn take_proposal(&mut self, height: Height, proposal: Proposal) {
         let Some(voting) = at(&self.voting, height) else { return };
         let Some(proposal) = self.intake.proposal(voting, proposal) else { return };
-        // The round recorded in the block determines which proposers are skipped later, so validate it. A polka shows
-        // that honest machines have already validated it.
+        // Validate the round recorded in the block, because it determines which proposers are skipped later. If the
+        // block has a polka, honest machines have already validated that round.
         let names_its_round = match proposal.polka_round {
             None => proposal.block.round == proposal.round,
             Some(earlier) => proposal.block.round <= earlier,
@@ -143,9 +143,11 @@ impl Machine {
         }
     }
 
-    /// Resends to a machine at our height the messages that it may have missed, or that a liar sent only to us.
+    /// Resends messages to a peer that is at the same height. The peer may have missed them, or a lying machine may
+    /// have sent them only to this machine.
     ///
-    /// The votes of this round and the previous one justify our current round, and so move the other machine to it.
+    /// The messages include the votes of the current and the previous round. Those votes brought this machine to its
+    /// current round, so they also advance the peer to that round.
     fn resend(&mut self, to: &PublicKey, its_round: u32, its_proposals: &[Hash]) {
         let is_slow = self.busy_since.is_some_and(|since| self.now.since(since) >= RESEND_AFTER);
         let Some(voting) = self.voting.as_ref().filter(|_| is_slow) else { return };
@@ -180,8 +182,8 @@ impl Machine {
     fn due_input(&mut self) -> Option<Input> {
         let voting = self.voting.as_ref()?;
         let round = voting.round();
-        // A lagging machine would vote at heights that are already decided. If its disk was rolled back, it has voted
-        // at those heights before.
+        // Do not start voting while this machine lags, because the current height is already decided. If the disk was
+        // rolled back, the machine would even vote at this height a second time.
         let is_behind = self.peers.beyond(self.now, voting.height()) >= voting.file().weak_quorum();
         let has_work = !self.pool.is_empty() && !is_behind;
         if has_work && voting.wants_block() {
@@ -208,9 +210,11 @@ impl Machine {
         }
     }
 
-    /// Returns whether waiting is pointless, because the proposer is down or the round has certainly failed. An early
-    /// timeout is always safe. But liars could use early timeouts to rush past rounds that other machines have seen, so
-    /// they apply only to the first `f` rounds, enough to skip `f` dead machines.
+    /// Returns whether a timer should expire early, because the proposer is down or the round has certainly failed.
+    ///
+    /// An early timeout is always safe. However, lying machines could use early timeouts to make this machine skip
+    /// rounds that other machines have seen. Early timeouts therefore apply only to the first `f` rounds, which is
+    /// enough to skip `f` failed proposers.
     fn is_hopeless(&self, round: u32, timer: Timer) -> bool {
         let voting = self.voting.as_ref().filter(|it| (round as usize) < it.file().liars_max());
         voting.is_some_and(|voting| match timer {

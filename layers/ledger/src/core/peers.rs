@@ -12,7 +12,8 @@ pub(super) const HEARTBEAT_INTERVAL: Millis = Millis(200);
 /// A machine that has been silent for this long is presumed down.
 const SILENCE: Millis = Millis(500);
 
-/// The time to wait for the last votes of a machine that is slightly ahead, before fetching the block from it.
+/// The delay before fetching a block from a machine that is slightly ahead. The delay gives that machine's last votes
+/// time to arrive.
 const FETCH_GRACE: Millis = Millis(40);
 
 /// The time after which an unfinished fetch is also sent to another machine. The same pause follows a fetch that
@@ -27,7 +28,8 @@ const EARLY_MAX: usize = 8;
 pub(super) struct Peers {
     peers: BTreeMap<PublicKey, Peer>,
     fetch_at: Moment,
-    /// The machine last fetched from. Machines take turns, so that a deliberately slow one cannot stall the catch-up.
+    /// The machine that served the last fetch. Fetches rotate among the machines, so that a deliberately slow machine
+    /// cannot stall the catch-up.
     fetched_last: Option<PublicKey>,
 }
 
@@ -111,8 +113,8 @@ impl Peers {
         Some(())
     }
 
-    /// Returns the peers that may have the block at this height. A machine that hears from too few peers cannot know
-    /// which do, and tries all of them.
+    /// Returns the peers that might have the block at this height. If this machine hears from too few peers, it cannot
+    /// tell which peers have the block, so it returns all peers.
     fn sources(&self, now: Moment, height: Height, quorum: usize) -> Vec<PublicKey> {
         let hears_too_few = self.beyond(now, Height(0)) < quorum;
         let sources = self.peers.iter().filter(|(_, it)| hears_too_few || it.height > height);

@@ -8,14 +8,14 @@ use super::event::CallId;
 use crate::format::{BLOCK_BYTES_MAX, BLOCK_REQUESTS_MAX, FORWARDED_MAX, Hash, PublicKey, Request};
 use crate::state::{Eligibility, State};
 
-/// The limits of the pool, per writer and in total. A request beyond them is told to retry later. Once the pool is half
-/// full, each writer may have only one request in it.
+/// The limits of the pool, per writer and in total. If a request exceeds a limit, its client is told to retry later.
+/// Once the pool is half full, each writer is limited to one request in the pool.
 const WRITER_BYTES_MAX: usize = 8 << 20;
 const WRITER_REQUESTS_MAX: usize = 4 * BLOCK_REQUESTS_MAX;
 const BYTES_MAX: usize = 256 << 20;
 const REQUESTS_MAX: usize = 64 * BLOCK_REQUESTS_MAX;
 
-/// The maximum number of calls that wait for one request. A further call replaces the oldest one.
+/// The maximum number of calls that wait for one request. When another call arrives, it replaces the oldest call.
 const CALLS_MAX: usize = 4;
 
 /// A request is forwarded to the other machines after waiting this long, and then again every `FORWARD_INTERVAL`.
@@ -90,7 +90,8 @@ impl Pool {
         );
     }
 
-    /// Makes a call wait for a request in the pool. Returns the call that this displaces, if any.
+    /// Makes a call wait for a request in the pool. If too many calls now wait for the request, removes and returns the
+    /// oldest call.
     pub(super) fn attach(&mut self, request: &Hash, call: CallId) -> Option<CallId> {
         let calls = &mut self.waiting.get_mut(request).expect("it was inserted").calls;
         calls.push(call);
@@ -144,8 +145,9 @@ impl Pool {
         within_a_block(ranked.into_iter().map(|(_, _, request)| request).take(BLOCK_REQUESTS_MAX))
     }
 
-    /// Returns the requests to forward: for a limited number of writers, the oldest request if it has waited long
-    /// enough. That is enough to start the timers of the other machines.
+    /// Returns the overdue requests to forward to the other machines. Only the oldest request of each writer is
+    /// forwarded, and only for a limited number of writers. That is enough, because any pending request starts the
+    /// timers of the other machines.
     pub(super) fn overdue(&mut self, now: Moment) -> Vec<Request> {
         let oldest = self.queues.values().filter_map(|queue| queue.by_arrival.values().next());
         let overdue = oldest.filter(|it| self.waiting[it.id()].forward_at <= now);

@@ -387,7 +387,8 @@ fn seats(seats: impl IntoIterator<Item = Seat>) -> String {
     seats.into_iter().map(|seat| seat.to_string()).collect::<Vec<_>>().join(" ")
 }
 
-/// The kind of a message, and a line for a proposal or a single vote.
+/// Returns the name of a message's kind. For a proposal or a single vote, also returns a line of output that describes
+/// the message.
 fn name(gossip: &Gossip) -> (&'static str, Option<String>) {
     match gossip {
         Gossip::Proposal(it, polka) => {

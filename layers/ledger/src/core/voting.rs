@@ -1,7 +1,7 @@
 //! The rounds of one height. This is the only code that calls the voting library, and the only code that signs votes.
 //!
 //! The [`Input`]s have already been validated by `intake`. The same inputs always lead to the same signatures, so
-//! replaying them after a restart restores the lock (INV-18).
+//! replaying the inputs after a restart restores the block that this machine had locked (INV-18).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -43,7 +43,7 @@ pub enum Timer {
 
 #[derive(Debug)]
 pub(super) enum Output {
-    /// A newly signed message. The inputs must be durable before it is sent.
+    /// A newly signed message. Before the message is sent, the inputs that led to it must be durable.
     Broadcast(Gossip),
     Decided(Decided),
 }
@@ -56,11 +56,12 @@ pub(super) struct Voting {
     seat: Seat,
     /// The first vote of each machine per round and kind. The library ignores any later vote.
     votes: BTreeMap<(u32, VoteKind, Seat), Vote>,
-    /// The polkas that were received complete. They may include a liar's second vote.
+    /// The polkas that arrived as complete certificates. Such a polka can include a lying machine's second vote, which
+    /// `votes` does not hold.
     polkas: BTreeMap<u32, Polka>,
     /// The first proposal of each round, and any further proposal that has a polka.
     proposals: BTreeMap<u32, Vec<Proposal>>,
-    /// This machine's new block, until the library has turned it into a proposal.
+    /// The block that this machine has just built. It is kept until the library has turned it into a proposal.
     own_block: Option<Block>,
     /// The timers that the library has asked for in this round.
     timers: Vec<Timer>,
@@ -68,7 +69,7 @@ pub(super) struct Voting {
 }
 
 impl Voting {
-    /// Starts round 0 of the state's next block. `None` if the key has no seat.
+    /// Starts round 0 of the next block. Returns `None` if `key` does not belong to a machine in the ledger file.
     pub(super) fn begin(state: &State, key: &SecretKey) -> Option<Self> {
         let seat = state.file().seat_of(&key.public())?;
         let seats = ProposerOrder(state.proposers());
@@ -132,8 +133,9 @@ impl Voting {
         self.proposals.get(&round).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the polka for a block. The polka is sent with each precommit and each repeated proposal. Without it, one
-    /// machine that sends two different prevotes could halt the ledger permanently.
+    /// Returns the polka (`2f + 1` prevotes) for a block. The polka is sent with each precommit and each repeated
+    /// proposal. Otherwise a lying machine could halt the ledger permanently by sending different prevotes to different
+    /// machines.
     pub(super) fn polka(&self, round: u32, block: Hash) -> Option<Polka> {
         let whole = self.polkas.get(&round).filter(|polka| polka.block == block).cloned();
         whole.or_else(|| {
@@ -220,7 +222,8 @@ impl Voting {
         Call::NewRound(self.height(), round.into(), self.proposer(round))
     }
 
-    /// Calls the library, and feeds its own outputs back in until it produces no more.
+    /// Calls the voting library, and passes the library's outputs back to it as inputs until it produces no more
+    /// outputs.
     fn run(&mut self, first: Call<Types>) -> Vec<Output> {
         let mut outputs = Vec::new();
         let mut calls = VecDeque::from([first]);
@@ -260,7 +263,8 @@ impl Voting {
         outputs
     }
 
-    /// Signs a proposal, unless this key has already proposed in the round, possibly before its disk was rolled back.
+    /// Signs a proposal, unless this key has already signed a proposal in the round. The earlier proposal can date from
+    /// before a rollback of this machine's disk.
     fn sign_proposal(&mut self, bare: &BareProposal, out: &mut Vec<Output>) -> Option<Call<Types>> {
         let round = number(bare.round);
         let polka_round = bare.polka_round.as_u32();

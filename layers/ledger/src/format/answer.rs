@@ -1,5 +1,5 @@
-//! The outcomes of a request. The Merkle tree contains the hash of their encoding, so they include no message text that
-//! could change.
+//! The outcomes of a request. Outcomes contain no message text, because the Merkle tree includes the hash of their
+//! encoding, which must never change.
 
 use quorate_protocol::command::{CommandError, Range, TxnResult};
 use quorate_protocol::list;

@@ -130,7 +130,7 @@ pub struct Vote {
 }
 
 impl Vote {
-    /// The same vote with a new signature.
+    /// Returns a copy of this vote, signed with `key`.
     #[must_use]
     pub fn sign(self, height: Height, ledger: &Hash, key: &SecretKey) -> Self {
         Self { signature: self.signed(height).statement.sign(ledger, key), ..self }
@@ -186,7 +186,7 @@ pub struct Polka {
     pub prevotes: Certificate,
 }
 
-/// A block with its commit certificate. The certificate makes it verifiable no matter who sent it.
+/// A block with its commit certificate. With the certificate, the block can be verified no matter who sent it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decided {
     pub block: Block,

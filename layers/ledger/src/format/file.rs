@@ -125,8 +125,8 @@ impl LedgerFile {
         &self.id
     }
 
-    /// Returns a hash of the whole file, for people to compare. The id is not enough, because the administrator can
-    /// single-handedly make a different file with the same id.
+    /// Returns a hash of the whole file, for people to compare. Comparing ids is not enough, because the administrator
+    /// alone can create a different file with the same id.
     #[must_use]
     pub fn fingerprint(&self) -> String {
         format!("{:.32}", Hash::of(&[&encode(self)]))
@@ -162,7 +162,7 @@ impl LedgerFile {
         self.members().find(|(_, member)| member.key == *key).map(|(seat, _)| seat)
     }
 
-    /// The seat that a key has or once had.
+    /// Returns the seat that a key holds, or held before it was replaced.
     #[must_use]
     pub fn seat_ever_of(&self, key: &PublicKey) -> Option<Seat> {
         let replacement = self.contents.replacements.iter().find(|it| it.member.key == *key);
@@ -193,7 +193,8 @@ impl LedgerFile {
         2 * self.liars_max() + 1
     }
 
-    /// Returns the earlier file with this number, or this file if `number` is higher than its own.
+    /// Returns the earlier version of this file that has the given number. Returns this file if `number` is higher than
+    /// this file's number.
     #[must_use]
     pub fn as_of(&self, number: u32) -> Self {
         let contents = Contents { replacements: Vec::new(), ..(*self.contents).clone() };
@@ -203,14 +204,14 @@ impl LedgerFile {
         kept.cloned().fold(first, Self::push)
     }
 
-    /// Whether this is the other file, or a successor of it.
+    /// Returns whether this file equals `other`, or is `other` with more replacements appended.
     #[must_use]
     pub fn extends(&self, other: &Self) -> bool {
         self.id == other.id && self.contents.replacements.starts_with(&other.contents.replacements)
     }
 
-    /// Signs the replacement that leads to the next file. The replacement takes effect only once the machines have
-    /// ordered it.
+    /// Signs a machine replacement, which produces the next ledger file. The replacement takes effect only once the
+    /// machines have included it in a block.
     #[must_use]
     pub fn replacement(&self, seat: Seat, member: Member, by: &SecretKey) -> Replacement {
         let signature = self.statement(seat, &member).sign(&self.id, by);
@@ -224,7 +225,8 @@ impl LedgerFile {
         if self.contents.replacements.len() == REPLACEMENTS_MAX {
             return Err(FileError::TooMany);
         }
-        // Never reuse a retired key, because it may already have voted from a different disk.
+        // Never reuse the key of a replaced machine. A new disk has no record of that key's votes, so the key could
+        // vote twice.
         if member.key != old.key && self.seat_ever_of(&member.key).is_some() {
             return Err(FileError::KeyTwice(member.key));
         }
@@ -282,7 +284,8 @@ impl TryFrom<Contents> for LedgerFile {
         if contents.format != FORMAT {
             return Err(FileError::Format(contents.format));
         }
-        // With any other number, two strong quorums might share only liars.
+        // The number of machines must be `3f + 1`. With any other number, two strong quorums might overlap only in
+        // lying machines.
         if count % 3 != 1 || !(4..=MACHINES_MAX).contains(&count) {
             return Err(FileError::Count(count));
         }

@@ -19,7 +19,7 @@ use super::request::{Anchor, Request, WRITERS_MAX, Writer};
 use super::statement::Evidence;
 use super::tree::TreeHead;
 
-/// A reply with blocks ends when it reaches this number of blocks, or the size below.
+/// The maximum number of blocks in one reply, and the size at which a reply takes no further blocks.
 pub const BLOCKS_AT_ONCE_MAX: usize = 256;
 pub const BLOCKS_AT_ONCE_BYTES: usize = 1 << 20;
 
@@ -36,8 +36,8 @@ pub struct Message {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Gossip {
-    /// Sent five times a second. If the height is taking a long time, the receiver resends the messages that the sender
-    /// may be missing.
+    /// A heartbeat, sent five times a second. If the current block is taking a long time to decide, the receiver
+    /// resends the messages that the sender might be missing.
     Heartbeat {
         round: u32,
         /// The blocks for which the sender has proposals in that round.
@@ -46,7 +46,8 @@ pub enum Gossip {
     },
     /// A proposal, sent by its proposer, or by any machine together with a polka.
     Proposal(Proposal, Option<Polka>),
-    /// A new vote, or all votes of two rounds. A precommit for a block comes with its polka.
+    /// Either one new vote, or all votes of two rounds when votes are resent. A precommit for a block comes with the
+    /// polka for that block.
     Votes(
         #[serde(deserialize_with = "list::at_most::<_, _, { 4 * MACHINES_MAX }>")] Vec<Vote>,
         Option<Polka>,
@@ -58,7 +59,7 @@ pub enum Gossip {
 /// A call to a machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ask {
-    /// A consensus message. Only machines may send this.
+    /// A consensus message. Only the ledger's machines are allowed to send one.
     Tell(Message),
     /// Submits a request. The reply is sent once the request is in a block. `file` is the number of the caller's ledger
     /// file.
@@ -75,16 +76,17 @@ pub enum Ask {
     Blocks(Height),
 }
 
-/// A read-only question, which is not ordered in a block.
+/// A read-only question, which a machine answers without including it in a block.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
-    /// Requests the terms that a key needs in order to sign a request.
+    /// Requests the terms (anchor and `since` height) that a writer with this key must include in a signed request.
     Terms(PublicKey),
     Writers,
     StrongRead(Txn),
-    /// Reads at the given revision, if one is given and the transaction has no conditions.
+    /// A weak read. If a revision is given and the transaction has no conditions, the machine reads at that revision.
     WeakRead(Txn, Option<Revision>),
-    /// Returns the changes up to the given revision immediately. Without a revision, the reply waits for a change.
+    /// Requests the changes of a watch. If a revision is given, the machine replies immediately with the changes up to
+    /// that revision. Otherwise it waits for a change.
     Changes(WatchQuery, Option<Revision>),
 }
 
@@ -116,7 +118,8 @@ pub enum Reply {
     Blocks(#[serde(deserialize_with = "list::at_most::<_, _, BLOCKS_AT_ONCE_MAX>")] Vec<Decided>),
 }
 
-/// One machine's share of a receipt.
+/// One machine's contribution to a receipt: the outcomes of a request, their inclusion proof, and the machine's
+/// signature.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Executed {
     pub height: Height,
@@ -124,7 +127,8 @@ pub struct Executed {
     pub index: u64,
     #[serde(deserialize_with = "list::at_most::<_, _, 64>")]
     pub proof: Vec<Hash>,
-    /// The tree head after the request's own block, so that all machines sign the same tree head.
+    /// The tree head immediately after the block that contains the request. All machines therefore sign the same tree
+    /// head, even if they are at different heights.
     pub head: TreeHead,
     pub signature: Signature,
 }
@@ -132,8 +136,8 @@ pub struct Executed {
 /// The reason why a request will not be included in any later block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// The request's signature or anchor is invalid. With this refusal, `Outdated` and `OverQuota`, the request was not
-    /// applied.
+    /// The request's signature or anchor is invalid. After `Invalid`, `Outdated` or `OverQuota`, it is certain that the
+    /// request was not applied.
     Invalid,
     /// The writer's permissions have changed since the request was signed.
     Outdated,
@@ -161,7 +165,7 @@ pub enum Found {
     Compacted(Revision),
 }
 
-/// The status that a machine reports. Only the signed fields prove anything.
+/// The status that a machine reports. Only the tree head is signed, so the other fields prove nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     pub file: LedgerFile,
@@ -182,7 +186,7 @@ pub struct Status {
     pub hears: u8,
     /// Whether `f + 1` other machines are more than one block ahead.
     pub is_behind: bool,
-    /// Whether requests have waited for the next block for many timeouts.
+    /// Whether no block has been decided for many round timeouts, although requests are waiting.
     pub is_stalled: bool,
     /// Whether the machine has received a decided block that does not extend its own chain. If so, more than `f`
     /// machines have failed.

@@ -89,8 +89,8 @@ impl Receipt {
         if trusted.id() != self.file.id() {
             return Err(BadReceipt::OtherLedger);
         }
-        // The administrator can sign a newer file single-handedly, so machines that appear only in that file do not
-        // count.
+        // If the receipt's file is newer than the trusted file, count only the machines that the trusted file lists.
+        // The administrator alone can sign a newer file, so that file proves nothing.
         let counts = |seat: &Seat| {
             trusted.extends(&self.file) || trusted.seat_of(&self.key(*seat)).is_some()
         };
@@ -99,8 +99,8 @@ impl Receipt {
         if signers.len() < trusted.weak_quorum() { Err(BadReceipt::TooFew) } else { Ok(signers) }
     }
 
-    /// Returns the signers that have since been replaced. Their keys may have leaked, which is a common reason for a
-    /// replacement.
+    /// Returns the signers that have been replaced since they signed. Their keys may have leaked, because a leaked key
+    /// is a common reason for a replacement.
     #[must_use]
     pub fn retired(&self, present: &LedgerFile) -> Vec<Seat> {
         let signers = self.signatures.iter().map(|(seat, _)| *seat);
@@ -155,8 +155,8 @@ impl Receipt {
         text
     }
 
-    /// Parses a receipt, skipping the fields that `to_text` derives. The caller verifies those by comparing the two
-    /// texts.
+    /// Parses a receipt, skipping the fields that `to_text` computes from other fields. To verify the skipped fields,
+    /// the caller compares the input with the output of `to_text`.
     fn parse(text: &str) -> Option<Self> {
         let mut parts = text.splitn(3, "\n\n");
         let mut fields = parts.next()?.lines().skip(1).map(|line| Some(line.split_once(' ')?.1));

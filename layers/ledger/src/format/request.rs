@@ -25,12 +25,12 @@ pub const WRITERS_MAX: usize = 4_096;
 /// The maximum number of prefixes per writer.
 pub const PREFIXES_MAX: usize = 16;
 
-/// The fixed size charged for each request in addition to its actions. It covers a block with only that request and a
-/// certificate from four machines.
+/// The fixed size charged for each request in addition to its actions. The size is enough to store a block that
+/// contains only that request, with a certificate from four machines.
 const OVERHEAD_BYTES: usize = 512;
 
-/// A reference to a recent block. A request with this anchor cannot be replayed much later, or on the other side of a
-/// fork.
+/// A reference to a recent block. Every request includes an anchor, so that the request cannot be replayed much later,
+/// or on another branch of a fork.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Anchor {
     pub height: Height,
@@ -49,11 +49,11 @@ pub struct Body {
     pub actions: Bytes,
 }
 
-/// One command of a request. Each is applied on its own, in order.
+/// One command of a request. The actions of a request are applied separately, in order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
     Txn(Txn),
-    /// Sets all permissions of a key. Only the administrator may use `Allow`, `Revoke` and `Replace`.
+    /// Sets all permissions of a key. Only the administrator is allowed to use `Allow`, `Revoke` and `Replace`.
     Allow(PublicKey, Rights),
     Revoke(PublicKey),
     Replace(Replacement),
@@ -63,14 +63,14 @@ pub enum Action {
 pub struct Rights {
     /// The writer's name in the history.
     pub name: Name,
-    /// The writer may change the keys that start with one of these prefixes.
+    /// The key prefixes under which the writer is allowed to write.
     #[serde(deserialize_with = "list::at_most::<_, _, PREFIXES_MAX>")]
     pub prefixes: Vec<Key>,
-    /// The total number of bytes that the writer's requests may add to the blocks over the ledger's lifetime.
+    /// The maximum total number of bytes that the writer's requests can add to the blocks over the ledger's lifetime.
     pub quota_bytes: u64,
 }
 
-/// A key that may sign requests.
+/// A key that is allowed to sign requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Writer {
     pub rights: Rights,

@@ -29,7 +29,7 @@ pub enum Statement {
     Proposal {
         height: Height,
         round: u32,
-        /// The earlier round in which `2f + 1` have prevoted for this block.
+        /// The earlier round in which `2f + 1` machines prevoted for this block, if there is one.
         polka_round: Option<u32>,
         block: Hash,
     },
@@ -66,7 +66,7 @@ impl Statement {
         }
     }
 
-    /// Whether an honest machine signs at most one of the two.
+    /// Returns whether the two statements contradict each other, so that an honest machine would never sign both.
     #[must_use]
     pub fn contradicts(&self, other: &Self) -> bool {
         let is_same_slot = match (self, other) {

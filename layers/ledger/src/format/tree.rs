@@ -38,7 +38,8 @@ fn root_from_proof(index: u64, size: u64, leaf: Hash, proof: &[Hash]) -> Option<
     })
 }
 
-/// The roots of the largest complete subtrees, from left to right. They are enough to append further leaves.
+/// The roots (peaks) of the tree's largest complete subtrees, from left to right. Appending a leaf needs only these
+/// roots, not the rest of the tree.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Frontier {
     size: u64,
@@ -82,8 +83,8 @@ pub struct Growth {
     /// The index of the block's first leaf.
     pub first: u64,
     pub head: TreeHead,
-    /// The peaks from before the block, and all complete subtrees that end in the block, keyed by their ranges of
-    /// leaves.
+    /// The hashes of subtrees, keyed by their ranges of leaves. The map holds the peaks of the tree before this block,
+    /// and every complete subtree that ends in this block.
     nodes: BTreeMap<(u64, u64), Hash>,
 }
 
@@ -108,7 +109,7 @@ impl Growth {
         proof
     }
 
-    /// The root at a size that this block has reached or passed.
+    /// Returns the root that the tree had at `size` leaves, or `None` unless the tree reached that size in this block.
     #[must_use]
     pub fn root_at(&self, size: u64) -> Option<Hash> {
         (size > self.first && size <= self.head.size).then(|| self.subtree(0, size))
@@ -140,7 +141,7 @@ fn parent(left: &Hash, right: &Hash) -> Hash {
 mod tests {
     use super::*;
 
-    /// The definition in section 2.1 of the RFC.
+    /// Computes the root directly from its definition in section 2.1 of RFC 6962.
     fn root_of(leaves: &[[u8; 1]]) -> Hash {
         match leaves {
             [] => Hash::of(&[]),

@@ -9,8 +9,8 @@
 //! evidence     proof of misbehaviour by other machines
 //! ```
 //!
-//! Lost or damaged blocks are fetched again from the other machines. `votes` cannot be recovered in that way, so the
-//! key is unusable without it.
+//! Lost or damaged blocks are fetched again from the other machines. The file `votes` cannot be fetched in that way. If
+//! `votes` is lost, the machine's key can no longer be used.
 
 use std::fs::{self, File};
 use std::io;
@@ -43,7 +43,8 @@ const INDEX_STEP: u64 = 64;
 /// The size above which the vote log is emptied at the end of a height.
 const VOTES_BYTES: u64 = 4 << 20;
 
-/// The minimum number of block bytes between two checkpoints. The distance is also at least the size of the checkpoint.
+/// The minimum number of bytes appended to the block file between two checkpoints. If the last checkpoint is larger,
+/// its size is the minimum instead.
 const CHECKPOINT_AFTER_BYTES: u64 = 8 << 20;
 
 #[derive(Debug, thiserror::Error)]
@@ -191,8 +192,8 @@ impl Disk {
             at = next;
         }
         if at < self.blocks.end() {
-            // A power failure can also cause this. But the tail may be the only copy of later blocks, so save it
-            // instead of dropping it.
+            // A power failure can also leave an invalid tail. Still, save the tail instead of dropping it, because it
+            // may hold the only copy of later blocks.
             let aside = self.dir.join(format!("{BLOCKS}-from-{}.damaged", self.height.next()));
             warn!(file = %aside.display(), "a stored block is incomplete or invalid; fetching it \
                 and all later blocks again");
@@ -301,7 +302,8 @@ impl Disk {
                     self.voted = *height;
                     records::append(&mut self.votes, &(height, input));
                 }
-                // After a restart, the inputs of this height are in the file already.
+                // Sync even if this batch logged no input, because after a restart the inputs of this height are
+                // already in the file.
                 Effect::Sync => has_signed = self.voted > self.height,
                 _ => {}
             }
@@ -346,7 +348,7 @@ impl Disk {
     }
 
     pub(super) fn finish_checkpoint(&mut self) {
-        // The thread does not panic.
+        // Ignore the result of the join, because the checkpoint thread does not panic.
         drop(self.saving.take().map(JoinHandle::join));
     }
 }

@@ -1,5 +1,5 @@
-//! The work that waits for the machine's thread. Each caller has its own queue and gets a time slice in each turn, so
-//! no caller can starve the votes. The transport limits the size of each caller's queue.
+//! The work that waits for the machine's thread. Each caller has its own queue, and the queues get time slices in turn,
+//! so that no caller can delay consensus messages indefinitely. The transport limits the size of each caller's queue.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -16,8 +16,8 @@ const REST_FACTOR: u32 = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Queue {
-    /// The messages and blocks from another machine. This queue is never suspended, because the time to apply a block
-    /// is charged to it.
+    /// The messages and blocks from another machine. This queue is never suspended, because its processing time
+    /// includes applying decided blocks, which is not the sender's fault.
     Machine(PublicKey),
     Writer(PublicKey),
     Unauthenticated,
@@ -99,8 +99,8 @@ impl<T> Inbox<T> {
     }
 }
 
-/// Returns the CPU time of this thread. With wall-clock time, a caller could be suspended because the system ran
-/// another process.
+/// Returns the CPU time of this thread. Wall-clock time would be unfair, because a caller's queue could be suspended
+/// for time that the system spent on another process.
 fn thread_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     Duration::try_from(time).unwrap_or_default()

@@ -124,8 +124,8 @@ fn first_half(key: &[u8; 32]) -> [u8; 16] {
     *key.first_chunk().expect("it has 32 bytes")
 }
 
-/// Maps a key to a principal. Each machine and each writer is a user with its own resource share. Anybody can generate
-/// keys, so all other keys share one principal.
+/// Maps a key to a principal. Each machine and each writer is a separate user with its own resource limits. All unknown
+/// keys share one principal, because anybody can generate new keys.
 fn principal(shared: &Shared, key: &[u8; 32]) -> Principal {
     let half = first_half(key);
     match queue_of(shared, &half) {
@@ -155,8 +155,8 @@ async fn serve(accepted: Accepted, shared: Arc<Shared>) {
                     (queue, Arrival::Message(from, message, responder))
                 }
                 (Queue::Machine(key), ask) => (Queue::Writer(key), Arrival::Call(ask, responder)),
-                // The caller's key may have become known since it connected. Close the connection, so that the next one
-                // looks up the key again.
+                // The caller's key may have been added to the ledger since the caller connected. Close the connection
+                // after the reply, so that the key is looked up again when the caller reconnects.
                 (_, ask @ Ask::Tell(_))
                 | (Queue::Unauthenticated, ask @ Ask::Query { query: Query::Terms(_), .. }) => {
                     (queue, Arrival::LastCall(ask, responder))

@@ -32,7 +32,7 @@ const STATUS_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub(super) enum Arrival {
     Call(Ask, Responder<LedgerResponse>),
-    /// A call after whose reply the connection ends.
+    /// A call whose connection is closed after the reply.
     LastCall(Ask, Responder<LedgerResponse>),
     Message(PublicKey, Message, Responder<LedgerResponse>),
     Fetched(PublicKey, Vec<Decided>),
@@ -68,7 +68,7 @@ pub(super) struct Runner {
     pub(super) runtime: Handle,
     pub(super) started: Instant,
     pub(super) sends: BTreeMap<PublicKey, Arc<Semaphore>>,
-    /// The calls that wait for a reply, each with whether its connection closes after the reply.
+    /// The calls that wait for a reply. The flag is set if the connection must be closed after the reply.
     pub(super) calls: BTreeMap<CallId, (Responder<LedgerResponse>, bool)>,
     pub(super) last_call: u64,
 }
@@ -292,8 +292,8 @@ impl Runner {
     }
 }
 
-/// Returns the machines of the newest ledger file, followed by those of the state's file, so that the newest address
-/// comes first.
+/// Returns the machines of the newest ledger file, followed by the machines of the file in the state. A search by key
+/// therefore finds the newest address first.
 fn members(machine: &Machine) -> impl Iterator<Item = &Member> {
     machine.newest_file().members().chain(machine.state().file().members()).map(|(_, it)| it)
 }

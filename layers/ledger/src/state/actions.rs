@@ -16,8 +16,9 @@ use crate::format::{
     WRITERS_MAX, Writer, encode,
 };
 
-/// The maximum size of one writer's answers in one block. Beyond it, the writer's further actions fail. They also fail
-/// once the writer has scanned as many bytes as one transaction may.
+/// The maximum size of one writer's answers in one block. Once a writer reaches this size, its further actions in the
+/// block fail. They also fail once the writer's actions in the block have together reached the scan limit of a single
+/// transaction.
 const ANSWER_BYTES_OF_WRITER_MAX: usize = 4 << 20;
 
 const PREFIX_BYTES_MAX: usize = 256;

@@ -6,7 +6,8 @@
 //! * `turns`: chooses the proposers.
 //! * `queries`: answers read-only questions, which are not ordered.
 //!
-//! Everything here is part of the ledger's protocol. Any change, even to a limit, makes old blocks fail the audit.
+//! All of this module is part of the ledger's protocol. Any change in behaviour, even to a limit, makes old blocks fail
+//! the audit.
 
 mod actions;
 mod turns;
@@ -32,10 +33,10 @@ use turns::Turns;
 /// The limits of the ledger's state machine. Simulations use small values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
-    /// The number of blocks after its anchor in which a request may be included.
+    /// The number of blocks for which a request stays valid, counted from its anchor block.
     pub window_blocks: u64,
-    /// The distance between anchor blocks. Anchors are sparse so that machines at different heights report the same
-    /// one.
+    /// The number of blocks between two anchor blocks. Anchors are sparse, so that machines at slightly different
+    /// heights report the same anchor.
     pub anchor_blocks: u64,
     /// The number of blocks for which a proposer that missed its turn is skipped.
     pub pass_over_blocks: u64,
@@ -58,7 +59,7 @@ impl Limits {
     };
 }
 
-/// The overhead of a change in the history, and of a request in the stored answers, in addition to its own bytes.
+/// The memory overhead that is counted for each change in the history, and for each request in the stored answers.
 const RECORD_BYTES: u64 = 256;
 
 #[derive(Debug)]
@@ -79,7 +80,7 @@ struct Chain {
     /// All writers, including the administrator.
     writers: BTreeMap<PublicKey, Writer>,
     anchors: VecDeque<Anchor>,
-    /// The requests applied within the window, by id. `seen_in` lists the same requests by block.
+    /// The requests applied in the last `window_blocks` blocks, by id. `seen_in` lists the same requests by block.
     seen: BTreeMap<u128, Height>,
     seen_in: VecDeque<Vec<u128>>,
     /// The answers of the most recent consecutive blocks.
@@ -89,7 +90,7 @@ struct Chain {
     bytes: u64,
 }
 
-/// The newest items, up to a total size. The newest item is always kept.
+/// A queue with a limit on its total size, which evicts the oldest items. The newest item is always kept.
 #[derive(Debug, Serialize, Deserialize)]
 struct Bounded<T> {
     items: VecDeque<(T, u64)>,
@@ -155,7 +156,7 @@ pub enum BlockError {
 }
 
 impl State {
-    /// Returns the state at block 0. `file` may be any file of the ledger.
+    /// Returns the state at block 0. `file` can be any version of the ledger file.
     #[must_use]
     pub fn new(file: &LedgerFile, limits: Limits) -> Self {
         let tip = Anchor { height: Height(0), hash: *file.id() };

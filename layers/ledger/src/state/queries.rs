@@ -1,5 +1,5 @@
-//! Read-only questions, which are not ordered. If a question specifies a revision, honest machines give the same answer
-//! even if they are at different revisions.
+//! Read-only questions, which a machine answers without including them in a block. If a question specifies a revision,
+//! honest machines give the same answer even if they are at different revisions.
 
 use quorate_protocol::command::{
     Answer, CommandError, Get, Operation, Txn, TxnResult, WatchPosition, WatchScope,

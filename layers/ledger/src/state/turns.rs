@@ -9,10 +9,10 @@ use crate::format::{Header, Height, LedgerFile, Seat};
 
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Turns {
-    /// The proposer of the last block; zero before the first.
+    /// The seat of the last block's proposer, or zero before the first block.
     last: u8,
-    /// The skipped proposers, each with the height until which it is skipped. There are at most `f`, so liars cannot
-    /// displace all honest machines.
+    /// The skipped proposers, each with the height until which it is skipped. At most `f` proposers are skipped, so
+    /// that lying machines cannot get all honest machines skipped.
     passed_over: VecDeque<(Seat, Height)>,
 }
 

@@ -54,8 +54,8 @@ fn has_reserved_bits(body: &[u8]) -> bool {
     false
 }
 
-/// Sets Clean Start if the client id is empty, a combination that MQTT 5 allows without the flag. The id that the
-/// broker assigns has no session, so the flag makes no difference.
+/// Sets the Clean Start flag if the client id is empty. MQTT 5 allows an empty id without the flag, but the library
+/// rejects it. Setting the flag is harmless, because the broker assigns a new id, which has no session.
 fn correct_connect(body: &mut [u8]) -> Option<()> {
     let properties_at = FLAGS_AT + 3;
     let (header, length) = variable_integer(body.get(properties_at..)?).ok()??;
@@ -142,7 +142,7 @@ mod tests {
             Codec::new(Version::V3).decode(&packet(SUBSCRIBE, &body))
         };
         assert!(subscribe(2).is_ok() && subscribe(6).is_err());
-        // The retain flag of a will, without a will.
+        // A CONNECT that sets the Will Retain flag without having a will is rejected.
         assert!(Codec::connect(&packet(CONNECT, b"\0\x04MQTT\x05\x22\0\0\0\0\x01c")).is_err());
     }
 }

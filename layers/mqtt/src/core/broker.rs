@@ -21,8 +21,9 @@ use super::records::{self, SessionId, SessionPart};
 use super::router::Router;
 use super::shared::Shared;
 
-/// The maximum memory for messages queued for slow devices, excluding the message log. Beyond it, the devices with the
-/// longest queues lose their QoS 0 messages, or otherwise their connection, until half of this memory is free.
+/// The maximum memory for messages queued for slow devices, excluding the message log. When the limit is exceeded, the
+/// broker frees half of this memory, starting with the longest queues. If a queue holds only QoS 0 messages, they are
+/// dropped. Otherwise the device is disconnected.
 const QUEUED_BYTES_MAX: usize = 64 << 20;
 
 /// A device with fewer queued bytes than this does not count as slow.
@@ -49,7 +50,8 @@ pub struct Broker {
 #[derive(Debug)]
 struct Entry {
     connection: Box<Connection>,
-    /// The time under which the connection is listed in `timers`. It may be earlier than necessary.
+    /// The time under which the connection is listed in `timers`. This time can be earlier than the connection's actual
+    /// next deadline.
     timer: Option<Moment>,
 }
 
@@ -60,8 +62,8 @@ struct SessionOwner {
 }
 
 impl Broker {
-    /// Creates a broker. The feed must continue from the revision of `mirror`. `counts` are carried over from the
-    /// previous broker.
+    /// Creates a broker. The feed must continue from the revision of `mirror`. `counts` are the totals of the previous
+    /// broker.
     #[must_use]
     pub fn new(
         node: NodeId,
@@ -97,8 +99,8 @@ impl Broker {
         }
     }
 
-    /// Accepts an input. It has no effect until the next [`advance`](Self::advance), so packets that arrive together
-    /// share a transaction.
+    /// Accepts an input. The input has no effect until the next [`advance`](Self::advance), so that packets that arrive
+    /// together share a transaction.
     pub fn take(&mut self, clock: Clock, input: Input) {
         self.shared.clock = clock;
         match input {
@@ -191,8 +193,8 @@ impl Broker {
         }
     }
 
-    /// Adds a new connection. An earlier connection of the same session on this gateway is closed first, so that its
-    /// last packets and its progress are stored.
+    /// Adds a new connection. If the same session already has a connection on this gateway, the old connection is
+    /// closed first, so that its last packets and its progress are stored.
     fn connected(&mut self, id: ConnectionId, hello: Hello) {
         let connection = match Connection::new(id, hello, &self.shared) {
             Ok(connection) => Box::new(connection),
@@ -257,8 +259,8 @@ impl Broker {
         self.woken.extend(std::mem::take(&mut self.shared.awaiting_feed));
     }
 
-    /// Deletes this gateway's online record for a session that has no connection. Such a record appears when a CONNECT
-    /// with an unknown outcome is applied later.
+    /// Deletes the online record of a session, if the record belongs to this gateway but its connection no longer
+    /// exists. Such a record appears when a CONNECT transaction with an unknown outcome is applied later.
     fn remove_orphan(&mut self, session: &SessionId) {
         let Some(online) = self.shared.mirror.session(session).and_then(|it| it.online.as_ref())
         else {
@@ -367,7 +369,8 @@ impl Broker {
         let mut slow: Vec<_> =
             sizes.filter(|(Reverse(bytes), _)| *bytes >= SLOW_BYTES_MIN).collect();
         slow.sort_unstable();
-        // The shell frees its unwritten bytes only after this step, so count them separately.
+        // Count the bytes that the shell will free separately, because the shell drops unwritten output only after this
+        // step.
         let mut being_freed = 0;
         for (_, id) in slow {
             if self.shared.mirror.queued_bytes().saturating_sub(being_freed) <= QUEUED_BYTES_MAX / 2

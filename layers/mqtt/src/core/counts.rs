@@ -33,7 +33,8 @@ pub enum Dropped {
     Expired,
     /// The message is larger than the subscriber's maximum packet size.
     TooLarge,
-    /// The subscriber is too slow, and receives the message directly from the feed rather than through the log.
+    /// The subscriber was too slow. This applies only to messages that are delivered directly from the feed, not
+    /// through the log.
     Slow,
 }
 

@@ -49,8 +49,8 @@ pub struct Hello {
 pub enum Input {
     /// A new connection.
     Connected(ConnectionId, Box<Hello>),
-    /// The connection's next packet. The shell should read only while [`Broker::backlog`](super::Broker::backlog)
-    /// allows it.
+    /// The connection's next packet. The shell should read from the socket only while
+    /// [`Broker::backlog`](super::Broker::backlog) allows it.
     Packet(ConnectionId, Packet),
     /// All output for the connection has been written.
     Drained(ConnectionId),
@@ -72,7 +72,7 @@ pub enum Effect {
     Close(ConnectionId),
     /// Close the connection immediately, and discard its pending output.
     Abort(ConnectionId),
-    /// The connection's backlog has shrunk, so the shell may read from it again.
+    /// The connection's backlog has shrunk, so the shell can read from its socket again.
     Resume(ConnectionId),
     /// Call the store, and deliver the result as [`Input::Reply`].
     Call(Call),

@@ -20,7 +20,7 @@ pub(crate) struct Log {
     messages: BTreeMap<u64, Arc<Message>>,
     by_topic: BTreeMap<ByteString, BTreeSet<u64>>,
     bytes: usize,
-    /// The greatest number so far.
+    /// The highest message number that the log has seen.
     last: u64,
 }
 
@@ -70,7 +70,8 @@ impl Log {
         later.map(|(number, message)| (*number, message))
     }
 
-    /// Returns the next message after `after` that may be for a session. No message in between is for that session.
+    /// Returns the number of the next message after `after` that might be for a session with these subscriptions. The
+    /// messages that it skips are certainly not for that session.
     pub(crate) fn next_for(
         &self,
         subscriptions: &Subscriptions,

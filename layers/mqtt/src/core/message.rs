@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 
 use super::topic;
 
-/// The first byte of the broker's headers. Other programs may write their own headers.
+/// The first byte of the headers that the broker writes. The byte distinguishes them from headers that other programs
+/// write.
 const HEADERS_TAG: u8 = b'M';
 
 /// The approximate memory used by a message, excluding its topic, payload and properties. For a logged message, this
@@ -37,7 +38,7 @@ impl Place {
         Self { revision, index: u64::MAX }
     }
 
-    /// The newest revision that has no message after this place.
+    /// Returns the newest revision whose messages are all at or before this place.
     #[must_use]
     pub fn complete(self) -> Revision {
         if self.index == u64::MAX {
@@ -53,7 +54,7 @@ impl Place {
 pub struct Meta {
     pub qos: QoS,
     pub retain: bool,
-    /// A hash of the session that published it, for No Local.
+    /// A hash of the session that published the message, which implements the No Local subscription option.
     pub publisher: u64,
     /// The publication time of a retained message with an expiry. The record's own timestamp cannot be used, because a
     /// restore changes it.

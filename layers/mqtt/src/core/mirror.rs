@@ -1,8 +1,8 @@
 //! A gateway's copy of all sessions and of the message log, kept current by the feed.
 //!
-//! The mirror is loaded at one revision. The feed then starts at the router's position, which is earlier. Until the
-//! feed has caught up with the loaded revision, the mirror takes only messages from it, and ignores changes to the
-//! broker's records.
+//! The mirror is loaded at one revision, but the feed starts earlier, at the router's position. Until the feed reaches
+//! the loaded revision, the mirror accepts only messages from the feed. It ignores changes to the broker's records,
+//! because the loaded state already includes them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -79,7 +79,8 @@ pub(crate) enum Update {
 #[derive(Debug)]
 pub struct Mirror {
     prefix: String,
-    /// Whether the first router stored a different prefix after the mirror was loaded.
+    /// Whether the mirror uses the wrong key prefix, because the first router stored a different prefix after the
+    /// mirror was loaded.
     is_outdated: bool,
     loaded_at: Revision,
     /// The mirror has seen all changes up to this revision.
@@ -88,7 +89,7 @@ pub struct Mirror {
     began_after: Revision,
     /// The place of the last change of a topic.
     place: Place,
-    /// The keys that had an empty event in the revision of `place`.
+    /// The keys for which an event with an empty payload was published in the revision of `place`.
     emptied: BTreeSet<Key>,
     sessions: BTreeMap<SessionId, MqttSession>,
     subscribers: FilterIndex<SessionId>,
@@ -99,8 +100,8 @@ pub struct Mirror {
     /// The messages that belong in the log, and come after the head's `routed` position.
     unrouted: VecDeque<Arc<Message>>,
     unrouted_bytes: usize,
-    /// The last message from before `loaded_at` that had no recipient. It may have had a recipient when it was
-    /// published.
+    /// The place of the last message from before `loaded_at` that this mirror skipped because it found no recipient.
+    /// The message may have had a recipient when it was published.
     passed_over: Place,
     /// All messages from the log and the feed count against this budget for as long as they are referenced.
     memory: Arc<Budget>,
@@ -140,8 +141,9 @@ impl Mirror {
         mirror
     }
 
-    /// Skips the compacted history before `oldest`. Returns whether the feed can continue from there, which is the case
-    /// if the mirror was loaded at or after `oldest`. Only messages are then lost, and the router records that loss.
+    /// Skips the compacted history before `oldest`. Returns whether the feed can continue from `oldest`, which requires
+    /// that the mirror was loaded at or after `oldest`. In that case the skip loses messages but no session state, and
+    /// the router records the loss.
     #[must_use]
     pub fn skip_to(&mut self, oldest: Revision) -> bool {
         if oldest <= self.revision || oldest > self.loaded_at {
@@ -220,8 +222,8 @@ impl Mirror {
         self.head().is_some_and(|head| head.routed.complete() < self.began_after)
     }
 
-    /// Returns whether a session may have lost a message in the gap. No session has if all subscriptions started after
-    /// the gap.
+    /// Returns whether a session may have lost a message in the gap. No message was lost if all subscriptions started
+    /// after the gap.
     pub(crate) fn has_loss(&self) -> bool {
         let is_hit = |it: &Subscription| it.qos != QoS::AtMostOnce && it.since() < self.began_after;
         let mut all = self.sessions.values().flat_map(|session| session.subscriptions.iter());
@@ -243,8 +245,7 @@ impl Mirror {
         &self.unrouted
     }
 
-    /// Returns whether other gateways may be waiting for the router to log a message that is not in this mirror's
-    /// `unrouted`.
+    /// Returns whether this mirror has skipped a message that other gateways might still expect the router to log.
     pub(crate) fn may_have_passed_over(&self) -> bool {
         self.head().is_some_and(|head| self.passed_over > head.routed)
     }
@@ -263,7 +264,8 @@ impl Mirror {
         &self.memory
     }
 
-    /// Returns the approximate memory used by messages that only connections still reference.
+    /// Returns the approximate memory used by messages that only connections reference, excluding logged and unrouted
+    /// messages.
     pub(crate) fn queued_bytes(&self) -> usize {
         self.memory.held().saturating_sub(self.log.bytes() + self.unrouted_bytes)
     }

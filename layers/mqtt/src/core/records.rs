@@ -36,7 +36,7 @@ const FOLDER: &[u8] = b"mqtt/";
 pub struct SessionId(Arc<str>);
 
 impl SessionId {
-    /// The client id must not have a zero byte.
+    /// Creates a session id. `client_id` must not contain a zero byte.
     #[must_use]
     pub fn new(user: Option<&Name>, client_id: &str) -> Self {
         Self(format!("{}\0{client_id}", user.map_or("", Name::as_str)).into())
@@ -163,7 +163,8 @@ pub(crate) fn router_key() -> Key {
     key(&[b"router"])
 }
 
-/// Returns the key that an observer writes for its first device, so that the gateways on the machines start.
+/// Returns the key that an observer writes when its first device connects. The key makes the gateways on the machines
+/// start their brokers.
 #[cfg(feature = "layer")]
 pub(crate) fn wanted_key() -> Key {
     key(&[b"wanted"])
@@ -186,7 +187,8 @@ pub(crate) fn delete(range: Range) -> Operation {
     Operation::Delete(Delete::of(range))
 }
 
-/// The condition that a key was last written at this revision; with zero, that it does not exist.
+/// Returns the condition that a key was last written at `revision`. If `revision` is zero, the condition is that the
+/// key does not exist.
 #[must_use]
 pub fn unchanged(key: Key, revision: Revision) -> Compare {
     Compare {
@@ -203,13 +205,13 @@ pub struct Head {
     pub last: u64,
     /// The router has processed all messages up to this position.
     pub routed: Place,
-    /// The newest message that was deleted because of the log's size or age limit while a session still needed it. A
-    /// gap also takes a number.
+    /// The number of the newest message that a session lost, because the log's size or age limit deleted the message
+    /// while the session still needed it. A gap in the history counts as one lost message, and gets its own number.
     pub cut_through: u64,
     /// The number of messages that were deleted while a session still needed them.
     pub cut: u64,
-    /// The number of times that the history was compacted before a router had read it, while a session had a
-    /// subscription.
+    /// The number of gaps. A gap occurs when the history is compacted before a router has read it, while some session
+    /// has a subscription.
     pub gaps: u64,
 }
 
@@ -239,8 +241,8 @@ pub struct SessionRecord {
 pub enum End {
     /// The connection is open, or its end has not been recorded yet.
     NotYet,
-    /// The connection ended at this record's timestamp. The writer does not know that timestamp, because the
-    /// coordinator assigns it.
+    /// The connection ended at this record's timestamp. The gateway cannot write the time itself, because the
+    /// coordinator assigns the timestamp.
     Now,
     At(Timestamp),
 }
@@ -249,13 +251,13 @@ pub enum End {
 pub struct Will {
     pub content: Content,
     pub delay_s: u32,
-    /// The user with whose permissions the will is published.
+    /// The user whose permissions apply when the will message is published.
     pub who: Principal,
 }
 
 impl SessionRecord {
-    /// Returns the time at which the session expires without a connection, or `None` if it never expires or the end of
-    /// its connection has not been recorded.
+    /// Returns the time at which the session expires unless the device reconnects. Returns `None` if the session never
+    /// expires, or if the end of its connection has not been recorded.
     #[must_use]
     pub fn expires_at(&self) -> Option<Timestamp> {
         self.after_end(self.expiry_s).filter(|_| self.expiry_s != NEVER)
@@ -283,7 +285,8 @@ pub struct Progress {
     pub position: u64,
     /// The session has received the retained messages for all subscriptions made up to this revision.
     pub retained_through: Revision,
-    /// The outbound QoS 2 messages that `position` does not cover. Each is recorded here before it is sent.
+    /// The outbound QoS 2 messages that `position` does not cover. Each message is added to this list before it is
+    /// sent.
     pub sent: Vec<Sent>,
     /// The ids of the inbound QoS 2 messages that have been published but not yet released.
     pub received: Vec<NonZeroU16>,

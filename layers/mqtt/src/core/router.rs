@@ -1,7 +1,8 @@
 //! The router, which does the work that one gateway performs on behalf of all gateways.
 //!
-//! Each of the router's transactions is conditional on the record that it is based on being unchanged. Nothing
-//! therefore happens twice, even with two routers or after an unknown outcome. The election only avoids duplicate work.
+//! Each of the router's transactions is based on one record, and commits only if that record is unchanged. No action is
+//! therefore applied twice, even with two routers or after an unknown outcome. Electing a single router only avoids
+//! duplicate work.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,11 +32,12 @@ const RANGES_MAX: usize = 1_024;
 
 const SWEEP_INTERVAL: Millis = Millis(250);
 
-/// Pairs of a delay and a lag. Without messages, the cursor advances after the delay if it is at least that many
-/// revisions behind. Advancing creates a revision, so without a minimum lag an idle cluster would write forever.
+/// The rules for advancing the cursor while there are no messages, as (delay, minimum lag) pairs. The cursor advances
+/// after a delay if it lags by at least the corresponding number of revisions. Without a minimum lag, an idle cluster
+/// would write forever, because advancing the cursor creates a revision.
 const IDLE_MOVES: [(Millis, u64); 2] = [(Millis(10_000), 100), (Millis(1_000), 10_000)];
 
-/// The delay after which the cursor advances regardless of its lag, if other gateways may be waiting for it.
+/// The delay before the cursor advances if other gateways might be waiting for it. No minimum lag applies in that case.
 const PASS_OVER_AFTER: Millis = Millis(250);
 
 /// The maximum number of transactions in flight for wills and expired sessions.
@@ -189,7 +191,7 @@ impl Router {
         let garbage = elected.sweeper.garbage(mirror, DELETED_MAX);
         let left = mirror.log.bytes() - delete_garbage(mirror, &garbage, &mut operations);
         if left > bytes_max || is_too_old {
-            // Delete somewhat more than necessary, so that cuts are rare.
+            // Delete somewhat more than necessary, so that the log does not reach its size limit again immediately.
             let surplus = if left > bytes_max { left - bytes_max / 16 * 15 } else { 0 };
             let before = Timestamp(clock.time.0.saturating_sub(self.limits.keep.0));
             let through = cut(mirror, surplus, before, &mut head);
@@ -320,8 +322,8 @@ fn campaign(shared: &Shared) -> Txn {
     let elect = records::put_leased(records::router_key(), &(), shared.lease);
     let mut operations = vec![elect];
     if mirror.head().is_none() {
-        // The prefix is stored permanently: with a different prefix, the messages that wait in the history would never
-        // be found.
+        // Store the prefix permanently. If the prefix could change, the router would never find the unrouted messages
+        // under the old prefix.
         operations.push(records::put(records::prefix_key(), &mirror.prefix()));
     }
     let mut txn = with_head(shared, mirror.head().unwrap_or(&first), operations);
@@ -335,7 +337,7 @@ fn with_head(shared: &Shared, head: &Head, mut operations: Vec<Operation>) -> Tx
     operations.push(records::put(records::head_key(), head));
     operations.push(Operation::SetCursor(Box::new(SetCursor {
         name: CURSOR.parse().expect("the name is valid"),
-        // These keys cannot move to another shard while the cursor exists.
+        // While the cursor exists, the keys in its range cannot move to another shard.
         range: Range::prefix(&shared.mirror.prefix().into()),
         holder: shared.lease,
         from: None,
@@ -350,7 +352,7 @@ fn append(mirror: &Mirror, head: &mut Head, operations: &mut Vec<Operation>) {
     let mut bytes = 0;
     for (count, message) in mirror.unrouted().iter().enumerate() {
         bytes += message.content.bytes();
-        // The largest possible value fills most of a command, so it gets its own transaction.
+        // Leave a large message for the next transaction, because the largest possible value fills most of a command.
         let is_too_large = count > 0 && bytes > ROUTED_BYTES_MAX;
         if count >= ROUTED_MAX || is_too_large {
             return;
@@ -378,8 +380,9 @@ fn delete_garbage(mirror: &Mirror, garbage: &[u64], operations: &mut Vec<Operati
     bytes
 }
 
-/// Selects the oldest messages for deletion, until they free `surplus` bytes and no remaining message is from `before`
-/// or earlier. Records the loss in the head, and returns the number of the last selected message.
+/// Selects the oldest messages for deletion. The selection frees at least `surplus` bytes, and includes the messages
+/// published at or before the time `before`, up to the limit for one transaction. Records the loss in the head, and
+/// returns the number of the last selected message.
 fn cut(mirror: &Mirror, mut surplus: usize, before: Timestamp, head: &mut Head) -> u64 {
     let mut through = 0;
     for (number, message) in mirror.log.after(0).take(DELETED_MAX) {

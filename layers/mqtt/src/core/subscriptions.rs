@@ -23,8 +23,8 @@ pub struct Subscription {
     pub id: Option<NonZeroU32>,
     /// Whether the SUBSCRIBE requested the retained messages.
     pub sends_retained: bool,
-    /// If this subscription replaces another, the revision at which the earlier one started. Subscribing again
-    /// therefore loses no waiting messages.
+    /// If this subscription replaces an earlier one, the revision at which the earlier subscription started. Keeping
+    /// that revision means that subscribing again loses no waiting messages.
     pub continues: Option<Revision>,
     /// The revision of the SUBSCRIBE.
     #[serde(skip)]
@@ -48,8 +48,9 @@ pub(crate) struct DeliveryTerms {
     pub(crate) ids: Vec<NonZeroU32>,
 }
 
-/// The levels at which a filter has `+`. Only a few filters of one shape can match a topic, so the number of shapes
-/// bounds the time spent matching a message.
+/// The shape of a topic filter: the levels at which the filter has a `+` wildcard. Among the filters with one shape,
+/// only a few can match a given topic. Limiting the number of shapes therefore bounds the time spent matching a
+/// message.
 pub(crate) type Shape = Vec<usize>;
 
 pub(crate) fn shape_of(filter: &str) -> Shape {

@@ -1,7 +1,8 @@
 //! Finds the messages of the log that no session needs any more.
 //!
-//! A message does not list its recipients. The sweeper therefore files each message under one session that needs it,
-//! the message's *keeper*, and examines the message again only when that session has moved past it.
+//! A message does not list its recipients. The sweeper therefore assigns each message to one session that needs it,
+//! called the message's *keeper*. The sweeper examines the message again only after the keeper's position has passed
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,10 +10,11 @@ use super::message::Message;
 use super::mirror::{Mirror, MqttSession};
 use super::records::SessionId;
 
-/// The maximum number of messages that one sweep examines. Each session found for a message counts as one more.
+/// The maximum work of one sweep. Each examined message counts as one unit, and so does each of its recipients.
 const EXAMINED_MAX: usize = 1 << 14;
 
-/// Each message up to `examined_through` is in one of the three sets.
+/// Finds the logged messages that no session needs. Invariant: each message up to `examined_through` is in one of
+/// `kept`, `doubtful` and `garbage`.
 #[derive(Debug, Default)]
 pub(crate) struct Sweeper {
     examined_through: u64,
@@ -67,7 +69,8 @@ impl Sweeper {
             let recipients: Vec<_> = mirror.recipients(message).collect();
             examined += recipients.len();
             let behind = recipients.into_iter().filter(|(_, session)| session.position() < number);
-            // The session that is furthest behind will need it longest.
+            // Choose the session that is furthest behind as the keeper, because it will need the message for the
+            // longest time.
             match behind.min_by_key(|(_, session)| session.position()) {
                 Some((keeper, _)) => self.kept.entry(keeper.clone()).or_default().insert(number),
                 None => self.garbage.insert(number),

@@ -59,8 +59,8 @@ struct MessagesJson {
     skipped: bool,
 }
 
-/// Returns the messages that match a filter, from after a given revision until now. Without a revision, returns only
-/// the current revision.
+/// Returns the messages that match the parameter `filter` and were published after the revision `after`. Without
+/// `after`, returns only the current revision.
 pub(super) async fn messages(client: &Router, parameters: &Json) -> Result<Json, Error> {
     let filter = parameters["filter"].as_str().unwrap_or("#");
     if !topic::is_filter(filter) {
@@ -68,7 +68,7 @@ pub(super) async fn messages(client: &Router, parameters: &Json) -> Result<Json,
             "this is not a valid topic filter; use one such as home/+/state or home/#".to_owned();
         return Err(Error::Refused(Refused::Invalid { why }));
     }
-    // Read the prefix with the machine's permissions, because every viewer may know it.
+    // Read the prefix with the machine's permissions, because every dashboard user is allowed to know it.
     let prefix = match fixed_prefix(&client.on_behalf_of(Principal::Machine), options()).await? {
         Some(prefix) => prefix,
         None => {
@@ -117,7 +117,8 @@ struct MessageJson<'a> {
     text: Option<String>,
 }
 
-/// `bytes` is null if a retained message was deleted, and `text` if the payload is not text.
+/// Converts a message to JSON. `bytes` is null if a retained message was deleted, and `text` is null if the payload is
+/// not text.
 fn message(topic: &str, change: &KeyChange) -> Json {
     let item = change.item.as_ref();
     let meta = item.and_then(|item| Meta::decode(&item.headers));

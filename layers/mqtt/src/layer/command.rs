@@ -30,7 +30,8 @@ use quorate_cli_common::connect::{ClusterTarget, STATUS_TIMEOUT};
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{Terminal, escaped, json_line, print_data, print_message, table};
 
-/// The role that all devices share. Initially it grants each device its own topics, and operators may change it.
+/// The role that all devices share. Initially the role gives each device access to its own topics. Operators can change
+/// the role.
 const SHARED_ROLE: &str = "mqtt-device";
 
 /// The prefix of a device's own role. The device's name follows it.
@@ -347,7 +348,8 @@ fn grant(prefix: &str, read: bool, write: bool) -> Grant {
     Grant { keys: Range::prefix(&prefix.into()), read, write }
 }
 
-/// One grant for each topic prefix of the options. `prefix` is that of the topics' keys.
+/// Returns one grant for each topic prefix in the command's options. `prefix` is the key prefix under which topics are
+/// stored.
 fn further_grants(new: &NewDevice, prefix: &str) -> Vec<Grant> {
     let read: BTreeSet<_> = new.read.iter().chain(&new.allow).collect();
     let write: BTreeSet<_> = new.write.iter().chain(&new.allow).collect();
@@ -370,7 +372,7 @@ fn topics<'a>(grants: &'a [Grant], prefix: &str, user: &Name) -> Vec<(String, &'
     grants.iter().filter_map(topic).collect()
 }
 
-/// The MQTT address of each machine that answers and has one, in the order of the nodes.
+/// Returns the MQTT address of each responding machine that serves MQTT, sorted by node id.
 fn gateways(status: &ClusterStatus) -> Vec<String> {
     let addresses = status.nodes.iter().filter_map(|node| {
         let port = node.status.as_ref().ok()?.mqtt_port?;

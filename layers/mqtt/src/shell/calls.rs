@@ -16,7 +16,8 @@ use crate::core::{Failure, Reply, Request};
 /// The timeout of a call. The timeout is long enough to outlast a failover.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The delay before a transient failure is reported, which lets the core retry immediately.
+/// The delay before a transient failure is reported to the core. Because of this delay, the core can retry without
+/// waiting.
 const PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) async fn call(client: &Router, request: Request) -> Result<Reply, Failure> {

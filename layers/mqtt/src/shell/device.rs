@@ -31,8 +31,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const READY_TIMEOUT: Duration = Duration::from_secs(3);
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The maximum memory for one user's packets that are being received or wait for the store. Beyond it, each of the
-/// user's connections is read only up to [`OWN_BYTES`].
+/// The maximum memory for one user's packets that are being received or wait for the store. Once the limit is reached,
+/// each of the user's connections buffers at most [`OWN_BYTES`] of input.
 const USER_BYTES_MAX: usize = 64 << 20;
 const OWN_BYTES: usize = 4 << 10;
 
@@ -279,8 +279,9 @@ impl Device {
         allowance
     }
 
-    /// Updates the connection's reservation, and returns its allowance. The next packet's `next_bytes` are reserved in
-    /// full before it is read, so that it can always be completed.
+    /// Updates the connection's budget reservation, and returns the amount of input that the connection can buffer.
+    /// `next_bytes` is the size of the next packet. That size is reserved in full before the packet is read, so that
+    /// reading never stalls halfway through a packet.
     fn allowance(
         &mut self,
         backlog: Option<usize>,

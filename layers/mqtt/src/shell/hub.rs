@@ -1,8 +1,8 @@
 //! Holds the broker behind a lock, and carries out its effects.
 //!
-//! All tasks of a gateway run on one thread, so only a reader of metrics ever waits for the lock. A task gives the
-//! broker its input and wakes the timer task. The timer task advances the broker, so all inputs from one turn of the
-//! runtime are handled in one step.
+//! All tasks of a gateway run on one thread, so the lock is contended only when another thread reads the metrics. A
+//! task gives the broker its input and wakes the timer task. Only the timer task advances the broker, so all inputs
+//! from one turn of the runtime are handled in one step.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -25,7 +25,8 @@ use super::calls;
 use super::outbox::{Outbox, State};
 use crate::core::{Broker, Call, Clock, ConnectionId, Counts, Effect, Gauges, Input};
 
-/// The time that a graceful shutdown waits for the gateway. Without a majority, the gateway cannot revoke its lease.
+/// The time that a graceful shutdown waits for the gateway to revoke its lease. The timeout is needed because the
+/// revocation cannot succeed without a majority.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Lets other threads measure a gateway, and stop it.
@@ -38,13 +39,13 @@ pub struct Monitor {
 
 #[derive(Debug, Default)]
 pub(super) struct Hub {
-    /// `None` before the first device, and while the cluster cannot be reached.
+    /// The current broker. `None` before the first device connects, and while the cluster is unreachable.
     pub(super) broker: Option<Broker>,
     /// The number of the current broker. A reply is delivered only to the broker that made the call.
     run: u64,
     /// The counts of the previous broker, kept while there is no broker.
     counts: Counts,
-    /// The number of connections that the shell refused, and that it closed because of a malformed packet.
+    /// The number of connections that the shell refused, and the number that it closed because of a malformed packet.
     pub(super) refused: u64,
     pub(super) malformed: u64,
     pub(super) outboxes: HashMap<ConnectionId, Outbox>,

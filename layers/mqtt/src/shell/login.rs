@@ -12,8 +12,8 @@ use rmqtt_codec::v5::{Connect, ConnectAckReason as Reason};
 
 use super::calls::TIMEOUT;
 
-/// Returns the device's principal. `peer` is its principal if it sends no password: the owner of its certificate, or
-/// nobody.
+/// Returns the device's principal. If the device sends no password, the result is `peer`, which is either the owner of
+/// its certificate or an anonymous principal.
 ///
 /// # Errors
 /// Fails with the reason code to send to the device.

@@ -21,15 +21,16 @@ use super::calls::{TIMEOUT, call};
 use super::hub::Gateway;
 use crate::core::{Broker, Input, LogLimits, Mirror, Request, records};
 
-/// The TTL of a gateway's lease. A dead gateway's devices count as online for this long, and if that gateway was the
-/// router, logging pauses for as long. A gateway keeps its devices through an outage of up to two thirds of the TTL.
+/// The TTL of a gateway's lease. After a gateway crashes, its devices count as online for this long. If that gateway
+/// was the router, no messages are logged during that time. A running gateway keeps its devices through a cluster
+/// outage of up to two thirds of the TTL.
 const LEASE_TTL: Duration = Duration::from_secs(5);
 
-/// The maximum time that the node may be partitioned or lagging before the gateway disconnects its devices.
+/// The maximum time for which the node can be partitioned or lagging before the gateway disconnects its devices.
 const BEHIND_MAX: Duration = Duration::from_secs(4);
 
-/// The interval at which a gateway without devices checks whether another gateway has had any. If so, it starts a
-/// broker, so that it can take over as the router.
+/// The interval at which a gateway without devices checks whether a device has ever connected to another gateway. If
+/// so, the idle gateway starts a broker, so that it can take over as the router.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The time that an observer waits for the first router before it logs a warning. A machine's gateway needs one
@@ -51,8 +52,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a failure.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// The pause after a poll that returned no changes for the broker. The pause keeps other writers from causing many
-/// polls.
+/// The pause after a poll that returned no changes for the broker. Without the pause, every write to unrelated keys
+/// could cause another poll.
 const IDLE_PAUSE: Duration = Duration::from_millis(1);
 
 /// The number of changes given to the broker at once, and the maximum time spent on changes before yielding.
@@ -138,8 +139,8 @@ async fn has_key(gateway: &Gateway, range: Range) -> bool {
     found.is_ok_and(|found| found.result.item().is_some())
 }
 
-/// Waits until this shard owns all keys under `mqtt_prefix`, because a broker relies on a single order of revisions.
-/// Devices are refused until then.
+/// Waits until this shard owns all keys under `mqtt_prefix`. A broker cannot span shards, because it relies on a single
+/// order of revisions. Devices are refused during the wait.
 async fn wait_for_prefix(gateway: &Gateway) {
     let mut log_at = Instant::now();
     while gateway.node.with_standing(|it| it.shard.is_some()) {
@@ -184,7 +185,8 @@ async fn wait_for_router(gateway: &Gateway) {
     }
 }
 
-/// Completes when there has been no router for too long. Without one, no will is published and no message is logged.
+/// Completes when the cluster has had no router for too long. Without a router, no will message is published and no
+/// message is logged.
 async fn miss_router(gateway: &Gateway) {
     let mut seen_at = Instant::now();
     while seen_at.elapsed() < ROUTER_ABSENT_MAX {

@@ -1,7 +1,8 @@
 //! MQTT over WebSocket (RFC 6455): the upgrade, and the frames.
 //!
-//! Frames are only an envelope here, so they are unwrapped as their bytes arrive. A library would buffer each complete
-//! frame, which would let an unauthenticated client hold as much memory as a user's largest packet.
+//! MQTT does not depend on frame boundaries, so this module extracts the payload bytes as they arrive. A WebSocket
+//! library would buffer each complete frame. An unauthenticated client could then hold as much memory as the largest
+//! packet that a user can send.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -13,7 +14,7 @@ pub(super) const REQUEST_BYTES_MAX: usize = 8 << 10;
 
 const HEADERS_MAX: usize = 64;
 
-/// The standard appends this to the client's key.
+/// The constant that RFC 6455 appends to the client's key to compute `Sec-WebSocket-Accept`.
 const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
 const LAST: u8 = 0x80;
@@ -33,7 +34,8 @@ pub(super) const NOT_HTTP: &str = "HTTP/1.1 400 Bad Request\r\nConnection: close
 pub(super) struct Upgrade {
     pub(super) request_bytes: usize,
     pub(super) response: String,
-    /// Whether the request may come from an arbitrary web page. If so, only a password authenticates the device.
+    /// Whether the request might come from an arbitrary web page. If so, the device can authenticate only with a
+    /// password.
     pub(super) is_foreign: bool,
 }
 
@@ -100,7 +102,7 @@ pub(super) fn close() -> Bytes {
 pub(super) struct Frames {
     /// The received bytes that have not been unwrapped yet.
     pub(super) raw: BytesMut,
-    /// The number of bytes remaining in the current frame, and the mask for the next ones.
+    /// The number of payload bytes remaining in the current frame, and the mask that applies to the next payload bytes.
     left: u64,
     mask: [u8; 4],
     /// The answer to the last ping.

@@ -22,8 +22,8 @@ const UNREACHABLE: &str = "start the new shard with `quorate serve` and its own 
     If you connect through a tunnel, also forward one of the new shard's ports. With TLS, its \
     certificates must come from this cluster's certificate authority";
 
-/// The maximum size of an empty state, which may hold one record with the state machine version. Two records would
-/// exceed this size.
+/// The maximum size of the state of an empty cluster. An empty cluster can hold one record, for the state machine
+/// version. Two records would exceed this size.
 const VERSION_RECORD_BYTES_MAX: u64 = 400;
 
 /// The result of adding a cluster to the map.
@@ -104,13 +104,14 @@ pub async fn enter(
     let node = coordinator_status(&candidate).await?;
     check_empty(&node)?;
     if node.rules < first.node.rules {
-        // A shard with an older version would ignore quotas, for example.
+        // Refuse an older state machine version, because such a shard would ignore newer features, such as quotas.
         let why = "that cluster has an older state machine version than the first shard";
         return Err(
             Failure::refused(why).hint("upgrade it, and run `quorate upgrade finish` there")
         );
     }
-    // Each registry has its own revocation list, and a shard trusts every machine that is not on it, so copy the list.
+    // Copy the list of revoked certificates to the new shard. Each registry has its own list, and a shard trusts every
+    // machine that is not on its list.
     for serial in first.node.revoked {
         Operator::new(&client).admin(AdminCommand::Revoke { serial }, timeout).await?;
     }
@@ -123,8 +124,8 @@ pub async fn enter(
     Ok(Entered::Added(id))
 }
 
-/// Returns the status of the candidate's coordinator. The status of a shard that belongs to another map is not
-/// requested, because that may need a login.
+/// Returns the status of the candidate's coordinator. If the candidate is already a shard, returns the node status that
+/// shows this instead, because requesting a shard's full status can need a login.
 async fn coordinator_status(candidate: &Shard) -> Result<NodeStatus, Failure> {
     let nodes = Operator::new(&candidate.client).status(STATUS_TIMEOUT).await.nodes;
     match nodes.into_iter().filter_map(|it| it.status.ok()).find(|it| it.shard.is_some()) {

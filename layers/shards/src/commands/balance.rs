@@ -25,8 +25,8 @@ use quorate_cli_common::output::{
 /// The duration of the load measurement.
 const LOAD_WINDOW: Duration = Duration::from_secs(2);
 
-/// A move may miss its target amount by `1 / TOLERANCE`, in order to end at a short key. A shard may deviate from the
-/// mean by twice that.
+/// A move is allowed to miss its target amount by a fraction of `1 / TOLERANCE`, so that its range can end at a short
+/// key. A shard counts as balanced if it deviates from the mean by at most twice that fraction.
 const TOLERANCE: u64 = 10;
 
 /// The minimum mean load, in requests per second. A lower load is only noise.
@@ -168,8 +168,8 @@ async fn plan(
     Ok(steps)
 }
 
-/// Returns the amount that each shard above the mean gives to each shard below it. Returns nothing if all shards are
-/// near the mean.
+/// Returns the transfers from shards above the mean weight to shards below it, as (source, target, amount). Returns no
+/// transfers if all shards are near the mean.
 fn transfers(weights: &BTreeMap<ShardId, u64>) -> Vec<(ShardId, ShardId, u64)> {
     let mean = weights.values().sum::<u64>() / (weights.len() as u64).max(1);
     let mut transfers = Vec::new();
@@ -197,10 +197,10 @@ fn weight(size: Size, by: Measure) -> u64 {
     }
 }
 
-/// Finds where to cut a range, so that the keys before the cut weigh about `wanted`.
+/// Finds the key at which to split a range, so that the size or load of the keys before it is about `wanted`.
 ///
-/// The search prefers a short key for the cut. That keeps keys with a common prefix together, and such keys are often
-/// used together.
+/// The search prefers to split at a short key. That keeps keys with a common prefix on one shard, and such keys are
+/// often used together.
 struct Search {
     by: Measure,
     wanted: u64,
@@ -225,7 +225,8 @@ impl Search {
         }
         let seen = weight(self.seen, self.by);
         let is_leased = item.lease != LeaseId::NONE;
-        // Do not cut between adjacent leased keys, which may be the queue of a lock.
+        // Do not split between two adjacent keys that both have leases, because they might belong to the queue of one
+        // lock.
         let last = self.last.as_ref().filter(|(_, was_leased)| !(*was_leased && is_leased));
         if let Some((last, _)) = last.filter(|_| seen >= self.wanted - self.wanted / TOLERANCE) {
             let key = item.key.as_bytes();
@@ -241,8 +242,8 @@ impl Search {
         ControlFlow::Continue(())
     }
 
-    /// Returns the cut (`None` for the whole range) and the size that it moves. Returns `None` if no move would improve
-    /// the balance.
+    /// Returns the key at which to split (`None` to move the whole range), and the size of the keys that would move.
+    /// Returns `None` if no move would improve the balance.
     fn finish(self) -> Option<(Option<Key>, Size)> {
         let is_beyond = self.is_beyond();
         let (end, size) = match self.best {

@@ -1,5 +1,5 @@
-//! `shard move` and `shard cancel`. The source shards carry out a move; this module validates it, orders it and tracks
-//! its progress.
+//! `shard move` and `shard cancel`. The source shards carry out a move. This module validates the move, sends the move
+//! order, and tracks its progress.
 
 use futures::future::{join_all, try_join_all};
 use quorate_client::router::command::{Range, ShardCommand, ShardError};
@@ -62,7 +62,8 @@ pub(super) async fn carry_out(shards: &Shards, range: &Range, to: ShardId) -> Re
     progress("");
     if let Some(followed) = followed {
         let keys = followed?;
-        // The map is only a hint, so the move is complete without it.
+        // Ignore a timeout of this wait. The shard map is only a routing hint, so the move is complete even if the map
+        // is not updated yet.
         shards.wait_for_map(|map| map.split(range).iter().all(|(_, owner)| *owner == to)).await;
         return Ok(keys);
     }
@@ -82,11 +83,12 @@ pub(super) async fn carry_out(shards: &Shards, range: &Range, to: ShardId) -> Re
 impl<'a> Move<'a> {
     async fn check(shards: &'a Shards, range: &Range, to: ShardId) -> Result<Self, Failure> {
         let target = shards.get(to)?;
-        // A shard that is not involved in the move may be down.
+        // Ask each shard only once at first, because the move can proceed while an uninvolved shard is down.
         let mut survey = shards.survey_once().await;
         if survey.silent.contains_key(&to) || !ranges::without(range, survey.accounted()).is_empty()
         {
-            // Ask again: a failover may be in progress, or a slice may have moved between the queries to two shards.
+            // Ask again, with retries. A failover may be in progress, or a slice may have moved after one shard
+            // responded and before the other did.
             survey = shards.survey().await;
         }
         survey.expect(to)?;
@@ -110,8 +112,8 @@ impl<'a> Move<'a> {
                 planned.sources.push(shards.get(*id)?);
                 check_cursors(shards, report, &owned).await?;
                 planned.keys += measure::count(&report.reader, &owned).await;
-                // Skip a move that is already in progress: it was checked before, and its ranges change during the
-                // check.
+                // Do not check a move that is already in progress. It was checked when it started, and its ranges would
+                // change during the check.
                 if report.status.order.is_none() {
                     parts.push((report, owned));
                 }
@@ -140,7 +142,7 @@ impl<'a> Move<'a> {
         }
     }
 
-    /// Sends the order to each source shard. If one refuses, the others are stopped.
+    /// Sends the move order to each source shard. If a source refuses, cancels the order on the other sources.
     async fn begin(&self) -> Result<(), Failure> {
         let (range, to) = self.order.clone();
         for source in &self.sources {
@@ -233,7 +235,7 @@ pub(super) async fn check_cursors(
     }
 }
 
-/// Fails unless these ranges of these shards fit into the target.
+/// Fails unless the target has enough space for the keys in `parts`, which lists each source shard with its ranges.
 async fn check_room(target: &Report, parts: &[(&Report, Vec<Range>)]) -> Result<(), Failure> {
     // Measuring reads every value, so skip it if the sources' entire data would fit.
     if parts.iter().map(|(source, _)| source.node.live_bytes).sum::<u64>() <= target.room() {
@@ -259,7 +261,8 @@ pub(super) fn expect_capacity(target: &Report, bytes: u64) -> Result<(), Failure
     )))
 }
 
-/// Cancels a shard's order if `wanted` matches it, and waits for the slice in progress. Returns the cancelled order.
+/// Cancels a shard's move order if `wanted` returns `true` for it, and waits until the current slice has moved. Returns
+/// the cancelled order.
 async fn stop(
     shard: &Shard,
     wanted: impl Fn(&(Range, ShardId)) -> bool,
@@ -308,7 +311,8 @@ pub(super) async fn cancel(
                 let range = ranges::json(&range);
                 cancelled.push(StoppedJson { from: shard.id.0, to: to.0, range });
             }
-            // The usual reason to cancel is a target that is down.
+            // Report an unavailable shard and continue, because the usual reason to cancel a move is that its target is
+            // down.
             Err(failure) if failure.is(Code::Unavailable) => lines.push(failure.to_string()),
             Err(failure) => return Err(failure),
         }

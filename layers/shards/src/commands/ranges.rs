@@ -12,7 +12,7 @@ use quorate_cli_common::exit::Failure;
 
 pub(super) fn parse(keys: MovedKeys) -> Result<Range, Failure> {
     let range = match keys.prefix {
-        // An unset variable in a script must not move everything.
+        // Reject an empty prefix, so that an unset variable in a script cannot move all keys.
         Some(prefix) if prefix.is_empty() => {
             return Err(Failure::usage("--prefix is empty; to move all keys, use --from ''"));
         }
@@ -80,7 +80,7 @@ enum RangeJson<'a> {
     },
 }
 
-/// `to` is null at the end of the key space.
+/// Converts a range to JSON. `to` is null if the range extends to the end of the key space.
 pub(super) fn json(range: &Range) -> Json {
     let from = BytesField::new("from", range.first().as_bytes());
     let end = range.end();

@@ -98,8 +98,8 @@ pub(super) async fn take_out(shards: &Shards, id: ShardId) -> Result<(), Failure
     send_when_unused(shards.first(), ShardCommand::Remove { shard: id }, shards.timeout).await
 }
 
-/// Sends a command, and retries while the shard is still in use. Transactions, the last slice and the new owners'
-/// claims need a moment to finish.
+/// Sends a command, and retries while it is refused because the shard is still in use. The shard stays in use briefly,
+/// until its transactions, its last slice and the new owners' claims have finished.
 async fn send_when_unused(
     to: &Shard,
     command: ShardCommand,

@@ -1,4 +1,4 @@
-//! `shard resume`: a shard that has lost data gets the ranges that no other shard owns.
+//! `shard resume`: makes a shard that has lost data the owner of all ranges that no other shard owns.
 //!
 //! The shard's own state cannot be trusted to show what it owns: the shard may have forgotten that it gave a range
 //! away, or received one.
@@ -63,14 +63,16 @@ pub(super) async fn resume(
     }
     print_message(&plan.describe(id, gone));
     confirm(yes, "Continue?")?;
-    // Two identical surveys also rule out a move between the responses of two shards.
+    // Survey the shards again and compare the plans. This also detects keys that moved during the first survey, after
+    // one shard responded and before another did.
     if make_plan(shards, id, gone).await? != plan {
         return Err(Failure::refused(
             "keys have moved in the meantime, so nothing was changed; try again",
         ));
     }
     if is_needed {
-        // The last owner of these keys may have used any revision so far, so jump past them all.
+        // Raise the shard's revision above every revision recorded in the map, because the previous owner of these keys
+        // may have used any of them.
         let claimed = shards.map.owners.iter().map(|(_, owner)| owner.revision).max();
         jump_past(&shard.client, claimed.unwrap_or_default(), shards.timeout, &Terminal).await?;
         shard.send(ShardCommand::Resume { owned: plan.owned.clone() }).await?;
@@ -86,8 +88,8 @@ pub(super) async fn resume(
     Ok(CommandOutput::done(format!("{id} now owns {}", ranges::show_all(&plan.owned)), json))
 }
 
-/// Restores to the map the shards that the first shard has forgotten but another shard knows. Otherwise the first shard
-/// would take their ranges, and reuse their numbers.
+/// Repairs the first shard's map after data loss, by adding the shards that are missing from it but known to another
+/// shard. Otherwise the first shard would take over their ranges, and reuse their numbers.
 pub(super) async fn recall_shards(shards: &Shards) -> Result<(), Failure> {
     shards.expect_sharded()?;
     let first = shards.first();
@@ -103,7 +105,8 @@ pub(super) async fn recall_shards(shards: &Shards) -> Result<(), Failure> {
     let fullest = maps.max_by_key(|map| (map.last, map.version)).unwrap_or(&own.map);
     for id in (own.map.last.0..fullest.last.0).map(|before| ShardId(before).next()) {
         let known = fullest.shards.get(&id);
-        // A shard that was removed is added and removed again, only to use up its number.
+        // If the shard had been removed, add a placeholder and remove it again, so that the shard's number is never
+        // reused.
         let nowhere = || Site { cluster: ClusterId(id.0.into()), addresses: Vec::new() };
         let new = known.cloned().unwrap_or_else(nowhere);
         first.send(ShardCommand::Add { own: own.map.shards[&own.id].clone(), new }).await?;
@@ -150,7 +153,7 @@ async fn make_plan(shards: &Shards, id: ShardId, gone: Option<ShardId>) -> Resul
     })
 }
 
-/// Waits until no keys are being moved. `Resume` would drop a slice that arrived after the survey.
+/// Waits until no keys are being moved, because `Resume` would drop a slice that arrived after the survey.
 async fn wait_quiet(
     shards: &Shards,
     id: ShardId,

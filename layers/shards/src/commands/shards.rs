@@ -34,7 +34,7 @@ pub(super) struct Shard {
     pub(super) addresses: Vec<String>,
     /// A client pinned to this shard.
     pub(super) client: Router,
-    /// `None` for a cluster that is in no map.
+    /// The shard's cluster id, or `None` for a cluster that is not sharded.
     cluster: Option<ClusterId>,
     timeout: Duration,
     /// The address of the shard's coordinator at the last poll.
@@ -61,7 +61,7 @@ impl Shards {
         let mut entry = Shard::new(ShardId::FIRST, &target.addresses, client, timeout);
         let status = match entry.look().await {
             Ok(report) => report.status,
-            // Any node or observer has a map.
+            // If the coordinator is unreachable, get the shard map from any node or observer.
             Err(_) => match entry.client.shard_status(timeout).await? {
                 Some(status) => status,
                 None => entry.report().await?.status,
@@ -75,8 +75,8 @@ impl Shards {
             }
         }
         shards.connect(&entry.client)?;
-        // Prefer the given addresses, which work even if those in the map are outdated. An observer's address cannot be
-        // used in that way.
+        // Prefer the addresses that the user gave, because they work even if the addresses in the map are outdated. Do
+        // this only if they led to the coordinator, which an observer's address does not.
         let is_of_machines = entry.coordinator.get_mut().is_some();
         match shards.all.get_mut(&status.id) {
             Some(own) if is_of_machines => {
@@ -205,7 +205,8 @@ impl Shard {
         let reader = self.client.via(&address).map_err(|why| self.down(why))?;
         let timeout = STATUS_TIMEOUT + reader.connection().links().setup_time();
         let status = match node.shard {
-            // A cluster that has not joined has no users either, so it would refuse a login.
+            // Do not request the shard status of a cluster that has not joined yet. That cluster has no users, so it
+            // would refuse the login.
             None => None,
             Some(_) => reader.shard_status(timeout).await.map_err(|error| match error {
                 Error::Unavailable { why } => self.down(why),
@@ -276,8 +277,8 @@ impl Report {
         self.node.state_bytes_max.saturating_sub(self.node.live_bytes)
     }
 
-    /// Returns the range that the shard was ordered to give away or, without an order, the slice that it is still
-    /// delivering.
+    /// Returns the range that the shard is moving, and the target shard. The range comes from the move order or, if
+    /// there is no order, from the slice that the shard is still delivering.
     pub(super) fn moving(&self) -> Option<&(Range, ShardId)> {
         let outgoing = self.status.outgoing.as_ref().filter(|(range, _)| !range.is_empty());
         self.status.order.as_ref().or(outgoing)

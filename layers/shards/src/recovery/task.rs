@@ -54,7 +54,7 @@ async fn run(
         it.shard.is_some() && it.view.as_ref().map(|view| view.coordinator) == it.node
     };
     loop {
-        // The sender lives as long as `node`.
+        // The wait cannot fail, because the channel's sender lives as long as `node`.
         drop(standing.wait_for(coordinates).await);
         let host = OwnShard {
             node: node.link(),
@@ -71,7 +71,8 @@ async fn run(
 
 struct OwnShard {
     node: OwnLink,
-    /// Used only to obtain routers for single shards, because a command must never follow a redirection.
+    /// A router that is used only to obtain the routers for individual shards. Commands are not sent through it,
+    /// because a command must never be redirected to another shard.
     shards: Router,
     began: Instant,
     logged_at: Cell<Option<Instant>>,
@@ -87,8 +88,8 @@ impl Host for OwnShard {
     }
 
     async fn send(&self, to: ShardId, command: ShardCommand) -> Result<Answer, Error> {
-        // Report a routing error as unavailability. Only a response from that shard may count as a failure of the
-        // command.
+        // Report a routing error as unavailability, because only a response from the target shard proves that the
+        // command failed.
         let shard = self.shards.shard(to);
         let shard = shard.map_err(|error| Error::Unavailable { why: error.to_string() })?;
         let options = ChangeOptions::default().timeout(TIMEOUT);

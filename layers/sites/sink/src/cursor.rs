@@ -1,8 +1,8 @@
 //! The database's cursor in the cluster. Its only purpose is to keep the cluster from compacting changes that the
 //! database does not have yet.
 //!
-//! The sink never reads its position from the cursor. The cursor may therefore lag, may be held by another sink, and
-//! moves back if the database does.
+//! The sink reads its position from the database, never from the cursor. It is therefore harmless if the cursor lags,
+//! or if another sink holds it. If the database is rolled back, the cursor moves back too.
 
 use std::time::Duration;
 
@@ -19,11 +19,11 @@ use crate::error::{Error, Fault};
 /// The minimum interval between two moves of the cursor. Each move creates a revision.
 const MOVE_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The number of revisions by which the cursor must lag before it moves without new rows. Otherwise two sinks would
-/// keep triggering each other's moves.
+/// The minimum lag, in revisions, at which the cursor moves even though no new rows were written. Each move creates a
+/// revision, so without a minimum two sinks would keep triggering each other's moves.
 const IDLE_REVISIONS_MIN: u64 = 100;
 
-/// The maximum time for which a move of the cursor may block the sink.
+/// The maximum time for which a move of the cursor can block the sink.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The TTL of the cursor's lease. After a sink is killed, the next sink can move the cursor once this time has passed.
@@ -79,7 +79,8 @@ impl Cursor {
                     self.name
                 ))));
             }
-            // The cluster is behind the database. The next attempt determines why.
+            // The cluster's revision is lower than the database's position. End this attempt, so that the next attempt
+            // determines the cause.
             Err(ClientError::Failed(CommandError::Future { .. })) => return Err(Fault::Overtaken),
             Err(error @ ClientError::Refused(Refused::Denied(_))) => {
                 return Err(Fault::Fatal(Error::Refused(format!(

@@ -103,7 +103,7 @@ pub(crate) async fn count_losses(client: &Client) -> Result<u64, Fault> {
 
 /// Returns the tail of the database's history as of `position`.
 pub(crate) async fn tail(client: &Client, position: SinkPosition) -> Result<Tail, Fault> {
-    // Use a single statement, because another sink may concurrently turn rows into a gap.
+    // Use a single statement, because another sink can concurrently prune rows and record them as a gap.
     let sql = "SELECT (SELECT coalesce(max(revision), 0) FROM gaps WHERE history = $1), last.*
         FROM sink LEFT JOIN (
             SELECT revision, round(extract(epoch FROM time) * 1000)::bigint FROM changes
@@ -121,8 +121,8 @@ pub(crate) async fn tail(client: &Client, position: SinkPosition) -> Result<Tail
 
 /// Deletes one batch of the oldest revisions that are older than `keep`. Returns the number of deleted rows.
 ///
-/// The deleted revisions are recorded as a gap, so that a sibling does not mistake their absence for a period without
-/// changes.
+/// The deleted revisions are recorded as a gap. Otherwise a sink that copies from this database would assume that those
+/// revisions had no changes.
 pub(crate) async fn prune(client: &mut Client, keep: Duration) -> Result<u64, Fault> {
     let sql = format!(
         "SELECT history, revision FROM (
@@ -159,8 +159,8 @@ pub(crate) struct Advance<'a> {
 }
 
 impl<'a> Advance<'a> {
-    /// Starts the transaction. Fails with [`Fault::Raced`] unless the position is `from`. Any other sink blocks here
-    /// until this transaction has ended.
+    /// Starts the transaction. Fails with [`Fault::Raced`] unless the position is `from`. Any other sink that calls
+    /// this function blocks until this transaction has ended.
     pub(crate) async fn begin(
         client: &'a mut Client,
         from: SinkPosition,
@@ -208,14 +208,15 @@ impl<'a> Advance<'a> {
         self.execute_for(&sql, rows).await
     }
 
-    /// Sets the cluster of the new position. The cluster changes only on an adoption.
+    /// Sets the cluster id that belongs to the new position. The id changes only when the sink adopts another cluster.
     pub(crate) async fn set_cluster(&self, cluster: ClusterId) -> Result<(), Fault> {
         let sql = "UPDATE sink SET cluster = $1::text::uuid";
         self.transaction.execute(sql, &[&cluster.to_string()]).await?;
         Ok(())
     }
 
-    /// Empties `current`. `TRUNCATE` would block readers, and would show an empty table to a sibling's older snapshot.
+    /// Empties the table `current`. Uses `DELETE`, because `TRUNCATE` would block readers, and would make the table
+    /// appear empty to another sink that is copying from an older snapshot.
     pub(crate) async fn clear_current(&self) -> Result<(), Fault> {
         Ok(self.transaction.batch_execute("DELETE FROM current").await?)
     }

@@ -4,7 +4,8 @@ use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
-/// The password from `PGPASSWORD`, else from the password file. `wanted` is host, port, database and user.
+/// Returns the password from `PGPASSWORD` if that is set, and otherwise from the password file. `wanted` holds the
+/// host, port, database and user.
 pub(crate) fn find(wanted: [&str; 4]) -> Result<Option<String>, String> {
     if let Some(password) = variable("PGPASSWORD") {
         return Ok(Some(password));
@@ -19,7 +20,7 @@ pub(crate) fn find(wanted: [&str; 4]) -> Result<Option<String>, String> {
         Err(error) if error.kind() == ErrorKind::NotFound || !is_named => return Ok(None),
         Err(error) => return Err(format!("cannot read {}: {error}", path.display())),
     };
-    // Allow group access, which is how a service reads a file that root owns.
+    // Allow group access, because a service needs it to read a file that root owns.
     if path.metadata().is_ok_and(|found| found.permissions().mode() & 0o007 != 0) {
         let path = path.display();
         return Err(format!("every user can read the passwords in {path}; run `chmod o= {path}`"));

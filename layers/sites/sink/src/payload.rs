@@ -13,8 +13,8 @@ const JSON_DEPTH_MAX: usize = 128;
 /// The maximum length of a number, and the maximum exponent.
 const DIGITS_MAX: usize = 1_000;
 
-/// The maximum sum of all exponents in a value. The server prints `1e1000` with all its zeros, and a value that it
-/// cannot print can be neither copied nor dumped.
+/// The maximum sum of all exponents in a value. PostgreSQL prints `1e1000` with all its zeros, so large exponents can
+/// make a value too long to print. Such a value could be neither copied nor dumped.
 const EXPONENTS_MAX: usize = 16 << 20;
 
 /// The most specific type of a value: JSON is also text, and text is also bytes. The SQL in `row` uses these numbers.
@@ -89,7 +89,8 @@ fn check_limits(json: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// The length of a string after its opening quote. `None` if it has `\u0000`, or half of a surrogate pair.
+/// Returns the length of a JSON string, counted from after its opening quote. Returns `None` if the string contains
+/// `\u0000`, or half of a surrogate pair.
 fn string_length(json: &[u8]) -> Option<usize> {
     let code_at = |at: usize| {
         let digits = json.get(at..at + 6)?.strip_prefix(b"\\u")?;

@@ -3,15 +3,16 @@
 use quorate_client::Revision;
 use quorate_protocol::time::Timestamp;
 
-/// The offset that each adoption adds to the cluster's own history number. Sites that make the same adoptions therefore
-/// get the same numbers.
+/// The amount that each adoption (`--adopt-cluster`) adds to the history number. The amount is fixed, so that sites
+/// that adopt the same clusters get the same history numbers.
 pub(crate) const HISTORIES_PER_ADOPTION: u64 = 1_000_000;
 
 /// The position up to which a database has all changes, apart from its gaps. Positions are ordered in the same way as
 /// their changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SinkPosition {
-    /// Increases when the cluster may have lost changes: on `abandon-data`, `rebuild` and `--adopt-cluster`.
+    /// The history number, which increases whenever the cluster may have lost changes: on `abandon-data`, `rebuild` and
+    /// `--adopt-cluster`.
     pub(crate) history: u64,
     pub(crate) revision: Revision,
 }
@@ -35,7 +36,7 @@ impl SinkPosition {
     }
 }
 
-/// The most recent part of one history in a database, for comparison with the cluster's history.
+/// A summary of the database's most recent changes in one history. The sink compares it with the cluster's history.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Tail {
     /// The database has all changes after this revision.

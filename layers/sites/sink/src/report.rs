@@ -68,7 +68,8 @@ impl Report {
         }
     }
 
-    /// The database is at `revision`, and the cluster was at `goal` when this attempt began.
+    /// Reports progress. `revision` is the database's position, and `goal` is the cluster's revision at the start of
+    /// this attempt.
     pub(crate) fn progress(&mut self, revision: Revision, goal: Revision) {
         self.metrics.up.store(1, Relaxed);
         self.metrics.revision.store(revision.0, Relaxed);

@@ -11,14 +11,16 @@ use tokio_postgres::types::ToSql;
 
 use crate::payload::{Form, is_text, time_in_field};
 
-/// The maximum length of a key that gets a `key_text`. An index entry must fit into a third of a page.
+/// The maximum length of a key for which `key_text` is filled in. The column is indexed, and a PostgreSQL index entry
+/// must fit into a third of a page.
 const KEY_TEXT_BYTES_MAX: usize = 2_048;
 
-/// The number of rows, and of bytes, at which a statement takes no further rows.
+/// The maximum number of rows in one statement, and the size at which a statement takes no further rows.
 pub(crate) const ROWS_MAX: usize = 8_192;
 const BYTES_MAX: usize = 4 << 20;
 
-/// A table made of the parameters from [`columns`]. The server derives text and JSON, so each value is sent once.
+/// A subquery that turns the array parameters from [`columns`] into a table. PostgreSQL derives the text and JSON
+/// columns from the bytes, so each value is sent only once.
 pub(crate) const UNNEST: &str = "(
     SELECT *,
         CASE WHEN key_is_text THEN convert_from(key, 'UTF8') END AS key_text,
@@ -71,7 +73,7 @@ impl<'a> Row<'a> {
         numbered.map(row).collect()
     }
 
-    /// A row for `current` only.
+    /// Creates a row that is written only to the table `current`, not to `changes`.
     pub(crate) fn of_item(item: &'a Item, time_field: Option<&str>) -> Self {
         let (form, device_time_us) = examine(item, time_field);
         Self {
@@ -96,7 +98,8 @@ impl<'a> Row<'a> {
     }
 }
 
-/// The form of a value, and the device's time: from the named field if the value has it, else from the header.
+/// Returns the form of a value, and its device time. The time comes from the JSON field `time_field` if the value has
+/// that field, and otherwise from the item's headers.
 fn examine(item: &Item, time_field: Option<&str>) -> (Form, Option<u64>) {
     let value = item.value.as_bytes();
     let form = Form::of(value);

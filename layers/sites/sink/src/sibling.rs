@@ -17,7 +17,7 @@ use crate::source::SourceCluster;
 use crate::target::{Connection, DatabaseTarget};
 use crate::timeout::DatabaseTimeout;
 
-/// The copy lists the sink's columns explicitly, because users may add their own.
+/// The columns to copy. They are listed explicitly, because users can add their own columns to the tables.
 const CHANGES: &str = "cluster, history, revision, ordinal, time, author, kind, key, key_text, value, \
     value_text, value_json, headers, device_time";
 const CURRENT: &str =
@@ -28,7 +28,7 @@ const CURRENT: &str =
 const IS_ACTIVE: &str =
     "SELECT updated BETWEEN now() - interval '20 seconds' AND clock_timestamp() FROM sink";
 
-/// A snapshot of a sibling that is ahead of us.
+/// A snapshot of a sibling database whose position is ahead of this database's position.
 pub(crate) struct Sibling<'a> {
     pub(crate) target: &'a DatabaseTarget,
     connection: Connection,
@@ -41,7 +41,8 @@ pub(crate) struct Sibling<'a> {
 
 /// Chooses the sibling to copy from. Returns `None` if no sibling is ahead of us.
 ///
-/// A recorded gap is permanent, so this function fails while a sibling that might close the gap is unreadable.
+/// Fails if a sibling that might close the gap is unreadable. Waiting for that sibling is better than recording the
+/// gap, because a recorded gap is permanent.
 pub(crate) async fn choose<'a>(
     targets: &'a [DatabaseTarget],
     ours: &Stored,
@@ -82,7 +83,7 @@ impl<'a> Sibling<'a> {
             return Ok(None);
         };
         stored.check_prefix(&ours.prefix)?;
-        // Skip our own database: all sites may share one list of siblings.
+        // Skip this sink's own database. It can appear in the list, because all sites can share one list of siblings.
         if stored.cursor == ours.cursor {
             return Ok(None);
         }
@@ -168,8 +169,8 @@ impl<'a> Sibling<'a> {
     }
 }
 
-/// Returns whether a sibling's positions are comparable with ours. While we adopt a cluster, the sibling may follow
-/// either the old cluster or the new one.
+/// Returns whether a sibling's positions are comparable with this database's positions. During the adoption of a
+/// cluster, the sibling is allowed to follow either the old cluster or the new one.
 fn has_comparable_positions(
     theirs: &Stored,
     ours: &Stored,

@@ -29,8 +29,8 @@ use crate::timeout::DatabaseTimeout;
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// The maximum number of batches from the cluster that may wait for the database. At this limit, the sink stops
-/// reading. One transaction writes all waiting batches.
+/// The maximum number of batches from the cluster that can wait to be written to the database. At this limit, the sink
+/// stops reading. One transaction writes all waiting batches.
 const BATCHES_MAX: usize = 16;
 
 /// The interval at which old rows are deleted.
@@ -70,7 +70,8 @@ pub struct Sink {
     /// Whether the database has accepted the sink at least once. Before that, a refusal is more likely a configuration
     /// mistake than an incident.
     has_started: bool,
-    /// The number of times that compaction has overtaken the sink since it last caught up.
+    /// The number of times that the cluster has compacted changes that the sink still needed, since the sink last
+    /// caught up.
     overtaken: u32,
     pause: Duration,
     prune_at: Instant,
@@ -171,8 +172,8 @@ impl Sink {
         }
     }
 
-    /// Returns the reason why the cluster does not continue the database's history, if it does not. The message ends
-    /// with the condition under which to adopt the cluster.
+    /// Returns an explanation if the cluster does not continue the database's history, or `None` if it does. The
+    /// explanation ends by saying in which case the operator should adopt the cluster.
     async fn mismatch(
         &self,
         stored: &Stored,
@@ -252,8 +253,8 @@ impl Sink {
             info!(changes, gaps_left = sibling.gaps(), "filled");
             return Ok(());
         }
-        // Starting at the oldest revision loses the least data. But a full history compacts that revision within a
-        // second, so after repeated failures start later.
+        // Starting at the oldest revision loses the least data. However, if the cluster's history is full, that
+        // revision is compacted within a second. After repeated failures, start at a later revision.
         let revision = match self.overtaken {
             0 | 1 => source.oldest,
             2 => Revision(source.oldest.0.midpoint(source.newest.0)),
@@ -289,7 +290,7 @@ impl Sink {
         Ok(())
     }
 
-    /// Reads and writes at the same time, until one of them fails.
+    /// Reads from the cluster and writes to the database concurrently, until reading or writing fails.
     async fn follow(
         &mut self,
         connection: Connection,
@@ -301,7 +302,8 @@ impl Sink {
         let range = self.range();
         let metrics = self.metrics();
         let reading = async {
-            // The reader's error comes through the channel, after the changes that it has fetched.
+            // Send the reader's error through the channel, so that the changes fetched before the error are written
+            // first.
             if let Err(fault) = source.follow(&client, (&range, tail), &sender).await {
                 drop(sender.send(Err(fault)).await);
             }
@@ -404,8 +406,8 @@ fn merge(received: impl Iterator<Item = Result<Batch, Fault>>) -> (Option<Batch>
     (merged, None)
 }
 
-/// Keeps the cluster's revision up to date in the metrics, and returns when a new history has started or the cluster is
-/// behind the database. A watch detects neither while the cluster's revisions are below the database's.
+/// Polls the cluster's revision for the metrics. Returns if the cluster starts a new history, or falls behind the
+/// database. The watch cannot detect either case while the cluster's revision is below the database's position.
 async fn check_history(
     client: &Router,
     range: &Range,

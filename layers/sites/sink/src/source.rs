@@ -22,14 +22,15 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time to wait for the status of an unresponsive process.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The longest pause without a response that needs no check. After a longer pause, the cluster may have restarted from
-/// older disks.
+/// The longest time without a response after which the sink still trusts the cluster's history. After a longer pause,
+/// the sink compares histories, because the cluster may have restarted from older disks.
 const UNCHECKED_PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// The maximum number of revisions that a comparison looks back. The node searches all of them.
+/// The maximum number of past revisions that a comparison of histories covers. The limit is needed because the node
+/// scans every revision in that range.
 const COMPARED_MAX: u64 = 10_000;
 
-/// The revision of a new store. No change has it.
+/// The revision of a new, empty store. All changes have higher revisions.
 const EMPTY: Revision = Revision(1);
 
 /// The identity and revision range of a cluster at one moment.
@@ -38,7 +39,7 @@ pub(crate) struct SourceCluster {
     pub(crate) cluster: ClusterId,
     pub(crate) epoch: Epoch,
     pub(crate) history: u64,
-    /// The number of times that the database has adopted a cluster, including this one.
+    /// The number of times that the database has adopted a cluster, including any adoption of this cluster.
     pub(crate) adoptions: u64,
     /// The cluster has all changes after this revision.
     pub(crate) oldest: Revision,
@@ -72,8 +73,8 @@ pub(crate) async fn owner(cluster: &Router, prefix: &Key) -> Result<Router, Faul
 /// The revision after which a shard has all changes of a range.
 async fn oldest(client: &Router, range: &Range) -> Result<Revision, Error> {
     let mut oldest = EMPTY;
-    // One read finds the revision at which the range moved here from another shard, and another finds the start of the
-    // history.
+    // Up to two reads are needed. One read finds the revision at which the range moved to this shard, and the other
+    // finds the oldest revision in the history.
     for _ in 0..2 {
         let look = |range| Operation::Get(Get { at: Some(oldest), ..Get::of(range) });
         // This branch never runs, but a shard still checks that it owned those keys at that revision.
@@ -101,13 +102,14 @@ impl SourceCluster {
         let oldest = oldest(client, range).await?;
         let (epoch, newest) = newest(client).await?;
         let status = Operator::new(client).status(STATUS_TIMEOUT).await;
-        // Another node may still have the data of an older history.
+        // Use only nodes in the current epoch, because other nodes can still have the data of an older history.
         let nodes = status.nodes.iter().filter_map(|node| node.status.as_ref().ok());
         let mut current = nodes.filter(|node| node.applied.epoch == epoch);
         let Some((cluster, node)) = current.find_map(|node| Some((node.cluster?, node))) else {
             return Err(Fault::ClusterAway(format!("no node reports its status in epoch {epoch}")));
         };
-        // `abandon-data` raises the incarnation. `rebuild` keeps it, and skips epochs.
+        // Both recovery commands start a new history: `abandon-data` raises the incarnation, and `rebuild` keeps the
+        // incarnation but skips many epochs.
         let history = node.incarnation.0 + epoch.0 / Epoch::SKIPPED_BY_REBUILD;
         Ok(Self { cluster, epoch, history, adoptions: 0, oldest, newest })
     }

@@ -78,7 +78,7 @@ impl DatabaseTarget {
             let why = std::error::Error::source(&error).map(ToString::to_string);
             format!("the URL is not valid: {}; {FORM}", why.unwrap_or_default())
         })?;
-        // A `?` in a password hides the password from the parser.
+        // Also look for a password manually, because the parser misses a password that contains a `?`.
         let login = url.rsplit_once('@').and_then(|(start, _)| start.split_once("://"));
         if config.get_password().is_some() || login.is_some_and(|(_, login)| login.contains(':')) {
             return Err(
@@ -115,8 +115,8 @@ impl DatabaseTarget {
         let port = config.get_ports().first().copied().unwrap_or(DEFAULT_PORT);
         let database = config.get_dbname().unwrap_or(&user).to_owned();
         let target = Self { config, tls, host, port, database, user };
-        // Check the credentials now: a sibling is used only when there is a gap, and a mistake must be found before
-        // then.
+        // Check the credentials at startup. The sink connects to a sibling only when there is a gap, which is too late
+        // to discover a mistake.
         target.credentials()?;
         Ok(target)
     }
@@ -204,7 +204,8 @@ impl TlsParameters {
         };
         let roots = roots.filter(|roots| roots != "system");
         if check == Check::Authority && roots.is_none() {
-            // Anybody can get a certificate from a public authority.
+            // Require an explicit authority if the host name is not verified, because anybody can get a certificate
+            // from a public authority.
             return Err("this sslmode needs sslrootcert=FILE; or use verify-full".to_owned());
         }
         let certificate = self.certificate.or_else(|| variable("PGSSLCERT"));

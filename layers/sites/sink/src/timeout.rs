@@ -23,8 +23,8 @@ impl DatabaseTimeout {
         }
     }
 
-    /// Returns a lock timeout that makes the server give up on a lock before the sink gives up on the server. Otherwise
-    /// each attempt would leave a waiting backend behind.
+    /// Returns a PostgreSQL lock timeout that is shorter than the sink's own timeout. Otherwise each attempt that timed
+    /// out would leave a backend process waiting for the lock.
     pub(crate) fn lock_timeout_ms(self) -> u128 {
         (self.0.as_millis() * 3 / 4).clamp(1, 1 << 30)
     }

@@ -104,7 +104,8 @@ impl ServerCertVerifier for Verifier {
             return Ok(ServerCertVerified::assertion());
         }
         let parsed = ParsedCertificate::try_from(certificate)?;
-        // A self-signed certificate is its own authority. libpq accepts that, and rustls would not.
+        // Skip the chain verification if the server's certificate is itself in the trusted list. libpq accepts such a
+        // self-signed certificate, but rustls would reject it.
         if !self.trusted.iter().any(|trusted| trusted == certificate) {
             let algorithms = self.algorithms.all;
             verify_server_cert_signed_by_trust_anchor(

@@ -26,7 +26,7 @@ pub const DAMAGED: &str = "damaged";
 /// The version of all these files.
 const FORMAT: u32 = 1;
 
-/// At this size, `refused` replaces `refused.old`.
+/// The size at which the file `refused` is renamed to `refused.old`, replacing the previous one.
 const REFUSED_BYTES_MAX: u64 = 1 << 20;
 
 /// The contents of the file `spool`.

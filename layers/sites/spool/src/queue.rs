@@ -1,8 +1,8 @@
 //! The on-disk queue of lines that wait to be published.
 //!
 //! Lines are appended to the newest segment, and read from the oldest. A segment is deleted when none of its lines is
-//! waiting. Corruption loses the rest of one segment, but never stops the spool, because a device has no operator at
-//! hand.
+//! waiting. If a segment is corrupt, its remaining lines are lost, but the spool continues, because devices usually run
+//! unattended.
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
@@ -105,15 +105,15 @@ impl Queue {
         self.left_out
     }
 
-    /// Returns whether the queue is full. The newest segment cannot be deleted, so it never makes the queue full on its
-    /// own.
+    /// Returns whether the queue is full. A queue with only one segment is never full, because the newest segment
+    /// cannot be deleted to free space.
     pub fn is_full(&self) -> bool {
         let bytes: u64 = self.segments.iter().map(|segment| segment.bytes).sum();
         bytes >= self.bytes_max && self.segments.len() > 1
     }
 
-    /// Durably appends the first of `lines`, and as many more as fit into its segment, with one sync. Returns the
-    /// number of appended lines. After an error, nothing more may be appended.
+    /// Durably appends the first line of `lines`, and as many further lines as fit into the same segment, with one
+    /// sync. Returns the number of appended lines. After an error, the caller must not append again.
     pub fn append(&mut self, lines: &[Vec<u8>], now_us: u64) -> io::Result<usize> {
         let segment_bytes = (self.bytes_max / SEGMENTS_MIN).min(SEGMENT_BYTES_MAX);
         if self.newest().bytes >= segment_bytes {
@@ -157,7 +157,8 @@ impl Queue {
         Ok(Vec::new())
     }
 
-    /// Marks the lines up to `place` as no longer waiting. They may have been dropped since they were read.
+    /// Marks the lines up to `place` as no longer waiting. Does nothing if those lines were dropped after they were
+    /// read.
     pub fn finish(&mut self, place: SegmentPosition) -> io::Result<()> {
         if place.mark.number <= self.done.mark.number {
             return Ok(());
@@ -191,8 +192,8 @@ impl Queue {
         self.advance(next)
     }
 
-    /// Counts a line that will not be published. Reports only the 1st, 2nd, 4th, 8th and so on, to limit the log
-    /// output.
+    /// Counts a line that will not be published. To limit the log output, warns only about the 1st, 2nd, 4th, 8th and
+    /// so on of these lines.
     pub fn leave_out(&mut self, why: &str) {
         self.left_out += 1;
         if self.left_out.is_power_of_two() {

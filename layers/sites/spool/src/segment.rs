@@ -6,8 +6,8 @@
 //! record  := sum:u32 length:u32 time:u64 bytes
 //! ```
 //!
-//! The `sum` of a record is a CRC-32C of its other fields, seeded with the sum of the previous line. It therefore
-//! detects corruption, and also distinguishes two copies of a directory once they have read different lines.
+//! The `sum` of a record is a CRC-32C of its other fields, seeded with the sum of the previous line. The sum detects
+//! corruption. It also distinguishes two copies of a spool directory, once different lines have been appended to them.
 
 use crc32c::{crc32c, crc32c_append};
 

@@ -14,7 +14,7 @@ fn entries(file: &Path) -> Vec<serde_json::Value> {
     serde_json::from_str(&fs::read_to_string(file).unwrap()).unwrap()
 }
 
-/// Waits until another thread has done something.
+/// Polls until `done` returns `true`. Panics after 30 seconds.
 fn wait_for(what: &str, mut done: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(30);
     while !done() {
@@ -109,7 +109,7 @@ fn a_full_file_is_followed_by_the_next() {
     let first = trace.file();
     let subscriber = tracing_subscriber::registry().with(layer);
     tracing::subscriber::with_default(subscriber, || {
-        // The third file replaces the first. More may follow before the check.
+        // Starting the third file removes the first. More files can be started before the check runs.
         wait_for("the oldest is removed", || {
             for _ in 0..20 {
                 drop(tracing::info_span!(parent: None, "step"));

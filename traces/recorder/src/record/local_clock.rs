@@ -1,10 +1,11 @@
-//! The vector clock of the process itself, kept together with its text.
+//! The vector clock of this process, stored together with its formatted text.
 
 use crate::clock::{CLOCK_HOSTS_MAX, Host, VectorClock};
 use crate::stamp::Stamp;
 
-/// The clock of this process, and its text in the log. Most events raise one count by one, so only
-/// the digits of that count are rewritten. The counts are those of [`VectorClock`].
+/// The vector clock of this process, and the clock's text as it appears in the log. The counters behave like those of
+/// [`VectorClock`]. Most events increment a single counter, so only the digits of that counter are rewritten in the
+/// text.
 ///
 /// Invariants: the entries are sorted by host, one of them is the process's own, there are at most
 /// [`CLOCK_HOSTS_MAX`], and `text` is what [`VectorClock`] would display.
@@ -39,8 +40,8 @@ impl LocalClock {
         self.set_count(self.own, self.entries[self.own].count.saturating_add(1));
     }
 
-    /// Merges the clock of a message's sender. A full clock ignores new hosts. Their messages can still be paired,
-    /// because each receipt identifies its send event.
+    /// Merges the vector clock of a message's sender. A full clock ignores new hosts. Messages from those hosts can
+    /// still be matched to their send events, because each receive event records the id of its send event.
     pub(crate) fn merge(&mut self, sender: &VectorClock) {
         let mut index = 0;
         for (host, count) in sender.iter() {
@@ -48,8 +49,8 @@ impl LocalClock {
                 index += 1;
             }
             match self.entries.get(index) {
-                // Only the process itself raises its own count. A higher one comes from another
-                // process of the same name.
+                // Never merge this process's own counter, because only its own events increment it. A higher value can
+                // only come from another process with the same name.
                 Some(entry) if entry.host == *host => {
                     let is_newer = index != self.own && entry.count < count;
                     if is_newer {
@@ -70,7 +71,7 @@ impl LocalClock {
         }
     }
 
-    /// The stamp of a message sent now.
+    /// Returns the stamp (host name and vector clock) for a message that is sent now.
     pub(crate) fn stamp(&self) -> Stamp {
         let known = self.entries.iter().filter(|entry| entry.count > 0);
         let counts = known.map(|entry| (entry.host.clone(), entry.count)).collect();
@@ -86,7 +87,7 @@ impl LocalClock {
         let digits = decimal(count, &mut digits);
         match self.text.get_mut(entry.digits.clone()) {
             Some(written) if written.len() == digits.len() => written.copy_from_slice(digits),
-            // The number has one digit more, or there is no text yet.
+            // Rewrite the whole text, because the counter needs more digits or there is no text yet.
             _ => self.rewrite(),
         }
     }

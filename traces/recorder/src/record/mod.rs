@@ -8,9 +8,8 @@
 //! DEBUG append from=client-5f0c.1:2 rpc=replica.append dir=request key=k
 //! ```
 //!
-//! Events are buffered in memory, and [`Recorder::flush`] writes all of them at once. A transport
-//! calls it before it sends messages, so a killed process never loses an event that another process
-//! knows of.
+//! Events are buffered in memory, and [`Recorder::flush`] writes all of them at once. The transport flushes before it
+//! sends messages. A killed process therefore never loses an event that another process's vector clock already counts.
 //!
 //! The recorder deliberately has no thread and no queue, and returns no errors after it has started. If the log cannot
 //! be written, the recorder reports that once and stops, and the process continues.
@@ -97,8 +96,8 @@ struct Shared {
     on_error: Option<OnError>,
     /// Whether recording has ended.
     stopped: AtomicBool,
-    /// Lock this before `state` if both are needed. It stays locked during a write, so that a flush with an empty
-    /// buffer waits until another thread has written its events.
+    /// The log files. If both locks are needed, lock `files` before `state`. The lock is held during each write. A
+    /// flush that finds the buffer empty therefore still waits for another thread that is writing the buffered events.
     files: Mutex<Files>,
     state: Mutex<State>,
 }
@@ -114,7 +113,7 @@ struct Files {
     parts: RotatedFiles,
     file: File,
     bytes: u64,
-    /// An empty buffer, swapped with the full one so that neither is allocated again.
+    /// An empty buffer. A flush swaps it with the full buffer, which avoids allocating a new one.
     spare: Vec<u8>,
 }
 
@@ -124,8 +123,8 @@ thread_local! {
 }
 
 impl Recorder {
-    /// Creates the log of a process in `dir`, creating `dir` if needed. In all clocks, the process is called `NAME.1`,
-    /// or `NAME.N` with the next number that has no file in `dir`.
+    /// Creates the log of a process in `dir`, creating `dir` if needed. In vector clocks, the process is called
+    /// `NAME.N`, where `N` is the next number for which `dir` has no file, starting at 1.
     ///
     /// # Errors
     /// Fails if the directory or the file cannot be written, or if `name` cannot be part of a file name.
@@ -161,7 +160,7 @@ impl Recorder {
         // Write now, so that a full disk makes the start fail.
         if let Err(why) = recorder.0.try_flush() {
             recorder.0.stopped.store(true, Ordering::Relaxed);
-            // `why` already includes the file name.
+            // Report the directory as the path, because `why` already includes the file name.
             return Err(TraceError::Unwritable { path: dir.to_owned(), why });
         }
         Ok(recorder)
@@ -348,8 +347,8 @@ impl Shared {
         for (name, file) in
             [("machine", "/proc/sys/kernel/hostname"), ("boot", "/proc/sys/kernel/random/boot_id")]
         {
-            // These fields tell readers which processes share a system clock. Without them, readers assume that none
-            // do.
+            // These fields tell readers which processes share a system clock. Without the fields, readers assume that
+            // each process has its own clock.
             if let Ok(text) = std::fs::read_to_string(file) {
                 out.field(name, text.trim());
             }
@@ -379,7 +378,8 @@ impl Shared {
         }
         // Creating the next file and removing the oldest can be slow: do it before locking `state`.
         let next = files.parts.rotate()?;
-        // Events recorded in the meantime go into the old file, because the new file must start with the identity.
+        // Write the events that were recorded during the rotation to the old file, because the new file must start with
+        // the process's identity.
         let mut state = self.state.lock();
         let rest = std::mem::take(&mut state.buffer);
         files.write(&rest)?;
@@ -431,7 +431,7 @@ impl Files {
         let written = self.file.write_all(bytes);
         match &written {
             Ok(()) => self.bytes += bytes.len() as u64,
-            // Cut off a torn event. If that fails, readers skip it.
+            // Truncate the file to remove a partly written event. If the truncation fails, readers skip that event.
             Err(_) => drop(self.file.set_len(self.bytes)),
         }
         written.map_err(|error| {

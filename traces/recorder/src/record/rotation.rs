@@ -70,7 +70,8 @@ pub(crate) fn claim(dir: &Path, name: &str, extension: &str) -> Result<(Host, Fi
     }
 }
 
-/// Returns the highest run number for which any file remains. That run's first file may have been removed.
+/// Returns the highest run number that occurs in any file name in `dir`. All files are considered, because rotation may
+/// have removed a run's first file.
 fn last_run(dir: &Path, name: &str) -> io::Result<u64> {
     let mut last = 0;
     for entry in fs::read_dir(dir)? {
@@ -124,7 +125,7 @@ impl RotatedFiles {
         self.part += 1;
         let kept = self.bounds.parts.max(1);
         if self.part > kept {
-            // The user may have removed it already.
+            // Ignore errors, because the user may have removed the file already.
             let _ = fs::remove_file(self.path_of(self.part - kept));
         }
         Ok(file)

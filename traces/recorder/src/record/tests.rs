@@ -85,7 +85,7 @@ fn what_is_flushed_is_in_the_file() {
     assert_eq!(events(&recorder.file(), "n.1").len(), 1);
     recorder.flush();
     assert_eq!(events(&recorder.file(), "n.1").len(), 2);
-    // A process that never sends keeps a bounded amount in memory, too.
+    // The buffer also stays bounded in a process that never sends a message, and so never flushes explicitly.
     for _ in 0..2 * BUFFER_BYTES_MAX / 50 {
         recorder.local_event(Level::Info, "step", |_| ());
     }
@@ -185,7 +185,8 @@ fn a_flush_waits_for_another_thread_that_took_its_events() {
     let recorder = start(dir.path(), "n", Options::default());
     let stamp = recorder.prepare_send(Level::Debug, "send", |_| ()).unwrap();
     let path = recorder.file();
-    // Act as the flush of another thread that has taken the event, but not written it yet.
+    // Simulate another thread that is in the middle of a flush: it has taken the event from the buffer, but has not
+    // written it yet.
     let mut files = recorder.0.files.lock();
     let taken = std::mem::take(&mut recorder.0.state.lock().buffer);
     let other = recorder.clone();
@@ -193,7 +194,7 @@ fn a_flush_waits_for_another_thread_that_took_its_events() {
         other.flush();
         std::fs::read_to_string(path).unwrap()
     });
-    // Give the flush time to return too early.
+    // Wait long enough for a faulty flush to return before the event is written.
     for _ in 0..10_000 {
         if flush.is_finished() {
             break;

@@ -10,8 +10,8 @@ use crate::read::{EventRef, NO_EVENT, Trace};
 const POLLS: &[&str] =
     &["check_in", "metrics", "nodes", "progress", "register", "report_live", "status"];
 
-/// The number of events before a refusal that are searched for its request. A server refuses immediately, so the
-/// request is close by.
+/// The maximum number of events to search backwards from a refusal for the refused request. A small number is enough,
+/// because a server refuses immediately.
 const REQUEST_SEARCH_MAX: u32 = 64;
 
 /// Returns whether each event, by index, is background traffic.
@@ -27,14 +27,15 @@ pub(super) fn background(trace: &Trace) -> Vec<bool> {
     for index in repeated_acknowledgements(trace) {
         all[index as usize] = true;
     }
-    // If one end of a message is background, so is the other.
+    // If either the send or the receive event of a message is background traffic, mark both.
     for (index, event) in trace.events.iter().enumerate() {
         if event.from != NO_EVENT && (all[index] || all[event.from as usize]) {
             all[index] = true;
             all[event.from as usize] = true;
         }
     }
-    // `quorate up --detach` only waits for the cluster.
+    // Mark all events of a `quorate up` process that only polls, because `quorate up --detach` just waits for the
+    // cluster.
     for process in trace.processes.iter().filter(|process| process.role == "up") {
         let is_idle = |index: usize| all[index] || trace.event(index as u32).field("rpc").is_none();
         if process.events.clone().all(is_idle) {
@@ -86,7 +87,8 @@ fn is_redirect(event: EventRef<'_>) -> bool {
     event.text().contains("refused=\"this server does not lead")
 }
 
-/// The index of the event that received the request, given the receipt of its refusal.
+/// Returns the event in which a server received the request that it then refused. `refusal` is the event in which the
+/// caller received the refusal.
 fn refused_request(trace: &Trace, refusal: EventRef<'_>) -> Option<u32> {
     let reply = refusal.from()?;
     let first = reply.process().events.start as u32;

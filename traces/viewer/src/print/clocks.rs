@@ -1,13 +1,13 @@
-//! Recomputes the vector clocks of all events from their causal order, without gaps, and only for processes that have a
-//! log.
+//! Recomputes the vector clocks of all events from their causal order. The new clocks have no gaps, and include only
+//! processes that have a log.
 
 use std::collections::HashMap;
 use std::io;
 
 use crate::read::Trace;
 
-/// The clock of an event: the number of events of each process that it follows, including itself. The first event that
-/// remains in a process's log has count 1.
+/// The vector clock of an event. For each process, it holds the number of that process's events that happened before
+/// the event, including the event itself. Counting starts at 1 with the first event that remains in a process's log.
 pub(crate) type Counts = Vec<u32>;
 
 /// Calls `each` for all events in order, with their clocks.
@@ -21,8 +21,9 @@ pub(crate) fn with_clocks(
     with_lane_clocks(trace, &process_of, trace.processes.len(), each)
 }
 
-/// Like [`with_clocks`], with an entry for each of `lanes` lanes. `lane_of` has the lane of each event. Two lanes of
-/// one process are ordered only by their messages.
+/// Like [`with_clocks`], but the clocks have one counter for each lane instead of each process. A lane is a node or a
+/// server within a process. `lanes` is the number of lanes, and `lane_of` gives the lane of each event. Events in
+/// different lanes of one process are ordered only by the messages between the lanes.
 pub(crate) fn with_lane_clocks(
     trace: &Trace,
     lane_of: &[usize],

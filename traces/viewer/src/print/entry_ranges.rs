@@ -1,9 +1,9 @@
-//! Finds the events that concern a request after it was ordered.
+//! Finds the events that concern a request after the coordinator has turned it into a log entry.
 //!
-//! Before a request is ordered, events mention the request itself. Once ordered, it is an entry of the replicated log,
-//! and events concern a whole range of entries that are appended, synced, applied or committed together. The fields of
-//! an event give its range: `prev` and `version`, or `prev` and the number of `entries`. With `held` or `version`
-//! alone, the range is everything up to that entry. Versions are written `EPOCH.INDEX`.
+//! At first, events mention the request itself. Once the request is an entry of the replicated log, events refer to a
+//! whole range of entries that are appended, synced, applied or committed together. An event specifies its range with
+//! the fields `prev` and `version`, or with `prev` and the number of `entries`. If an event has only `held` or only
+//! `version`, its range is every entry up to that one. Versions are written `EPOCH.INDEX`.
 //!
 //! An index alone does not identify an entry: entries that only the old coordinator had are lost with it, and the next
 //! coordinator reuses their indexes. The first append of the new epoch shows where that epoch's entries start: `prev`
@@ -19,7 +19,8 @@ const ORDERED: &str = "order";
 
 type EntryId = (u64, u64);
 
-/// The indexes of the events that concern the entries which the `chosen` events ordered.
+/// Returns the indexes of the events that concern certain log entries: the entries that the `order` events in `chosen`
+/// created.
 pub(super) fn events_of_entries(trace: &Trace, chosen: &BTreeSet<u32>) -> Vec<u32> {
     let mut of_clusters: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
     for event in chosen.iter().map(|&index| trace.event(index)).filter(|it| it.kind() == ORDERED) {
@@ -43,8 +44,8 @@ fn events_in(trace: &Trace, cluster: Option<&str>, entries: &BTreeSet<(u64, u64)
     let ranges: Vec<_> = events.filter_map(|event| Some((event, range(event)?))).collect();
     let begins = begins(ranges.iter().map(|(_, range)| range));
     let mut found = Vec::new();
-    // Events that concern everything up to an entry repeat each other, so only the first is kept for each process,
-    // kind, sender (empty for a send, `None` for a local event) and entry.
+    // Events that cover all entries up to some index are repetitive. Keep only the first such event for each
+    // combination of process, kind, sender and entry. The sender is empty for a send, and `None` for a local event.
     let mut reached: HashSet<(u32, &str, Option<&str>, u64)> = HashSet::new();
     for (event, range) in &ranges {
         let concerns = |entry: &&(u64, u64)| survives(&begins, (entry.1, entry.0), range.epoch);
@@ -118,14 +119,15 @@ fn range(event: EventRef<'_>) -> Option<Range> {
     }
 }
 
-/// Returns, for each epoch, the last entry that it took over from earlier epochs, as far as its appends show.
+/// Returns, for each epoch, the index of the last entry that it inherited from earlier epochs. The index is inferred
+/// from the epoch's appends.
 fn begins<'a>(ranges: impl Iterator<Item = &'a Range>) -> BTreeMap<u64, u64> {
     let mut begins = BTreeMap::new();
     for range in ranges {
         if let Some(after) = range.after
             && range.after_epoch < range.epoch
         {
-            // A member that was further behind was sent older entries first, so use the highest index.
+            // Use the highest index, because the first appends to a lagging member start at older entries.
             let begin = begins.entry(range.epoch).or_insert(after);
             *begin = after.max(*begin);
         }

@@ -145,8 +145,8 @@ fn write_incidents(trace: &Trace, zero: i64, mut out: impl Write) -> io::Result<
     writeln!(out)
 }
 
-/// Formats a time offset as `+1.20 ms` or `+12345.6 ms`. In seconds with three digits, the events of a takeover would
-/// all show the same time.
+/// Formats a time offset as `+1.20 ms` or `+12345.6 ms`. Long offsets stay in milliseconds, because seconds with three
+/// digits would show the same time for all events of a takeover.
 fn offset(ns: i64) -> String {
     match ns {
         // Incidents may be earlier than the first event of the list.
@@ -156,7 +156,7 @@ fn offset(ns: i64) -> String {
     }
 }
 
-/// Suggests what to ask instead.
+/// Returns a hint that suggests other questions to ask about this trace.
 fn hint(trace: &Trace, question: &Question) -> Option<String> {
     match question {
         Question::Key(_) => {
@@ -174,7 +174,8 @@ fn hint(trace: &Trace, question: &Question) -> Option<String> {
     }
 }
 
-/// The clocks of the shown events, and for each other process the first event that follows `first`.
+/// Returns the vector clocks of the `shown` events. Also returns, for each other process, its first event that causally
+/// follows the event `first`.
 fn collect_clocks(
     trace: &Trace,
     first: u32,

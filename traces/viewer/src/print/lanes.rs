@@ -1,7 +1,7 @@
 //! Distinguishes the events of a machine's server from those of its node.
 //!
-//! `quorate serve` runs both in one process, with one log and one clock. The server and the node communicate only
-//! through calls, so the service of a call shows which of them sent or received it.
+//! `quorate serve` runs a server and a node in one process, with one log and one clock. The two communicate only
+//! through RPCs, so the service name of an RPC shows whether the server or the node sent or received it.
 
 use crate::read::{EventRef, Process};
 
@@ -26,7 +26,8 @@ pub(super) fn is_of_server(event: EventRef<'_>) -> bool {
     }
     let Some(rpc) = event.field("rpc") else { return SERVER_KINDS.contains(&event.kind()) };
     let is_reply = event.text().contains("dir=reply");
-    // Messages from an untraced peer are local events. Such a peer is a client, so this process is the responder.
+    // A message from or to an untraced peer is logged as a local event, which neither sends nor receives. Such a peer
+    // is always a client, so this process is not the caller.
     let is_caller = if is_reply { event.receives() } else { event.sends() };
     match rpc.split_once('.').map(|(service, _)| service) {
         Some("seat") => true,

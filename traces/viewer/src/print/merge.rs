@@ -68,8 +68,8 @@ pub fn merge(trace: &Trace, out: impl Write) -> io::Result<Merged> {
     Ok(Merged { processes: trace.processes.len(), ..merged })
 }
 
-/// For each process, returns the process whose tracks it uses. A run continues the tracks of the previous run with the
-/// same label, unless the two overlap in time.
+/// For each process, returns the process whose tracks it is drawn on. A restarted process reuses the tracks of the
+/// previous run with the same label, unless the two runs overlap in time.
 fn groups(trace: &Trace) -> Vec<usize> {
     let mut group_of: Vec<usize> = Vec::new();
     for (number, process) in trace.processes.iter().enumerate() {
@@ -106,7 +106,7 @@ impl<W: Write> MergeWriter<W> {
     fn entry(&mut self, phase: char, process: usize, track: u64, at_ns: i64) -> io::Result<()> {
         let comma = if self.first { "" } else { "," };
         self.first = false;
-        // The overview has the number after the last process.
+        // The overview is not a real process, and uses the number after the last process.
         let pid = self.group_of.get(process).unwrap_or(&process) + 1;
         let ts = Micros(at_ns);
         write!(self.out, "{comma}\n{{\"ph\":\"{phase}\",\"pid\":{pid},\"tid\":{track},\"ts\":{ts}")
@@ -274,8 +274,9 @@ impl<W: Write> MergeWriter<W> {
         }
     }
 
-    /// Writes the start or end of a span. The span's id is marked as local to the process, or Perfetto would show the
-    /// span outside the process. The id is still unique in the whole trace, because other viewers ignore that mark.
+    /// Writes the start or end of a span. The span's id is marked as local to the process, because Perfetto would
+    /// otherwise show the span outside the process. Other viewers ignore that mark, so the id must also be unique in
+    /// the whole trace.
     fn async_event(
         &mut self,
         phase: char,

@@ -45,7 +45,7 @@ fn chapters(trace: &Trace) -> Vec<Period> {
     periods
 }
 
-/// Divides one run of a node into the periods in which it was the coordinator, and those in which it only ran.
+/// Divides one run of a node into periods in which the node was the coordinator, and periods in which it was not.
 fn roles(trace: &Trace, process: &Process) -> Vec<Period> {
     let events = &trace.events[process.events.clone()];
     let end_ns = events[events.len() - 1].at;

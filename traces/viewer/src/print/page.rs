@@ -139,7 +139,7 @@ impl Lanes {
     }
 }
 
-/// `positions` has the index in the document of each event of the trace.
+/// Converts a chapter to JSON. `positions` maps the index of each event in the trace to its index in the document.
 fn chapter(trace: &Trace, chapter: &Chapter, positions: &[u32]) -> Value {
     let rows = chapter.rows.iter().filter_map(|row| {
         let tone = format!("{:?}", row.tone).to_lowercase();

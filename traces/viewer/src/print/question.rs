@@ -25,9 +25,9 @@ const ELECTION_KINDS: &[&str] = &[
 
 /// The subject to explain.
 ///
-/// For a key or a request, the answer includes the events about a range of log entries that contains the request's
-/// entry. Such events have the fields `prev`, `version`, `entries` or `held`. The answer also includes the other steps
-/// of a transaction across shards.
+/// For a key or a request, the answer includes the events about any range of log entries that contains the request's
+/// entry. Such events have the fields `prev`, `version`, `entries` or `held`. For a cross-shard transaction, the answer
+/// also includes the transaction's other steps.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Question {
     /// The history of a key: every event that mentions it, and the events of those events' requests.
@@ -96,7 +96,8 @@ fn name_events(trace: &Trace, question: &Question) -> BTreeSet<u32> {
                 let kind = trace.symbols.get(event.kind);
                 kinds.iter().any(|word| kind.contains(word))
             };
-            // A transaction across shards has a `prepare`, too.
+            // Exclude shard RPCs, because a cross-shard transaction also has a `prepare` step, which is unrelated to
+            // elections.
             let is_of_shard = |index: u32| trace.event(index).text().contains("rpc=shard.");
             let of_election = || {
                 all().filter(|(index, it)| is_one_of(it, ELECTION_KINDS) && !is_of_shard(*index))
@@ -112,7 +113,8 @@ fn name_events(trace: &Trace, question: &Question) -> BTreeSet<u32> {
     chosen
 }
 
-/// Adds the other end of every message of which one end is chosen.
+/// Completes the messages in `chosen`: adds the send event of each chosen receive event, and the receive events of each
+/// chosen send event.
 fn with_both_ends(trace: &Trace, mut chosen: BTreeSet<u32>) -> BTreeSet<u32> {
     let mut ends = Vec::new();
     for (index, event) in (0u32..).zip(&trace.events).filter(|(_, event)| event.from != NO_EVENT) {

@@ -11,8 +11,8 @@ use crate::read::Trace;
 /// and ShiViz shows it as a field.
 const SHIVIZ_PARSER: &str = r"(?<timestamp>\d+) (?<host>\S+) (?<clock>\{.*\})\n(?<event>.*)";
 
-/// Writes the trace for ShiViz and TSViz: the expression, an empty line instead of a delimiter between
-/// several executions, and the events.
+/// Writes the trace for ShiViz and TSViz. The first line is the regular expression for parsing events. The second line,
+/// which could define a delimiter between several executions, is empty. The events follow.
 ///
 /// Both viewers refuse clocks with gaps, so the clocks are recomputed: they include only processes with a log, and all
 /// counts start at 1. Causality that passed through missing events is preserved.

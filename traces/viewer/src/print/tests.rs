@@ -173,7 +173,7 @@ fn viewers_accept_incomplete_traces() {
 #[test]
 fn an_impossible_time_does_not_stretch_the_trace() {
     let is_time = |line: &str| line.starts_with("1764");
-    // One event's time lost its first digit.
+    // Corrupt the log by removing the first digit of one event's timestamp.
     let scene = Scene::write();
     scene.edit("node-3", |mut lines| {
         lines[2].remove(0);
@@ -187,7 +187,8 @@ fn an_impossible_time_does_not_stretch_the_trace() {
         found[0].starts_with("node-3.1: 1 event has an impossible time (the first is event 2)")
     );
 
-    // Test two machines whose clocks say 1970: one with messages in both directions, and one without.
+    // Set one machine's clock to 1970. Test this once with a machine that has messages in both directions, and once
+    // with a machine that does not.
     for name in ["node-2", "node-3"] {
         let scene = Scene::write();
         scene.edit(name, |lines| {

@@ -109,7 +109,7 @@ fn requests(trace: &Trace) -> Vec<Request> {
     let mut all = Vec::new();
     for &index in &trace.order {
         let event = &trace.events[index as usize];
-        // Every server and node has an address.
+        // A process without an address is a client, because every server and node has one.
         let is_client = trace.processes[event.process as usize].address.is_none();
         let Some(key) = event.key.filter(|_| is_client) else { continue };
         let about = (event.process, event.kind, event.request.unwrap_or(key));
@@ -139,7 +139,8 @@ fn first_attempt(trace: &Trace, first: u32) -> u32 {
         let event = trace.event(index);
         let next = trace.event(index + 1);
         let pause_max = match (next.receives(), next.kind()) {
-            // The client waited for this answer.
+            // Allow any pause before a receive event, because the client was waiting for that response and was not
+            // idle.
             (true, _) => i64::MAX,
             (false, "coordinator") => LOOKUP_PAUSE_NS_MAX,
             (false, _) => CONNECT_NS_MAX,
@@ -169,7 +170,7 @@ impl Request {
         if let Some(request) = event(self.first).request {
             return events_of_request(trace, trace.symbols.get(request));
         }
-        // A read has no request name, so take its messages.
+        // A read has no request id, so use the send and receive events of its messages.
         let reply = event(self.last).from;
         let mut events = BTreeSet::from([self.first, self.last]);
         if reply != NO_EVENT {
@@ -257,8 +258,9 @@ fn lifetimes(trace: &Trace) -> Vec<TimelineEntry> {
     all
 }
 
-/// Returns whether each process was killed. A missing `stop` is not enough, because the log of a running process has
-/// none either. The process must also have been restarted, or the cluster must have continued without its node.
+/// Returns, for each process, whether it was killed. A missing `stop` event is not enough, because the log of a running
+/// process also lacks one. A process counts as killed only if it was also restarted, or if the cluster continued
+/// without its node.
 pub(super) fn killed(trace: &Trace) -> Vec<bool> {
     let views = trace.events().filter(|event| event.kind() == "view_active");
     let views: Vec<_> = views.filter_map(|event| Some((event, event.field("view")?))).collect();
@@ -280,7 +282,7 @@ fn elections(trace: &Trace) -> Vec<TimelineEntry> {
     let mut listed = BTreeSet::new();
     let mut all = Vec::new();
     for event in trace.events() {
-        // Each shard numbers its nodes from 1.
+        // Prefer a node of the same cluster, because node ids are not unique across shards.
         let name_of = |node: String| {
             let named = trace.processes.iter().filter(|it| it.node.as_ref() == Some(&node));
             let process = named.min_by_key(|it| it.cluster != event.process().cluster);

@@ -87,8 +87,8 @@ impl fmt::Display for Alignment {
     }
 }
 
-/// The bound that the messages from one clock to another imply: the sender's offset is at most `most` more than the
-/// receiver's.
+/// The bound that the messages from one clock to another imply: the sender's offset exceeds the receiver's offset by at
+/// most `most`.
 #[derive(Clone, Copy)]
 struct Bound {
     most: i64,
@@ -186,8 +186,8 @@ fn collect(trace: &Trace, clock_of: &[usize]) -> Bounds {
     bounds
 }
 
-/// Names a clock after its machine, or after its process if the machine is unknown. If two machines
-/// have the same name, the name of a process identifies the second.
+/// Returns a name for each clock: the name of its machine, or of its process if the machine is unknown. If two machines
+/// have the same name, the second clock is identified by the name of one of its processes.
 fn names(trace: &Trace, clock_of: &[usize], clocks: usize) -> Vec<String> {
     let mut names: Vec<String> = Vec::new();
     for clock in 0..clocks {
@@ -206,7 +206,7 @@ fn names(trace: &Trace, clock_of: &[usize], clocks: usize) -> Vec<String> {
     names
 }
 
-/// A time that each clock has shown: that of the middle event of one of its processes.
+/// Returns one sample timestamp for each clock, taken from the middle event of one of the clock's processes.
 fn times_shown(trace: &Trace, clock_of: &[usize], clocks: usize) -> Vec<u64> {
     let mut times_shown = vec![0; clocks];
     for (process, clock) in trace.processes.iter().zip(clock_of) {
@@ -216,7 +216,7 @@ fn times_shown(trace: &Trace, clock_of: &[usize], clocks: usize) -> Vec<u64> {
     times_shown
 }
 
-/// An edge of a shortest path: the offset of `to` is at most `weight` more than that of `from`.
+/// An edge in the graph of bounds: the offset of `to` exceeds the offset of `from` by at most `weight`.
 #[derive(Clone, Copy)]
 struct Edge {
     from: usize,
@@ -230,8 +230,8 @@ fn edges(bounds: &Bounds) -> Vec<Edge> {
     bounds.iter().map(edge).collect()
 }
 
-/// Loosens bounds until they agree. In each cycle that contradicts itself, all are loosened by the
-/// same amount.
+/// Loosens the bounds until they are consistent. If the bounds along a cycle contradict each other, every bound in that
+/// cycle is loosened by the same amount.
 fn loosen(bounds: &mut Bounds, clocks: usize, names: &[String], findings: &mut Vec<Finding>) {
     let mut loosened: BTreeMap<(usize, usize), i64> = BTreeMap::new();
     for _ in 0..LOOSENED_MAX {
@@ -276,7 +276,8 @@ fn negative_cycle(edges: &[Edge], clocks: usize) -> Option<Vec<Edge>> {
         }
         changed?;
     }
-    // This clock is reachable from a negative cycle. Walking back one step for each clock ends inside the cycle.
+    // The last clock that changed is reachable from a negative cycle. Following its predecessors as many times as there
+    // are clocks is certain to end inside that cycle.
     let mut at = changed?;
     for _ in 0..clocks {
         at = by[at]?.from;
@@ -293,8 +294,8 @@ fn negative_cycle(edges: &[Edge], clocks: usize) -> Option<Vec<Edge>> {
     }
 }
 
-/// The shortest distance to each clock from those whose distance is given, along the edges or
-/// against them.
+/// Returns the shortest distance to each clock, starting from the clocks that already have a value in `distance`. If
+/// `against` is set, the edges are followed in reverse.
 fn shortest(edges: &[Edge], mut distance: Vec<Option<i64>>, against: bool) -> Vec<Option<i64>> {
     for _ in 0..distance.len() {
         let mut changed = false;
@@ -323,12 +324,13 @@ fn offset_ranges(edges: &[Edge], fixed: &[Option<i64>]) -> Vec<(Option<i64>, Opt
     least.iter().map(|far| far.map(i64::saturating_neg)).zip(most).collect()
 }
 
-/// Measures every clock against the clock with the most messages. Clocks that no message connects to that clock get
-/// their own reference.
+/// Computes the offset of every clock. The reference is the clock with the most messages. Clocks that no chain of
+/// messages connects to it get a separate reference.
 ///
-/// Clocks with bounds on both sides get the midpoints of their ranges, all at once, because these midpoints satisfy
-/// every bound between them. The other clocks follow one by one, each with an offset as close to zero as the bounds and
-/// the already fixed offsets allow. A valid offset therefore always remains for the next clock.
+/// First, every clock that has both a lower and an upper bound gets the midpoint of its range. These offsets are fixed
+/// together, because the midpoints satisfy every bound between those clocks. The remaining clocks are then fixed one by
+/// one. Each gets the offset closest to zero that the bounds and the already fixed offsets allow, so a valid offset
+/// always remains for the next clock.
 fn solve(trace: &Trace, clock_of: &[usize], bounds: &Bounds, names: &[String]) -> Alignment {
     let edges = edges(bounds);
     let mut messages = vec![0; names.len()];
@@ -340,7 +342,8 @@ fn solve(trace: &Trace, clock_of: &[usize], bounds: &Bounds, names: &[String]) -
     order.sort_by_key(|&clock| (std::cmp::Reverse(messages[clock]), clock));
     let times_shown = times_shown(trace, clock_of, names.len());
     let first = order.first().map_or(0, |&first| times_shown[first]);
-    // The offset of a clock without bounds: zero, unless the clock is far off.
+    // A clock without bounds gets the offset zero, unless it differs from the reference by more than the maximum
+    // duration of a trace.
     let default_offset = |clock: usize| {
         let far = first.abs_diff(times_shown[clock]) > TRACE_NS_MAX;
         if far { first as i64 - times_shown[clock] as i64 } else { 0 }

@@ -1,4 +1,4 @@
-//! The problems found in a trace. They never prevent it from loading: all intact data is used.
+//! The problems found in a trace. A problem never prevents the trace from loading, and all intact data is used.
 
 use std::path::Path;
 use std::{fmt, io};
@@ -12,7 +12,8 @@ pub enum FindingKind {
     LeftOut,
     /// The last event of a file is incomplete.
     Torn,
-    /// Lines that do not belong to an event, events out of order, missing events.
+    /// The log appears to have been edited: it has lines that belong to no event, events out of order, or missing
+    /// events.
     Edited,
     /// The first events of a process are missing.
     LostHead,
@@ -21,7 +22,8 @@ pub enum FindingKind {
     LostTail,
     /// A process has no log, although other processes received its messages.
     MissingProcess,
-    /// Processes of several clusters, several processes of one name, or an event that was read twice.
+    /// The trace mixes unrelated or duplicate logs: it has processes of several clusters, several processes with one
+    /// name, or an event that was read twice.
     Mixed,
     /// Clocks that contradict each other.
     Contradiction,
@@ -89,7 +91,7 @@ pub(crate) fn plural_are(count: usize, thing: &str) -> String {
 /// Formats a time with three digits and a unit.
 pub(crate) fn duration(ns: i64) -> String {
     let size = ns.unsigned_abs() as f64;
-    // Each limit is the value that would be rounded up to four digits.
+    // Switch to the next unit at 999.5, because higher values would be rounded up to four digits.
     let (value, unit) = match size {
         ..1e3 => return format!("{ns} ns"),
         ..999.5e3 => (size / 1e3, "µs"),

@@ -46,9 +46,9 @@ pub(crate) fn join(segments: Vec<Segment>, data: LogData, limits: &Limits) -> Tr
     trace
 }
 
-/// Groups the segments with one name by process. A name is unique within a directory. Segments from several directories
-/// are treated as copies of one log, unless they have different times for the same event. Duplicate events are dropped
-/// later.
+/// Groups the segments that have the same host name by the process that wrote them. Within a directory, a name
+/// identifies one process. Segments from several directories are treated as copies of one log, unless they have
+/// different times for the same event. Duplicate events are dropped later.
 fn group_by_process(segments: Vec<Segment>) -> Vec<Vec<Segment>> {
     let mut by_directory: BTreeMap<usize, Vec<Segment>> = BTreeMap::new();
     for segment in segments {
@@ -168,8 +168,8 @@ impl Trace {
         self.processes.push(described);
     }
 
-    /// Replaces impossible times with the time of the previous event. A single impossible time would stretch the trace
-    /// so far that all other events coincide.
+    /// Replaces impossible times with the time of the previous event. A single impossible time would stretch the time
+    /// axis so far that all other events appear at one point.
     fn repair_times(&mut self, start: usize, host: &str) {
         let mut times: Vec<u64> = self.events[start..].iter().map(|event| event.unix_ns).collect();
         let middle = times.len() / 2;
@@ -263,7 +263,7 @@ impl Trace {
             self.findings.push(Finding::of(FindingKind::LostHead, &process.host, text));
         }
         if !stopped {
-            // This is not a finding, because it applies to every process of a running cluster.
+            // Add only a note, not a finding, because every process of a running cluster lacks a `stop` event.
             process
                 .add_note("the log has no stop event: the process is still running or was killed");
         }
@@ -343,8 +343,8 @@ impl Trace {
         }
     }
 
-    /// Returns the process that the log of `own` calls `host`. Processes of two clusters may have the same name, so a
-    /// process from the same directory is preferred.
+    /// Returns the process that the name `host` refers to in the log of process `own`. Prefers a process from the same
+    /// directory, because processes of two clusters can have the same name.
     fn nearest(
         &self,
         by_host: &BTreeMap<Symbol, Vec<usize>>,
@@ -356,8 +356,8 @@ impl Trace {
         named.min_by_key(|&at| self.processes[at].directory != directory)
     }
 
-    /// Infers the causes of a receipt whose send is in no log: they are the latest events that the receipt's clock
-    /// learned of.
+    /// Infers the causes of a receive event whose send event is in no log. For each counter that increased in the
+    /// event's vector clock, the cause is the latest logged event that the counter covers.
     fn infer_causes(&mut self, index: usize, by_host: &BTreeMap<Symbol, Vec<usize>>) {
         let event = &self.events[index];
         let own = event.process as usize;

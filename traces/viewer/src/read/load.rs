@@ -37,7 +37,8 @@ pub(crate) struct LogData {
     pub(crate) symbols: Interner,
     /// The concatenated details of all events.
     pub(crate) texts: String,
-    /// For each event in turn, the counts of other processes that changed since the previous event.
+    /// The vector clock updates of all events, concatenated. Each event contributes the counters of other processes
+    /// that changed since the previous event.
     pub(crate) changes: Vec<(Symbol, u64)>,
     pub(crate) findings: Vec<Finding>,
 }
@@ -58,7 +59,7 @@ pub(crate) struct LogFile {
 #[derive(Default)]
 pub(crate) struct Files {
     pub(crate) logs: Vec<LogFile>,
-    /// The path of each file, and the index of its directory.
+    /// The path of each span file, and the index of its directory.
     pub(crate) spans: Vec<(PathBuf, usize)>,
     /// The number of files found beyond [`FILES_MAX`].
     left_out: usize,
@@ -68,7 +69,7 @@ pub(crate) struct Files {
 pub(crate) fn find_files(dirs: &[PathBuf], limits: &Limits, findings: &mut Vec<Finding>) -> Files {
     let mut found = Files::default();
     for (index, dir) in dirs.iter().enumerate() {
-        // Canonical, so that a file has one path even if two of the directories contain it.
+        // Canonicalize the path, so that a file has a single path even if two of the directories contain it.
         match dir.canonicalize() {
             Ok(dir) => found.add(&dir, index, 0, findings),
             Err(error) => findings.push(Finding::unreadable(dir, &error)),
@@ -97,8 +98,8 @@ pub(crate) fn find_files(dirs: &[PathBuf], limits: &Limits, findings: &mut Vec<F
 }
 
 impl Files {
-    /// Adds a file, or all files in and below a directory. Reports the unreadable ones and adds the others, because
-    /// running processes may remove their oldest files at any time.
+    /// Adds a file, or all files in and below a directory. An unreadable file is reported and skipped, because a
+    /// running process can remove its oldest files at any time.
     fn add(&mut self, path: &Path, directory: usize, depth: usize, findings: &mut Vec<Finding>) {
         let outcome = match path.is_dir() {
             true if depth > DEPTH_MAX => Ok(()),
@@ -134,8 +135,8 @@ impl Files {
     }
 }
 
-/// Keeps the most recently written files, up to `bytes_max`. The oldest of the kept files may be read only in part,
-/// from its end.
+/// Keeps the most recently written files, up to a total of `bytes_max` bytes. If the oldest kept file does not fit
+/// completely, its start is skipped.
 fn keep_newest(logs: &mut Vec<LogFile>, bytes_max: u64) {
     let written = |path: &Path| fs::metadata(path).and_then(|of| of.modified()).ok();
     logs.sort_by_cached_key(|log| (std::cmp::Reverse(written(&log.path)), log.path.clone()));
@@ -275,7 +276,7 @@ impl<'a> LogReader<'a> {
             });
         let first_change = self.data.changes.len();
         let clock = &mut self.clocks[segment];
-        // Most counts are at the same index as in the previous clock, and equal.
+        // Fast path: most counters have the same index and value as in the previous vector clock.
         for (index, (name, count)) in header.counts.iter().enumerate() {
             let symbol = self.data.symbols.intern(name);
             if clock.get(index) != Some(&(symbol, *count)) {

@@ -9,7 +9,8 @@
 //! 3. `align` aligns the clocks of the machines, as far as their messages determine them;
 //! 4. `order` sorts all events, each after its causes.
 //!
-//! The logs stay in memory, up to [`Limits::log_bytes_max`]. The spans do not: each output format reads them again.
+//! The logs stay in memory, up to [`Limits::log_bytes_max`]. Spans are not kept in memory, so each output format reads
+//! the span files again.
 
 mod load;
 mod line;
@@ -78,7 +79,8 @@ pub struct Trace {
     pub(crate) texts: String,
     /// The changes of all clocks, see [`Event::changes`].
     pub(crate) changes: Vec<(Symbol, u64)>,
-    /// For receipts whose send is in no log: their causes in other processes, inferred from the clocks.
+    /// The inferred causes of the receive events whose send event is in no log. The causes are events of other
+    /// processes, derived from the vector clocks.
     pub(crate) inferred: std::collections::BTreeMap<u32, Vec<u32>>,
     pub(crate) findings: Vec<Finding>,
     pub(crate) alignment: Alignment,
@@ -100,7 +102,8 @@ pub struct Process {
     pub name: String,
     /// The name to show to people. For a node, this is normally its id as in `quorate status`, such as `n1`.
     pub label: String,
-    /// The number of this run among the starts under this name: 2 for `node-1.2`.
+    /// The run number, which counts the starts of processes with this name. For example, the run number of `node-1.2`
+    /// is 2.
     pub run: u32,
     /// The role of the process: `node`, `server` or `client`.
     pub role: String,
@@ -138,7 +141,7 @@ pub(crate) struct Event {
     pub(crate) process: u32,
     pub(crate) count: u64,
     pub(crate) unix_ns: u64,
-    /// Nanoseconds from the start of the trace, aligned.
+    /// The event's time in nanoseconds since the start of the trace, after clock alignment.
     pub(crate) at: i64,
     pub(crate) level: Level,
     pub(crate) kind: Symbol,
@@ -211,8 +214,8 @@ impl Trace {
         EventRef { trace: self, index }
     }
 
-    /// Returns the direct causes of an event: the previous event in its process, and the events that it learned of
-    /// through messages.
+    /// Returns the direct causes of an event: the previous event in its process, and the events of other processes that
+    /// it depends on through a message.
     pub(crate) fn causes(&self, index: u32) -> impl Iterator<Item = u32> + '_ {
         let event = &self.events[index as usize];
         let first = self.processes[event.process as usize].events.start == index as usize;
@@ -220,7 +223,8 @@ impl Trace {
         own.into_iter().chain(self.learned_of(index))
     }
 
-    /// The direct causes that reached an event through messages.
+    /// Returns the causes of a receive event in other processes: its send event, or the inferred causes if the send
+    /// event is missing.
     pub(crate) fn learned_of(&self, index: u32) -> impl Iterator<Item = u32> + '_ {
         let from = self.events[index as usize].from;
         let inferred = self.inferred.get(&index).into_iter().flatten().copied();
@@ -256,7 +260,7 @@ impl<'a> EventRef<'a> {
         self.event().count
     }
 
-    /// Nanoseconds from the start of the trace, aligned.
+    /// Returns the event's time in nanoseconds since the start of the trace, after clock alignment.
     #[must_use]
     pub fn at_ns(&self) -> i64 {
         self.event().at

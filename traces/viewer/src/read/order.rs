@@ -11,7 +11,8 @@ use quorate_traces::clock::CLOCK_HOSTS_MAX;
 /// An event comes at least this long after its causes.
 const AFTER_NS: i64 = 1;
 
-/// Events that are moved farther than this are reported. Clocks always drift a little.
+/// The threshold for reporting an event that had to be moved behind its causes. Smaller moves are normal, because
+/// clocks always drift a little.
 const MOVED_NS: i64 = 1_000_000;
 
 /// The maximum number of in-flight messages that are checked at once. Each needs a copy of a clock.
@@ -107,7 +108,7 @@ impl<'a> Sorter<'a> {
             while let Some(Reverse((at, process))) = self.ready.pop() {
                 self.append(process, at);
             }
-            // The remaining processes wait for each other.
+            // The remaining processes wait for each other in a cycle.
             let Some(process) = self.earliest_waiting() else { return };
             self.break_cycle(process);
         }

@@ -76,7 +76,8 @@ fn contradicting_clocks_are_reported_with_their_difference() {
     scene.add("a", "node", 0).add("b", "node", 0);
     scene.message("a", "b", 50, "ask", "");
     scene.end(&["a", "b"]);
-    // Both messages are received before they are sent: no offset makes both right.
+    // The timestamps of the two messages contradict each other: with any clock offset, one message is received before
+    // it is sent.
     let dir = scene.dir();
     let write = |host: &str, text: &str| std::fs::write(dir.join(format!("{host}.1.govec")), text);
     write("a", "100000000 a.1 {\"a.1\":1}\nINFO ask to=b.1\n100000001 a.1 {\"a.1\":2, \"b.1\":2}\nINFO ask from=b.1:2\n").unwrap();
@@ -176,7 +177,8 @@ fn causes_are_inferred_through_a_missing_process() {
     let finding = only(&trace);
     let text = "node-1.1: this process sent 3 messages, but its log is missing";
     assert!(finding.text.starts_with(text), "{finding}");
-    // The nodes still follow the client, and the client the node that answered it.
+    // Even without the coordinator's log, one cause is inferred for each of its three messages. For the nodes, the
+    // cause is the client's request. For the client, it is an event of the node that acknowledged the write.
     let inferred: Vec<usize> = trace.inferred.values().map(Vec::len).collect();
     assert_eq!(inferred, [1, 1, 1]);
 }
@@ -228,7 +230,8 @@ fn an_edited_log_is_not_taken_for_a_torn_one() {
 #[test]
 fn an_impossible_clock_is_reported() {
     let scene = Scene::write();
-    // The receipt of the write no longer knows the client's second event.
+    // Edit the vector clock of the event that receives the write, so that it no longer includes the client's second
+    // event.
     scene.edit("node-1", |lines| {
         lines.into_iter().map(|line| line.replace("\"client-1.1\":2", "\"client-1.1\":1")).collect()
     });
@@ -244,7 +247,8 @@ fn an_impossible_clock_is_reported() {
 #[test]
 fn a_receipt_before_its_send_loses_it() {
     let scene = Scene::write();
-    // Edit the client's write so that it claims to be the response to one of its own effects.
+    // Create a causal cycle: edit the client's write so that it appears to be caused by an event that the write itself
+    // caused.
     scene.edit("client-1", |lines| {
         lines
             .into_iter()

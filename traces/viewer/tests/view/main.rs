@@ -204,7 +204,8 @@ fn damaged_documents_are_shown_as_far_as_possible() {
     let state = stage.state();
     assert_eq!((&state["past"], &state["concurrent"]), (&json!(0), &json!(0)));
 
-    // Missing sends, a message that arrives before it was sent, a cycle, hostile text.
+    // Test a malformed trace with missing send events, a message that arrives before it was sent, a causal cycle, and
+    // hostile text.
     let mut odd = cluster::document(&ClusterShape { events: 100, ..SMALL });
     let hostile = "</script><img src=x onerror=alert(1)> \u{2028} key=\"a b\"";
     let text = odd["events"]["text"][50].as_u64().unwrap() as usize;

@@ -107,8 +107,8 @@ pub(super) async fn audit(args: &LedgerAudit) -> Result<CommandOutput, Failure> 
     Ok(CommandOutput { code, ..CommandOutput::text(lines.join("\n"), json) })
 }
 
-/// Reads the saved audit state. A damaged file is an error, because silently starting over would forget the history
-/// that the ledger has already signed.
+/// Reads the saved audit state. Fails if the file is damaged. Silently starting over would discard the record of what
+/// the ledger has already signed.
 fn read_state(path: &Path, file: &LedgerFile) -> Result<Option<Audit>, Failure> {
     let wrong = |why: &str| {
         Failure::usage(format!(

@@ -16,7 +16,7 @@ use crate::files::{NewFile, read_identity};
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::CommandOutput;
 
-/// The maximum number of blocks by which a new machine may lag and still count as caught up.
+/// The maximum number of blocks by which a new machine can lag and still count as caught up.
 const LAG_BLOCKS_MAX: u64 = 2_000;
 
 #[derive(Serialize)]

@@ -37,7 +37,8 @@ async fn show(ledger: &Ledger, timeout: Duration, format: Format) -> Result<(), 
     let faulty = file.machines() - count(&["ok"]);
     let is_stalled = survey.vouched_by(|status| status.is_stalled) == Some(true);
     let able = answering - count(&["behind", "forked"]);
-    // One machine that can reach enough others can decide blocks, and the others then fetch those blocks.
+    // The ledger is available even if only one machine can reach a quorum. That machine decides blocks, and the other
+    // machines fetch the blocks from it.
     let serves = able >= file.strong_quorum() && able > count(&["isolated"]) && !is_stalled;
     print_data(match format {
         Format::Json => json_line(status_json(&survey, &states, serves)),
@@ -126,7 +127,8 @@ fn to_text(survey: &LedgerSurvey, states: &[(&str, String)], given: u32) -> Stri
         counted(file.liars_max(), "faulty machine")
     );
     if let Some((height, revision)) = survey.vouched() {
-        // A value that `f + 1` machines have reached is no higher than an honest machine's value.
+        // Show the values that `f + 1` machines have reached. At least one of those machines is honest, so lying
+        // machines cannot inflate a value.
         let vouched = |figure: fn(&Status) -> u64| survey.vouched_by(figure).unwrap_or(0);
         let keys = counted(vouched(|it| it.keys), "key");
         let state = size(vouched(|it| it.state_bytes));

@@ -21,7 +21,7 @@ use quorate_cli_common::output::CommandOutput;
 /// The maximum length of a value shown as text. Longer values are shown in full only with `--json`.
 const SHOWN_BYTES_MAX: usize = 200;
 
-/// Reads a receipt and checks it. Also returns the machines whose signatures count.
+/// Reads and verifies a receipt. Returns the receipt, and the machines whose signatures on it are accepted.
 pub(super) fn read(path: &Path, trusted: &LedgerFile) -> Result<(Receipt, Vec<Seat>), Failure> {
     let bytes = std::fs::read(path)
         .map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))?;

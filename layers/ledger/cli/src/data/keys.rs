@@ -34,7 +34,7 @@ pub(super) async fn read(
 ) -> Result<CommandOutput, Failure> {
     let get = Get { at: at.map(Revision), ..Get::of(Range::Key(key.into())) };
     let txn = Txn::of([Operation::Get(get)]);
-    // Only an ordered request has a receipt.
+    // To get a receipt, submit the read like a write, because only a request that is included in a block has a receipt.
     let result = match session.receipt_file {
         Some(_) => session.commit(txn).await?,
         None => session.query(txn).await?,
@@ -174,8 +174,8 @@ pub(super) async fn add(
     }
 }
 
-/// Commits the statements, and retries if a number that they read has changed in the meantime. Also returns the numbers
-/// that were read.
+/// Commits the statements. Retries if a numeric value that the statements depend on changes between the read and the
+/// commit. Returns the result and the numeric values that were read.
 async fn commit(
     session: &mut CommandSession,
     statements: &Statements,
@@ -194,8 +194,8 @@ async fn commit(
     }
 }
 
-/// Returns whether the statements' conditions held, and their results. Returns `None` if a number that they read had
-/// changed.
+/// Returns whether the statements' conditions held, and the results of the statements. Returns `None` if a numeric
+/// value that the statements depend on changed before the commit.
 fn inner(result: &TxnResult) -> Option<(bool, &[OperationResult])> {
     match &result.results[..] {
         [OperationResult::Txn { succeeded, results }] => Some((*succeeded, results)),

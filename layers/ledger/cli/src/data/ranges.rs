@@ -45,7 +45,7 @@ fn range_of(keys: &Keys) -> Range {
     }
 }
 
-/// Reads the first key of a range, and with it the newest revision.
+/// Reads the first key of a range. The result also contains the newest revision.
 async fn first(session: &CommandSession, range: Range) -> Result<TxnResult, Failure> {
     session.query(Txn::of([Operation::Get(Get { limit: Some(1), ..Get::of(range) })])).await
 }
@@ -78,7 +78,7 @@ pub(super) async fn history(session: &CommandSession, keys: &Keys) -> Result<(),
 pub(super) async fn watch(session: &CommandSession, args: &Watch) -> Result<(), Failure> {
     let newest = first(session, range_of(&args.keys)).await?.revision;
     let after = args.after.map_or(newest, Revision).max(EMPTY);
-    // The machines would wait for this revision, and skip all changes before it.
+    // Refuse a future revision, because the machines would wait for that revision and skip all changes before it.
     if after > newest {
         return Err(Failure::refused(CommandError::Future { newest }));
     }
@@ -92,8 +92,8 @@ pub(super) async fn watch(session: &CommandSession, args: &Watch) -> Result<(), 
     }
 }
 
-/// Prints `left` changes, and then the remaining changes of the last revision, which a later `--after` would otherwise
-/// skip.
+/// Prints `left` changes. Then prints the remaining changes of the last revision, because a later watch with `--after`
+/// would skip them.
 async fn follow(
     session: &CommandSession,
     mut changes: Changes,

@@ -13,7 +13,7 @@ pub(super) struct CommandSession {
     pub(super) ledger: Ledger,
     pub(super) options: Options,
     pub(super) format: Format,
-    /// The file of `--receipt`, until the receipt is saved.
+    /// The output file given with `--receipt`. Becomes `None` once the receipt is saved.
     pub(super) receipt_file: Option<NewFile>,
 }
 
@@ -30,8 +30,8 @@ impl CommandSession {
         Ok(result)
     }
 
-    /// Submits a transaction. If the transaction is ordered in a block but fails, the command ends, so this function
-    /// saves the receipt of the failure.
+    /// Submits a transaction. If the transaction is included in a block but fails, saves the receipt of the failure,
+    /// because the error ends the command.
     pub(super) async fn attempt(&mut self, txn: Txn) -> Result<Committed, Failure> {
         let error = match self.ledger.txn(txn, self.options).await {
             Ok(committed) => return Ok(committed),

@@ -1,4 +1,4 @@
-//! The first and the last transaction of a connection.
+//! The transactions that open and close a connection.
 
 use core::net::SocketAddr;
 use std::num::{NonZeroU16, NonZeroU32};
@@ -22,8 +22,8 @@ use crate::core::topic;
 /// The maximum length of a client id.
 const CLIENT_ID_BYTES_MAX: usize = 256;
 
-/// The Receive Maximum announced to MQTT 5 devices: the number of unacknowledged messages that a device may send. A
-/// device that sends more only has to wait.
+/// The Receive Maximum announced to MQTT 5 devices: the number of unacknowledged messages that a device is allowed to
+/// send. A device that sends more is slowed down, but not disconnected.
 pub const RECEIVE_MAX: NonZeroU16 = NonZeroU16::new(512).expect("it is not zero");
 
 /// The options that the CONNECT requested.
@@ -37,7 +37,8 @@ pub(super) struct ConnectTerms {
     pub(super) will: Option<Box<Will>>,
     /// Whether this connection resumed the session of an earlier connection.
     is_resumed: bool,
-    /// The revision of the session record whose will the store refused. A later record may have a different will.
+    /// The revision of the session record whose will message the store refused to publish. Only that will message is
+    /// skipped, because a later record can have a different one.
     refused_will: Option<Revision>,
     /// The reservation for this connection's subscriptions in its user's budget.
     pub(super) share: Option<Held>,
@@ -66,7 +67,8 @@ impl ConnectTerms {
         })
     }
 
-    /// Returns the session record to store, if anything outlives the connection.
+    /// Returns the session record to store, or `None` if the connection has neither a stored session nor a will
+    /// message.
     fn record(&self, is_stored: bool, end: End) -> Option<SessionRecord> {
         (is_stored || self.will.is_some()).then(|| SessionRecord {
             expiry_s: self.expiry_s,
@@ -256,8 +258,8 @@ impl Connection {
         shared.effects.push(Effect::Resume(self.link.id));
     }
 
-    /// Records in the store that the connection has ended. The router then handles the will and the expiry. The
-    /// transaction does not use the user's permissions, because the login may no longer be valid.
+    /// Records in the store that the connection has ended. The router then handles the will message and the session's
+    /// expiry. The transaction does not use the user's permissions, because the login may no longer be valid.
     pub(super) fn end(&mut self, shared: &mut Shared) {
         let id = self.link.session.clone();
         let mut then = vec![records::delete(Range::Key(id.key(&SessionPart::Online)))];

@@ -15,7 +15,7 @@ use crate::core::topic;
 /// The queue size at which the gateway stops reading from a connection. A small packet counts as about 400 bytes.
 const BACKLOG_BYTES_MAX: usize = 256 << 10;
 
-/// The highest topic alias that a device may use.
+/// The highest topic alias that a device is allowed to use.
 pub(super) const ALIASES_MAX: u16 = 16;
 
 /// The approximate memory used by a queued packet, and by each of its filters.
@@ -39,7 +39,8 @@ pub(super) struct Inbound {
     aliases: BTreeMap<NonZeroU16, ByteString>,
     /// The ids of the QoS 2 messages that have been published but not yet released.
     pub(super) received: BTreeSet<NonZeroU16>,
-    /// The number of packets at the front that each get their own transaction, because the store refused one of them.
+    /// The number of packets at the front of the queue that must each be sent in a separate transaction. The store
+    /// refused a batch of these packets, and sending them separately finds the cause.
     pub(super) singly: usize,
 }
 

@@ -13,7 +13,8 @@ use crate::core::shared::Shared;
 /// The amount of unwritten output at which a device gets no further messages.
 pub(super) const UNSENT_BYTES_MAX: usize = 16 << 10;
 
-/// The maximum size of unwritten acknowledgements. A device that causes more without reading them is disconnected.
+/// The maximum size of the acknowledgements that wait to be written. A device that exceeds the limit, by sending
+/// packets without reading the responses, is disconnected.
 const UNSENT_ANSWER_BYTES_MAX: usize = 256 << 10;
 
 /// The approximate size of a packet, excluding its topic, payload and strings.
@@ -30,7 +31,8 @@ pub(super) struct Link {
     /// The maximum packet size that the device accepts.
     pub(super) packet_bytes_max: Option<NonZeroU32>,
     socket: Socket,
-    /// The bytes of messages, and of other packets, sent since the output was last fully written.
+    /// The number of bytes passed to the shell since it last finished writing all output. Messages and other packets
+    /// are counted separately.
     unsent_messages: usize,
     unsent_answers: usize,
     /// The user's permissions, with the revision at which they were read.
@@ -40,7 +42,7 @@ pub(super) struct Link {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Socket {
     Open,
-    /// The shell may still be writing.
+    /// The connection is closed, but the shell may still be writing its remaining output.
     Closed,
     Aborted,
 }
@@ -117,8 +119,8 @@ impl Link {
         }
     }
 
-    /// Returns the user's permissions, read at a state at least as new as every message in the mirror. If they are not
-    /// known, returns `None` and asks the broker to fetch them.
+    /// Returns the user's permissions, if they are at least as recent as every message in the mirror. Otherwise returns
+    /// `None`, and asks the broker to fetch them.
     pub(super) fn rights(&self, shared: &mut Shared) -> Option<&Rights> {
         let current = self.rights.as_ref().filter(|(_, at)| *at >= shared.access_changed);
         if current.is_none() {

@@ -54,8 +54,8 @@ pub(crate) struct Connection {
     /// Set if a transaction had an unknown outcome. The store may then hold QoS 2 packet ids that this connection does
     /// not know about.
     is_in_doubt: bool,
-    /// The revisions of the last two batches. The next batch waits until the mirror has reached the older one, so a
-    /// publisher cannot outrun its gateway's deliveries.
+    /// The revisions of the last two batches of publishes. The next batch waits until the mirror has reached the older
+    /// revision, so that a device cannot publish faster than its gateway delivers messages.
     published_at: [Revision; 2],
     heard_at: Moment,
     inbound: Inbound,
@@ -64,7 +64,7 @@ pub(crate) struct Connection {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// An earlier connection of the session is ending at this gateway.
+    /// The connection waits for an earlier connection of the same session to end on this gateway.
     Queued,
     /// The CONNECT transaction is sent once the mirror has reached this revision.
     Connecting(Revision),
@@ -85,7 +85,7 @@ enum Pending {
         /// The revision of the session record whose will this transaction publishes.
         old_will: Option<Revision>,
     },
-    /// Publishes, releases, and the progress.
+    /// A batch that writes the device's PUBLISH and PUBREL packets, and the session's progress.
     Batch(Batch),
     Subscribe(Subscribing),
     Unsubscribe(Unsubscribing),
@@ -206,7 +206,7 @@ impl Connection {
         self.close(Some(reason), shared);
     }
 
-    /// Drops the messages queued for a slow device. The device keeps its connection only if all of them had QoS 0.
+    /// Drops the messages queued for a slow device. Also closes the connection, unless all dropped messages had QoS 0.
     /// Returns the number of additional bytes that the shell will free.
     pub(crate) fn shed(&mut self, shared: &mut Shared) -> usize {
         let may_continue = self.outbound.waits_with_qos_0();
@@ -247,8 +247,8 @@ impl Connection {
         matches!(self.pending, Some(Pending::Subscribe(_)))
     }
 
-    /// Returns whether the connection's permissions must be fetched again after a change of users or roles, even if
-    /// nothing is being delivered.
+    /// Returns whether this connection must fetch its permissions again after users or roles change, even if it has
+    /// nothing to deliver.
     pub(crate) fn needs_permissions(&self) -> bool {
         self.phase == Phase::Open && self.link.is_open()
     }
@@ -359,7 +359,7 @@ impl Connection {
             (Pending::Connect { is_resumed, old_will }, outcome) => {
                 self.connected(is_resumed, old_will, &outcome, shared);
             }
-            // The transaction is retried.
+            // Do nothing, because the failed transaction is retried.
             (Pending::End, Err(_)) => {}
             (Pending::End, Ok(_)) => {
                 self.phase = Phase::Ended;

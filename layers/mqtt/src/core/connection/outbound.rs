@@ -28,8 +28,8 @@ use crate::core::shared::Shared;
 use crate::core::subscriptions::{DeliveryTerms, Subscription, Subscriptions};
 use crate::core::topic;
 
-/// The delay before a new position is stored. If the gateway dies, the messages acknowledged during that time are
-/// delivered again.
+/// The delay before the session's new position in the message log is stored. If the gateway crashes, the messages
+/// acknowledged during the delay are delivered again.
 const STORE_DELAY: Millis = Millis(250);
 
 /// The maximum size of the packets that wait for the progress to be stored.
@@ -43,13 +43,13 @@ pub(super) struct Outbound {
     pub(super) subscriptions: Subscriptions,
     pub(super) retained: Retained,
     own: u64,
-    /// Messages from the feed that may be for this session. Each is checked against the subscriptions when it reaches
-    /// the front.
+    /// Messages from the feed that might be for this session. Each message is checked against the subscriptions when it
+    /// reaches the front of the queue.
     queue: VecDeque<Arc<Message>>,
     queue_bytes: usize,
     queue_held: Held,
     window: Window,
-    /// `None` if the session ends with its connection.
+    /// The state for reading the message log, or `None` if the session ends with its connection.
     log: Option<Box<Reader>>,
 }
 
@@ -60,17 +60,18 @@ struct Reader {
     scanned: u64,
     /// Whether all messages currently in the log have been sent, or are not for this session.
     is_drained: bool,
-    /// The number of further messages, up to `dups_through`, that get the DUP flag because an earlier connection may
-    /// have sent them.
+    /// The number of upcoming messages that get the DUP flag, because an earlier connection may have sent them. Only
+    /// messages numbered up to `dups_through` get the flag.
     dups_left: usize,
     dups_through: u64,
-    /// The revision of the last SUBSCRIBE, and of the last SUBSCRIBE whose retained messages the device has all
-    /// received.
+    /// `subscribed_at` is the revision of the last SUBSCRIBE. The device has received all retained messages for the
+    /// SUBSCRIBEs up to revision `retained_through`.
     subscribed_at: Revision,
     retained_through: Revision,
     /// The time at which to store the progress next.
     store_at: Option<Moment>,
-    /// The packets that wait for the progress to be stored: a QoS 2 PUBLISH or a PUBREL, and all packets after it.
+    /// The packets that cannot be sent until the progress is stored. The first is a QoS 2 PUBLISH or a PUBREL, and all
+    /// later packets wait behind it.
     held: VecDeque<Packet>,
     held_bytes: usize,
     /// The position that the transaction in flight stores, and the number of held packets that wait for it.
@@ -83,7 +84,7 @@ enum SendOutcome {
     Done,
     /// The source has a message that cannot be sent yet.
     Blocked,
-    /// The source has no message before the barrier.
+    /// The source has no message to send before the pending retained messages, or no message at all.
     Empty,
 }
 
@@ -104,8 +105,8 @@ impl Outbound {
         }
     }
 
-    /// Resumes a stored session in the state that the CONNECT at revision `generation` found. Returns the packets to
-    /// send.
+    /// Resumes a stored session, using the session's state at `generation`, the revision of the CONNECT. Returns the
+    /// packets to send.
     pub(super) fn resume(
         &mut self,
         session: &MqttSession,
@@ -163,7 +164,7 @@ impl Outbound {
     }
 
     /// Queues a message from the feed. While a SUBSCRIBE is in flight, every offered message is queued, because it is
-    /// not yet known which ones the new subscriptions cover.
+    /// not yet known which messages the new subscriptions cover.
     pub(super) fn offer(&mut self, message: &Arc<Message>, is_subscribing: bool) {
         if self.is_stored() && !is_subscribing && self.terms_from_feed(message).is_none() {
             return;
@@ -191,7 +192,7 @@ impl Outbound {
         (!self.is_stored() || terms.qos == QoS::AtMostOnce).then_some(terms)
     }
 
-    /// Returns whether messages from the feed are queued, and all of them may be dropped because they have QoS 0.
+    /// Returns whether the queue is non-empty and holds only QoS 0 messages, which the broker is allowed to drop.
     pub(super) fn waits_with_qos_0(&self) -> bool {
         let may_be_lost = |message: &Arc<Message>| {
             self.terms_from_feed(message).is_none_or(|it| it.qos == QoS::AtMostOnce)
@@ -321,8 +322,8 @@ impl Outbound {
                 log.dups_left = log.dups_left.saturating_sub(1);
                 self.send(publish, Some(number), link, shared);
             }
-            // The device may have received this message. Unless its id is released, the device would treat the next
-            // message with that id as a duplicate.
+            // An earlier connection may have delivered this QoS 2 message, so send a PUBREL for its id. Otherwise the
+            // device would treat the next message with that id as a duplicate.
             (None, Some(_)) => {
                 let id = self.window.release(number);
                 self.send_after_storing(release(id), link, shared);
@@ -357,7 +358,8 @@ impl Outbound {
             self.retained.read(link.id, shared);
             return SendOutcome::Blocked;
         };
-        // After a compaction, the message may be newer than the mirror, and therefore newer than the known permissions.
+        // Wait for the mirror to reach the message. After a compaction, a retained message can be newer than the
+        // mirror, and the known permissions might then be outdated.
         if message.place.revision > shared.mirror.revision() {
             shared.awaiting_feed.insert(link.id);
             return SendOutcome::Blocked;
@@ -442,7 +444,7 @@ impl Outbound {
         }
     }
 
-    /// Returns the progress for the next transaction to store, without the ids of inbound messages.
+    /// Returns the progress for the next transaction to store. The caller must add the ids of inbound QoS 2 messages.
     pub(super) fn begin_storing(&mut self, shared: &Shared) -> Progress {
         let log = self.log.as_mut().expect("only a stored session has a progress");
         let scanned =
@@ -481,8 +483,8 @@ fn release(id: NonZeroU16) -> Packet {
     Packet::PublishRelease(PublishAck2 { packet_id: id, ..PublishAck2::default() })
 }
 
-/// Builds the PUBLISH for a message, without a packet id. Returns `None` if the user may not read the message, or if
-/// the message has expired or is too large.
+/// Builds the PUBLISH for a message, without a packet id. Returns `None` if the user has no permission to read the
+/// message, or if the message has expired or is too large.
 fn packet_of(
     message: &Arc<Message>,
     terms: DeliveryTerms,

@@ -1,4 +1,4 @@
-//! The transaction that writes the queued publishes and releases, and the session's progress.
+//! The transaction that writes a device's queued PUBLISH and PUBREL packets, and the session's progress.
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU16;
@@ -30,8 +30,8 @@ pub(super) struct Batch {
 }
 
 impl Connection {
-    /// Sends the publishes and releases at the front of the queue. A transaction may change a key only once, so the
-    /// batch ends before a second retained message on the same topic.
+    /// Sends the PUBLISH and PUBREL packets at the front of the queue to the store. The batch ends before a second
+    /// retained message on the same topic, because a transaction can change a key only once.
     pub(super) fn publish(&mut self, shared: &mut Shared) {
         let mut batch = Batch::default();
         let mut operations = Vec::new();
@@ -78,7 +78,8 @@ impl Connection {
         self.send_batch(batch, operations, shared);
     }
 
-    /// Adds the progress if it has changed, and sends the transaction unless it is empty.
+    /// Adds the session's progress to the transaction if the progress has changed. Then sends the transaction, unless
+    /// it is empty.
     pub(super) fn send_batch(
         &mut self,
         batch: Batch,
@@ -128,8 +129,8 @@ impl Connection {
             }
             _ => (Dropped::Full, PublishAckReason::QuotaExceeded, None),
         };
-        // MQTT 3 has no way to refuse a message. This message may be accepted later, so close the connection to make
-        // the device keep it.
+        // The store is full, but MQTT 3 has no way to refuse a message. Close the connection instead, so that the
+        // device keeps the message and sends it again later.
         if dropped == Dropped::Full && self.link.version == Version::V3 {
             shared.counts.note_dropped(dropped, self.inbound.clear());
             return self.close(None, shared);

@@ -24,14 +24,14 @@ const READS_MAX: usize = 64;
 pub(super) const USER_BYTES_MAX: usize = 16 << 20;
 const WAIT: Millis = Millis(5);
 
-/// The retained messages of one subscription.
+/// The job of sending the retained messages for one subscription.
 #[derive(Debug)]
 struct Job {
     filter: Arc<str>,
     subscription: Subscription,
     /// The retained messages are sent after the live messages of this revision.
     place: Revision,
-    /// The revision to read at: `place`, unless that is compacted.
+    /// The revision to read at. This is `place`, or `None` for the newest revision if `place` has been compacted.
     at: Option<Revision>,
     /// The keys that have not been read yet.
     rest: Option<Range>,
@@ -77,7 +77,8 @@ impl Retained {
         self.bytes
     }
 
-    /// Returns the revision after which no live message may be sent until the next retained message has been sent.
+    /// Returns the revision of the oldest SUBSCRIBE that still has retained messages to send. Live messages after that
+    /// revision must wait for those retained messages.
     pub(super) fn barrier(&self) -> Option<Revision> {
         self.jobs.front().map(|job| job.place)
     }
@@ -124,8 +125,8 @@ impl Retained {
         let Some(job) = self.jobs.front_mut() else { return };
         let GetResult { items, next, .. } = match outcome {
             Ok(Reply::Page(page)) => page,
-            // Fall back to the current revision. The device then receives the changes in between, so it still ends up
-            // with the current values.
+            // Read at the current revision instead. The device later receives the older changes from the feed too, but
+            // it still ends up with the current values.
             Err(Failure::Compacted) => return job.at = None,
             // The filter is longer than any valid key, so nothing matches.
             Err(Failure::Invalid(_)) => return job.rest = None,
@@ -149,7 +150,8 @@ impl Retained {
         }
     }
 
-    /// Frees the page. The jobs are kept, so that a stored session does not record them as complete.
+    /// Frees the current page. The jobs are kept, so that a stored session does not record the unsent retained messages
+    /// as delivered.
     pub(super) fn discard(&mut self) {
         self.page = VecDeque::new();
         self.retry_at = None;

@@ -1,8 +1,8 @@
 //! SUBSCRIBE and UNSUBSCRIBE.
 //!
-//! A subscription starts at a revision: the revision of its transaction or, if the session is not stored, of a
-//! linearizable read. A device therefore never gets a retained message that was replaced before it subscribed, however
-//! far its gateway lags.
+//! A subscription starts at a revision. For a stored session, this is the revision of the SUBSCRIBE transaction. For
+//! any other session, it is the revision of a linearizable read. A device therefore never gets a retained message that
+//! was replaced before it subscribed, however far its gateway lags.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,8 +27,9 @@ use crate::core::topic;
 /// The maximum number of subscriptions of a stored session. The limit lets one transaction remove them all.
 const STORED_MAX: usize = 4_000;
 
-/// The maximum memory for one session's subscriptions, including their pending reads of retained messages: about 18,000
-/// short subscriptions. `USER_BYTES_MAX` limits all sessions of a limited user on one gateway.
+/// The maximum memory for one session's subscriptions, including their pending reads of retained messages. The limit
+/// allows about 18,000 short subscriptions. `USER_BYTES_MAX` is the limit for all of one user's sessions on a gateway,
+/// unless the user is exempt from limits.
 const SESSION_BYTES_MAX: usize = 16 << 20;
 const USER_BYTES_MAX: usize = 64 << 20;
 
@@ -67,7 +68,8 @@ impl Connection {
                 Some(shape_of(filter)).filter(|it| !it.is_empty() && !shapes.contains(it));
             let has_shape_too_many = new_shape.is_some() && shapes.len() >= SHAPES_MAX;
             let is_new = self.outbound.subscriptions.get(filter).is_none();
-            // The pending read of the filter's retained messages counts as much as a subscription, until it is done.
+            // Until the filter's retained messages have been read, the pending read counts as much memory as a
+            // subscription.
             let more_bytes = Subscriptions::bytes_of(filter) * (1 + usize::from(is_new));
             let keys = topic::keys(shared.mirror.prefix(), filter);
             let status = if filter.starts_with("$share/") {
@@ -115,8 +117,8 @@ impl Connection {
         self.outbound.subscriptions.bytes() + self.outbound.retained.bytes()
     }
 
-    /// Returns whether the session may have `count` subscriptions that use `bytes` in total. If so, reserves that
-    /// memory in the user's budget.
+    /// Returns whether the limits allow the session to have `count` subscriptions that use `bytes` in total. If so,
+    /// reserves that memory in the user's budget.
     fn has_room_for(&mut self, count: usize, bytes: usize, shared: &Shared) -> bool {
         let has_too_many = self.outbound.is_stored() && count > STORED_MAX;
         if bytes > SESSION_BYTES_MAX || has_too_many {
@@ -132,8 +134,8 @@ impl Connection {
     fn subscription_of(&self, filter: &str, options: SubscriptionOptions) -> Subscription {
         let SubscriptionOptions { qos, no_local, retain_as_published, retain_handling } = options;
         let old = self.outbound.subscriptions.get(filter);
-        // A stored session gets QoS 0 messages from the feed, and the others from the log. A subscription that switches
-        // between the two starts afresh.
+        // A stored session gets QoS 0 messages from the feed, and other messages from the log. If the new QoS changes
+        // the source, the subscription starts at the current revision instead of continuing the old subscription.
         let has_same_source = |old: &&Subscription| {
             !self.outbound.is_stored() || (old.qos == QoS::AtMostOnce) == (qos == QoS::AtMostOnce)
         };

@@ -31,7 +31,7 @@ pub(super) enum Awaits {
 #[derive(Clone, Copy, Debug)]
 struct Flight {
     id: NonZeroU16,
-    /// `None` if the message is not from the log.
+    /// The message's number in the log, or `None` if the message is not from the log.
     number: Option<u64>,
     qos: QoS,
     awaits: Awaits,
@@ -43,13 +43,13 @@ pub(super) struct Window {
     flights: VecDeque<Flight>,
     unacknowledged: usize,
     unacknowledged_max: usize,
-    /// The logged QoS 2 messages that an earlier connection left incomplete, and that this connection has not reached
-    /// yet.
+    /// The logged QoS 2 messages whose delivery an earlier connection did not complete, and that this connection has
+    /// not resumed yet.
     resumed: BTreeMap<u64, Sent>,
     /// The first packet id for messages that are not from the log.
     first_own_id: u16,
     last_own_id: u16,
-    /// A lower bound on the numbers of the sent messages that the stored position does not cover yet.
+    /// A lower bound for the number of the first sent message that lies beyond the session's stored position.
     first_unstored: Option<u64>,
     last_sent: u64,
 }
@@ -69,8 +69,8 @@ impl Window {
         }
     }
 
-    /// Sets up the window for a stored session. Returns the ids to release: those of retained messages, which cannot be
-    /// resent.
+    /// Sets up the window for a stored session. Returns the packet ids of the incomplete retained messages. The caller
+    /// must send a PUBREL for each id, because retained messages cannot be resent.
     pub(super) fn resume(&mut self, sent: &[Sent]) -> Vec<NonZeroU16> {
         self.first_own_id = LOGGED_IDS + 1;
         self.resumed = sent.iter().filter_map(|it| Some((it.number?, *it))).collect();
@@ -97,7 +97,7 @@ impl Window {
     }
 
     /// Returns whether the packet id for message `number` is available. An id is reused only after the stored position
-    /// has passed its last use.
+    /// has passed the previous message with that id.
     pub(super) fn is_id_free(&self, number: u64) -> bool {
         self.first_unstored.is_none_or(|first| number - first < LOGGED_IDS.into())
     }
@@ -108,7 +108,7 @@ impl Window {
         self.open(number, qos, awaits)
     }
 
-    /// Notes that a resumed message is released, and returns its id.
+    /// Records that a PUBREL is sent for a message from an earlier connection, and returns the message's packet id.
     pub(super) fn release(&mut self, number: u64) -> NonZeroU16 {
         self.open(Some(number), QoS::ExactlyOnce, Awaits::Complete)
     }
@@ -142,8 +142,8 @@ impl Window {
         self.unacknowledged += 1;
     }
 
-    /// Returns the packet that the message with this id waits for. A resumed message that has not been resent yet
-    /// counts as complete.
+    /// Returns the packet that the message with this id waits for. Returns `Awaits::Nothing` for a message from an
+    /// earlier connection that has not been resent yet.
     pub(super) fn awaits(&self, id: NonZeroU16) -> Option<Awaits> {
         let sent = self.flights.iter().find(|flight| flight.id == id).map(|flight| flight.awaits);
         sent.or_else(|| self.resumed.values().any(|it| it.id == id).then_some(Awaits::Nothing))

@@ -15,7 +15,7 @@ fn scripts() {
     quorate_golden_scripts::run_all(folder, rig::Rig::default);
 }
 
-/// With an overdue timer, the shell would spin until the store responds.
+/// If the connection had an overdue timer in this state, the shell would busy-loop until the store responds.
 #[test]
 fn a_connection_that_waits_to_read_has_no_timer_while_it_subscribes() {
     let mut script = "start g1\nhold g1 reads\n".to_owned();

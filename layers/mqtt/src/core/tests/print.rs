@@ -36,8 +36,8 @@ pub(super) fn packet(packet: &Packet) -> String {
     }
 }
 
-/// Describes a change. Returns `None` for a head that reports no loss, because nearly every router transaction writes
-/// one.
+/// Describes a change. Returns `None` for a write of the log's head record that reports no lost messages, because
+/// nearly every router transaction includes such a write.
 pub(super) fn change(change: &KeyChange) -> Option<String> {
     let bytes = change.item.as_ref().map(|item| item.value.as_bytes());
     let (name, detail) = match ParsedKey::of(&change.key) {

@@ -54,7 +54,8 @@ impl Runner for Rig {
 }
 
 impl Rig {
-    /// `connect NAME GATEWAY [id=] [user=] [v3=] [expiry=] [clean=] [window=] [will=TOPIC [delay=]]`. A will is retained.
+    /// `connect NAME GATEWAY [id=] [user=] [v3=] [expiry=] [clean=] [window=] [will=TOPIC [delay=]]`. The will message
+    /// always has the retain flag.
     fn connect(&mut self, args: &mut Args<'_>) -> ScriptResult<()> {
         let name: String = args.take()?;
         let gateway: String = args.take()?;
@@ -233,7 +234,7 @@ impl Rig {
                 }
                 Command::Access(changes)
             }
-            // `allow USER START`: the user may read and write the topics that begin with `START`.
+            // `allow USER START`: allows the user to read and write the topics that start with `START`.
             "allow" => {
                 let role = args.take_as(user_name)?;
                 let grant = Grant { keys: topics(args.take()?), read: true, write: true };

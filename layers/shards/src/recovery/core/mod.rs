@@ -1,7 +1,7 @@
 //! The logic of the shard recovery task, which runs beside a shard's coordinator and communicates with other shards.
 //!
-//! The task keeps no durable state. The shard's state determines the work to do, and every command may safely be sent
-//! again, even by the task of a coordinator that was deposed long ago.
+//! The task keeps no durable state, because the shard's state determines the work to do. Every command is safe to
+//! repeat, even for the task of a coordinator that was replaced long ago.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -25,14 +25,16 @@ use quorate_protocol::time::{Millis, Moment};
 
 use super::mismatch;
 
-/// The time after which a transaction that is still prepared at this participant is resolved.
+/// The time for which a transaction can stay prepared at this participant before the task asks the deciding shard for
+/// its outcome.
 const RESOLVE_AFTER: Millis = Millis(1_000);
 
 /// The wait after a job has failed, and between two claims.
 const PAUSE: Millis = Millis(200);
 
-/// The initial and maximum wait before `Give` is retried after it hit a lock, and the number of attempts. Each attempt
-/// adds a log entry, and a lock remains for as long as its deciding shard is down.
+/// The initial wait, the maximum wait and the maximum number of attempts for a `Give` that fails because keys are
+/// locked. Retries are limited because each attempt adds a log entry, and a lock remains for as long as its deciding
+/// shard is down.
 const GIVE_AGAIN_AFTER: Millis = Millis(2);
 const GIVE_WAIT_MAX: Millis = Millis(50);
 const GIVE_TRIES: u32 = 20;
@@ -71,7 +73,7 @@ enum JobId {
 
 enum Job {
     Finish(Decision),
-    /// Resolves a prepared transaction. The flag is whether its deciding shard is still in the map.
+    /// Resolves a prepared transaction. The flag is set if the transaction's deciding shard is still in the map.
     Resolve(Attempt, bool),
     Forget(Vec<AttemptId>),
     Move(ShardMap),
@@ -155,7 +157,8 @@ impl Planner {
             if self.finished.contains(&decision.attempt) {
                 finished.insert(decision.attempt);
             } else {
-                // A shard that has left the map had no prepared transactions.
+                // Skip the participants that have left the map, because a shard can leave only when it has no prepared
+                // transactions.
                 decision.others.retain(|shard| map.shards.contains_key(shard));
                 begin(JobId::Finish(decision.attempt), &mut || Job::Finish(decision.clone()));
             }
@@ -240,7 +243,7 @@ async fn finish(
         .map(|shard| host.send(*shard, ShardCommand::Finish { attempt, commit: true }));
     for sent in join_all(sends).await {
         match sent {
-            // Even with a failure result, the command was applied and left nothing prepared.
+            // A failure result also counts as finished, because the command was applied and left nothing prepared.
             Ok(_) | Err(Error::Failed(_)) => {}
             Err(error) => return Err(error),
         }
@@ -254,8 +257,8 @@ async fn resolve(
     attempt: Attempt,
     has_deciding_shard: bool,
 ) -> Result<JobResult, Error> {
-    // A deciding shard leaves the map only when it has no decisions, so without that shard the transaction never
-    // committed.
+    // If the deciding shard has left the map, the transaction never committed, because a shard can leave only when it
+    // has no commit records.
     let commit = has_deciding_shard
         && match host.send(attempt.home, ShardCommand::Resolve { attempt }).await? {
             Answer::Shard(ShardAnswer::Resolved { commit }) => commit,
@@ -291,7 +294,8 @@ async fn sync(
 
 /// Moves one slice after another, until nothing is left or a step fails.
 async fn move_range(host: &impl Host, me: ShardId, map: &ShardMap) -> Result<JobResult, Error> {
-    // Our map may be older than an order, so a shard counts as removed only if this map has already issued its number.
+    // This map can be older than a move order, so a shard that is missing from it might be new. A shard counts as
+    // removed only if the map has already assigned its number.
     let is_removed = |shard: ShardId| shard <= map.last && !map.shards.contains_key(&shard);
     loop {
         let StewardReply::Next(next) = host.ask(StewardQuery::Plan).await? else {
@@ -347,15 +351,16 @@ fn is_permanent(error: &Error) -> bool {
     }
 }
 
-/// Sends `Give`, and retries while it hits locks. In the meantime, the shard prepares no new transactions in that
-/// range.
+/// Sends `Give`, and retries while keys in the range are locked. During the retries, the shard prepares no new
+/// transactions in that range.
 async fn give(host: &impl Host, plan: Plan) -> Result<(), Error> {
     for round in 0..GIVE_TRIES {
         match host.send(plan.from, ShardCommand::Give(plan.clone())).await {
             Err(Error::Failed(CommandError::Locked)) => {
                 host.sleep(GIVE_AGAIN_AFTER.times(1 << round).min(GIVE_WAIT_MAX)).await;
             }
-            // The next plan will either succeed or report why no plan can.
+            // Return and let the caller plan the move again. The new plan either succeeds, or reports why the move is
+            // impossible.
             Err(Error::Failed(_)) => {
                 host.sleep(GIVE_AGAIN_AFTER).await;
                 return Ok(());

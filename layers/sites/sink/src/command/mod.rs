@@ -38,8 +38,8 @@ pub fn run(SinkCommand::Postgres(args): &SinkCommand) -> Result<Code, Failure> {
     }
 }
 
-/// Runs the sink until a signal arrives. The first signal closes the sink gracefully, and a second signal skips the
-/// closing.
+/// Runs the sink until a signal arrives. The first signal shuts the sink down gracefully, and a second signal stops it
+/// immediately.
 async fn run_until_signal(mut sink: Sink, mut signals: Signals) -> Result<(), Error> {
     let ended = tokio::select! {
         ended = sink.run() => ended,

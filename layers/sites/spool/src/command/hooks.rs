@@ -10,7 +10,8 @@ use tokio::time::{sleep, timeout};
 
 use quorate_cli_common::output::print_message;
 
-/// The time that a hook command may keep running after the other hook becomes due, or after the spool starts to exit.
+/// The time for which a hook command can keep running after the other hook becomes due, or after the spool starts to
+/// exit.
 const GRACE: Duration = Duration::from_secs(5);
 
 /// The interval between checks whether a hook command has exited.
@@ -21,7 +22,8 @@ pub(super) struct Hooks {
     on_offline: Option<String>,
     offline_after: Duration,
     grace: Duration,
-    /// `None` at startup. The device may then be in either state, so the first hook always runs.
+    /// Whether the spool is online, or `None` at startup. At startup the device's state is unknown, so the first hook
+    /// always runs.
     is_online: Option<bool>,
     /// The running command, and the option that specified it.
     running: Option<(Child, &'static str)>,
@@ -55,7 +57,7 @@ impl Hooks {
     /// Waits for the running command to exit, and kills it after the grace period.
     pub(super) async fn finish(&mut self) {
         let _ = timeout(self.grace, self.wait()).await;
-        // A hung command must not keep the device from reaching its safe state.
+        // Kill a hung command, because it would block the hook that puts the device into its safe state.
         if let Some((child, option)) = &self.running {
             print_message(&format!(
                 "warning: killing the {option} command, which is still running"

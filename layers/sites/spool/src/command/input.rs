@@ -45,7 +45,8 @@ pub(super) fn read(mut from: impl Read, to: &Shared, when_full: WhenFull) -> Res
 struct Writer<'a> {
     shared: &'a Shared,
     when_full: WhenFull,
-    /// Each of these two flags is set while its warning has been printed and still applies.
+    /// These two flags prevent repeated warnings. Each flag is set when its warning is printed, and cleared when the
+    /// condition ends.
     is_full: bool,
     is_clock_behind: bool,
 }

@@ -6,8 +6,8 @@
 //! * `hooks`: the commands that run when the spool goes offline or online.
 //! * `status`: reports the waiting lines.
 //!
-//! The cluster never causes the spool to stop reading its input. As long as more lines may arrive, a refusal is retried
-//! like an outage.
+//! The spool keeps reading its input regardless of how the cluster responds. Until the input ends, the spool retries a
+//! refused request in the same way as a request that failed in an outage.
 
 mod args;
 mod input;
@@ -119,7 +119,8 @@ impl SpoolRun {
         let when_full = args.when_full;
         // Use a plain thread, because the runtime would wait for the blocked read at shutdown.
         std::thread::spawn(move || sender.send(input::read(std::io::stdin(), &shared, when_full)));
-        // The lines that are already durable are still published. On a full disk, that frees space for the next start.
+        // After an input error, continue to publish the lines that are already durable. If the disk is full, publishing
+        // them frees space for the next start.
         if let Err(failure) = ended.await.expect("the input's thread does not panic") {
             print_message(&format!("warning: stopped reading input: {failure}"));
             self.input_failure.set(Some(failure));
@@ -130,7 +131,8 @@ impl SpoolRun {
         sleep(wait).await;
         let reason = match self.last_reason.take() {
             Some(why) => Some(why),
-            // A step may take longer to fail than `--wait` allows.
+            // No step has failed yet, because a step can take longer than `--wait`. Try to connect, to find the reason
+            // for the delay.
             None => cluster.connect(REASON_TIMEOUT).await.err().map(|why| why.to_string()),
         };
         match reason {

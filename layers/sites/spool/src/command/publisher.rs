@@ -1,9 +1,9 @@
 //! Publishes the waiting lines, exactly once and in order.
 //!
-//! The *position key* identifies the spool and its last published line. Each batch is one transaction: if that key
-//! still has the expected value, publish the lines and advance the key. After any failure, the key is read again. It
-//! therefore does not matter whether a batch without a response was applied, or will be: of two batches from the same
-//! position, only one can succeed.
+//! The *position key* identifies the spool and its last published line. Each batch is one transaction, which publishes
+//! the lines and advances the key only if the key still has the expected value. After any failure, the spool reads the
+//! key again. A batch with an unknown outcome is therefore safe to retry, because only one of two batches from the same
+//! position can succeed.
 
 use std::fmt;
 use std::sync::Arc;
@@ -92,8 +92,8 @@ pub(super) struct Publisher {
     timeout: Duration,
     /// The condition that the position key is unchanged since it was last seen. `None` means that the key must be read.
     expected: Option<Target>,
-    /// The batch size. It is halved when a batch fails, because the link may be slow or a line invalid, and doubled
-    /// when a batch succeeds.
+    /// The maximum number of lines in the next batch. The number is doubled when a batch succeeds. It is halved when a
+    /// batch fails, because the network might be slow or one line might be invalid.
     batch_lines: usize,
     /// The number of the last line written to the file `refused`.
     refused: u64,
@@ -166,7 +166,8 @@ impl Publisher {
                 if lines.len() > 1 {
                     return Ok(());
                 }
-                // If the position value is the invalid one, the send below also fails, and the line stays in the queue.
+                // The refused value might be the position value rather than the line. In that case the send below also
+                // fails, and the line stays in the queue.
                 self.keep_refused(last, why).await?;
                 refusal = Some(why.clone());
                 sent = self.send(expected, &[], last.place.mark).await;
@@ -257,9 +258,9 @@ impl Publisher {
             Client::from(router.clone()).with_timeout(self.timeout).read(key).await
         };
         match read(&self.client).await {
-            // A client stays with the first cluster that it connected to, and a cluster restored from a backup is a new
-            // cluster, so try a new client. Keep the old client until the new one gets a response, because the old one
-            // knows more addresses.
+            // Try a new client, because the cluster may have been restored from a backup. A restored cluster has a new
+            // id, and a client only ever connects to the first cluster that it reached. Keep the old client until the
+            // new client gets a response, because the old client knows more addresses.
             Err(error @ Error::Unavailable { .. }) => {
                 let client = self.cluster.client_of(&self.cluster.addresses)?;
                 let value = read(&client).await.map_err(|_| error)?;
@@ -277,7 +278,7 @@ impl Publisher {
                 false
             } else if number > queue.done().number {
                 let place = queue.find(number)?;
-                // The checksum of a damaged line is unknown.
+                // If line `number` is damaged, its checksum is unknown, so assume that the position matches.
                 let is_ours = place.mark.number != number || place.mark.sum == sum;
                 if is_ours {
                     queue.finish(place)?;

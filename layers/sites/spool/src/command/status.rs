@@ -13,7 +13,8 @@ use quorate_cli_common::data::time::utc_micros;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::{json_line, print_data, table};
 
-/// The maximum number of attempts, in case a running spool deletes a segment while it is being read.
+/// The maximum number of attempts to read the directory. An attempt fails if a running spool deletes a segment while
+/// the segment is being read.
 const ATTEMPTS_MAX: usize = 10;
 
 #[derive(Default)]

@@ -1,7 +1,7 @@
 use super::*;
 use crate::segment::MARK_BYTES;
 
-/// Segments of 512 bytes: 20 of the lines below.
+/// A queue size that results in segments of 512 bytes. Each segment holds 20 test lines.
 const SMALL: u64 = 4 << 10;
 
 fn line(number: u64) -> Vec<u8> {
@@ -83,7 +83,7 @@ fn a_write_that_is_torn_at_any_byte_keeps_the_lines_before_it() {
 
 #[test]
 fn damage_costs_only_the_rest_of_its_segment() {
-    // The segment and the byte; the lines that are lost.
+    // Each case gives the segment to corrupt, the byte to corrupt, and the lines that are lost as a result.
     for (segment, byte, lost) in [(0, 60, 2..=20), (1, 3, 21..=40), (1, 30, 21..=40)] {
         let (dir, queue) = filled(50);
         let path = &queue.segments[segment].path;
