@@ -1,4 +1,4 @@
-//! The keys and values of a run, the same for every store, and the code that fills a store with them.
+//! Generates the keys and values of a run, and fills a store with them. Every store gets the same data.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -29,7 +29,8 @@ const FILL_REPORT_EVERY: usize = 1_000_000;
 /// The keys and values of a run.
 #[derive(Debug)]
 pub(crate) struct Data {
-    /// All keys in one string, as ten million `String`s would take far more memory. All have the same length.
+    /// All keys, concatenated, because ten million separate `String`s would take far more memory. All keys have the
+    /// same length.
     text: String,
     key_bytes: usize,
     keys: usize,
@@ -41,7 +42,7 @@ impl Data {
         let digits = keys.saturating_sub(1).to_string().len().max(5);
         let text: String = (0..keys).map(|at| format!("key-{at:0digits$}")).collect();
         let mut rng = Rng(0x5eed);
-        // Letters only: every store accepts them.
+        // Values contain only letters, because every store accepts letters.
         let letter = |rng: &mut Rng| b'a' + u8::try_from(rng.below(26)).unwrap_or(0);
         let values = (0..VALUES).map(|_| (0..VALUE_BYTES).map(|_| letter(&mut rng)).collect());
         Self { text, key_bytes: 4 + digits, keys, values: values.collect() }

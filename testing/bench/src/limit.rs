@@ -1,8 +1,8 @@
 //! The "limit" benchmark: the lowest latency that the kernel and disk allow for a write that is durable on a majority.
 //!
-//! The limit is the time of a TCP round trip (client to coordinator), plus the slower of two steps: an fdatasync into a
-//! preallocated file (the coordinator's own write), and a round trip to a peer that performs such an fdatasync before
-//! it responds. Each step is measured in isolation, with blocking I/O.
+//! The limit is the time of a TCP round trip from client to coordinator, plus the slower of two steps. The first step
+//! is the coordinator's own write: an fdatasync of a preallocated file. The second is a round trip to a peer that
+//! performs the same fdatasync before it responds. Each step is measured in isolation, with blocking I/O.
 //!
 //! In practice these steps compete for one machine. Two further measurements therefore use three minimal processes that
 //! only replicate a write (`lead`). In the first, a member blocks while it syncs. In the second, each member has a log
@@ -48,9 +48,9 @@ pub(crate) struct Limit {
     pub(crate) echo_us: f64,
     pub(crate) fdatasync_us: f64,
     pub(crate) peer_us: f64,
-    /// The minimal replicated write.
+    /// The latency of a write that three minimal processes replicate.
     pub(crate) bare_us: f64,
-    /// The minimal replicated write, with a separate thread for each log.
+    /// The latency of the same replicated write when each log has its own thread.
     pub(crate) threaded_us: f64,
 }
 
@@ -187,8 +187,8 @@ fn follow(mut leader: TcpStream, log: Log) -> Result<()> {
     }
 }
 
-/// A minimal coordinator: sends each message to two members and to its own log, and answers when two of the three
-/// are durable. One write at a time.
+/// A minimal coordinator that handles one write at a time. Sends each message to two members and to its own log, and
+/// responds when two of the three copies are durable.
 fn lead(mut client: TcpStream, log: Log, one: TcpStream, other: TcpStream) -> Result<()> {
     let mut log = LogThread::start(log)?;
     let mut members = [one, other];

@@ -67,7 +67,7 @@ pub(crate) struct Measured {
     pub(crate) window: Duration,
     /// Latencies, measured from when a request was sent or, at a fixed rate, from when it was due.
     pub(crate) latency_ns: Histogram<u64>,
-    /// At a fixed rate: how late the generator's timer was.
+    /// The delays of the load generator's timer. Recorded only for a fixed-rate load.
     pub(crate) late_ns: Histogram<u64>,
     /// The longest time without any response.
     pub(crate) silence: Duration,
@@ -131,8 +131,8 @@ struct Shared {
 }
 
 struct Counts {
-    /// The bounds of the measurement window. A request is counted if its response arrives within them or, at a fixed
-    /// rate, if it was due within them.
+    /// The start and end of the measurement window. In a closed loop, a request counts if its response arrives in the
+    /// window. At a fixed rate, a request counts if it was due in the window.
     from: Option<Instant>,
     to: Option<Instant>,
     latency_ns: Histogram<u64>,
@@ -229,8 +229,8 @@ impl RunningLoad {
         Ok(WindowStart { at, cpu })
     }
 
-    /// Starts a window directly after the previous one. The new window also counts unanswered requests that were due in
-    /// the previous one, because they may be the slowest.
+    /// Starts a window directly after the previous window. The new window also counts requests that were due earlier
+    /// and are still unanswered, because those requests might be the slowest.
     pub(crate) fn begin_next_window(&self, servers: &Processes) -> Result<WindowStart> {
         let from = self.shared.counts()?.from;
         let start = self.begin_window(servers)?;
@@ -238,7 +238,7 @@ impl RunningLoad {
         Ok(start)
     }
 
-    /// Returns the results of a window. The last window also ends the load, after all requests in flight.
+    /// Returns the results of a window. If `is_last` is set, also stops the load and waits for the requests in flight.
     pub(crate) async fn finish_window(
         &mut self,
         servers: &Processes,
@@ -332,7 +332,8 @@ impl Shared {
         }
     }
 
-    /// Waits until the next request is due, and returns its due time; in a closed loop it has none (`Some(None)`).
+    /// Waits until the next request is due, and returns its due time. In a closed loop, requests have no due time and
+    /// the result is `Some(None)`.
     ///
     /// Returns `None` once the load has ended. At a fixed rate, requests that were due before the end are still sent,
     /// for at most [`REQUEST_TIMEOUT`] after it.

@@ -20,8 +20,8 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::Notify;
 
-/// The shortest timer interval, as each wake-up takes processor time from the store. At high rates a request may
-/// start this much late, which counts in its latency.
+/// The shortest timer interval. There is a minimum because each wake-up takes processor time from the store. At high
+/// rates a request can start this much late, and the delay counts in its latency.
 const TIMER_MIN: Duration = Duration::from_micros(200);
 
 #[derive(Debug)]
@@ -31,7 +31,8 @@ pub(crate) struct RateLimit {
     taken: AtomicU64,
     /// Notified when a worker begins to wait.
     worker_waits: Notify,
-    /// Wakes the worker of a request when it is due. One for each worker, indexed by request number modulo length.
+    /// The notifiers that wake workers when their requests are due, one per worker. The index is the request number
+    /// modulo the number of workers.
     wakeups: Vec<Notify>,
 }
 
@@ -58,7 +59,7 @@ impl RateLimit {
         self.began + Duration::from_nanos(nanos(self.interval) * request)
     }
 
-    /// Waits until a request may be due. It can return early, so the caller must check.
+    /// Waits until a request is due. Can return early, so the caller must check the time again.
     pub(crate) async fn wait(&self, request: u64) {
         self.worker_waits.notify_one();
         self.wakeup(request).notified().await;

@@ -8,7 +8,8 @@ use crate::sample::Spread;
 use crate::tables::count;
 
 const WIDTH: f64 = 860.0;
-/// Names end at `NAMES`. The chart spans `LEFT` to `RIGHT`, and figures follow it.
+/// The x coordinates of the layout. Store names end at `NAMES`, the chart spans `LEFT` to `RIGHT`, and the numbers are
+/// printed to its right.
 const NAMES: f64 = 138.0;
 const LEFT: f64 = 148.0;
 const RIGHT: f64 = 700.0;

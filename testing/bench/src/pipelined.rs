@@ -84,7 +84,8 @@ async fn serve<D: Decoder>(mut stream: TcpStream, mut requests: mpsc::Receiver<R
                     in_flight.push_back(InFlight { replies, received: Vec::new(), answer });
                     next = requests.try_recv().ok();
                 }
-                // This cannot deadlock with a server that waits for us to read: 256 requests are under 100 KB.
+                // This write cannot deadlock with a server that is waiting for us to read, because 256 requests take
+                // less than 100 KB.
                 if stream.write_all(&output).await.is_err() {
                     return;
                 }

@@ -36,7 +36,7 @@ struct Process {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Resident {
     pub(crate) largest_kb: u64,
-    /// The largest anonymous memory of one process: without mapped files.
+    /// The largest anonymous memory size of any process. Memory-mapped files are excluded.
     pub(crate) largest_anon_kb: u64,
     pub(crate) total_kb: u64,
 }
@@ -142,7 +142,7 @@ pub(crate) fn own_cpu() -> Duration {
     TICK * u32::try_from(cpu_ticks("self").unwrap_or(0)).unwrap_or(u32::MAX)
 }
 
-/// The processor time that the machine was busy, including steal time.
+/// Returns the total busy time of the machine's processors, including steal time.
 pub(crate) fn machine_cpu() -> Duration {
     let text = fs::read_to_string("/proc/stat").unwrap_or_default();
     let fields = text.lines().next().unwrap_or_default().split_whitespace().skip(1);

@@ -1,4 +1,4 @@
-//! The loads, each a row of the results, and the code that runs them on one store.
+//! Defines the loads, and runs them on one store. Each load is one row of the results.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -23,7 +23,7 @@ pub(crate) struct Sample {
     pub(crate) max_us: f64,
     /// The longest time without any response.
     pub(crate) silence_us: f64,
-    /// At a fixed rate: how late the generator's timer was.
+    /// The p99 delay of the load generator's timer. Recorded only for a fixed-rate load.
     pub(crate) late_p99_us: f64,
     pub(crate) late_max_us: f64,
     /// Processor time of all server processes.

@@ -16,8 +16,8 @@ pub(crate) trait Store: Sized + Send + Sync {
     /// The store's name on the command line and in the results.
     const NAME: &'static str;
 
-    /// The timeout of a write in the failover trials. Short, since it can lengthen the measured gap of clients
-    /// that do not retry by themselves.
+    /// The timeout of a write in the failover trials. A long timeout would inflate the measured outage for clients that
+    /// do not retry by themselves.
     const WRITE_TIMEOUT: Duration = Duration::from_millis(300);
 
     fn facts(testbed: &Testbed) -> Result<Facts>;

@@ -49,7 +49,8 @@ impl Testbed {
     }
 }
 
-/// Finds pairs of consecutive free ports on loopback, and returns the first of each. `quorate serve` listens on both.
+/// Finds pairs of consecutive free ports on loopback, and returns the first port of each pair. `quorate serve` listens
+/// on both ports of a pair.
 pub(crate) fn free_pairs(count: usize) -> Result<Vec<u16>> {
     let mut bound = Vec::new();
     while bound.len() < count {

@@ -1,8 +1,8 @@
 //! A simulated disk for the log of a node. It loses and tears writes that were not synced. For tests only.
 //!
-//! The disk is deterministic: all randomness comes from the seeded generator passed to [`TornDisk::crash`]. It loses
-//! more data than a real disk does, but is more forgiving in two ways: renames are lost in order (as on a journaling
-//! file system), and a torn write changes no byte outside its own range.
+//! The disk is deterministic: all randomness comes from the seeded generator passed to [`TornDisk::crash`]. The disk
+//! loses more data than a real disk does, but it gives two guarantees. Renames reach the disk in order, as on a
+//! journaling file system. A torn write changes no byte outside its own range.
 //!
 //! A [`TornDisk`] is one directory, and outlives the simulated processes that use it. Each process gets its own handle
 //! from [`TornDisk::files`], which a crash or a kill invalidates.
@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use quorate_node::log::files::{Files, LogFile};
 use quorate_protocol::seeded::SeededRng;
 
-/// A simulated directory; clones are the same directory.
+/// A simulated directory. Clones refer to the same directory.
 #[derive(Clone, Debug, Default)]
 pub struct TornDisk(Arc<Mutex<Disk>>);
 
@@ -41,7 +41,8 @@ struct Disk {
     syncs: u64,
     files: BTreeMap<u64, Content>,
     names: Names,
-    /// `names` as it was before each change since the last sync, oldest first. A crash may bring any of them back.
+    /// The value of `names` before each change since the last sync, oldest first. A crash can restore any of these
+    /// values.
     names_before: Vec<Names>,
 }
 
@@ -92,8 +93,8 @@ impl TornDisk {
         }
     }
 
-    /// Simulates killing the process while the machine keeps running, so unsynced writes are kept for now. Clears all
-    /// injected faults.
+    /// Simulates killing the process while the machine keeps running. Unsynced writes are kept, but a later crash can
+    /// still lose them. Clears all injected faults.
     pub fn kill(&self) {
         self.disk().end_process();
     }
@@ -307,7 +308,7 @@ impl TornFiles {
         TornFile { disk: self.disk.clone(), process: self.process, file }
     }
 
-    /// Renames a file, or removes it if there is no new name. A power failure may undo this, but never does half of it.
+    /// Renames a file, or removes it if `new` is `None`. The operation is atomic, but a power failure can undo it.
     fn rename_as(&self, name: &str, new: Option<&str>) -> io::Result<()> {
         let (mut disk, power_fails) = self.disk.changing(self.process)?;
         let names = disk.change_names();
@@ -413,7 +414,7 @@ impl LogFile for TornFile {
         };
         let content = disk.files.get_mut(&self.file).ok_or_else(|| absent("that file"))?;
         if fails {
-            // Linux marks the pages as clean. Only writing them again can save them.
+            // After a failed sync, Linux marks the pages as clean. They reach the disk only if they are written again.
             content.unsynced.clear();
             return Err(io::Error::other("the sync failed"));
         }

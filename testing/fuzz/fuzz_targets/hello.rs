@@ -31,7 +31,8 @@ fuzz_target!(|data: &[u8]| {
     let Some((cut, bytes)) = choose(data) else { return };
     let heard = receive(bytes, usize::from(cut));
     assert_eq!(heard.is_some(), bytes.len() >= HELLO_BYTES && bytes.starts_with(b"QUORATE\n"));
-    // The result must not depend on where the bytes are split. `cut + 2` keeps the same services.
+    // The result must not depend on where the bytes are split. Add 2 rather than 1, because the parity of `cut` selects
+    // the services.
     assert_eq!(heard, receive(bytes, usize::from(cut) + 2));
     match heard {
         Some(Ok(hello)) => {

@@ -1,6 +1,6 @@
 //! Fuzzes a node's identity file, with and without a corrected checksum.
 //!
-//! Only files that a node would write itself are accepted, apart from line ends.
+//! An accepted file must equal the file that a node would write, except for line endings.
 
 #![no_main]
 

@@ -1,7 +1,7 @@
 //! Fuzzes the whole directory of a log.
 //!
-//! A log that cannot be opened is left unchanged. One that opens can be read (or reports which entry is damaged) and
-//! written, and has the same contents when it is opened again, even after a power failure.
+//! A log that fails to open must be left unchanged. A log that opens must be writable, and must either be readable or
+//! report which entry is damaged. Reopening it must give the same contents, even after a power failure.
 
 #![no_main]
 
@@ -70,12 +70,12 @@ fn write(log: &mut DiskLog<TornFiles>) {
     let append = LogOp::Append { prev: last, batch: batch.clone(), last: entry_id };
     match log.write(&[LogOp::Promise(promise), append, LogOp::Mark(true)]) {
         Ok(()) => assert_eq!(log.read(last.index, usize::MAX).expect("just written"), batch),
-        // A write may only fail if a forged file has used the last number of a group or segment.
+        // A write is allowed to fail only if a forged file has used up the sequence numbers for groups or segments.
         Err(error) => assert!(error.to_string().contains("run out of sequence numbers"), "{error}"),
     }
 }
 
-/// Opens a log that could be opened before. Returns how many bytes were torn.
+/// Reopens a log that opened successfully before. Also returns the number of torn bytes.
 fn open(disk: &TornDisk, before: &Summary) -> (DiskLog<TornFiles>, u64) {
     let (log, report) = DiskLog::open(disk.files(), OPTIONS).expect("it opened before");
     assert_eq!(report.rot, None, "the first open has repaired all damage");

@@ -53,7 +53,7 @@ fn encode(message: &impl Wire, stamp: Option<&Stamp>) -> BytesMut {
     frame
 }
 
-/// Checks that a message fits on one line of a trace, and is not too long for it.
+/// Checks that a message is traced as a single line of limited length.
 fn check_trace_line(message: &impl Wire) {
     let Some(logged) = message.logged() else { return };
     let mut line = Vec::new();

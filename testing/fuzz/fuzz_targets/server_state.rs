@@ -24,8 +24,8 @@ fuzz_target!(|data: &[u8]| {
     let Some(state) = decode(&file) else { return };
     let again = state_file::encode(&state);
     assert_eq!(decode(&again).as_ref(), Some(&state));
-    // Decoding sorts members and removes duplicates, so the input may be longer. The previous format lacks some fields,
-    // so it may also be shorter.
+    // The input can be longer than the re-encoded file, because decoding sorts the members and removes duplicates. An
+    // input in the previous format can also be shorter, because that format lacks some fields.
     assert!(again.len() <= file.len() || again[..12] != file[..12]);
     let mut less = again[..again.len() - 1].to_vec();
     checksums::server_state(&mut less);

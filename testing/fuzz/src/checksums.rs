@@ -1,5 +1,5 @@
-//! Corrects the checksums and lengths in hostile input. An attacker can do that, but random mutations almost never
-//! would.
+//! Corrects the checksums and lengths in a fuzz input. An attacker can compute valid checksums, but random mutations
+//! almost never produce them.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -16,7 +16,7 @@ const GROUP_HEADER_BYTES: usize = 32;
 
 const GROUP_MAGIC: &[u8] = b"QGRP";
 
-/// Corrects the checksums of consecutive frames: of entries, or of the parts of a snapshot.
+/// Corrects the checksums of consecutive frames. The frames hold either entries or the parts of a snapshot.
 pub fn batch(batch: &mut [u8]) {
     let mut rest = batch;
     while rest.len() >= FRAME_HEADER_BYTES {
@@ -84,7 +84,7 @@ pub fn server_state(file: &mut [u8]) {
         .copy_from_slice(&quorate_server::shell::state_file::checksum(version, body).to_le_bytes());
 }
 
-/// `payload` as one frame of the transport.
+/// Wraps `payload` in one transport frame.
 #[must_use]
 pub fn frame(payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(1 + payload.len()).expect("inputs are short");

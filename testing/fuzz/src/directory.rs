@@ -1,4 +1,4 @@
-//! The directory of a log as a fuzz input: a compact encoding that can express any such directory.
+//! A compact encoding of a log's directory as a fuzz input. The encoding can express any log directory.
 
 use quorate_faulty_disk::TornDisk;
 use serde::{Deserialize, Serialize};
@@ -40,8 +40,8 @@ impl File {
 
     fn content(&self) -> Vec<u8> {
         let mut content = vec![0; (self.bytes as usize).min(FILE_BYTES_MAX)];
-        // Spare and new files get no groups. The log will write segments over them, and relies on finding no old
-        // groups that look like part of the new segment. Only a forger could write such groups.
+        // Spare and new files get no groups. The log reuses these files for new segments, and assumes that no old group
+        // in them looks like part of the new segment. Only a forged file could break that assumption.
         let nothing = Vec::new();
         let is_reused = matches!(self.kind, 1 | 2);
         let groups = if is_reused { &nothing } else { &self.groups };

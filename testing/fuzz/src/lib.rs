@@ -1,7 +1,7 @@
 //! Code that the fuzz targets share.
 //!
-//! Every target checks two things. No input may cause a panic or unbounded memory use. And accepted input must be
-//! decoded correctly: it is encoded again, and compared.
+//! Every target checks two properties. First, no input causes a panic or unbounded memory use. Second, accepted input
+//! is decoded correctly, which the target verifies by encoding it again and comparing the result.
 //!
 //! * [`checksums`]: corrects the checksums in an input, so that it gets past them.
 //! * [`directory`]: the directory of a log as an input.

@@ -6,8 +6,8 @@
 //! * [`members`], [`promise`], [`view`], [`directory`]: protocol types that one word cannot express.
 //! * [`mod@print`]: formats answers in a few words.
 //!
-//! Events and effects belong to the runner of each core, not here. This is a dev-dependency only,
-//! so no product build contains it.
+//! Events and effects are handled by the script runner of each core. This crate is only a dev-dependency, so no product
+//! build contains it.
 
 pub mod print;
 
@@ -44,7 +44,7 @@ pub fn run_all<R: Runner>(folder: &str, runner: impl Fn() -> R) {
     assert!(names.is_empty(), "these scripts failed: {names:?}");
 }
 
-/// The arguments of one command, each taken once.
+/// The arguments of one command. Reading an argument consumes it.
 pub struct Args<'a>(ArgumentConsumer<'a>);
 
 impl<'a> Args<'a> {

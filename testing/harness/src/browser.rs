@@ -42,7 +42,7 @@ pub fn find() -> Option<PathBuf> {
 impl Browser {
     pub fn start(program: &Path) -> Self {
         let profile = tempfile::tempdir().unwrap();
-        // The protocol uses the file descriptors 3 and 4: the shell puts the pipes there.
+        // The DevTools protocol uses file descriptors 3 and 4, so `sh` redirects the pipes to them.
         let mut child = Command::new("sh")
             .args(["-c", r#"exec "$0" "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1"#])
             .arg(program)
@@ -119,7 +119,7 @@ impl Browser {
 
     /// Opens a page of this crate, and waits until it is ready.
     pub fn open(&mut self, file: &Path, hash: &str) -> Value {
-        // Open another address first: if only the fragment changes, nothing is loaded.
+        // Navigate to a blank page first, because the browser does not reload a page if only the URL fragment changes.
         self.call("Page.navigate", &json!({ "url": "about:blank" }));
         let url = format!("file://{}{hash}", file.display());
         self.call("Page.navigate", &json!({ "url": url }));
@@ -181,7 +181,8 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // On a graceful close, the browser's helper processes exit first and so stop writing to the profile directory.
+        // Close the browser gracefully. Its helper processes then exit first, and stop writing to the profile
+        // directory.
         let close = json!({ "id": 0, "method": "Browser.close" });
         if self.to.write_all(format!("{close}\0").as_bytes()).is_ok() {
             while self.from.recv_timeout(CLOSE_TIMEOUT).is_ok() {}

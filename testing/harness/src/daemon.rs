@@ -6,7 +6,7 @@ use std::process::{Command, ExitStatus};
 use crate::process::{Process, read_log, tail};
 use crate::wait::wait_until;
 
-/// At most one process at a time, and the log of all its runs.
+/// A restartable process. At most one instance runs at a time, and all instances append to the same log.
 ///
 /// When dropped, a `Daemon` kills its process, and prints the end of the log if the test is failing. In a struct,
 /// declare it before the temporary directory that holds the log, so that it is dropped first.

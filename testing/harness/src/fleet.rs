@@ -39,7 +39,7 @@ impl Fleet {
         fleet
     }
 
-    /// Starts a machine, with the first `listed` ones in its `--cluster` list.
+    /// Starts a machine. Its `--cluster` list contains the first `listed` machines.
     pub fn start(&mut self, machine: usize, listed: usize, more: &[&str]) {
         let list = self.addresses[..listed].join(",");
         let data = format!("data-{machine}");
@@ -120,7 +120,7 @@ impl Fleet {
         });
     }
 
-    /// The running machine with a `pid` from the [`status`](Self::status).
+    /// Returns the running machine whose process id is `pid`, as reported by [`status`](Self::status).
     pub fn machine_of(&self, pid: &Json) -> Option<usize> {
         self.machines.iter().position(|it| it.is_started() && *pid == it.process().pid())
     }

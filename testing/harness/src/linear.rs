@@ -1,10 +1,11 @@
 //! A linearizability checker. For each key, it searches for a total order of the operations that explains every result
 //! and respects real time: an operation that ended before another started comes first.
 //!
-//! This is the algorithm of Wing and Gong, with Lowe's memoization. It appends operations to the order one by one. The
-//! next operation must have started before any of the remaining ones ended. A set of ordered operations with the same
-//! resulting value is not searched twice. A change with an unknown outcome may take effect at any time after its start,
-//! or not at all. If the search takes too long, the result is unknown, which counts as a failure.
+//! This is the algorithm of Wing and Gong, with Lowe's memoization. The search appends operations to the order one by
+//! one. The next operation must have started before any remaining operation ended. The search skips a state that it has
+//! already visited, meaning the same set of ordered operations with the same resulting value. A change with an unknown
+//! outcome can take effect at any time after its start, or not at all. A search that takes too long counts as a
+//! failure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -34,7 +35,7 @@ pub struct Operation {
     pub action: Action,
 }
 
-/// Checks all operations, each with its key. The error names the first key that is not linearizable, or whose search
+/// Checks all operations, key by key. The error identifies the first key that is not linearizable, or whose search
 /// takes too long.
 pub fn check(operations: impl IntoIterator<Item = (Key, Operation)>) -> Result<(), String> {
     let mut keys: BTreeMap<Key, Vec<Operation>> = BTreeMap::new();

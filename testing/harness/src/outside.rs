@@ -16,7 +16,7 @@ use crate::skip::skip;
 /// A network namespace with a loopback interface of its own.
 pub struct Outside {
     namespace: File,
-    /// The forwarded ports, for waking their threads at the end.
+    /// The listeners of the forwarded ports. They are kept so that `drop` can wake their threads.
     listeners: Vec<TcpListener>,
     is_closed: Arc<AtomicBool>,
     bytes: Arc<AtomicU64>,

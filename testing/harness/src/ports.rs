@@ -1,7 +1,8 @@
 //! Gives each test its own ports.
 //!
-//! A test program reserves blocks of ports with file locks, which it holds until it exits, and hands out each port
-//! once. So no other test takes a port before its process listens, or while that process is restarted.
+//! A test program reserves blocks of ports with file locks, and holds the locks until it exits. It hands out each port
+//! only once. No other test can therefore take a port before the intended process listens on it, or while that process
+//! restarts.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -18,8 +19,9 @@ const PORTS: Range<u16> = 12_000..20_000;
 
 const BLOCK_PORTS: u16 = 100;
 
-/// One default port of `quorate up` (the third server) and one of a local ledger (the first machine). Both commands use
-/// their default ports only if all of them are free. Clients connect to neither of these by default.
+/// Two default ports: that of the third server of `quorate up`, and that of the first machine of a local ledger.
+/// Holding these two is enough, because each command uses its default ports only if all of them are free. Clients
+/// connect to neither port by default.
 const DEFAULT_PORTS: [u16; 2] = [quorate_client::DEFAULT_PORT + 4, 4_801];
 
 /// The port blocks that this process has reserved.
@@ -59,13 +61,14 @@ pub fn free_address() -> String {
 
 /// Makes local clusters and ledgers choose random ports, until this process exits.
 ///
-/// Otherwise, while one test has stopped its cluster, the cluster of another test would take the same default ports.
-/// [`executable`](crate::executable) calls this, so it applies to every test that runs a program.
+/// Without this, a test could stop its cluster and lose the default ports to another test's cluster.
+/// [`executable`](crate::executable) calls this function, so it applies to every test that runs a program.
 pub fn hold_default_ports() {
     static HELD: Mutex<BTreeMap<u16, Socket>> = Mutex::new(BTreeMap::new());
     let mut held = HELD.lock();
     for port in DEFAULT_PORTS {
-        // If another program has the port, that has the same effect. The next call tries again.
+        // Ignore a failure: the port is then held by another program, which has the same effect. The next call tries
+        // again.
         if !held.contains_key(&port)
             && let Ok(socket) = listen_shared(port)
         {
@@ -100,8 +103,9 @@ fn lock_block() -> (u16, File) {
     locked.expect("a block of ports is free")
 }
 
-/// Detects an unrelated program, or a process that a killed test run left behind. A trial bind would itself occupy the
-/// port: a child that another thread is just spawning inherits the socket for a moment.
+/// Returns whether a process listens on the port, such as an unrelated program or a leftover from a killed test run.
+/// Connects instead of binding, because a child that another thread is spawning would inherit the bound socket and
+/// briefly occupy the port.
 fn has_listener(port: u16) -> bool {
     TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_ok()
 }

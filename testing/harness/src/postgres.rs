@@ -16,7 +16,7 @@ use crate::wait::wait_until;
 /// The user and group `nobody`. PostgreSQL refuses to run as root.
 pub const NOBODY: u32 = 65_534;
 
-/// Killing processes loses nothing that was written, so the server need not sync.
+/// The server's settings. `fsync` is off because tests only kill processes, which loses no written data.
 const SETTINGS: &str = "listen_addresses = '127.0.0.1'\nunix_socket_directories = ''\nfsync = off\n\
     jit = off\ndynamic_shared_memory_type = mmap\ntimezone = 'UTC'\n";
 

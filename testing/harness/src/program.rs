@@ -8,8 +8,8 @@ use std::sync::OnceLock;
 
 use crate::ports::hold_default_ports;
 
-/// Finds an executable of the workspace in `target/PROFILE/`, above the running test program. Also calls
-/// [`hold_default_ports`], because the executable may start a local cluster.
+/// Finds an executable of the workspace in `target/PROFILE/`, by searching the parent directories of the running test
+/// program. Also calls [`hold_default_ports`], because the executable might start a local cluster.
 pub fn executable(name: &str) -> PathBuf {
     hold_default_ports();
     let test = std::env::current_exe().unwrap();

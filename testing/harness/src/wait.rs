@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 /// The default timeout. Generous, because tests run in parallel on busy machines.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The timeout of the tests that run one at a time, and so can expect faster answers.
+/// The timeout for tests that run one at a time. These tests can expect faster responses.
 pub const SHORT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The pause between two checks of a condition, which leaves the processor to the processes under test.

@@ -1,7 +1,7 @@
 //! Measures the peak memory of a call, to check that a short message cannot cause large allocations.
 //!
-//! For tests only. The test binary makes [`Counting`] its global allocator. It counts the whole
-//! process, so measure one thing at a time.
+//! For tests only. The test binary makes [`Counting`] its global allocator. The allocator counts the allocations of the
+//! whole process, so measure only one call at a time.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};

@@ -1,7 +1,7 @@
 //! Simulated applications, which read, write, watch and lock, and report the outcomes to the checkers.
 //!
-//! Discovery, tokens, retries and deadlines belong to the client library's real state machine. `world::clients` is its
-//! shell.
+//! The real state machine of the client library handles discovery, tokens, retries and deadlines. `world::clients` is
+//! the shell that drives it.
 
 use quorate_client::Error;
 use quorate_client::connection::core::{Address, Delivery, Outcome, Request, RequestId, Route};
@@ -42,7 +42,7 @@ const NODE_TIMEOUT: Millis = Millis(1_500);
 
 #[derive(Clone, Debug)]
 enum Task {
-    /// Without a `Delivery`, the application asks for a token first.
+    /// A change. If the `Delivery` is `None`, the application requests a token before it sends the change.
     Change(ChangeId, Command, Option<Delivery>),
     Read(Read),
     Watch(Watch),
@@ -62,7 +62,8 @@ struct Pending {
     is_cancelled: bool,
     /// The last token that was sent.
     token: Option<Token>,
-    /// The states at which a read has failed. Its error does not name one, and a weak read chooses among several answers.
+    /// The failures that nodes returned for a read, each with the node's applied entry. They are recorded because the
+    /// final error does not identify an entry, and a weak read chooses among several responses.
     failed_at: Vec<(Answer, EntryId)>,
 }
 
@@ -73,7 +74,8 @@ pub(crate) struct Client {
     observer_percent: u64,
     /// The percentage of changes for which the application requests a token explicitly.
     own_token_percent: u64,
-    /// Each lane runs one operation at a time. Only the first one watches and uses the lease.
+    /// The operation in progress in each lane. Lanes run concurrently, with one operation each. Only the first lane
+    /// watches and uses the lease.
     lanes: Vec<Option<Pending>>,
     changes: u64,
     requests: u64,
@@ -140,7 +142,8 @@ impl Client {
         }
     }
 
-    /// The addresses that the client starts from. The last client has all nodes, so it can reach any majority.
+    /// Chooses the client's initial addresses. The last client gets the addresses of all nodes, so it can reach any
+    /// majority.
     pub(crate) fn draw_addresses(&self, plan: &Plan, rng: &mut SeededRng) -> Vec<Address> {
         let servers = (1..=plan.seats).map(Endpoint::Seat);
         let nodes = (1..=plan.nodes).map(Endpoint::Host);
@@ -169,9 +172,9 @@ impl Client {
         self.lanes.iter().all(Option::is_none) && !self.reads_everything
     }
 
-    /// Returns whether this is the first client, which only keeps a lease alive. Any other request would fail at a
-    /// partitioned coordinator and lead the client to the new one. The lease keeper stays with its coordinator for as
-    /// long as its keepalives are confirmed.
+    /// Returns whether this client is the lease keeper: the first client, which only keeps a lease alive. Any other
+    /// request would fail at a partitioned coordinator and send the client to the new coordinator. The lease keeper
+    /// instead stays with its coordinator for as long as its keepalives are confirmed.
     fn is_lease_keeper(&self) -> bool {
         self.number == 0
     }
@@ -288,8 +291,8 @@ impl Client {
             return Some(Task::KeepAlive(lease));
         }
         let reads = !is_keeper && !self.is_administrator();
-        // Only a watch that directly follows another is likely to wait, which gives its permission a chance to be
-        // revoked in the meantime.
+        // Often start a watch directly after another, because only such a watch is likely to wait. The user's
+        // permission can then be revoked during the wait.
         let watches_on = has_watched && matches!(self.actor, Actor::User { .. }) && rng.percent(50);
         if reads && !watches_on && rng.percent(40) {
             return Some(Task::Read(self.random_read(env.keys, rng)));
@@ -426,7 +429,7 @@ impl Client {
         }
     }
 
-    /// Takes the outcome of a request, and returns its lane.
+    /// Handles the outcome of a request, and returns the request's lane.
     pub(crate) fn receive(
         &mut self,
         id: RequestId,
@@ -572,7 +575,7 @@ impl Client {
     }
 }
 
-/// Returns how to deliver a change next after this outcome, or `None` if the change is finished.
+/// Returns the `Delivery` for the next attempt of a change after this outcome, or `None` if the change is finished.
 fn next_delivery(
     pending: &Pending,
     outcome: &Result<Outcome, Error>,
@@ -606,7 +609,8 @@ fn everything() -> Txn {
     Txn::of([Operation::Get(Get::of(Range::all()))])
 }
 
-/// A condition: the key was last modified at this revision. With zero: the key does not exist.
+/// Returns the condition that the key was last modified at revision `since`. Revision zero means that the key does not
+/// exist.
 fn unchanged(key: Key, since: Revision) -> Compare {
     let relation = Relation::Equal;
     let target = Target::Modified(since);
@@ -622,7 +626,7 @@ fn lock() -> Key {
     Key::from("lock")
 }
 
-/// A range without the lock.
+/// Returns a random key range that excludes the lock key.
 fn random_range(keys: u64, rng: &mut SeededRng) -> Range {
     match rng.below(4) {
         0 => Range::prefix(&Key::from("k")),

@@ -17,17 +17,18 @@ pub(crate) enum Fault {
     Pause,
     /// The clock of a node jumps forward.
     ClockJump,
-    /// No message arrives from one node at another.
+    /// All messages from one node to another are dropped, in one direction only.
     CutOneWay,
     /// No message passes between two nodes in either direction.
     CutTwoWay,
     /// A node is cut off from all other nodes and the servers. Clients still reach it.
     Isolate,
-    /// Each node reaches only its neighbours on a ring: a majority, but a different one for each.
+    /// Each node can reach only its neighbours on a ring. Every node then sees a majority, but each sees a different
+    /// majority.
     Ring,
     /// A network partition into two random groups.
     Split,
-    /// A link delays all messages until the same moment.
+    /// A link holds back all messages, and then releases them at once.
     Clog,
     /// The connections between two machines are reset, with messages in flight.
     Reset,
@@ -35,7 +36,7 @@ pub(crate) enum Fault {
     SlowLink,
     /// Syncs take longer.
     SlowDisk,
-    /// No sync ends for a while.
+    /// All syncs hang for a while.
     StallDisk,
     /// A sync fails, so the process exits.
     FailSync,
@@ -71,8 +72,8 @@ pub(crate) enum Fault {
     RevertCheckpoint,
     /// A node's disk is replaced by an empty one.
     Wipe,
-    /// One node lags. Then a second one loses the end of its log, while a third one, which has the lost entries, is
-    /// down. So a majority without these entries could form.
+    /// One node lags. A second node then loses the end of its log, while a third node that has the lost entries is
+    /// down. The first two nodes could form a majority without these entries.
     Amnesia,
     /// One node lags. Then the disks of a majority are lost, and the operator abandons their data.
     AbandonData,

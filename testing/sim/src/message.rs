@@ -36,7 +36,7 @@ pub(crate) enum Request {
     Node(Box<driver::Request>),
     Beat(Box<Beat>),
     Registry(Box<RegistryRequest>),
-    /// A request from one registry member to another, which must have this disk id.
+    /// A request from one registry member to another. The receiver must have the given disk id.
     Seat(DiskId, Box<PeerRequest>),
 }
 

@@ -3,8 +3,8 @@
 //! A simulation describes the current conditions as a [`Network`], and schedules the arrivals that it returns. Which
 //! machines can reach each other is for the simulation to decide.
 //!
-//! Tests pin seeds, so the number, order and range of the random draws here must not change. That is why [`Chance`] and
-//! [`Delay`] keep their units.
+//! Some tests rely on fixed seeds, so the number, order and range of the random draws in this module must not change.
+//! [`Chance`] and [`Delay`] have a variant for each unit because converting units would change the range of a draw.
 
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
@@ -14,14 +14,14 @@ use crate::rng::RngExt;
 /// The probability of a fault.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Chance {
-    /// Draws no random number, unlike a probability of zero.
+    /// The fault never occurs. Unlike a probability of zero, this variant draws no random number.
     Never,
     Percent(u64),
     Permille(u64),
 }
 
 impl Chance {
-    /// `permille` while `is_enabled`, and otherwise never.
+    /// Returns a probability of `permille` if `is_enabled` is set, and `Never` otherwise.
     pub(crate) fn permille_if(is_enabled: bool, permille: u64) -> Self {
         if is_enabled { Self::Permille(permille) } else { Self::Never }
     }

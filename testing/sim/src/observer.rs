@@ -20,9 +20,9 @@ pub(crate) struct Observer {
     pub(crate) clock: Clock,
     /// `None` while no process runs.
     pub(crate) driver: Option<Driver>,
-    /// Counts the processes that ran on this machine. Events for an earlier one are dropped.
+    /// The number of processes that have run on this machine. Events for an earlier process are dropped.
     pub(crate) life: u64,
-    /// Whether the machine has no power. It then does not even refuse connections.
+    /// Whether the machine has no power. Connections to such a machine get no response, not even a refusal.
     pub(crate) is_off: bool,
     /// The time until which the process is paused.
     pub(crate) paused_until: Moment,
@@ -37,7 +37,7 @@ pub(crate) struct Observer {
 pub(crate) struct Disk {
     pub(crate) news: Option<News>,
     checkpoint: Option<(EntryId, Vec<u8>)>,
-    /// The last entry of the checkpoint that is kept under a second name.
+    /// The last entry of the old checkpoint that the observer preserved under a second file name.
     kept: Option<EntryId>,
 }
 

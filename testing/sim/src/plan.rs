@@ -1,7 +1,7 @@
 //! The parameters of a run, drawn from its seed: cluster size, network quality, kinds of faults.
 //!
-//! Each run has only some kinds of faults, at its own rate. Many runs that each exaggerate a few faults reach
-//! more states than runs in which everything fails at once.
+//! Each run has only some kinds of faults, at its own rate. Many runs with a few frequent faults each explore more
+//! states than runs in which everything fails at once.
 
 use quorate_protocol::command::STATE_MACHINE_VERSION;
 use quorate_protocol::seeded::SeededRng;
@@ -21,8 +21,8 @@ pub(crate) struct Plan {
     pub(crate) nodes_max: u32,
     /// The number of registry members.
     pub(crate) seats: u32,
-    /// The number of initial nodes that share a machine with a server, and so count towards the cluster's size from the
-    /// first start.
+    /// The number of initial nodes that share a machine with a server. These nodes count towards the cluster's size
+    /// from the first start.
     pub(crate) founders: u32,
     pub(crate) observers: u32,
     /// The longest time between two faults of observers.
@@ -32,7 +32,7 @@ pub(crate) struct Plan {
     /// Whether clients are users, whose permissions and passwords change during the run.
     pub(crate) has_users: bool,
     pub(crate) keys: u64,
-    /// The state machine version that the coordinators know.
+    /// The newest state machine version that the coordinators support.
     pub(crate) rules_known: u32,
     /// The size of a snapshot part.
     pub(crate) part_bytes: usize,
@@ -153,7 +153,7 @@ fn settings(rng: &mut SeededRng, segment_bytes: u64) -> Settings {
 /// a loss only while the cluster is fully healthy.
 fn damage_faults(rng: &mut SeededRng) -> Vec<Fault> {
     let mut faults = Fault::DAMAGE.to_vec();
-    // These make it likely that one node recovers lost data while another lags and a third is down.
+    // These extra faults make it likely that one node recovers lost data while a second node lags and a third is down.
     faults.extend([Fault::Amnesia, Fault::Amnesia, Fault::Heal, Fault::Heal, Fault::SlowDisk]);
     let others = [Fault::Kill, Fault::Pause, Fault::CutTwoWay, Fault::Stop, Fault::SlowLink];
     faults.extend(others.into_iter().filter(|_| rng.percent(40)));

@@ -9,8 +9,8 @@ use quorate_store::{ApplyResult, Store};
 /// The fixed quota overhead of a key, in addition to its name, value and headers.
 const KEY_BYTES: usize = 200;
 
-/// Checks that the recorded usage matches a recount of the keys, that no request raises usage above its quota, and that
-/// no step which a shard has already promised is rejected.
+/// Checks quotas after an entry. The recorded usage must match a recount of the keys, and no request is allowed to
+/// raise usage above its quota. A quota must never reject a step that the shard has already promised to execute.
 pub(crate) fn check(
     before: &[QuotaUsage],
     (command, result): (&Command, &ApplyResult),

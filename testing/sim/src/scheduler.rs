@@ -76,7 +76,7 @@ impl<Event> Scheduler<Event> {
         Some(event)
     }
 
-    /// Moves the clock over a time in which nothing happens.
+    /// Advances the clock to `end`. No event must be due by then.
     pub(crate) fn skip_to(&mut self, end: Moment) {
         assert!(end >= self.now, "time does not run backwards");
         assert!(!self.has_event_by(end), "no event is skipped");

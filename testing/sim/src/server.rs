@@ -21,8 +21,8 @@ use crate::rng::RngExt;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(7);
 
-/// Returns a server's address: one port below that of the node with the same number. The two nevertheless fail
-/// independently.
+/// Returns a server's address, which is one port below the address of the node with the same number. The server and the
+/// node still fail independently.
 pub(crate) fn address(seat: u32) -> String {
     format!("h{seat}:1")
 }
@@ -154,7 +154,8 @@ impl Server {
         self.old_disk = Some(std::mem::replace(&mut self.start.record, next));
     }
 
-    /// Replaces the disk by an empty one. The server founds no new cluster, as if it ran beside a node of the old one.
+    /// Replaces the disk with an empty one. The server then behaves as if it ran beside a node of the old cluster, so
+    /// it does not found a new cluster.
     pub(crate) fn lose_disk(&mut self, rng: &mut SeededRng) {
         self.start.record = Record::empty(DiskId(u128::from(rng.next_u64())));
         self.start.node_cluster = Some(CLUSTER);
@@ -280,7 +281,8 @@ impl Server {
         )
     }
 
-    /// The state of the registry if this server leads, durable or not.
+    /// Returns the registry's state if this server is the leader. The state can include changes that are not yet
+    /// durable.
     pub(crate) fn state(&self) -> Option<&State> {
         self.seat.as_ref()?.core().map(Core::state)
     }

@@ -48,7 +48,7 @@ impl Actor {
         }
     }
 
-    /// Returns whether the actor's requests use the same session through an observer as they do without one.
+    /// Returns whether the actor's requests use the same session regardless of whether they go through an observer.
     pub(crate) fn is_same_through_observer(&self) -> bool {
         matches!(self, Self::Anybody | Self::User { via_gateway: false, .. })
     }
@@ -68,8 +68,8 @@ impl Actor {
         }
     }
 
-    /// A user without a login gets one from the state of a node, which may be outdated.
-    /// The administrator learns the state machine version in the same way.
+    /// Logs in a user who has no login, using the state of a node, which can be outdated. For the administrator, reads
+    /// the state machine version from that state instead.
     pub(crate) fn log_in(&mut self, store: &Store) {
         if let Self::Administrator(administrator) = self {
             administrator.has_quotas |= store.state_machine_version() >= 2;

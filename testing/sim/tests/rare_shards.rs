@@ -64,7 +64,8 @@ fn a_range_that_arrives_is_not_moved_on_to_the_position_of_its_neighbour() {
     let [old, new] = ["a", "b"].map(|prefix| Range::prefix(&prefix.into()));
     let cut = Cut(vec![(old, shard, Revision(15)), (new.clone(), shard, Revision(13))]);
     let mut watcher = Watcher::after_cut(&cut);
-    // The first node asked lags and has not taken over the range yet. The second has.
+    // The first node that the watcher polls lags, and has not taken over the range yet. The second node has taken it
+    // over.
     let from = Revision(14);
     let taken = Tenure { after: Revision(13), from, end: TenureEnd::Open, changed: from };
     for tenure in [Tenure { changed: Revision(2), ..Tenure::default() }, taken] {

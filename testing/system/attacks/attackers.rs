@@ -159,7 +159,7 @@ async fn range_conditions(target: AttackTarget) {
     flood(128, ask).await;
 }
 
-/// Sends conditions on a value that is still small when they enter the log, but large when they are applied.
+/// Sends conditions on a value that is small when the conditions enter the log, but large when they are evaluated.
 async fn large_conditions(target: AttackTarget) {
     let alice = target.alice().await;
     let txn = conditions(Range::Key("app/grows".into()), 60);
@@ -205,8 +205,8 @@ pub(crate) async fn fill(client: &Client, prefix: &str, keys: u32, lease: LeaseI
     }
 }
 
-/// Sends large deletes whose transaction fails at its end and is rolled back. They alternate between the most keys that
-/// a user may delete and 100,000 keys.
+/// Sends large deletes in transactions that fail at their last operation and are rolled back. The deletes alternate
+/// between two sizes: the maximum that is allowed for a user, and 100,000 keys.
 async fn failing_deletes(target: AttackTarget) {
     let alice = target.alice().await;
     fill(&alice, "app/own/", USER_KEYS_MAX as u32, LeaseId::NONE).await;

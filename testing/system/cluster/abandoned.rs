@@ -17,7 +17,8 @@ const SOME: usize = 100;
 
 #[test]
 fn abandoning_data_continues_with_that_of_the_survivor() {
-    // The survivor was the coordinator and keeps running, or it was a follower and restarts.
+    // In the first case, the survivor was the coordinator and keeps running. In the second, it was a follower and
+    // restarts.
     alone(two_of_three_are_lost(NodeId(1), false));
     alone(two_of_three_are_lost(NodeId(3), true));
 }
@@ -82,7 +83,7 @@ async fn two_of_three_are_lost(survivor: NodeId, restarts: bool) {
     client.write("since", "after").await.unwrap();
     contents.insert("since".to_owned(), Some("after".into()));
 
-    // New nodes can join. So can a node of the old incarnation, but its data does not count.
+    // New nodes can join. A node of the old incarnation can also join, but its old data is not used.
     cluster.join().await;
     cluster.restart(stopped).await;
     cluster.settled(&cluster.up()).await;

@@ -58,7 +58,7 @@ fn a_conditional_change_names_the_revision_that_it_found() {
 #[test]
 fn a_watch_continues_a_list() {
     with_client(async |client| {
-        // More than one page.
+        // Write enough data for the listing to need more than one page.
         for key in ["a/1", "a/2", "a/3", "a/4"] {
             client.write(key, vec![0; 600_000]).await.unwrap();
         }
@@ -92,7 +92,7 @@ fn a_transaction_lists_any_number_of_keys_with_its_own_writes() {
             t.delete("n/0/0");
             t.write("n/new", "own");
             let listed = t.list(Keys::prefix("n/")).await?;
-            // A deleted key is a conflict, although no key of the range is newer afterwards.
+            // Deleting a listed key must cause a conflict, even though none of the remaining keys has a newer revision.
             if runs.replace(runs.get() + 1) == 0 {
                 client.delete("n/1/1").await?;
             }

@@ -145,7 +145,7 @@ impl Cluster {
         self.nodes.get_mut(&node).unwrap().process = None;
     }
 
-    /// Kills all processes. Each gets the signal before the first one is waited for.
+    /// Kills all processes at nearly the same time: signals all of them before waiting for any to exit.
     pub(crate) fn kill_everything(&mut self) {
         let nodes = self.nodes.values().filter_map(|node| node.process.as_ref());
         for process in nodes.chain(&self.server) {
@@ -263,8 +263,9 @@ impl Cluster {
         self.up().into_iter().find(|node| *node != coordinator).unwrap()
     }
 
-    /// Waits until these nodes are members, with no more others than the size of the cluster requires. No other view may
-    /// be proposed, and all running nodes must agree on the view and suspect no other running node.
+    /// Waits until the view has settled, and returns it. These nodes must be members, and the view can have further
+    /// members only if the cluster's size requires them. No other view must be proposed. All running nodes must agree
+    /// on the view, and none must suspect another running node.
     pub(crate) async fn settled(&self, members: &[NodeId]) -> View {
         let what = format!("{members:?} are the members, and all nodes agree");
         until(&what, async || self.check_settled(members).await).await

@@ -18,8 +18,9 @@ use crate::load::Load;
 /// The number of changes made before each corruption.
 const SOME: usize = 60;
 
-/// The number of large values to write. Together they exceed the in-memory part of the log (32 MiB), so a lagging peer
-/// makes the node read its files. They fit into the log that the node retains for such peers (64 MiB).
+/// The number of large values to write. Together they exceed the in-memory part of the log (32 MiB), so the node must
+/// read its log files to serve a lagging peer. They still fit in the log that the node retains for lagging peers (64
+/// MiB).
 const LARGE: usize = 48;
 
 const LARGE_BYTES: usize = 1 << 20;
@@ -59,7 +60,7 @@ fn segment(dir: &Path) -> PathBuf {
     all.filter(is_written).max().unwrap()
 }
 
-/// The middle of a file without the zeros at its end.
+/// Returns the path, and the offset of the middle of the file. Trailing zeros do not count.
 fn middle(path: &Path) -> (PathBuf, u64) {
     let bytes = std::fs::read(path).unwrap();
     let written = bytes.iter().rposition(|byte| *byte != 0).unwrap() as u64;

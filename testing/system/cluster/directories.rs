@@ -133,7 +133,8 @@ fn a_node_leaves_a_directory_that_it_cannot_use_as_it_is() {
         let killed: Vec<_> = cluster.up().into_iter().filter(|node| *node != running).collect();
         let node = |dir: &Path| cluster.node_args(dir, "127.0.0.1:0");
 
-        // The directory is in use. Its owner is paused, so that it cannot change anything itself.
+        // The directory is in use. Pause the node that uses it, so that this node does not change any files during the
+        // check.
         let dir = cluster.nodes[&running].dir.clone();
         cluster.process(running).pause().await;
         leaves_alone(&dir, node(&dir), 2, &["in use", "stop that process", "its own directory"])
@@ -163,7 +164,7 @@ fn a_node_leaves_a_directory_that_it_cannot_use_as_it_is() {
             .await;
         cluster.server().signal(Signal::CONT);
 
-        // The disk is read-only, and the directory has data, is empty, or is missing.
+        // The disk is read-only. Test a directory with data, an empty directory, and a missing directory.
         if let Some(disk) = SmallDisk::mount(DISK_MIB) {
             let dir = disk.path().join("protected");
             let empty = disk.path().join("empty");

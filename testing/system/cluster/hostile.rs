@@ -1,5 +1,5 @@
-//! Hostile peers attack every service on every port, under load. No process may exit, memory stays bounded, and no
-//! client gets an error.
+//! Hostile peers attack every service on every port while the cluster is under load. All processes must keep running,
+//! memory use must stay bounded, and no client must get an error.
 //!
 //! The attackers send raw bytes, which the client library could not produce. Some are disconnected at once; the others
 //! keep their connections open during the whole attack.
@@ -33,8 +33,8 @@ use crate::cluster::Cluster;
 use crate::load::{Load, SOME};
 use crate::refusals::{expect_close, hello};
 
-/// The maximum growth of a process's memory during the attack. It allows for a large frame on each connection that
-/// starts one, for unread responses, and for normal operation.
+/// The maximum growth of a process's memory during the attack. The limit leaves space for partly received large frames,
+/// for unread responses, and for normal operation.
 const GROWTH_BYTES_MAX: u64 = 256 << 20;
 
 /// The number of connections that send only a hello, per process and for each of two services. It is below the
@@ -160,7 +160,8 @@ impl Attack {
         self.hold(stream);
     }
 
-    /// Sends huge deadlines. The largest valid one gets an answer; a larger number is an invalid frame.
+    /// Sends requests with huge deadlines. A request with the largest valid deadline gets a response. A larger value
+    /// makes the frame invalid.
     async fn endless_deadlines(&self, address: &str, service: Service, body: &impl Serialize) {
         let mut stream = welcome(address, service).await;
         for id in 1..=ENDLESS {
@@ -363,8 +364,8 @@ fn costly_requests_stop_no_heartbeat() {
         }
         assert_eq!(cluster.settled(&cluster.up()).await, view, "no node was evicted");
 
-        // Many concurrent changes are all applied. Each takes less than one time slice. The nodes share the processors
-        // here, so one may fall seconds behind.
+        // Many concurrent changes are all applied. Each change takes less than one time slice. In this test the nodes
+        // share the processors, so a node can fall seconds behind.
         let mut changes = JoinSet::new();
         for _ in 0..100 {
             let client = client.clone();

@@ -1,9 +1,10 @@
 //! Clients that check every response against a journal.
 //!
-//! Each key has one writer, which retries a change with the same token until the outcome is known, and only then makes
-//! the next change. The changes of a key are therefore totally ordered, and the journal knows what a read may return:
-//! the last change that completed before the read started, or any later one that started before the read ended, but
-//! nothing older than an earlier read returned. For one key with one writer, this is linearizability.
+//! Each key has one writer. The writer retries a change with the same token until the outcome is known, and only then
+//! makes the next change. The changes of a key are therefore totally ordered. A read must return either the last change
+//! that completed before the read started, or a later change that started before the read ended. It must also not
+//! return an older change than an earlier read did. For one key with one writer, these rules are equivalent to
+//! linearizability.
 //!
 //! Half of the changes overwrite and delete a few keys. The others write each key once, so that no later write can hide
 //! a loss.
@@ -49,23 +50,24 @@ enum Outcome {
     Never,
 }
 
-/// The changes of one key. A *place* is a position in this history: place 0 is before the first change, and place `n`
-/// is after `ops[n - 1]`.
+/// The changes of one key. A *place* identifies a state of the key: place 0 is the state before the first change, and
+/// place `n` is the state after `ops[n - 1]`.
 #[derive(Clone, Debug, Default)]
 struct History {
     ops: Vec<Op>,
-    /// The newest place that a finished read saw. Later reads must not see an older one.
+    /// The newest position in `ops` that a finished read has seen. Later reads must not see an older position.
     seen: usize,
 }
 
 impl History {
-    /// Returns the oldest place that a read starting now may see.
+    /// Returns the oldest position in the key's history that a read starting now is allowed to see.
     fn floor(&self) -> usize {
         let applied = self.ops.iter().rposition(|op| matches!(op.outcome, Outcome::Applied(_)));
         applied.map_or(0, |at| at + 1).max(self.seen)
     }
 
-    /// Returns the place that a just-finished read saw. `floor` is the oldest place that it could see when it started.
+    /// Returns the position in the key's history that matches a finished read. `floor` is the oldest position that the
+    /// read was allowed to see.
     fn place(&self, floor: usize, reading: &Reading) -> Option<usize> {
         let fits = |place: usize| {
             let Some(at) = place.checked_sub(1) else { return reading.value.is_none() };
@@ -82,7 +84,7 @@ impl History {
         (floor..=self.ops.len()).find(|place| fits(*place))
     }
 
-    /// The current value, if no change is open.
+    /// Returns the current value. The result is valid only if every change has a known outcome.
     fn holds(&self) -> Option<&Value> {
         self.floor().checked_sub(1).and_then(|at| self.ops[at].value.as_ref())
     }
@@ -189,7 +191,7 @@ impl Load {
         }
     }
 
-    /// Stops once no change is open, and checks all keys. Returns their values.
+    /// Stops the load once every change has a known outcome, and checks all keys. Returns their values.
     pub(crate) async fn finish(mut self) -> BTreeMap<String, Option<Value>> {
         self.stop.set(true);
         for worker in self.workers.drain(..) {

@@ -103,7 +103,7 @@ fn an_unusable_directory_is_reported_and_left_alone() {
 
         assert_exit(&exit_of(node(&cluster, &dirs[0])).await, 2, &["in use", "directory"]);
         let mut server = cluster.server_args();
-        // Another port, so that only the directory is in use.
+        // Use another port, so that the only conflict is the data directory.
         server[2] = "127.0.0.1:0".into();
         assert_exit(&exit_of(server).await, 2, &["in use", "--data"]);
 
@@ -116,7 +116,7 @@ fn an_unusable_directory_is_reported_and_left_alone() {
 
         let within_a_file = foreign.join("thesis.tex/data");
         assert_exit(&exit_of(node(&cluster, &within_a_file)).await, 2, &["cannot use"]);
-        // Not even root may write here.
+        // Use a directory below `/proc`, where not even root can write.
         assert_exit(&exit_of(node(&cluster, Path::new("/proc/quorate"))).await, 2, &["cannot use"]);
 
         // The identity file of another node.

@@ -43,7 +43,8 @@ impl Seen {
         assert_eq!(first, view, "two views of one epoch");
     }
 
-    /// Checks one status. `after` is the view that the server called active afterwards. No node may have a newer one.
+    /// Checks one status response. `after` is the view that the server reported as active after that response. No node
+    /// is allowed to report a newer view.
     fn check(&mut self, status: ClusterStatus, after: Option<&View>) {
         self.polls += 1;
         let before = status.server.ok().and_then(|(_, status)| status.active);

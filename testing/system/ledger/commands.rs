@@ -24,7 +24,7 @@ fn run_in(dir: &Path, line: &str) -> Output {
     quorate(dir, &line.split(' ').collect::<Vec<_>>()).output().unwrap()
 }
 
-/// Stops the ledger of `ledger up --detach`.
+/// Stops the ledger that `ledger up --detach` started, when this value is dropped.
 struct Local(tempfile::TempDir);
 
 impl Drop for Local {
@@ -176,7 +176,7 @@ fn a_machine_is_only_who_has_its_key_and_its_votes() {
     let refused = parties.serving(4).output().unwrap();
     assert!(stderr(&refused).contains("might vote twice"), "{}", stderr(&refused));
 
-    // Another key at the same address.
+    // Restart machine 4 at the same address, but with a different key.
     fs::remove_dir_all(parties.data(4)).unwrap();
     parties.keygen(4);
     parties.serve(4, &[]);

@@ -1,4 +1,4 @@
-//! One machine fails or lies in every way, under load.
+//! Tests each way in which one machine can fail or lie, under load.
 
 use std::fs;
 use std::path::Path;

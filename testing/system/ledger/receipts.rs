@@ -119,7 +119,7 @@ fn the_audit_finds_a_ledger_that_goes_back_and_names_who_has_signed_both_sides()
     parties.ok("write owner bob --receipt second");
     parties.ok("write other key");
     parties.exits(3, "audit", "the ledger has forked");
-    // Somebody who has never audited needs only the two receipts.
+    // A user who has never run an audit needs only the two receipts to detect the fork.
     (1..=4).for_each(|number| parties.kill(number));
     let report = parties.exits(
         3,

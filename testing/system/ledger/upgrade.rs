@@ -1,5 +1,5 @@
-//! The ledger's formats are not frozen, but they have not changed since 1.0.0. A release that changes them must refuse
-//! these files with a clear error.
+//! Tests that ledger files written by 1.0.0 can still be used. The ledger's formats are not frozen, but a release that
+//! changes them must reject these files with a clear error.
 
 use std::path::Path;
 use std::process::Command;

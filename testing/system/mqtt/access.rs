@@ -20,8 +20,8 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 const MACHINE: [&str; 2] = ["--tls", "quorate-certs/machine"];
 
-/// One machine with TLS and access control. Root, alice and bob have certificates. The last two may use the topics that
-/// begin with their name.
+/// One machine with TLS and access control. The users root, alice and bob have certificates. Alice and bob can use only
+/// the topics that start with their own name.
 struct Secured {
     fleet: Fleet,
     tls_port: u16,
@@ -35,8 +35,8 @@ impl Secured {
         run_ok(fleet.dir(), &["certs", "issue", "machine"]);
         run_ok(fleet.dir(), &["certs", "issue", "--client", "root", "alice", "bob"]);
         let [tls_port, plain_port] = free_pairs();
-        // A port on 127.0.0.1 does not use TLS. In its IPv4-mapped form, the address is treated like any non-loopback
-        // address.
+        // A port on 127.0.0.1 does not use TLS. To get TLS, use the IPv4-mapped form of the address, which is treated
+        // like a non-loopback address.
         let tls = format!("[::ffff:127.0.0.1]:{tls_port}");
         let plain = format!("127.0.0.1:{plain_port}");
         fleet.start(0, 1, &[&MACHINE[..], &["--mqtt", &tls, "--mqtt-plain", &plain]].concat());
@@ -64,8 +64,8 @@ impl Secured {
         assert!(output.status.success(), "{}", stderr(&output));
     }
 
-    /// Opens a TLS connection, with a user's certificate or without one. MQTT version 3 stands for an old device, which
-    /// supports only TLS 1.2 and announces its protocol with ALPN.
+    /// Opens a TLS connection, with the certificate of `user` if one is given. With MQTT version 3, the client imitates
+    /// an old device: it supports only TLS 1.2 and announces its protocol with ALPN.
     async fn dial(&self, user: Option<&str>, version: Version) -> Client {
         let certs = self.fleet.dir().join("quorate-certs");
         let mut authority = RootCertStore::empty();
@@ -174,7 +174,7 @@ async fn a_will_has_the_rights_of_its_user() {
     let mut root = secured.connect("root", V5, clean("root")).await;
     root.subscribe("+/state", QoS::AtLeastOnce).await;
     let with_will = |id, topic| v5::Connect { last_will: Some(will(topic, "gone")), ..clean(id) };
-    // One forbidden will becomes due at a session takeover, and the other after a broken connection.
+    // Trigger two wills for which alice lacks permission: one by a session takeover, and one by a broken connection.
     let _first = secured.connect("alice", V5, with_will("one", "bob/state")).await;
     let mut second = secured.connect("alice", V5, with_will("one", "bob/state")).await;
     second.send_bytes(&[0, 0]).await.unwrap();

@@ -178,7 +178,8 @@ async fn a_full_store_refuses_what_needs_room_and_acknowledges_none_of_it() {
     let mut plain = Client::connect(address, V3, clean("plain")).await;
     assert_eq!(plain.ask(Packet::Publish(Box::new(publish))).await, None);
 
-    // An existing session can still be resumed. An empty message is an event too, so only a plain delete frees space.
+    // An existing session can still be resumed. Publishing an empty retained message is rejected because it also stores
+    // an event, so only a plain delete frees space.
     let mut old = Client::connect(address, V5, persistent("old")).await;
     assert_eq!(old.publish("big/0", "", true).await, PublishAckReason::QuotaExceeded);
     brokers.fleet.run_ok(&["delete", "--prefix", "mqtt/big/"]);

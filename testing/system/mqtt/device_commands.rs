@@ -11,7 +11,7 @@ use serde_json::{Value as Json, json};
 
 use crate::brokers::Brokers;
 
-/// A generated password, because a chosen one takes long to hash.
+/// Root's password. It has the format of a generated password, because hashing a user-chosen password is slow.
 const ROOT_PASSWORD: &str = "qd-0123456789abcdef0123456789abcdef";
 
 /// One machine with access control.

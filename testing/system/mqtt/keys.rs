@@ -1,4 +1,4 @@
-//! Topics are keys: the commands for keys read and publish messages.
+//! Tests that MQTT topics are keys, so that key commands such as `read` and `write` can read and publish messages.
 
 use quorate_admin::Operator;
 use quorate_client::router::Leases;
@@ -54,7 +54,7 @@ async fn write_publishes_a_retained_message_and_delete_an_empty_one() {
 async fn the_prefix_is_fixed_by_the_first_device() {
     let mut brokers = Brokers::start(1);
     brokers.fleet.run_ok(&["settings", "set", "mqtt_prefix", "home/"]);
-    // The setting takes a moment to reach a running node.
+    // Restart the machine, because a running node receives the setting only after a delay.
     brokers.fleet.kill(0);
     brokers.restart(0, &[]);
     brokers.fleet.wait_whole(1);

@@ -11,7 +11,7 @@ pub(crate) const HUB: Host = Host(254);
 /// A host for clients that lack some routes.
 pub(crate) const LAPTOP: Host = Host(200);
 
-/// The network of the hidden addresses.
+/// The subnet of the addresses on which processes behind the proxy listen.
 pub(crate) const HIDDEN: [u8; 3] = [10, 77, 1];
 
 /// A host, by the last byte of its address.
@@ -28,7 +28,7 @@ impl Host {
         format!("{}:{PORT}", self.ip())
     }
 
-    /// The address of its MQTT gateway.
+    /// The address of the MQTT gateway on this host.
     pub(crate) fn mqtt_address(self) -> String {
         format!("{}:{}", self.ip(), quorate_mqtt::PORT)
     }

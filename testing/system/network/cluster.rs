@@ -195,7 +195,7 @@ impl Cluster {
         assert!(self.slot(host).take().is_some(), "{host:?} runs");
     }
 
-    /// Kills all processes. Each gets the signal before the first one is waited for.
+    /// Kills all processes at nearly the same time: signals all of them before waiting for any to exit.
     pub(crate) fn kill_everything(&mut self) {
         for host in self.all() {
             self.process(host).signal(Signal::KILL);
@@ -278,7 +278,7 @@ impl Cluster {
         Err(why)
     }
 
-    /// The host of the leading server, or another server's if that host is `except`.
+    /// Returns the host of the leading server. If that host is `except`, returns the host of another server instead.
     pub(crate) async fn registry(&self, except: Option<Host>) -> Host {
         let what = "a server leads";
         let (leader, _) = within(HEAL_TIMEOUT, what, async || self.server_status().await).await;

@@ -1,5 +1,5 @@
-//! MQTT devices that follow the standard: they keep their session, resend unacknowledged packets, and try the next
-//! machine when theirs is silent.
+//! MQTT devices that follow the standard. Each device keeps its session, resends unacknowledged packets, and tries the
+//! next machine when its current machine stops responding.
 //!
 //! Each device publishes numbered messages, and subscribes to those of all devices. It panics if it sees a gap, a
 //! duplicate QoS 2 message, or its own will while it is online.
@@ -28,7 +28,7 @@ const WINDOW: usize = 16;
 /// One in every `RETAINED_EVERY` messages is retained, under its own topic.
 pub(crate) const RETAINED_EVERY: u64 = 10;
 
-/// After this silence, a device tries the next machine.
+/// The time without any packet from the broker after which a device tries the next machine.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 const KEEP_ALIVE_S: u16 = 4;
@@ -91,7 +91,8 @@ impl Device {
     pub(crate) async fn run(mut self, hosts: Vec<Host>) {
         let home = hosts.iter().position(|host| *host == self.kind.home).unwrap();
         let mut at = home;
-        // The previous connection stays open until the next one is accepted, as if the network had lost its close.
+        // Keep the previous connection open until the next connection is accepted. This simulates a network that lost
+        // the packet that closes the connection.
         let mut abandoned = None;
         loop {
             while self.state.stays_away.get() {

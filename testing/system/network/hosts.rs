@@ -1,4 +1,5 @@
-//! Simulated hosts: network namespaces on one bridge, each with its own address; and cuts between them.
+//! Simulated hosts, and network partitions between them. Each host is a network namespace with its own address, and all
+//! hosts share one bridge.
 //!
 //! The bridge and the clients are in a namespace of their own, the *hub*. The machine's own network is not touched, so
 //! the addresses cannot collide with it.
@@ -9,9 +10,9 @@
 //!   ─────┴──────────────────┴─────────────────┴───── bridge, in the hub: 10.77.0.254
 //! ```
 //!
-//! A network may have a [`Proxy`] between all hosts. Then all these addresses belong to the hub. The hosts have hidden
-//! addresses, 10.77.1.N, and reach the others through the hub. As behind a NAT gateway, a process listens on its
-//! hidden address and advertises the other one.
+//! A network can have a [`Proxy`] between all hosts. In that case, the addresses in the diagram belong to the hub. Each
+//! host instead has a hidden address, 10.77.1.N, and reaches other hosts through the hub. A process listens on its
+//! hidden address and advertises its address at the hub, as it would behind a NAT gateway.
 
 use std::fs::File;
 use std::os::fd::AsFd as _;
@@ -61,7 +62,8 @@ pub(crate) enum Topology {
 }
 
 impl Network {
-    /// Creates a network of these hosts, and moves the calling thread into the hub. Its children start there too.
+    /// Creates a network of these hosts, and moves the calling thread into the hub's namespace. Processes that the
+    /// thread spawns also start in that namespace.
     pub(crate) fn enter(hosts: &[Host], topology: Topology) -> Result<Self, String> {
         // Created first, so that an incomplete network is deleted as well.
         let mut network = Self { hosts: [&[HUB], hosts].concat(), proxy: None };

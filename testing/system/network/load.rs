@@ -1,8 +1,9 @@
 //! Clients that record every operation with its start and end, for the check in [`linear`].
 //!
-//! Most keys are used for a while and then left alone. So no later write hides a loss, and no key has too many
-//! operations for the check. A few keys are used all the time. Every written value is unique. If the outcome of a
-//! change is unknown, the client retries it under the same token, or records that it may have happened at any time.
+//! Most keys are used for a while and then never again. This ensures that no later write hides a lost write, and that
+//! no key has too many operations for the check. A few keys are used all the time. Every written value is unique. If
+//! the outcome of a change is unknown, the client either retries it with the same token, or records that it might have
+//! happened at any time.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -138,7 +139,7 @@ impl Load {
         Self { worker, stop, begun: Instant::now(), workers }
     }
 
-    /// Replaces the client that does the final reads. That client is idle until then, so it would know only the initial
+    /// Replaces the client that does the final reads. The old client has been idle, so it knows only the initial
     /// machines.
     pub(crate) async fn reconnect(&mut self, cluster: &Cluster) {
         self.worker.client = cluster.client().await;
@@ -166,7 +167,7 @@ impl Load {
         .await;
     }
 
-    /// Stops, reads all keys, and checks that all operations are linearizable. Saves them in `dir` first. Returns a
+    /// Stops the load, reads all keys, saves the operations in `dir`, and checks that they are linearizable. Returns a
     /// sample of the keys with their values, and the statistics.
     pub(crate) async fn finish(mut self, dir: &Path) -> (BTreeMap<String, Option<Value>>, Figures) {
         self.stop.set(true);
@@ -252,7 +253,7 @@ impl Worker {
         Ok(reading.value().cloned())
     }
 
-    /// Writes the value with this name, or deletes the key.
+    /// Writes the value that `value_of` builds from `name`, or deletes the key if `name` is `None`.
     async fn change(
         &self,
         key: &str,
@@ -319,7 +320,7 @@ impl Worker {
     }
 }
 
-/// A value that repeats its name up to about this length. The check only compares names.
+/// Builds a value of about `bytes` bytes by repeating `name`. The linearizability check compares only the names.
 fn value_of(name: &str, bytes: usize) -> Value {
     let name = format!("{name} ");
     name.repeat((bytes / name.len()).max(1)).into()

@@ -137,7 +137,7 @@ const SHORT: [Scenario; 28] = [
     by_proxy!(scenarios::everything_may_happen_to_links_at_once),
 ];
 
-/// The long run also runs these, once.
+/// The scenarios that only the long run executes, once each.
 const LONG: [Scenario; 3] = [
     small_segments!(processes_may_be_killed_five_hundred_times),
     scenario!(scenarios::any_one_process_may_be_paused_for_long),

@@ -63,8 +63,8 @@ async fn run(scene: &mut Scene, faults: usize) {
         };
         let fault = FAULTS[round % FAULTS.len()];
         inject(scene, fault, host).await;
-        // Either the devices must continue without the machine, or the machine returns at a random moment during their
-        // failover.
+        // In every third round, the devices must continue without the failed machine. In the other rounds, the machine
+        // returns at a random moment during the devices' failover.
         if round % 3 == 0 {
             hold_fault(Duration::from_millis(500)).await;
             devices.progress().await;
@@ -90,7 +90,7 @@ async fn run(scene: &mut Scene, faults: usize) {
     devices.tasks.iter().for_each(JoinHandle::abort);
 }
 
-/// Waits until the history of the store no longer reaches back to a revision.
+/// Waits until the store has compacted `revision` out of its history.
 async fn wait_until_forgotten(client: &Client, revision: Revision) {
     within(HEAL_TIMEOUT, "the history is compacted", async || {
         let get = Get { at: Some(revision), ..Get::of(Range::Key("missed".into())) };
@@ -162,7 +162,8 @@ impl Devices {
         .await;
     }
 
-    /// Brings each device back to its machine, so that the next fault finds devices at all of them.
+    /// Reconnects each device to its preferred machine, so that every machine has devices when the next fault is
+    /// injected.
     async fn go_home(&self) {
         self.states.iter().for_each(|state| state.goes_home.set(true));
         let is_home = |name: usize, state: &State| {

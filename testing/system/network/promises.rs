@@ -40,7 +40,7 @@ pub(crate) async fn the_promise_of_short_pauses_holds_for_every_kind_of_request(
     Ok(())
 }
 
-/// Injects and repairs a fault, and checks that no user waits long during either.
+/// Injects and repairs a fault. Checks that neither the fault nor the repair makes any user wait long.
 pub(crate) async fn check_pause(scene: &mut Scene, users: &Users, fault: Fault, host: Host) {
     users.forget_pauses();
     inject(scene, fault, host).await;
@@ -81,7 +81,8 @@ fn isolate(scene: &Scene, host: Host) {
     }
 }
 
-/// Only the nodes are cut off. The servers stay connected, so they would be able to evict one node after the other.
+/// Cuts off the nodes one after another, but not their servers. The registry therefore stays available, and could evict
+/// each node in turn.
 pub(crate) async fn the_promise_of_two_copies_holds_while_nodes_fail_in_turn(
     scene: &mut Scene,
 ) -> Result<(), Skipped> {

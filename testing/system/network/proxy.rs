@@ -4,9 +4,9 @@
 //! addresses, which only the proxy connects to (see [`hosts`](crate::hosts)). The proxy therefore sees all traffic, and
 //! identifies both ends of a connection by its source and destination addresses.
 //!
-//! Each direction between two hosts has its own [`Faults`]. The proxy has the same effect on a connection as TCP over a
-//! bad network: a lost chunk delays all later ones until it is retransmitted, many losses in a row reset the connection,
-//! and on a dead link everything waits. A connection can also become *half open*, and stays so after the link is
+//! Each direction between two hosts has its own [`Faults`]. The proxy imitates TCP over a bad network. A lost chunk
+//! delays all later chunks until it is retransmitted, and many losses in a row reset the connection. A dead link holds
+//! all data until it is repaired. A connection can also become *half open*, and then stays half open after the link is
 //! repaired: see [`State`].
 
 use std::cell::Cell;
@@ -52,10 +52,10 @@ pub(crate) struct Faults {
     pub(crate) is_dead: bool,
 }
 
-/// The links with faults: from the first host to the second.
+/// The faults of each link. A key is a pair of the sending host and the receiving host.
 type Links = BTreeMap<(Host, Host), Faults>;
 
-/// The permanent state of one connection.
+/// The state of one connection. Repairing a link does not change this state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Healthy,
@@ -126,8 +126,8 @@ impl Proxy {
         self.shared.links.send_modify(BTreeMap::clear);
     }
 
-    /// Resets the end at `lost` of all healthy connections between two hosts, without notifying the other end. Returns
-    /// the number of affected connections. New connections are not affected.
+    /// Makes all healthy connections between two hosts half open: resets their ends at host `lost` without notifying
+    /// host `other`. Returns the number of affected connections. New connections are not affected.
     pub(crate) fn lose_ends(&self, lost: Host, other: Host) -> usize {
         self.shared.set_states(lost, other, State::LostAt(lost))
     }
@@ -308,7 +308,7 @@ impl Direction {
     /// Waits while the link is dead.
     async fn alive(links: &mut watch::Receiver<Links>, ends: (Host, Host)) {
         let is_alive = |links: &Links| links.get(&ends).is_none_or(|link| !link.is_dead);
-        // Waiting fails only when the proxy stops.
+        // Ignore the error, which occurs only when the proxy stops.
         let _ = links.wait_for(is_alive).await;
     }
 
@@ -336,7 +336,7 @@ impl Direction {
                 };
                 let is_last = !matches!(chunk, Chunk::Bytes(_));
                 let Some(due) = self.send() else { return End::Broken };
-                // The receiver outlives this loop.
+                // Sending cannot fail, because the receiver outlives this loop.
                 let _ = sent.send((due, chunk)).await;
                 if is_last {
                     return End::Closed;
@@ -364,7 +364,8 @@ async fn deliver(
     ends: (Host, Host),
     is_muted: Rc<Cell<bool>>,
 ) -> End {
-    // After a failed write, discard the rest: the sender learns of it through the other direction, with its delays.
+    // After a failed write, discard the remaining data. The sender learns of the failure through the opposite direction
+    // of the connection, so that direction's delays apply.
     let mut has_failed = false;
     while let Some((due, chunk)) = arriving.recv().await {
         sleep_until(due).await;

@@ -1,5 +1,5 @@
-//! The scenarios. Each breaks something under load, checks that the load still makes progress if it should, and
-//! repairs it. [`Scene::end`] checks what must hold after every scenario.
+//! The scenarios. Each injects a fault under load, checks that the load makes progress if the cluster should tolerate
+//! the fault, and repairs the fault. [`Scene::end`] runs the checks that are common to all scenarios.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -133,11 +133,12 @@ pub(crate) async fn nodes_may_be_restarted_one_after_the_other(
     Ok(())
 }
 
-/// Each of the first machines is cut off, killed, and replaced by a new one.
+/// Cuts off and kills each initial machine in turn, and replaces it with a new machine.
 pub(crate) async fn every_machine_may_be_replaced(scene: &mut Scene) -> Result<(), Skipped> {
     for (n, old) in scene.cluster.nodes().into_iter().enumerate() {
         if n == 2 {
-            // Clients look for new machines every ten seconds. Afterwards they no longer need the first ones.
+            // Wait for the clients to discover the new machines, which they do every ten seconds. Afterwards they no
+            // longer need the initial machines.
             hold_fault(Duration::from_secs(11)).await;
         }
         for other in scene.cluster.all().into_iter().filter(|other| *other != old) {
@@ -174,8 +175,9 @@ async fn outage(scene: &mut Scene, length: Duration) {
     while Instant::now() < back {
         scene.load.progress(SOME).await;
     }
-    // There are no elections without the server, but there may be one right after its return: nodes that reconnect
-    // before the coordinator does may vote it out (docs/internals/protocol.md, section 5).
+    // Check the view before restarting the server. No election can happen while the server is down, but one can happen
+    // right after it returns: nodes that reconnect before the coordinator can vote the coordinator out
+    // (docs/internals/protocol.md, section 5).
     scene.cluster.assert_view(&view).await;
     scene.cluster.restart(SERVER).await;
     scene.healed().await;
@@ -281,7 +283,7 @@ pub(crate) async fn processes_may_be_killed_five_hundred_times(
 /// log files, checkpoints and snapshot transfers. The next kill does not wait until the cluster has healed.
 async fn kill_again_and_again(scene: &mut Scene, kills: usize) {
     let client = scene.cluster.client().await;
-    // The limits of the log depend on the largest value.
+    // Lower the maximum value size first, because the log's size limits depend on it.
     let settings =
         [("value_bytes_max", "64KiB"), ("log_tail_bytes", "1MiB"), ("log_bytes_max", "64MiB")];
     for (name, value) in settings {
@@ -323,7 +325,7 @@ pub(crate) async fn everything_may_happen_at_once(scene: &mut Scene) -> Result<(
     Ok(())
 }
 
-/// Injects random faults into a cluster of five nodes, without waiting until it has healed from the last one.
+/// Injects random faults into a cluster of five nodes, without waiting for the cluster to recover between faults.
 pub(crate) async fn random_faults(scene: &mut Scene) {
     const STEPS: usize = 40;
     // The last four kinds need the proxy.
@@ -409,8 +411,8 @@ fn newest_segment(dir: &Path) -> u64 {
     numbers.max().unwrap_or_default()
 }
 
-/// The paths of all files below `dir` in order, except for damaged log files that were set aside. If a process runs
-/// there, some files and directories may be deleted meanwhile.
+/// Returns the sorted paths of all files below `dir`, except for damaged log files that were set aside. Tolerates a
+/// running process that deletes files and directories during the listing.
 fn files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut left = vec![dir.to_owned()];

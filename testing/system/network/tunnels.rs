@@ -26,7 +26,8 @@ pub(crate) async fn the_promise_of_short_pauses_holds_behind_a_load_balancer(
 pub(crate) async fn the_promise_of_short_pauses_holds_behind_one_forwarded_port(
     scene: &mut Scene,
 ) -> Result<(), Skipped> {
-    // The lowest id wins an election, so the coordinator is always one of the other two.
+    // Connect through the node with the highest id. The lowest id wins an election, so one of the other two nodes will
+    // be the coordinator.
     let entrance = scene.cluster.newest_node();
     if scene.cluster.coordinator().await == entrance {
         inject(scene, FAULTS[0], entrance).await;
@@ -58,8 +59,8 @@ pub(crate) async fn the_promise_of_short_pauses_holds_without_a_route_to_the_coo
     Ok(())
 }
 
-/// Starts users who can reach only HAProxy. HAProxy has no health checks here, so it also routes them to a machine that
-/// hangs.
+/// Starts users who can reach only HAProxy. HAProxy is configured without health checks, so it also routes users to a
+/// machine that hangs.
 async fn behind_haproxy(scene: &Scene, machines: &[Host]) -> Result<(Daemon, Users), Skipped> {
     std::process::Command::new("haproxy").arg("-v").output().map_err(|_| "haproxy is missing")?;
     let address = format!("{}:{PORT}", HUB.ip());

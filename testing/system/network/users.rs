@@ -22,7 +22,7 @@ use tokio::time::sleep;
 use crate::address::Host;
 use crate::cluster::HEAL_TIMEOUT;
 
-/// The maximum allowed pause of any kind of request while one of three machines is unavailable.
+/// The longest time that any kind of request is allowed to stall while one of three machines is unavailable.
 const PAUSE_MAX: Duration = Duration::from_millis(2_500);
 
 /// The number of clients that watch, read at any node, and take the lock. Together they are likely to use every node.
@@ -149,7 +149,7 @@ async fn spawn_all(addresses: &[String], progress: &Arc<Mutex<Progress>>) -> Joi
         users.spawn_local(read(client().await, Level::Nearby, reporter("nearby", n)));
         users.spawn_local(read(client().await, Level::Weak, reporter("weak", n)));
         users.spawn_local(watch(client().await, first, reporter("watch", n)));
-        // All lock users share one reporter, so that the pause is measured between any two holders.
+        // All lock users share one reporter, so that the measured pause is the time between consecutive lock holders.
         users.spawn_local(lock(client().await, Rc::clone(&holder), reporter("lock", 0)));
     }
     users.spawn_local(expire(client().await, Arc::clone(progress)));
@@ -207,7 +207,8 @@ async fn watch(client: Client, after: Revision, reporter: Reporter) {
     }
 }
 
-/// Takes and releases the lock in a loop. `holder` has the last token, and whether that lock is still held.
+/// Takes and releases the lock in a loop. `holder` contains the fencing token of the last holder, and whether that
+/// holder still has the lock.
 async fn lock(client: Client, holder: Rc<Cell<(Revision, bool)>>, reporter: Reporter) {
     loop {
         let mut lock = client.lock("users/lock", Duration::from_secs(10)).await.unwrap();
@@ -223,8 +224,8 @@ async fn lock(client: Client, holder: Rc<Cell<(Revision, bool)>>, reporter: Repo
     }
 }
 
-/// Writes keys that expire. The recorded pause is the time by which a key outlives twice its TTL, because a new
-/// coordinator grants the full TTL again.
+/// Writes keys that expire, and records how long each key survives beyond twice its TTL. Twice the TTL is allowed
+/// because a new coordinator restarts the TTL.
 async fn expire(client: Client, progress: Arc<Mutex<Progress>>) {
     let key = Key::from("users/expiring");
     for lease in (1..).map(LeaseId) {

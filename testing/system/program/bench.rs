@@ -1,4 +1,5 @@
-//! `quorate bench` against real processes: its output and exit codes, not its results.
+//! Runs `quorate bench` against real processes. The tests check its output format and exit codes, but not the measured
+//! performance.
 
 use std::process::Output;
 
@@ -62,7 +63,7 @@ fn an_interrupted_bench_prints_its_results_so_far() {
     let cluster = cluster();
     let args = ["bench", "--duration", "60m", "--warmup", "0", "--keys", "4", "-o", "json"];
     let bench = quorate(cluster.dir(), &args).spawn().unwrap();
-    // Do not wait for the first key, because a preliminary check writes it before the measurement starts.
+    // Wait for the second key, because a preliminary check writes the first key before the measurement starts.
     wait_until("it measures", || read(&cluster, "bench/00000001").is_some());
     kill_process(Pid::from_child(&bench), Signal::INT).unwrap();
     let output = bench.wait_with_output().unwrap();

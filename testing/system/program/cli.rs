@@ -13,7 +13,8 @@ struct Ended {
 
 fn run(args: &[&str]) -> Ended {
     let dir = tempfile::tempdir().unwrap();
-    // Otherwise `down` and `up restart` would look for a cluster in the parent directories.
+    // Create a local data directory, so that `down` and `up restart` do not look for a cluster in the parent
+    // directories.
     std::fs::create_dir(dir.path().join(".quorate")).unwrap();
     ended(quorate(dir.path(), args).output().unwrap())
 }
@@ -60,7 +61,7 @@ fn usage_errors_exit_with_2() {
         (&["bench", "--reads", "10"], "--workload mixed"),
         (&["bench", "--clients", "0"], "1..=4096"),
         (&["bench", "--clients", "4", "--connections", "5"], "--clients 5"),
-        // A script with an unset variable must not write to another cluster.
+        // An empty `--server` is an error, so that a script with an unset variable cannot write to the wrong cluster.
         (&["read", "k", "--server", ""], "is empty"),
         (&["serve", "--cluster", "a,b,c,d,e,f,g,h,i,j,k,l,m,n,o,p,q"], "three or five"),
         (&["serve", "--cluster", "127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5004"], "leave a gap"),
@@ -250,7 +251,8 @@ fn a_server_that_cannot_write_exits_with_5() {
     let alive = server.stdin.take();
     let mut address = String::new();
     BufReader::new(server.stdout.as_mut().unwrap()).read_line(&mut address).unwrap();
-    // Makes writes fail, like a full disk. The server may be writing, so its files are not deleted one by one.
+    // Rename the data directory to make the server's writes fail, as on a full disk. Deleting the files one by one
+    // could race with a write.
     std::fs::rename(dir.path().join("d"), dir.path().join("gone")).unwrap();
     let set = ["settings", "set", "heartbeat", "90ms", "--timeout", "1s", "--server"];
     run(&[&set[..], &[address.trim()]].concat());

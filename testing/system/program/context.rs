@@ -6,7 +6,7 @@ use quorate_harness::{free_pairs, quorate, run_ok, stderr};
 fn flags_and_the_environment_override_the_current_context() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path();
-    // Otherwise the commands would look for a cluster in the parent directories.
+    // Create a local data directory, so that the commands do not look for a cluster in the parent directories.
     std::fs::create_dir(dir.join(".quorate")).unwrap();
     // Nothing listens at these addresses, so the error message shows which one a command used.
     let [one, two, other] = free_pairs().map(|port| format!("127.0.0.1:{port}"));
@@ -27,7 +27,7 @@ fn flags_and_the_environment_override_the_current_context() {
     assert!(said(&[], &[("QUORATE_PASSWORD", "x")]).contains(&two));
     assert!(said(&["--context", "one"], &[]).contains(&one));
     assert!(said(&[], &[("QUORATE_CONTEXT", "one")]).contains(&one));
-    // No password is asked for: the saved user is not sent to another cluster.
+    // The command does not prompt for a password, because the context's user does not apply to another cluster.
     assert!(said(&[], &[("QUORATE_SERVER", &other)]).contains(&other));
     assert!(said(&["--server", &other], &[("QUORATE_CONTEXT", "two")]).contains(&other));
     assert!(

@@ -44,8 +44,8 @@ impl Machines {
         text.lines().find_map(|line| line.strip_prefix(&name)?.parse().ok())
     }
 
-    /// Returns the coordinator's machine. If the first machine coordinates, drains it first, so that another one takes
-    /// over.
+    /// Returns the coordinator's machine, which is never the first machine. If the first machine is the coordinator,
+    /// drains it so that another machine takes over.
     fn coordinator(&self) -> usize {
         loop {
             let status = self.fleet.status();
@@ -255,7 +255,7 @@ fn the_dashboard_shows_a_takeover_and_then_an_outage() {
 fn the_dashboard_browses_and_edits_keys() {
     let (cluster, http) = up();
     let run = |args: &[&str]| run_ok(cluster.dir(), args);
-    // More keys in one folder than one read of the tree fetches.
+    // Create more keys in one folder than the key tree fetches in one request.
     for at in 0..110 {
         request(&http, &format!("PUT /v1/kv/a/{at}"), "", "");
     }
@@ -337,7 +337,7 @@ fn the_dashboard_browses_and_edits_keys() {
     see(browser, "tr", "shopread and write shop/*");
     press(browser, "nav a", "Settings");
     see(browser, "td", "key_pattern");
-    // The browser logs the edit that was refused, and the check of the deleted key.
+    // Two errors are expected in the browser's log: the rejected edit, and the read of the deleted key.
     let is_expected = |it: &str| {
         it.contains("(Precondition Failed)")
             || it.contains("(Not Found)") && it.contains("v1/kv?key=")

@@ -96,7 +96,7 @@ fn one_transaction_moves_money_only_if_there_is_enough() {
     let dir = cluster.dir();
     run_ok(dir, &["write", "a", "25"]);
     let pay = ["txn", "if a >= 9", "add a -9", "add b 9"];
-    // Run two transactions concurrently. Neither update may be lost.
+    // Run two transactions concurrently. Both updates must take effect.
     let both = [0, 1].map(|_| quorate(dir, &pay).stderr(Stdio::null()).spawn().unwrap());
     for mut one in both {
         assert!(one.wait().unwrap().success());
@@ -146,7 +146,7 @@ fn all_keys_are_deleted_only_on_request_and_a_wrong_password_is_refused() {
     let (code, said) = login(&["read", "a"], "");
     assert!(code == Some(3) && said.contains("--user NAME"), "{said}");
     assert_eq!(login(&["read", "a", "--user", "root"], "right").0, Some(1));
-    // These commands need no login. They ask the nodes, which may lag.
+    // These commands need no login. Poll, because they query nodes that might lag.
     wait_until("status shows it", || {
         run(&cluster, &["status", "-v"]).1.contains("access  control is on")
     });
@@ -234,8 +234,8 @@ fn a_lock_has_one_holder_and_a_lost_lock_writes_nothing() {
     assert_ne!(tokens[0], tokens[1]);
     assert_eq!(run_ok(dir, &["read", "n"]), "2\n");
 
-    // A holder that is paused for longer than its lease can write nothing afterwards. The exit code of its write
-    // appears in the file `code`, by a rename, so that it is never read half-written.
+    // A holder that is paused for longer than its lease can no longer write. The script saves the exit code of its
+    // write in the file `code`. It creates that file with a rename, so that the test never reads it half-written.
     let slow = format!("touch held; sleep 3; {program} write n lost; echo $? > part; mv part code");
     let args = ["lock", "counter", "--ttl", "1s", "--", "sh", "-c", &slow];
     let mut lock = quorate(dir, &args).spawn().unwrap();
@@ -255,7 +255,7 @@ fn a_lock_has_one_holder_and_a_lost_lock_writes_nothing() {
     assert!(run_ok(dir, &elect).trim_end().ends_with("\tme"));
     assert_eq!(run(&cluster, &["lock", "a", "--", "sh", "-c", "exit 7"]).0, 7);
 
-    // `--wait 0` does not wait, and a missing program gives the exit code of a shell.
+    // `--wait 0` does not wait. A missing program results in exit code 127, as in a shell.
     let inner = [program, "lock", "a", "--wait", "0", "--", "echo", "never"];
     assert_eq!(run(&cluster, &[&["lock", "a", "--"][..], &inner].concat()).0, 6);
     assert_eq!(run(&cluster, &["lock", "a", "--wait", "0", "--", "no-such-program"]).0, 127);
@@ -287,7 +287,7 @@ fn a_leader_that_is_killed_takes_its_command_along() {
     let cluster = Detached::start(&["--temporary", "--nodes", "1"]);
     let dir = cluster.dir();
     let command = "echo $$ > part; mv part pid; exec sleep 600";
-    // A short lease would expire on a busy machine, which also stops the command.
+    // Use a long TTL. On a busy machine a short lease could expire, which would also stop the command.
     let args = ["elect", "eu/chief", "--ttl", "1h", "--value", "me", "--", "sh", "-c", command];
     let mut leader = quorate(dir, &args).spawn().unwrap();
     wait_until("the command runs", || dir.join("pid").exists());
@@ -349,7 +349,7 @@ fn a_backup_is_verified_and_restored() {
     let other = Detached::start(&["--temporary", "--nodes", "1"]);
     let file = dir.join("all").display().to_string();
     let (code, _, said) = run(&other, &["restore", &file]);
-    assert!(code == 0 && said.starts_with("wrote 702 keys as of revision"), "{said}");
+    assert!(code == 0 && said.starts_with("restored 702 keys as of revision"), "{said}");
     assert_eq!(run_ok(other.dir(), &["list"]), run_ok(dir, &["list"]));
     let (code, _, said) = run(&other, &["restore", &file]);
     assert!(code == 3 && said.contains("--merge"), "{said}");
@@ -410,7 +410,7 @@ fn changes_have_a_time_and_keys_are_read_as_of_one() {
     let cluster = Detached::start(&["--temporary", "--nodes", "1"]);
     let dir = cluster.dir();
     let before = jiff::Timestamp::now().as_millisecond();
-    // No two changes in the same millisecond.
+    // Sleep between the changes, so that no two of them happen in the same millisecond.
     run_ok(dir, &["run", "T,5", "W,lamp,on", "T,5", "W,lamp,off", "T,5", "D,lamp", "T,5", "W,b,1"]);
     let after = jiff::Timestamp::now().as_millisecond();
     let history = json(&cluster, &["history", "lamp"]);

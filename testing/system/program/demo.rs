@@ -13,7 +13,7 @@ use serde_json::{Value as Json, json};
 
 /// The demo, with its temporary directory in `dir`.
 fn demo(dir: &Path) -> Command {
-    // Share the lock on ports with the other tests, or two clusters would choose the same ones.
+    // Share the port lock file with the other tests, so that two clusters do not choose the same ports.
     let lock = format!("quorate-ports-{}.lock", getuid().as_raw());
     std::os::unix::fs::symlink(std::env::temp_dir().join(&lock), dir.join(&lock)).unwrap();
     let mut command = quorate(dir, &["demo"]);
@@ -67,7 +67,8 @@ fn the_demo_shows_every_step_and_leaves_only_its_timelines() {
     assert_eq!(processes_in(dir.path()), 0);
 }
 
-/// The Chrome timeline has an overview with the steps, and one group of tracks for each node, however often it restarted.
+/// Checks that the Chrome timeline has an overview of the demo's steps, and one group of tracks per node, even if the
+/// node restarted.
 fn check_timeline(text: &str) {
     chrome_rules::check(text);
     let timeline: Json = serde_json::from_str(text).unwrap();
@@ -80,7 +81,8 @@ fn check_timeline(text: &str) {
     }
 }
 
-/// The page opens on the chapters. Each has a short diagram, whose rows lead to the whole run.
+/// Checks that the trace page first shows the demo's chapters. Each chapter has a short sequence diagram, whose rows
+/// link to the trace of the whole run.
 fn check_page(page: &Path, forged: &str) {
     let Some(mut stage) = Stage::new() else { return };
     stage.browser.open(page, "");

@@ -66,7 +66,7 @@ fn exec_runs_once_for_each_revision() {
     assert_eq!(watch(&["--initial", "--limit", "0"]), "k/c: write k/a write k/c\n");
     assert_eq!(run_ok(dir, &["history", "--prefix", "k/"]).lines().count(), 4);
 
-    // The first run makes the change that the second one reports.
+    // The first run of the command writes the key, which triggers the second run.
     let exec = format!("cat; {} write k/a next --if-value 1; true", quorate_harness::program());
     let args = ["watch", "k/a", "--initial", "--limit", "1", "--exec", &exec];
     assert_eq!(run_ok(dir, &args), "1next");

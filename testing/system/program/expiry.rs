@@ -76,7 +76,7 @@ fn an_expired_machine_is_not_ready_and_doctor_suggests_no_rebuild() {
     issue_until(&authority, &authority.join("m0"), MACHINE_NAME, past);
     assert!(get(&http, "/readyz").contains("certificate has expired"));
 
-    // The only machine that a client can still ask has no majority.
+    // Expire a second certificate. Clients can then reach only one machine, which has no majority.
     issue_until(&authority, &authority.join("m1"), MACHINE_NAME, past);
     fleet.kill(2);
     fleet.start(2, 3, &["--tls", "quorate-certs/m2"]);
@@ -87,7 +87,7 @@ fn an_expired_machine_is_not_ready_and_doctor_suggests_no_rebuild() {
         said.contains("the registry has no leader") && said.contains("certs renew")
     });
 
-    // All machines are still running, so starting them is no remedy.
+    // All machines are still running, so `doctor` must not suggest starting them.
     issue_until(&authority, &authority.join("m2"), MACHINE_NAME, past);
     wait_until("doctor blames only the certificates", || {
         let said = stdout(&fleet.run(&["doctor", "--tls", "quorate-certs/root"]));

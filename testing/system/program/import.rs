@@ -137,7 +137,8 @@ impl Move {
     }
 }
 
-/// Writes the authorities `ca` and `other`, and the certificates `server` and `client` of the first.
+/// Writes two certificate authorities, `ca` and `other`, and the certificates `server` and `client`, which are signed
+/// by `ca`.
 fn write_certificates(dir: &Path) {
     let params = |name: &str| {
         let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
@@ -186,7 +187,7 @@ fn all_keys_are_copied_or_those_of_a_prefix() {
     let output = both.import(&["--prefix", "app/"]);
     assert_ends(&output, 0, &["imported 1200 keys as of etcd revision 5", "new revisions"]);
     assert_eq!(both.new.contents(), both.old.ok("get app/ --prefix").as_bytes());
-    // A client that remembers a revision of etcd must read again.
+    // A client that asks for an old etcd revision gets a compaction error, which makes it read the current state again.
     assert_ends(&both.new.run(&["get", "app0", "--rev", "5"], b""), 1, &["compacted"]);
     assert_ends(&both.import(&[]), 3, &["has keys", "--merge"]);
     assert_eq!(result(&both.import(&["--merge", "--json"]))["keys"], 1_203);
@@ -196,8 +197,8 @@ fn all_keys_are_copied_or_those_of_a_prefix() {
 #[test]
 fn large_values_after_small_ones_are_copied() {
     let Some(both) = Move::start() else { return };
-    // The page size has grown by the time the large values start, and a page of those exceeds the size limit of a
-    // response.
+    // The import increases its page size while it reads the small values. A page of large values then exceeds the size
+    // limit of a response.
     both.old.fill("a", 600, 10);
     for at in 0..60 {
         both.old.put(format!("b{at}").as_bytes(), &vec![at; 1_400_000]);
@@ -215,7 +216,7 @@ fn keys_keep_their_leases() {
     both.old.ok(&format!("put leader l --lease {short}"));
     both.old.ok("put plain p");
     assert_ends(&both.import(&[]), 0, &["2 keys with a lease", "the first one expires in 600s"]);
-    // The leases exist now.
+    // A second import must succeed even though the leases already exist.
     assert_eq!(result(&both.import(&["--merge", "--json"]))["leased"], 2);
 
     for (lease, ttl, key) in [(&long, "TTL(3600s)", "[event]"), (&short, "TTL(600s)", "[leader]")] {

@@ -32,7 +32,7 @@ fn a_machine_uses_a_certificate_of_another_authority() {
             -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:machine.quorate.internal \
             -addext extendedKeyUsage=serverAuth,clientAuth";
     succeeds(Command::new("sh").args(["-c", script]).current_dir(fleet.dir()));
-    // Kubernetes lets a group read a key that root owns.
+    // Imitate Kubernetes, which mounts a key as owned by root and readable by a group.
     let mode = if rustix::process::getuid().is_root() { 0o440 } else { 0o400 };
     fs::set_permissions(fleet.dir().join("tls/key.pem"), fs::Permissions::from_mode(mode)).unwrap();
     let http = free_address();
@@ -68,8 +68,8 @@ fn only_a_new_backup_displaces_an_old_one() {
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 3);
 }
 
-/// Starts a cluster that one machine has founded and two more have joined without becoming registry members, as happens
-/// after raising a Helm chart's `replicas`.
+/// Starts a cluster of one founding machine, and two more machines that join without becoming registry members. This is
+/// what happens when a Helm chart's `replicas` is increased.
 fn grown_without_seats() -> Fleet {
     let mut fleet = Fleet::new(3);
     fleet.start(0, 1, &[]);
@@ -100,7 +100,7 @@ fn machines_without_a_seat_found_no_second_cluster_over_their_data() {
     fleet.kill(0);
     fleet.wipe(0);
     fleet.start(0, 3, &[]);
-    // Founding a new cluster would take only a fraction of this timeout.
+    // The write must fail. If the machines wrongly founded a new cluster, it would succeed well within this timeout.
     assert!(!fleet.run(&["write", "other", "v", "--timeout", "3s"]).status.success());
     assert!((0..3).all(|machine| !fleet.has_ended(machine)), "{}", fleet.log(1));
     for machine in [1, 2] {

@@ -13,7 +13,8 @@ const MAY_USE_LAYERS: &[&str] = &["cli", "layers", "testing"];
 
 const CORE_FOLDERS: &[&str] = &["server", "coordinator", "node", "common"];
 
-/// The names of settings and fields that 1.0 froze. Their doc comments may explain them.
+/// The layer-specific names of settings and fields that 1.0 froze. These names and their doc comments are allowed to
+/// mention a layer.
 const FROZEN_NAMES: &[&str] =
     &["mqtt_port", "mqtt_prefix", "mqtt_log_bytes", "mqtt_log_keep_ms", "mqtt_log_keep"];
 

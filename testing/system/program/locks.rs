@@ -22,7 +22,8 @@ impl Holder {
             "trap 'sleep 0.3; echo {name} ends >>events; exit' TERM; echo $PPID >{name}.pid; \
              echo {name} begins >>events; while kill -0 $PPID; do sleep 0.05; done"
         );
-        // The outer shell ends at once on a signal.
+        // Run the script in a nested shell. On a signal, the outer shell exits immediately while the script is still
+        // shutting down.
         let command = [kind, "x", "--", "sh", "-c", "sh -c \"$0\"; true", &script];
         let process = Process::spawn(&mut fleet.command(&command));
         wait_until("it is in the queue", || queue(fleet).len() > before);

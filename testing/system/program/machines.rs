@@ -79,7 +79,8 @@ fn a_cluster_grows_from_one_machine_to_five_loses_any_two_and_shrinks_again() {
         status.contains(&format!("{} lists no other machine in --cluster", all[0])),
         "{status}"
     );
-    // With its first list and an empty disk, the founder still finds the others.
+    // The founder still finds the other machines after it restarts with an empty disk and its original `--cluster`
+    // list, which contains only itself.
     fleet.kill(0);
     writer.progress();
     fleet.wipe(0);
@@ -137,7 +138,8 @@ fn followers_that_crash_in_turn_are_members_again_at_once_and_prolong_no_lease()
     let followers: Vec<_> = (0..3).filter(|machine| *machine != coordinator).collect();
     fleet.run_ok(&["write", "short", "lived", "--ttl", "3s"]);
     let begun = std::time::Instant::now();
-    // If each eviction doubled the wait, the last ones would take half a minute.
+    // Evict the followers many times. If each eviction doubled the delay before a node is readmitted, the last rounds
+    // would take half a minute.
     for (crashes, follower) in followers.iter().cycle().enumerate() {
         if crashes >= 16 && fleet.run(&["read", "short"]).status.code() == Some(1) {
             break;

@@ -120,7 +120,8 @@ fn wake_ups(pid: u32) -> u64 {
     counts.sum()
 }
 
-/// Timer ticks alone would cause 150 wake-ups a second.
+/// Checks that idle machines reduce their tick rate. At the full rate, timer ticks alone would cause 150 wake-ups a
+/// second.
 #[test]
 fn idle_machines_come_to_rest() {
     let fleet = Fleet::founded(3);

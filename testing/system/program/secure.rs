@@ -215,7 +215,8 @@ fn silent_connections_lock_nobody_out() {
     }
 }
 
-/// The HTTP and etcd ports do not use TLS on loopback, so this test runs their accept code in its own process.
+/// Runs the accept code of the HTTP and etcd ports inside the test process, because a real machine does not use TLS for
+/// these ports on loopback.
 #[tokio::test]
 async fn silent_connections_lock_nobody_out_of_http_and_etcd() {
     let machine = Machine::start();
@@ -320,7 +321,8 @@ async fn a_wrong_password_a_thousand_times_harms_nobody() {
             connect::<KvRequest, KvResponse>(&node, hello, &known, TIMEOUT).await.map(drop)
         }
     };
-    // This comes first because the audit log has a limit, and may leave out any line during a flood.
+    // Check the audit log before the flood of attempts, because the log is rate-limited and can omit any line during a
+    // flood.
     assert!(matches!(attempt().await, Err(ConnectError::WrongPassword)));
     machine.wait_for_audit("wrong password for user root", 1);
 
@@ -382,7 +384,7 @@ async fn a_user_gets_no_further_than_the_prefix() {
     denied(&changes.next().await);
     denied(&alice.lock("secret", Duration::from_secs(5)).await);
 
-    // Revoking a lease deletes its keys, so only its owner may.
+    // Only the owner of a lease is allowed to revoke it, because revoking a lease deletes its keys.
     let root =
         quorate_harness::connect_as([&machine.server], machine.credentials("root")).await.unwrap();
     let held = root.router().query(Txn::get("held"), read).await.unwrap();

@@ -1,6 +1,8 @@
-//! A machine exits when one of its long-running threads dies, and is not ready while one hangs.
+//! Tests that a machine exits when one of its long-running threads dies, and reports that it is not ready while such a
+//! thread hangs.
 //!
-//! `strace` makes one thread's wait for its sockets fail, and the runtime of that thread then panics.
+//! To kill a thread, `strace` injects an error into the system call with which the thread polls its sockets. The
+//! thread's runtime then panics.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,8 +17,8 @@ use quorate_harness::{Fleet, Process, free_pairs, skip, wait_until, within};
 const KILLED_HERE: [&str; 8] =
     ["quorate", "server", "heartbeats", "shard-recovery", "http", "etcd", "mqtt", "relay"];
 
-/// These threads wait on a lock, which cannot be made to fail. Their panics are tested in `node/src/shell/job_thread.rs`
-/// and `server/src/shell/tests.rs`.
+/// The threads that wait on a lock, so that `strace` cannot make them fail. Their panics are tested in
+/// `node/src/shell/job_thread.rs` and `server/src/shell/tests.rs`.
 const KILLED_IN_UNIT_TESTS: [&str; 3] = ["log", "checkpoint", "disk"];
 
 /// Starts a machine with all gateways, and returns their addresses too.
@@ -47,7 +49,7 @@ fn thread_id(pid: u32, name: &str) -> String {
     let has_name = |id: &String| {
         fs::read_to_string(format!("/proc/{pid}/task/{id}/comm")).is_ok_and(|it| it.trim() == name)
     };
-    // A short-lived worker inherits the name of the thread that started it, and has a higher id.
+    // Choose the lowest id, because a short-lived worker thread inherits the name of the thread that started it.
     ids.filter(has_name).min_by_key(|id| id.parse::<u32>().unwrap()).expect(name)
 }
 
@@ -72,7 +74,8 @@ fn the_death_of_any_long_running_thread_ends_the_process() {
         strace.wait().unwrap();
         let log = fleet.log(0);
         assert!(log.contains("panicked"), "{name}: {log}");
-        // The main thread and the server's pass their panic on, so the process exits with Rust's code for a panic.
+        // A panic in the main thread or the server thread propagates, so the process exits with Rust's exit code for a
+        // panic.
         let code = if matches!(name, "quorate" | "server") { 101 } else { 5 };
         assert_eq!(fleet.exit_status(0).unwrap().code(), Some(code), "{name}: {log}");
     }

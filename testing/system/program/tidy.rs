@@ -53,8 +53,8 @@ const CORES: &[&str] = &[
 /// long.
 const FILE_LINES_MAX: usize = 640;
 
-/// A screen has about 60 lines. A `match` with one arm for each variant may take one and a half screens: split up, it
-/// would no longer show that it is complete.
+/// The maximum length of a function, about one and a half screens of 60 lines. This leaves space for a `match` with one
+/// arm per variant, which would no longer be visibly exhaustive if it were split up.
 const FUNCTION_LINES_MAX: usize = 95;
 
 #[test]
@@ -162,7 +162,8 @@ fn sibling_modules_import_in_one_direction() {
         }
     }
     assert!(uses.len() > 100, "only {} modules import others", uses.len());
-    // A module that uses none of the remaining modules is not part of a cycle.
+    // Repeatedly remove a module that imports none of the remaining modules, because such a module cannot be part of a
+    // cycle.
     while let Some(last) =
         uses.keys().find(|it| uses[*it].iter().all(|used| !uses.contains_key(used)))
     {
@@ -243,7 +244,7 @@ fn the_proofs_that_the_guarantees_name_exist() {
         _ if word.starts_with(char::is_uppercase) => mutants.contains(&format!("+    {word},")),
         _ => tests.contains(word),
     };
-    // Short names count only in the paragraphs that list proofs. Paths and the long names of tests count anywhere.
+    // Check paths and long test names wherever they appear. Check short names only in the paragraphs that list proofs.
     let named = text.split("\n\n").flat_map(|paragraph| {
         let lists_proofs = paragraph.starts_with("Backed by");
         let words = paragraph.split('`').skip(1).step_by(2);

@@ -219,7 +219,8 @@ fn a_registry_whose_disks_are_lost_is_rebuilt_from_the_nodes() {
     let dir = cluster.dir();
     for n in 0..40 {
         if n == 20 {
-            // Node 3 misses the last writes. It restarts first below, but its data alone must not count.
+            // Node 3 misses the last writes. It later restarts first, and the rebuild must not use its stale data
+            // alone.
             run_ok(dir, &["up", "kill", "3"]);
         }
         run_ok(dir, &["write", &format!("k{n}"), "v"]);
@@ -236,7 +237,7 @@ fn a_registry_whose_disks_are_lost_is_rebuilt_from_the_nodes() {
     };
     let _machines = [3, 2, 1].map(|slot| start(slot, &servers[slot - 1]));
 
-    // The empty servers do not start a new cluster, since their nodes belong to one.
+    // The empty servers do not found a new cluster, because their nodes belong to an existing cluster.
     wait_until("status suggests `quorate rebuild`", || {
         let status = quorate(dir, &["status", "--server", &all]).output().unwrap();
         stdout(&status).contains("quorate rebuild")
@@ -368,7 +369,7 @@ fn a_killed_cluster_restarts_with_its_data_and_addresses() {
     run_ok(dir, &["up", "--detach"]);
     assert_eq!(run_ok(dir, &["read", "k"]), "v\n");
     for (before, after) in before.iter().zip(addresses(&runtime(dir).unwrap())) {
-        // An address may only change if another program has taken the port.
+        // An address is allowed to change only if another program has taken the port.
         assert!(*before == after || std::net::TcpListener::bind(before).is_err(), "{before}");
     }
 }
@@ -452,7 +453,7 @@ fn a_foreground_cluster_can_be_controlled_from_another_terminal() {
 fn the_coordinator_is_killed_by_that_name_and_restart_starts_all_that_are_down() {
     let cluster = Detached::start(&["--temporary", "--nodes", "3"]);
     let dir = cluster.dir();
-    // Move the coordinator away from node 1 first, so that killing node 1 would be wrong.
+    // Make another node the coordinator first, so that the test fails if `up kill coordinator` always kills node 1.
     run_ok(dir, &["machine", "drain", "n1"]);
     wait_until("another coordinates", || {
         let (code, status) = status(dir);

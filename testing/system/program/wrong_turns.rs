@@ -174,8 +174,8 @@ fn a_command_waits_for_a_listener_as_long_as_its_timeout_says() {
     let commands = [&["write", "k", "v"][..], &["run", "read k"], &["settings"], &["upgrade"]];
     let patient =
         commands.map(|words| fleet.command(words).env("QUORATE_TIMEOUT", "60s").spawn().unwrap());
-    // Without `QUORATE_TIMEOUT`, a command gives up sooner. Running two such commands ensures that the commands above
-    // have waited longer than the default.
+    // A command without `QUORATE_TIMEOUT` gives up after the default timeout. Run two such commands, to be sure that
+    // the commands started above have waited longer than that default.
     for _ in 0..2 {
         assert_eq!(fleet.run(&["write", "k", "v"]).status.code(), Some(5));
     }

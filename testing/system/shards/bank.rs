@@ -26,7 +26,7 @@ use crate::cluster::{Cluster, Operator};
 const ACCOUNTS: u64 = 12;
 const OPENING_BALANCE: i64 = 1_000;
 
-/// The teller counts its transfers here, in the same transactions.
+/// The key in which the teller counts its transfers. Each transfer increments it in the same transaction.
 const RECEIPTS: &str = "receipts";
 
 /// The delay between two requests of one actor. Without it, a reader that uses a transaction closure would almost
@@ -59,7 +59,7 @@ fn variable(name: &str, default: u64) -> u64 {
 enum Reader {
     Range,
     Closure,
-    /// A closure that returns what it saw as its error.
+    /// A transaction closure that fails, and returns the values that it read in its error.
     FailingClosure,
     List,
     Backup,
@@ -120,7 +120,7 @@ impl Reader {
                     Ended::Failed(error) => return Err(error),
                 }
             }
-            // About two accounts on a page.
+            // Use a page size that fits about two accounts.
             Self::List => {
                 Listing::new(client.router(), Get { bytes_max: Some(150), ..all }, options)
                     .all()
@@ -206,7 +206,7 @@ impl Scene {
                 (Err(Error::Unknown { .. }), Actor::Teller) => {
                     self.unknown.fetch_add(1, Ordering::Relaxed);
                 }
-                // An account has left a shard and come back between two pages.
+                // This error is expected if an account leaves a shard and returns between two pages.
                 (
                     Err(Error::Failed(CommandError::Compacted { .. })),
                     Actor::Reader(Reader::List | Reader::Backup),
@@ -245,7 +245,7 @@ impl Drop for StopGuard<'_> {
 struct Customer(Process);
 
 impl Customer {
-    /// Returns once it has committed some transfers.
+    /// Starts the process, and waits until it has committed some transfers.
     fn start(cluster: &Cluster, scene: &Scene, client: &Client) -> Self {
         let keys = ACCOUNTS.to_string();
         let args = ["bench", "--workload", "transfer", "--keys", &keys, "--clients", "2"];

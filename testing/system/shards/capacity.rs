@@ -50,7 +50,8 @@ fn four_shards_of_256_mib_hold_700_mib() {
             .await;
         });
     }
-    // The first shard receives each quarter of the data, and hands it on to free space for the next.
+    // Write each quarter of the data to the first shard, and then move it to its own shard to free space for the next
+    // quarter.
     let client = cluster.client(1);
     for prefix in (1..=4).rev() {
         cluster.block_on(fill(&client, prefix, 0..KEYS_OF_SHARD)).unwrap();

@@ -1,4 +1,4 @@
-//! Several shards on this host. They are joined, and ranges are moved, through the library.
+//! Runs several shards on this host. The helpers use the client library to join shards and to move ranges.
 //!
 //! Shards have the numbers that users see: the first is 1.
 
@@ -240,7 +240,8 @@ impl Operator {
         futures::future::join_all(all).await.into_iter().flatten().collect()
     }
 
-    /// Moves a range from all its owners, and waits until they have dropped it. Fails with a shard's reason.
+    /// Moves a range to shard `to`, and waits until all previous owners have dropped it. If a shard fails to move it,
+    /// returns that shard's reason.
     pub(crate) async fn move_range(&self, range: &Range, to: u32) -> Result<(), String> {
         let to = ShardId(to);
         let deadline = Instant::now() + TIMEOUT;
@@ -274,7 +275,7 @@ impl Operator {
         }
     }
 
-    /// Waits until the map of each shard that answers gives a range to this shard.
+    /// Waits until every responding shard's map assigns the range to shard `to`.
     pub(crate) async fn wait_mapped(&self, range: &Range, to: u32) {
         let is_mapped = |it: &ShardStatus| it.map.split(range).iter().all(|(_, at)| at.0 == to);
         for status in self.statuses().await {

@@ -80,7 +80,8 @@ fn leases(cluster: &Cluster) {
     let registered = ["register", "b/service", "up", "--", quorate_harness::program()];
     assert_eq!(cluster.run_ok(&[&registered[..], &["read", "b/service"]].concat()), "up\n");
     fails(cluster, &["read", "b/service"], 1, "");
-    // A lease that is not bound to a key could not move with it.
+    // The move succeeds only if the command bound the lease to its key, because an unbound lease cannot move between
+    // shards.
     cluster.move_prefix("b/ttl/1", 1);
     for key in ["b/ttl/1", "b/ttl/2", "a/ttl", "b/locked"] {
         let left = &json_lines(&cluster.run_ok(&["ttl", key, "--json"]))[0]["ttl_ms"];
@@ -111,7 +112,8 @@ fn the_past(cluster: &Cluster) {
     ok(cluster, "write b/past/k 2");
     assert_eq!(ok(cluster, &format!("read b/past/k --at {first}")), "1\n");
     assert_eq!(ok(cluster, &format!("list b/past/ --at {first}")), "b/past/k\t1\n");
-    // The first shard is far ahead, so its revision of that time would be in the second one's future.
+    // Advance the first shard's revision far beyond the second shard's. The read then fails if it resolves the time to
+    // a revision of the wrong shard.
     let first_shard = cluster.operator.shard(1);
     let skip = quorate_client::router::command::Command::SkipTo { revision: Revision(1 << 20) };
     cluster.block_on(first_shard.router().command(skip, Default::default())).unwrap();
@@ -141,7 +143,7 @@ fn cursors(cluster: &Cluster) {
     assert_eq!(json_lines(&ok(cluster, "cursor list --json"))[0]["shard"], 2);
     ok(cluster, "write b/queue/1 job");
     assert!(reader.wait_with_output().unwrap().stdout.ends_with(b"b/queue/1\tjob\n"));
-    // The shard's removal is rejected before any range has moved, even one that sorts before the cursor's.
+    // Removing the shard is rejected before any range moves, including a range that sorts before the cursor's range.
     cluster.move_prefix("aa/", 2);
     fails(cluster, &["shard", "remove", "2"], 3, "the cursor reader");
     assert_eq!(ok(cluster, "shard of aa/1"), "2\n");
@@ -154,7 +156,7 @@ fn cursors(cluster: &Cluster) {
 fn a_watch_follows_all_shards_and_keeps_revisions_whole() {
     let cluster = two_shards();
     let client = cluster.client(1);
-    // The second shard is ahead, so the first never reaches its revisions.
+    // Advance the second shard to a revision that the first shard never reaches in this test.
     for value in 0..20 {
         cluster.block_on(client.write("b/k", value.to_string())).unwrap();
     }

@@ -57,7 +57,8 @@ fn a_shard_that_is_down_takes_only_its_own_keys() {
     cluster.start_machine(2, 0, &[]);
     assert_eq!(read(&cluster, &client, "2/k"), "old");
 
-    // The first shard maintains the map. The others have copies, and can even move keys while the first is down.
+    // The first shard maintains the shard map. The other shards have copies, and can even move keys while the first
+    // shard is down.
     cluster.fleet_mut(1).kill(0);
     cluster.block_on(client.router().txn(put_all(&["2/k", "3/k"], "without 1"))).unwrap();
     assert_eq!(read(&cluster, &cluster.client(2), "3/k"), "without 1");
@@ -96,8 +97,8 @@ fn the_part_of_a_dead_client_is_unlocked_as_its_home_has_decided() {
     let mut cluster = three_shards();
     let client = cluster.client(1);
 
-    // One client dies after its commit, and one before. Until then, the participant cannot ask the deciding shards,
-    // which are down.
+    // Simulate two clients that die: one after its commit, and one before. The deciding shards are down at first, so
+    // the participant cannot ask them for the outcome yet.
     let committed = new_attempt(&cluster, 1);
     let abandoned = new_attempt(&cluster, 2);
     cluster.fleet_mut(1).kill(0);
@@ -119,7 +120,7 @@ fn the_part_of_a_dead_client_is_unlocked_as_its_home_has_decided() {
     cluster.start_machine(2, 0, &[]);
     assert_eq!(read(&cluster, &client, "3/abandoned"), "");
 
-    // The second client was only slow after all. Its late commit must fail.
+    // Suppose that the second client was slow rather than dead. Its late commit must fail.
     let late = commit(&cluster, abandoned, "2/abandoned");
     assert_eq!(late, Err(Error::Failed(ShardError::TooLate.into())));
     assert_eq!(read(&cluster, &client, "2/abandoned"), "");
@@ -138,7 +139,8 @@ fn a_list_gets_through_although_some_key_is_always_locked() {
         operator
             .send(2, ShardCommand::Prepare { attempt, txn: Txn::put(format!("2/{number}"), "") })
     };
-    // Each prepared transaction is aborted once the next one is prepared, or appears to be held back.
+    // Keep some key locked at all times. Abort each prepared transaction only when the next is prepared, or when the
+    // shard appears to be delaying the next.
     let relay = async {
         for number in 1.. {
             let mut next = std::pin::pin!(prepare(number + 1));

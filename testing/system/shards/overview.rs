@@ -28,7 +28,8 @@ fn a_shard_that_is_down_is_named_with_all_that_waits_for_it() {
     let mut cluster = Cluster::apart_with(2, args);
     assert!(!ok(&cluster, "status").contains("shard"));
     assert!(!ok(&cluster, "status --json").contains("shard"));
-    // A relay may have asked for the map, which is counted as a request.
+    // Search only for the metric prefix. The word "shard" can appear in the request metrics if a relay has requested
+    // the shard map.
     assert!(!get(&http, "/metrics").contains("quorate_shard"));
 
     cluster.join(2);
@@ -134,7 +135,7 @@ fn a_trace_shows_both_phases_of_a_transaction_on_one_timeline() {
     let places = steps.map(|step| timeline.find(step).unwrap_or_else(|| panic!("{timeline}")));
     assert!(places.is_sorted(), "{timeline}");
 
-    // Both shards have a node n1, and the same versions.
+    // Both shards have a node n1 and use the same entry ids, so the explanation must not mix them up.
     cluster.run_ok(&["write", "a/alone", "1"]);
     wait_until("the trace has the write", || {
         timeline = stdout(&cluster.run(&["trace", "explain", traces, "--key", "a/alone"]));

@@ -174,7 +174,7 @@ fn the_traffic_of_a_lock_grows_linearly_with_its_waiters() {
         let client = Client::connect([&tunnel]).await.unwrap();
         let turn = async |_| {
             let lock = client.lock("lock", Duration::from_secs(600)).await.unwrap();
-            // A second holder would make one of these runs find the key.
+            // If two waiters held the lock at once, one of them would find the key.
             assert_eq!(client.read("held").await.unwrap(), None);
             client.write("held", "").await.unwrap();
             client.delete("held").await.unwrap();

@@ -30,7 +30,7 @@ impl Device {
     pub(crate) fn spawn(fleet: &Fleet, name: &str, mut command: Command) -> Self {
         let dir = fleet.dir().join(name);
         let log = dir.with_extension("log");
-        // Tests must not find the messages of an earlier start.
+        // Truncate the log, so that tests do not find messages from an earlier run of the process.
         std::fs::write(&log, "").unwrap();
         Self { daemon: Daemon::started(command.stdin(Stdio::piped()), log), dir }
     }

@@ -39,7 +39,7 @@ fn metric(address: &str, name: &str) -> Option<f64> {
     line.rsplit(' ').next()?.parse().ok()
 }
 
-/// Waits until the observer has all that the cluster has now.
+/// Waits until the observer has caught up with the cluster's current state.
 fn catch_up(observer: &Observer) {
     observer.run_ok(&["list", "--count"]);
 }
@@ -159,7 +159,8 @@ fn status_doctor_and_metrics_show_an_observer_from_both_sides() {
     assert!(stdout(&fleet.run(&["doctor"])).contains(&format!("ok  {name} is following")));
     assert_eq!(metric(&at_machine, "quorate_observer_lag"), Some(0.0));
     assert_frozen_metrics(&get(&at_machine, "/metrics"), "observers");
-    // An observer does not count as a machine, even if its address is listed with theirs.
+    // An observer does not count as a machine, even if `--server` lists its address together with the machines'
+    // addresses.
     let both = format!("{},{}", fleet.addresses[0], observer.address);
     let status = json(&fleet.run(&["status", "--json", "--server", &both]));
     assert_eq!(
@@ -235,7 +236,7 @@ fn an_observer_and_its_checkpoint_give_the_same_backup_as_the_cluster() {
     // Avoid `assert_eq!`, because the backups are too long to print.
     assert!(observer.run_ok(&["backup", "-"]) == wanted);
     fleet.kill(0);
-    // Only a coordinator knows the time to live of the lock.
+    // The backup skips the lock's key, because only a coordinator knows its remaining TTL.
     expect(
         &observer.run(&["backup", "weak.jsonl", "--level", "weak"]),
         0,

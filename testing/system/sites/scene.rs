@@ -1,9 +1,9 @@
 //! An end-to-end test: one device with a spool, and three sites, each with a machine, a sink and a database.
 //!
 //! The test runs in rounds called acts. In each act, processes are killed at random while the device writes. Then one
-//! site stays offline until the cluster has compacted changes that the site lacks, and returns during more kills. After
-//! each act, all databases must have the same rows, with each reading exactly once and in the order of the device's
-//! time.
+//! site stays offline until the cluster has compacted changes that the site lacks. The site returns while more
+//! processes are killed. After each act, all databases must have the same rows. Each reading must appear exactly once,
+//! in the order of the device's timestamps.
 //!
 //! `QUORATE_SEED` chooses the kills, and `QUORATE_ACTS` sets the number of acts. Timing is not reproduced.
 
@@ -18,8 +18,8 @@ use crate::device::{Device, KEY};
 
 const SITES: usize = 3;
 
-/// The size of the history. It holds all readings of one series of kills, so the cluster never compacts a change that
-/// every database lacks.
+/// The size limit of the store's history. It is large enough for all readings of one series of kills, so every change
+/// reaches at least one database before it is compacted.
 const HISTORY_BYTES: usize = 1 << 20;
 
 /// The number of kills in one series. An act has three series.
@@ -123,13 +123,14 @@ impl Scene {
                 0 => Victim::Device,
                 _ => *self.random.pick(&self.present()).unwrap(),
             };
-            // The kill comes while readings are on their way.
+            // Write readings just before the kill, so that some are in flight when the process dies.
             for _ in 0..=self.random.below(10) {
                 self.write_some();
                 std::thread::sleep(Duration::from_micros(self.random.below(8_000)));
             }
             self.kill(victim);
-            // Otherwise most kills would hit a cluster that has not recovered from the last ones.
+            // Let the cluster recover after every fourth kill. Otherwise most kills would hit a cluster that is still
+            // unavailable.
             if kill % 4 == 0 {
                 self.publish_all();
             }
@@ -193,8 +194,8 @@ impl Scene {
             text
         };
         let expected: Vec<_> = self.readings.iter().map(brief).collect();
-        // Query both, because `readings` would hide a line that was published twice, and `changes` a line with a wrong
-        // time.
+        // Query both tables. `readings` would hide a line that was published twice, and `changes` would hide a line
+        // with a wrong timestamp.
         let queries = [
             format!("SELECT {value} FROM readings ORDER BY device_time"),
             format!(

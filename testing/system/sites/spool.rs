@@ -188,7 +188,8 @@ fn a_copy_of_a_directory_is_found_out() {
 #[test]
 fn a_spool_that_was_replaced_while_it_ran_publishes_no_more() {
     let fleet = Fleet::founded(1);
-    // The old spool does not read the position key in between, so only the transaction's condition can stop it.
+    // With this long interval, the old spool does not reread the position key during the test. Only the condition in
+    // its transaction can then stop it from publishing.
     let mut old = Device::start(&fleet, "old", &["--offline-after", "1h"]);
     old.write("1\n");
     old.wait_for(1, 0);
@@ -348,6 +349,6 @@ fn an_idle_spool_notices_that_nobody_answers() {
     kill_process(machine, Signal::CONT).unwrap();
     becomes("on");
     drop(device);
-    // A busy machine may add an outage.
+    // Check only that the states alternate, because a busy test machine can cause an extra outage.
     assert!(states().lines().zip(["off", "on"].iter().cycle()).all(|(is, turn)| is == *turn));
 }

@@ -23,7 +23,7 @@ const PREFIX_EVERY: usize = 10;
 /// The idle time before the cluster's memory use is read.
 const REST: Duration = Duration::from_secs(1);
 
-/// The maximum time by which all measurements together may exceed their planned duration.
+/// The extra time that all measurements together are allowed to take beyond their planned duration.
 const OVERTIME: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Copy, Debug)]

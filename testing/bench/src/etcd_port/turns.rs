@@ -1,4 +1,5 @@
-//! The benchmark rows for which all programs run at the same time and are put under load in turns.
+//! The benchmark rows that compare programs side by side. All clusters keep running, and the load goes to one cluster
+//! at a time.
 
 use std::time::{Duration, Instant};
 
@@ -39,7 +40,7 @@ pub(super) struct Plan {
     pub(super) streams: usize,
 }
 
-/// The results of one turn, by name.
+/// The named results of one turn, which is one measurement of one program.
 type Figures = Vec<(&'static str, f64)>;
 
 impl Row {
@@ -112,8 +113,8 @@ async fn latency(cluster: &mut Cluster, action: Action, times: Times) -> Result<
 }
 
 /// Measures the cost of watch events. One client puts to the watched key, then waits until every watcher has received
-/// the event, so that no program benefits from falling behind and batching events. The processor time includes the
-/// puts.
+/// the event. Without this wait, a program could benefit from falling behind and batching events. The processor time
+/// includes the puts.
 async fn events(cluster: &Cluster, plan: Plan) -> Result<Figures> {
     let targets = vec![WatchTarget { key: WATCHED_KEY.to_owned(), is_prefix: false }; WATCHERS];
     let mut watches = Watches::create(cluster, &targets, plan.streams).await?;

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 use super::cluster::{Cluster, TIMEOUT};
 
-/// No more watches are requested after this time.
+/// The time limit for requesting watches. Watches that have not been requested by then are not created.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The additional time allowed for the last confirmations after `CREATE_TIMEOUT`.
@@ -105,7 +105,7 @@ impl WatchTarget {
     }
 }
 
-/// Creates watches on one stream, and then counts their events until it fails.
+/// Creates watches on one stream, and then counts their events until the stream fails.
 async fn follow(
     mut client: Client,
     targets: &[WatchTarget],
@@ -130,7 +130,7 @@ async fn follow(
     }
 }
 
-/// Reads responses until this many watches are confirmed.
+/// Reads responses until the server has confirmed the creation of `watches` watches.
 async fn confirm(
     stream: &mut WatchStream,
     watches: usize,

@@ -29,7 +29,8 @@ const RETRY: Duration = Duration::from_millis(100);
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Prints the processor time and the memory of a cluster with no device, with one, and with many at one machine.
+/// Prints the processor time and memory use of a cluster with zero, one and `many` idle devices. All devices connect to
+/// the same machine.
 pub(super) async fn idle(testbed: &Testbed, many: usize, window: Duration) -> Result<()> {
     let (mut store, addresses) = start_quorate(testbed).await?;
     println!("| idle devices | % of a core, each machine | resident MB, largest machine |");
@@ -43,7 +44,7 @@ pub(super) async fn idle(testbed: &Testbed, many: usize, window: Duration) -> Re
         let megabytes = store.processes().resident().largest_kb as f64 * 1_024.0 / 1e6;
         println!("| {count} | {busy:.1?} | {megabytes:.0} |");
     }
-    // A connection that the broker has closed would cost nothing.
+    // Check that the connections are still open, because closed connections would cost nothing.
     for (_, client) in clients.iter_mut().step_by(100) {
         client.publish("alive", b"yes").await?;
     }
@@ -103,7 +104,7 @@ async fn come_back(mut old: Client, hello: Hello, addresses: Vec<String>) -> Ins
         if let Ok(mut client) = Client::connect(address, &hello).await
             && client.publish(&topic, b"online").await.is_ok()
         {
-            // Keep the device connected, so that publishing its will adds no work.
+            // Keep the device connected, so that the broker does not spend time publishing its will.
             tokio::task::spawn_local(async move { while client.read().await.is_ok() {} });
             return Instant::now();
         }

@@ -1,6 +1,6 @@
 //! Measures the throughput and latency of QoS 1 messages from publishers to subscribers.
 //!
-//! A message leaves its publisher's window when it is acknowledged *and* delivered. So a broker gains nothing by
+//! A message counts as in flight until it is both acknowledged *and* delivered, so a broker gains nothing by
 //! acknowledging early. Each message has one subscriber.
 
 use std::cell::{Cell, RefCell};
@@ -47,7 +47,8 @@ struct Traffic {
     latencies_us: RefCell<Histogram<u64>>,
 }
 
-/// Prints the medians of the rounds, and the ratios of the first broker to the others within each round.
+/// Prints each broker's median over the rounds. Also prints the first broker's results relative to the other brokers,
+/// with each ratio computed within one round.
 pub(super) async fn measure(brokers: &mut [Broker; 3], rounds: u32, times: Times) -> Result<()> {
     let [ours, second, third] = brokers.each_ref().map(|broker| broker.name);
     println!("| | {ours} | {second} | {third} | against {second} | against {third} |");
@@ -136,7 +137,8 @@ async fn turn(broker: &mut Broker, row: Row, name: &str, times: Times) -> Result
         ended??;
     }
     tasks.shutdown().await;
-    // A clean connection removes the session, which would burden later turns.
+    // Remove each persistent session by connecting with a clean session. Leftover sessions would slow down later
+    // measurements.
     for number in (0..clients).filter(|_| row.is_persistent) {
         let clean = Hello { is_persistent: false, ..hello(number) };
         Client::connect(broker.address(number), &clean).await?.disconnect().await?;

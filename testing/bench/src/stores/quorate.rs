@@ -95,7 +95,8 @@ impl Quorate {
         let credentials = Credentials { tls, ..Credentials::default() };
         let mut store = Self { processes, servers, nodes: nodes_at, dirs, credentials };
         let client = store.observer()?;
-        // Two builds that are compared through etcd's API may have different versions of our own protocol.
+        // Check health through the etcd API if it is enabled, because the builds being compared can use different
+        // versions of Quorate's own protocol.
         let serves = async || match etcd {
             [] => Ok(is_healthy(&client, nodes).await),
             endpoints => Ok(super::etcd::is_healthy(endpoints).await),
@@ -262,7 +263,7 @@ impl Store for QuorateByEtcd {
     }
 }
 
-/// Whether all nodes are members of the active view and answer.
+/// Returns whether all nodes respond and are members of the active view.
 async fn is_healthy(client: &Router, nodes: usize) -> bool {
     let status = Operator::new(client).status(STATUS_TIMEOUT).await;
     let view = status.server.ok().and_then(|(_, server)| server.active);

@@ -217,8 +217,8 @@ async fn ask(pipe: &Pipe<Jute>, body: &[u8]) -> Result<Bytes> {
     Ok(reply.answer)
 }
 
-/// Encodes the start of a request. All requests have the same request number, which is unused because a session
-/// responds in order.
+/// Encodes the start of a request. All requests use the same request number. The number is not needed because ZooKeeper
+/// responds in order within a session.
 fn request(kind: i32, key: &str) -> Vec<u8> {
     let mut body = Vec::with_capacity(512);
     body.put_i32(1);

@@ -1,8 +1,8 @@
 //! Measures how long a restarted node takes to catch up, and how much this slows down the other nodes.
 //!
-//! A node other than the coordinator is killed. Once the view excludes it, it misses a number of writes, and is then
-//! restarted under the same load. The node has caught up when it is a member and its log has reached the position that
-//! the coordinator had when the node rejoined.
+//! The trial kills a node other than the coordinator, and waits until the view excludes that node. After the node has
+//! missed a given number of writes, the trial restarts it under the same load. The node has caught up when it is a
+//! member again and its log has reached the position that the coordinator had when the node rejoined.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,7 +32,7 @@ pub(crate) struct CatchUp {
     pub(crate) missed_writes: u64,
     /// The number of entries missing from the node's log when it restarted.
     pub(crate) missed_entries: u64,
-    /// The time from the node's restart until it became a member, and until it had caught up.
+    /// The time from the node's restart until it became a member. `back_seconds` is the time until it had caught up.
     pub(crate) member_seconds: f64,
     pub(crate) back_seconds: f64,
     /// Whether the node needed a snapshot transfer, as opposed to catching up from the log.

@@ -15,16 +15,17 @@ use crate::store::Store;
 use crate::stores::quorate::Quorate;
 use crate::testbed::Testbed;
 
-/// The rows whose loads are used. The first fills the history, which makes up most of a checkpoint.
+/// The benchmark rows that provide the loads. The first load fills the store's history, which makes up most of a
+/// checkpoint.
 pub(crate) const LOADS: [&str; 2] = ["write-64", "write-rate"];
 
-/// The time after a checkpoint that still counts as part of it, because the node deletes the old checkpoint and
-/// truncates its log.
+/// The time after a checkpoint that still counts as checkpointing. During this time the node deletes the old checkpoint
+/// and truncates its log.
 pub(super) const AFTERMATH: Duration = Duration::from_secs(2);
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// One load, split by whether any node was writing a checkpoint.
+/// The results of one load, split by whether any node was writing a checkpoint.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Checkpoints {
     pub(crate) between: Sample,

@@ -16,18 +16,19 @@ use crate::data::{Data, Filling, Rng, fill};
 use crate::store::{Connection, Store};
 use crate::testbed::Testbed;
 
-/// The timeout of each step of a round: the old leader ends, writes resume, the cluster is healthy.
+/// The timeout of each step of a round: waiting for the old leader to exit, for writes to resume, and for the cluster
+/// to be healthy.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The pause before the first round and after each round.
 const SETTLE: Duration = Duration::from_secs(1);
 
-/// The gaps of one store, one for each round.
+/// The write outages (gaps) of one store, one for each round.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Failover {
     pub(crate) store: String,
     pub(crate) gaps_ms: Vec<f64>,
-    /// The longest gap until the cluster was healthy again.
+    /// The longest gap of each round, including the time in which the old leader rejoins the cluster.
     pub(crate) with_return_ms: Vec<f64>,
     /// The time that the leader's process took to exit.
     pub(crate) ended_ms: Vec<f64>,

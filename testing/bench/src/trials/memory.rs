@@ -14,7 +14,8 @@ use crate::testbed::Testbed;
 /// The time that a store stays idle after it was filled.
 const REST: Duration = Duration::from_secs(10);
 
-/// The resident memory of one store. Each pair of figures is from right after it was filled, and after an idle time.
+/// The resident memory of one store. In each pair, the first value is measured right after filling the store, and the
+/// second after an idle period.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct ManyKeys {
     pub(crate) store: String,

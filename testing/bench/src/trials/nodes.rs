@@ -16,7 +16,7 @@ use crate::testbed::Testbed;
 pub(crate) const FEW: usize = 3;
 pub(crate) const MANY: usize = 7;
 
-/// The writes of 64 clients on a cluster of this size.
+/// The results of 64 writing clients on a cluster of `nodes` nodes.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Nodes {
     pub(crate) nodes: usize,

@@ -1,5 +1,5 @@
-//! Compares two clusters of Quorate that differ in one point: the number of keys, or TLS. Both run all the time and are
-//! loaded in turns, because the speed of a virtual machine varies.
+//! Compares two Quorate clusters that differ only in the number of keys or in the use of TLS. The load alternates
+//! between the two running clusters, because the speed of a virtual machine varies over time.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Measures how long a machine with many keys takes from startup until it is available. The cluster has only this
-//! machine, so no other can respond in its place.
+//! Measures how long a machine with many keys takes from startup until it is available. The cluster has only one
+//! machine, so every response comes from the restarted machine.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

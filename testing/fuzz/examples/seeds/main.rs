@@ -228,7 +228,7 @@ fn logs(seeds: &Seeds) {
     write(&mut log, &[append(entry_id(5), &[Entry::barrier(EntryId::new(3, 6))])]);
     write(&mut log, &[LogOp::Rebase(EntryId::new(3, 9))]);
     drop(log);
-    // Damage the first segment, so that the log sets the others aside.
+    // Corrupt the first segment, so that opening the log sets the later segments aside.
     let first = disk.contents().into_keys().find(|name| name.starts_with("log-")).expect("one");
     assert!(disk.flip(&first, 4100, 1));
     let mut log = open(&disk);

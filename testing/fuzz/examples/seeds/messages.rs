@@ -54,8 +54,9 @@ fn stamp() -> Stamp {
     Stamp::of(&host, &clock).expect("it counts itself")
 }
 
-/// Writes a message as a frame, half of them with a stamp. Also writes it without the frame header, which the target
-/// then adds itself. `choice` stands for the type of the message: see the `match` in `fuzz_targets/messages.rs`.
+/// Writes two seeds for a message: a complete frame, and the payload alone, to which the fuzz target adds the frame
+/// header. Every second message carries a vector clock (stamp). `choice` selects the message type: see the `match` in
+/// `fuzz_targets/messages.rs`.
 fn message(seeds: &Seeds, choice: u8, number: usize, message: &impl Wire) {
     let mut frame = BytesMut::new();
     let stamp = number.is_multiple_of(2).then(stamp);

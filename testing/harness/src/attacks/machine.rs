@@ -67,8 +67,8 @@ impl Machine {
         machines
     }
 
-    /// Starts these machines as one cluster, with the users of [`with_certificates`](Self::with_certificates), who also
-    /// have passwords. Returns the `--cluster` list.
+    /// Starts these machines as one cluster, and returns the `--cluster` list. The cluster has the same users as in
+    /// [`with_certificates`](Self::with_certificates), and these users also have passwords.
     pub async fn found(machines: &mut [Self]) -> String {
         let servers: Vec<_> = machines.iter().map(|machine| machine.server.as_str()).collect();
         let cluster = servers.join(",");

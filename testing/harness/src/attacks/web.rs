@@ -23,7 +23,8 @@ impl Connection {
         Self(BufReader::new(stream))
     }
 
-    /// Sends a request. Each of `headers` ends with a line break; `Host` is added unless it is among them.
+    /// Sends a request. Each header in `headers` must end with a line break. Adds a `Host` header if `headers` has
+    /// none.
     pub fn send(&mut self, method_and_path: &str, headers: &str, body: &str) {
         let host = if headers.contains("Host:") { "" } else { "Host: localhost\r\n" };
         let length = body.len();

@@ -101,7 +101,7 @@ fn reached(edges: &[Vec<usize>], start: usize) -> Vec<bool> {
     found
 }
 
-/// A column of strings, one for each event. Missing ones are empty.
+/// Returns a column of strings, one for each event. A missing value becomes an empty string.
 pub fn strings_of(document: &Value, column: &str) -> Vec<String> {
     let strings = document["strings"].as_array().unwrap();
     let of = |index: &Value| {

@@ -1,4 +1,4 @@
-//! Checks of exported traces and of the trace page, for the tests of the viewer and those with a real cluster.
+//! Checks of exported traces and of the trace page. Both the viewer's tests and the tests with a real cluster use them.
 
 pub mod chrome_rules;
 pub mod expected;

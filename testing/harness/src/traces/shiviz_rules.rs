@@ -7,7 +7,7 @@ use regex::RegexBuilder;
 
 type Clock = BTreeMap<String, u64>;
 
-/// Checks a file as it is uploaded: the expression, the delimiter, and the log.
+/// Checks a file in the upload format, which consists of the parser's regular expression, the delimiter, and the log.
 pub fn check(file: &str) {
     let mut lines = file.splitn(3, '\n');
     let parser = lines.next().unwrap().trim();
@@ -37,7 +37,7 @@ pub fn check(file: &str) {
     step_through(&hosts);
 }
 
-/// The events of each host, with their times, in the order of its clock.
+/// Parses the log. Returns each host's events with their timestamps, sorted by the host's own vector clock counter.
 fn parse(parser: &str, log: &str) -> BTreeMap<String, Vec<(String, Clock)>> {
     // The viewers treat every parenthesis as the start of a named group.
     assert_eq!(parser.matches('(').count(), parser.matches("(?<").count());
@@ -74,7 +74,8 @@ fn parse(parser: &str, log: &str) -> BTreeMap<String, Vec<(String, Clock)>> {
     hosts
 }
 
-/// Every clock follows from the previous event of its host and the parents, and there is a total order.
+/// Checks that every vector clock follows from the clocks of the host's previous event and of the event's parents. Also
+/// checks that the events can be put in a total order.
 fn step_through(hosts: &BTreeMap<String, Vec<(String, Clock)>>) {
     let mut next: BTreeMap<&str, usize> = hosts.keys().map(|host| (host.as_str(), 0)).collect();
     loop {

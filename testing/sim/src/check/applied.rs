@@ -21,7 +21,7 @@ use quorate_store::{ApplyResult, Store};
 use super::FirstViolation;
 use crate::figures::Figures;
 
-/// A change as its application sees it.
+/// Identifies a change from the application's point of view, across all its retries and tokens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ChangeId {
     pub(crate) client: usize,
@@ -32,16 +32,16 @@ pub(crate) struct ChangeId {
 #[derive(Debug, Default)]
 pub(crate) struct Applied {
     pub(super) wrong: FirstViolation,
-    /// The number of times that the chain may still fork.
+    /// The number of further forks that are allowed in the chain of applied entries.
     pub(super) forks_left: u32,
-    /// Each entry with the one before it.
+    /// Each applied entry, with the id of its predecessor.
     entries: BTreeMap<EntryId, (EntryId, Entry)>,
     /// The last entry of each history.
     ends: BTreeSet<EntryId>,
     results: BTreeMap<EntryId, (ApplyResult, Option<Fingerprint>)>,
     /// The change for which each token was sent.
     changes: BTreeMap<TokenId, ChangeId>,
-    /// The changes that were sent, and whose applications have no final outcome.
+    /// The changes that were sent, and whose application has not yet received a final outcome.
     awaited: BTreeSet<ChangeId>,
     /// The entries that executed each change: at most one in each history.
     executed: BTreeMap<ChangeId, Vec<EntryId>>,
@@ -49,9 +49,9 @@ pub(crate) struct Applied {
     answers: BTreeMap<ChangeId, (Option<EntryId>, Answer)>,
     /// The number of duplicates that entered the log after their change had been executed.
     late_copies: u64,
-    /// Whether the clocks are good enough to keep revisions from repeating.
+    /// Whether to check that revisions never repeat. This guarantee needs sufficiently accurate clocks.
     pub(crate) checks_revisions: bool,
-    /// The lowest and the highest revision that clients made in each incarnation, under state machine version 2.
+    /// The lowest and highest revision that client changes produced in each incarnation, under state machine version 2.
     revisions: BTreeMap<Incarnation, (Revision, Revision)>,
 }
 
@@ -104,7 +104,8 @@ impl Applied {
             *lowest = revision.min(*lowest);
             *highest = revision.max(*highest);
         }
-        // A change may be executed again if its first execution was abandoned.
+        // A change is allowed to execute again only if the operator abandoned the history that contains its first
+        // execution.
         let is_first =
             earlier.is_empty() || self.back_from(entry_id).all(|it| !earlier.contains(&it.id));
         self.wrong.unless(is_first, || {

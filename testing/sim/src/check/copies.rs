@@ -18,7 +18,7 @@ pub(crate) struct Copies {
     pub(super) wrong: FirstViolation,
     /// Whether to check. The setting `one_copy` waives this guarantee.
     pub(crate) is_enabled: bool,
-    /// Set when the operator abandons data. The next incarnation then contains only the machines that take part in it.
+    /// Set when the operator abandons data. The set of machines is then reset when the next incarnation starts.
     pub(super) is_abandoning: bool,
     /// The machines of the cluster.
     pub(crate) machines: BTreeSet<u32>,
@@ -29,7 +29,7 @@ pub(crate) struct Copies {
 }
 
 impl Copies {
-    /// Forgets the machines, because the next registry contains only those that take part in the rebuild.
+    /// Forgets the machines, because the next registry contains only the machines that take part in the rebuild.
     pub(super) fn registry_lost(&mut self) {
         self.machines.clear();
         self.registry = None;
@@ -57,7 +57,7 @@ impl Copies {
         self.registry = Some(state.clone());
     }
 
-    /// Checks that an entry, which clients may now see, is on enough disks.
+    /// Checks that an entry is on enough disks by the time it becomes visible to clients.
     pub(crate) fn shown(&mut self, entry_id: EntryId, durable: &Durable) {
         let holders = self.hosts.iter().filter(|(node, _)| durable.held(**node, entry_id));
         let holders: BTreeSet<u32> = holders.map(|(_, host)| *host).collect();

@@ -67,8 +67,9 @@ impl Durable {
         self.written.keys().next_back().copied().unwrap_or_default()
     }
 
-    /// Checks a change that a coordinator acknowledges. The change must be committed in one of `views`: the
-    /// coordinator's own, or a later one if the coordinator was replaced and learned of the commit from its successor.
+    /// Checks a change that a coordinator acknowledges. The change must be committed in one of `views`. This is
+    /// normally the coordinator's own view. It can be a later view if the coordinator was replaced and learned of the
+    /// commit from its successor.
     pub(crate) fn acknowledged<'a>(
         &mut self,
         views: impl Iterator<Item = &'a View>,

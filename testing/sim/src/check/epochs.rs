@@ -1,5 +1,8 @@
-//! Checks that epochs never decrease, that at most one coordinator is active in an epoch and only in a view that the
-//! server activated, and that an elected view contains a takeover quorum of the previous members.
+//! Checks three properties of epochs and views:
+//!
+//! * Epochs never decrease.
+//! * At most one coordinator is active in an epoch, and only in a view that the server activated.
+//! * An elected view contains a takeover quorum of the previous members.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +25,8 @@ pub(crate) struct Epochs {
 }
 
 impl Epochs {
-    /// Forgets the registry members, because the new registry has different ones. Its epochs must still increase.
+    /// Forgets the registry members, because the new registry has different members. Epochs must still increase in the
+    /// new registry.
     pub(super) fn registry_lost(&mut self) {
         self.seats.clear();
     }
@@ -59,7 +63,7 @@ impl Epochs {
     }
 
     /// Checks the server's appointment of a coordinator. A majority of the registry members must have the epoch on
-    /// disk. They may lack the view itself, if it was withdrawn before they wrote it.
+    /// disk. They do not need to have the view itself, because it might have been withdrawn before they wrote it.
     pub(crate) fn appointed(&mut self, view: &View) {
         let same = self.issued.get(&view.epoch).is_none_or(|issued| issued == view);
         self.wrong.unless(same && self.newest >= view.epoch, || {

@@ -26,7 +26,7 @@ impl Floors {
 
     /// Checks a state that a majority of the registry members has on disk.
     pub(crate) fn persisted(&mut self, state: &State, durable: &Durable) {
-        // Floors may decrease in a new incarnation, and while there is no view.
+        // Floors are allowed to decrease in a new incarnation, and while there is no view.
         let same = state.incarnation == self.incarnation && self.has_view;
         for (node, known) in state.directory.iter() {
             let before = self.floors.get(node).copied().unwrap_or_default();

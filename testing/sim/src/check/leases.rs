@@ -1,5 +1,5 @@
-//! Checks that no lease expires early, and that a lock has at most one holder. This requires clocks that run at about
-//! the same rate, so other runs are not checked.
+//! Checks that no lease expires early, and that a lock has at most one holder. The checks apply only to runs in which
+//! all clocks advance at about the same rate.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use super::FirstViolation;
 pub(crate) struct Leases {
     pub(super) wrong: FirstViolation,
     pub(crate) is_enabled: bool,
-    /// The earliest time at which each lease may expire, as far as its client knows.
+    /// The earliest time at which each lease is allowed to expire, based on what its client was told.
     alive: BTreeMap<LeaseId, Moment>,
     /// The time at which each lease was revoked on expiry.
     ended: BTreeMap<LeaseId, Moment>,
@@ -28,7 +28,7 @@ impl Leases {
         self.check(lease);
     }
 
-    /// Records that a client revokes its lease, which may then end at any time.
+    /// Records that a client revokes its lease. From then on, the lease is allowed to disappear at any time.
     pub(crate) fn released(&mut self, lease: LeaseId) {
         self.alive.remove(&lease);
         if self.holder == Some(lease) {
@@ -52,7 +52,7 @@ impl Leases {
         }
     }
 
-    /// Records that a client learned that it holds the lock. The claim is valid only while the client's lease is.
+    /// Records that a client learned that it holds the lock. The client holds the lock only while its lease is valid.
     pub(crate) fn locked(&mut self, lease: LeaseId, now: Moment) {
         if self.alive.get(&lease).is_none_or(|until| *until <= now) {
             return;

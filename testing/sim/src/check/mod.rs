@@ -85,8 +85,8 @@ pub(crate) struct Checks {
     pub(crate) floors: floors::Floors,
     pub(crate) epochs: epochs::Epochs,
     pub(crate) observers: observers::Observers,
-    /// Whether a bit was flipped in the memory of a node. Only then may a node replace a state that differs from those
-    /// of the others.
+    /// Whether a bit was flipped in the memory of a node. Only after such a fault is a node allowed to replace its
+    /// state because it differs from that of the other nodes.
     pub(crate) may_differ: bool,
     pub(crate) fingerprints: FirstViolation,
     /// Checks that each client request ends by its deadline, or immediately if it is cancelled.
@@ -148,7 +148,8 @@ impl Checks {
 pub(crate) struct NodeProbe<'a> {
     checks: &'a mut Checks,
     node: NodeId,
-    /// Whether the node had a state before this input. A node without one may be told to discard it again.
+    /// Whether the node had a store state before this input. A node that has already discarded its state can be told to
+    /// discard it again.
     has_state: bool,
 }
 

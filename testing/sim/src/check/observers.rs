@@ -18,14 +18,14 @@ use quorate_protocol::time::{Millis, Moment};
 use super::FirstViolation;
 use crate::figures::Figures;
 
-/// Ages are whole milliseconds.
+/// The tolerance for comparing ages, which are rounded to whole milliseconds.
 const ROUNDING: Millis = Millis(2);
 
 #[derive(Debug, Default)]
 pub(crate) struct Observers {
     pub(super) wrong: FirstViolation,
     pub(crate) checks_ages: bool,
-    /// For each entry, the latest time at which the state after it was up to date, according to any source.
+    /// For each entry, the latest time at which a source reported the state after that entry as up to date.
     complete_at: BTreeMap<EntryId, Moment>,
     pub(super) seen: Figures,
 }
@@ -37,8 +37,8 @@ impl Observers {
         self.wrong.unless(!is_first, || format!("an observer applies {entry_id} before any node"));
     }
 
-    /// Checks that an observer did not regress while handling an input. Entry ids increase even from one history to the
-    /// next, because epochs do.
+    /// Checks that an observer's applied entry did not move backwards while it handled an input. Entry ids increase
+    /// even from one history to the next, because epochs increase.
     pub(crate) fn moved(&mut self, observer: u32, from: EntryId, to: EntryId) {
         self.wrong.unless(to >= from, || format!("o{observer} goes back from {from} to {to}"));
     }

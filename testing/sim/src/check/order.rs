@@ -8,8 +8,8 @@
 //! * Quotas hold after each entry.
 //! * Each watch got exactly the changes of its range between two positions, in order.
 //!
-//! If the operator has abandoned data, these properties hold for each history, and no up-to-date result may come from
-//! an older history.
+//! If the operator has abandoned data, the log has several histories, and these properties must hold for each of them.
+//! A result that claims to be up to date must not come from an older history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,8 +42,8 @@ pub(crate) struct Watched {
 #[derive(Debug, Default)]
 pub(crate) struct Order {
     pub(super) wrong: FirstViolation,
-    /// The position of each operation in the order: an entry, and whether the operation comes directly after it (a
-    /// read) instead of at it (a change).
+    /// The position of each operation in the serial order, as an entry and a flag. The flag is false for a change,
+    /// which is ordered at the entry. It is true for a read, which is ordered directly after the entry.
     places: Vec<(Span, (EntryId, bool))>,
     reads: BTreeMap<EntryId, Vec<(Txn, Answer)>>,
     watched: Vec<Watched>,
@@ -94,8 +94,8 @@ impl Order {
         });
     }
 
-    /// Replays a history, and removes the reads and watches that it explains. Returns the changes that the first
-    /// remaining watch would get from this history.
+    /// Replays a history, and removes the recorded reads and watches that it explains. Returns the changes that the
+    /// first unexplained watch would receive from this history.
     fn replay(&mut self, history: &[&Entry], mut store: Store) -> Vec<KeyChange> {
         self.check_reads(&store);
         let mut changes: BTreeMap<Revision, Vec<KeyChange>> = BTreeMap::new();
@@ -139,7 +139,8 @@ impl Order {
         }
     }
 
-    /// Checks that an operation that began after another had ended comes after it. Later histories come after this one.
+    /// Checks real-time order: if one operation ended before another started, it must be ordered first. Operations in
+    /// later histories are ordered after all operations in `history`.
     fn check_real_time(&mut self, history: &[&Entry]) {
         let ids: BTreeSet<_> = history.iter().map(|entry| entry.id).collect();
         let mut places = self.places.clone();

@@ -1,5 +1,5 @@
-//! Checks access control. After losing a permission, a user can neither write nor see what is written later. No entry
-//! is denied while its author has the permission.
+//! Checks access control. A user who has lost a permission can no longer use it to write, or to see later writes. No
+//! entry is denied while its author has the required permission.
 //!
 //! The checker derives the permissions from the administrator's commands in the log. It never asks the store for them.
 
@@ -86,7 +86,7 @@ impl AccessModel {
 enum Shown {
     /// The state right after this entry.
     State(Index),
-    /// Changes up to this revision, when no node had applied more than this entry.
+    /// The changes up to a revision. The index is the newest entry that any node had applied when they were delivered.
     Changes(Revision, Index),
 }
 
@@ -129,7 +129,7 @@ impl Permissions {
         for (who, needs, shown) in &self.shown {
             let (first, last) = match *shown {
                 Shown::State(applied) => (at(applied), at(applied)),
-                // A user who regains a permission may see what was written in the meantime.
+                // A user who regains a permission is allowed to see what was written in the meantime.
                 Shown::Changes(revision, newest) => {
                     (history.partition_point(|rules| rules.revision < revision) - 1, at(newest))
                 }
@@ -155,7 +155,7 @@ impl Permissions {
         let answer = match result {
             ApplyResult::Answer(stored) if stored.entry_id == entry.id => Some(&stored.answer),
             ApplyResult::Denied(_) => None,
-            // A retry gets the answer of its first attempt, whatever has changed since.
+            // A retry returns the result of the first attempt, even if the permissions have changed since.
             _ => return None,
         };
         let needs = match &entry.command {

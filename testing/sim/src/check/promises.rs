@@ -1,5 +1,5 @@
-//! Checks that a node's promised epoch never decreases, even across a crash. A node may lose a promise only through
-//! corruption that its log detected, and is then marked as having lost data.
+//! Checks that a node's promised epoch never decreases, even across a crash. The only exception is corruption that the
+//! log detects, in which case the node must be marked as having lost data.
 
 use quorate_node::log::Meta;
 use quorate_protocol::entry_id::Promise;

@@ -54,9 +54,9 @@ pub(crate) struct Host {
     pub(crate) name: u32,
     pub(crate) clock: Clock,
     pub(crate) process: Option<Process>,
-    /// Counts the processes that ran on this machine. Events for an earlier one are dropped.
+    /// The number of processes that have run on this machine. Events for an earlier process are dropped.
     pub(crate) life: u64,
-    /// Whether the machine has no power. It then does not even refuse connections.
+    /// Whether the machine has no power. Connections to such a machine get no response, not even a refusal.
     pub(crate) is_off: bool,
     /// The time until which the process is paused.
     pub(crate) paused_until: Option<Moment>,
@@ -222,7 +222,7 @@ impl Host {
         self.disk.crash(rng);
     }
 
-    /// Ends the process after some of its log writes in flight. The last one may be torn.
+    /// Ends the process after it has completed only some of its pending log writes. The last write can be torn.
     fn end_mid_write(&mut self, rng: &mut SeededRng) {
         self.paused_until = None;
         let Some(mut process) = self.process.take() else { return };
@@ -272,8 +272,8 @@ impl Host {
 
     /// Flips a bit of the log, or sometimes deletes all of it. Returns whether the log will notice.
     ///
-    /// A flip that looks like a torn write is undone: no log can detect it, so nothing is guaranteed after it (see
-    /// `quorate_node::log`).
+    /// A bit flip that looks like a torn write is undone. No log can detect such a flip, so Quorate guarantees nothing
+    /// after it (see `quorate_node::log`).
     pub(crate) fn flip_log(&mut self, rng: &mut SeededRng) -> bool {
         let names: Vec<(String, usize)> = self
             .disk

@@ -32,7 +32,8 @@ pub(crate) const REQUEST_MS: u64 = 1_000;
 const CALL_MS: u64 = 2_000;
 const RESIGN_RETRIES_MAX: u32 = 20;
 
-/// The prefix of the [`Out::Exit`] message if the server rejected the registration, which is a violation.
+/// The prefix of the [`Out::Exit`] message when the server rejects the node's registration. The simulation treats this
+/// exit as a violation.
 pub(crate) const REFUSED: &str = "the server refused this node";
 
 /// An effect of a process, for the world to carry out.
@@ -375,8 +376,8 @@ impl Process {
                     group.extend(ops);
                     last = Some(ticket);
                 }
-                // Pretend that the log was already truncated. Few short runs get that far, so observers would otherwise
-                // rarely need a snapshot transfer.
+                // Occasionally pretend that the log was already truncated. Short runs rarely truncate the log, so
+                // observers would otherwise rarely need a snapshot transfer.
                 LogJob::Read { then: then @ ReadPurpose::Follow { .. }, .. } if rng.percent(2) => {
                     self.take(now, Input::LogRead { then, batch: None }, checks);
                 }
@@ -460,8 +461,8 @@ impl Process {
         self.take(now, Input::CheckpointReply(number, result), checks);
     }
 
-    /// Reports a snapshot that does not load, unless a bit was flipped in memory. The nodes themselves refuse it and
-    /// make another one, so no other check would notice.
+    /// Reports a violation if a snapshot fails to load, unless a bit was flipped in memory. No other check would
+    /// notice, because nodes reject such a snapshot and create a new one.
     fn check_snapshot(&mut self, bytes: &[u8], checks: &Checks) {
         if let Err(why) = saver::load(bytes)
             && !checks.may_differ

@@ -32,7 +32,7 @@ pub(super) struct Caller {
     /// The newest revision in the responses that the client has received.
     pub(super) seen: Revision,
     pub(super) watched: WatchPosition,
-    /// The number of calls that the client still makes; `None` until the faults are over.
+    /// The number of calls that the client has left to make, or `None` while faults are still being injected.
     pub(super) calls_left: Option<u32>,
     pub(super) last_receipt: Option<Receipt>,
     pub(super) has_allowed: bool,
@@ -44,8 +44,8 @@ pub(super) struct Pending {
     pub(super) id: u128,
     pub(super) call: Call,
     pub(super) task: Task,
-    /// The revisions of the newest strong response to any client, and of this client's newest response, when the call
-    /// started.
+    /// Two revisions, recorded when the call started: that of the newest strong response to any client, and that of the
+    /// newest response to this client.
     pub(super) floors: (Revision, Revision),
     /// The time at which the call is abandoned, unless the faults are over.
     pub(super) deadline: Moment,

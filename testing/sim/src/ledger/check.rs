@@ -1,7 +1,8 @@
 //! The invariants that must hold while at most `f` machines are Byzantine.
 //!
 //! The blocks define the order, so checking linearizability needs no search. Each response must match the model at its
-//! revision, and no strong response may be older than one that completed before its call started.
+//! revision. A strong response must be at least as new as every strong response that was received before its call
+//! started.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,7 +31,7 @@ pub(super) struct Checks {
     pub(super) file: LedgerFile,
     pub(super) blocks: Vec<Decided>,
     model: Model,
-    /// The call of each request that a client has signed.
+    /// Maps the hash of each signed request to the client call that it belongs to.
     signed: BTreeMap<Hash, u128>,
     /// The height and expected result of each call that is in a block. The result is `None` unless the call is a
     /// permitted transaction.
@@ -104,7 +105,7 @@ impl Checks {
                 let said = self.said.range((*height, 0)..=(*height, u32::MAX));
                 let mut honest =
                     said.filter(|(_, all)| all.iter().any(|it| self.honest.contains(&it.0)));
-                // This machine's own votes of the batch are still to be sent.
+                // Allow a margin, because the machine has not yet sent its own votes from this batch.
                 let reached = honest.next_back().map_or(0, |((_, round), _)| *round) + 2;
                 self.unless(vote.round <= reached, "bounds", || format!("{key:?} keeps {vote:?}"));
             }
@@ -151,8 +152,8 @@ impl Checks {
         true
     }
 
-    /// Checks the locking rule: after precommitting a block, a machine may prevote for another block only if that block
-    /// has since received a polka (`2f + 1` prevotes).
+    /// Checks the locking rule. After precommitting a block, a machine is allowed to prevote for another block only if
+    /// the other block has since received a polka (`2f + 1` prevotes).
     fn lock(&mut self, key: &PublicKey, height: Height, vote: &Vote) {
         let Some(block) = vote.block.filter(|_| vote.kind == VoteKind::Prevote) else { return };
         let mut is_free = true;
@@ -164,7 +165,7 @@ impl Checks {
             }
             let prevotes =
                 said.iter().filter(|it| (it.1, it.2) == (Some(VoteKind::Prevote), Some(block)));
-            // A Byzantine machine may have sent its prevote only inside a polka.
+            // Count only honest prevotes, because a Byzantine machine might have sent its prevote only inside a polka.
             is_free |= prevotes.filter(|it| self.honest.contains(&it.0)).count()
                 >= self.file.weak_quorum();
         }

@@ -1,8 +1,8 @@
 //! Simulation of a ledger: the real machines, client and audit, together with Byzantine machines (liars), on a
 //! simulated network and simulated disks.
 //!
-//! A run injects faults for a few seconds. Then the network heals, all machines run, the liars either continue or fall
-//! silent, and every request must get a response. One run in twenty has one liar too many, and must fork.
+//! A run injects faults for a few seconds. Then the network heals, all machines run, and every request must get a
+//! response. The liars either continue or stop sending messages. One run in twenty has `f + 1` liars, and must fork.
 //!
 //! * `plan`: the parameters of a run.
 //! * `check`: the invariants; `model`: a plain map to compare results with.

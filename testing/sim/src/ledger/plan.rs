@@ -20,7 +20,7 @@ pub(super) enum Conduct {
 pub(super) struct Plan {
     pub(super) file: LedgerFile,
     pub(super) administrator: SecretKey,
-    /// The founders, and then a spare that may replace one.
+    /// The founding machines, followed by a spare machine that can replace one of them.
     pub(super) machines: Vec<(SecretKey, Conduct)>,
     pub(super) limits: Limits,
     pub(super) writers: Vec<SecretKey>,

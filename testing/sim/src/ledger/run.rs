@@ -114,7 +114,7 @@ fn fork(world: &mut World) {
     twins.skip(1).step_by(2).for_each(|host| host.side = u8::MAX);
     world.run_for(Millis(world.plan.faults_ms / 10));
     world.split_evenly();
-    // A block that was under way may still be the same on both sides.
+    // Skip the blocks that were in progress at the split, because they can still be the same on both sides.
     let common = world.hosts.iter().map(|host| host.blocks.len() as u64).max().unwrap_or(0) + 2;
     let has_forked = |world: &World| {
         world

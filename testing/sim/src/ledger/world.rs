@@ -38,9 +38,9 @@ pub(super) struct Weather {
     pub(super) slow_percent: u64,
     /// A kind of vote, and the additional loss percentage for messages that carry it.
     pub(super) lost_votes: Option<(VoteKind, u64)>,
-    /// The percentage of batches that are followed by a restart, among those that precommit a block.
+    /// The probability, in percent, that a machine restarts after a batch in which it precommits a block.
     pub(super) restart_after_lock_percent: u64,
-    /// The rate per thousand at which batches with writes end in a power cut.
+    /// The probability, per thousand, that the power fails during a batch with writes.
     pub(super) torn_permille: u64,
 }
 
@@ -182,7 +182,7 @@ impl World {
         }
     }
 
-    /// The hosts with this key on a side.
+    /// Returns the hosts that use `key` and are on the given side of the partition.
     fn hosts_of(&self, key: &PublicKey, side: u8) -> Vec<usize> {
         let has_key =
             |at: &usize| self.hosts[*at].key.public() == *key && self.hosts[*at].side == side;

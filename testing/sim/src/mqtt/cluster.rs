@@ -1,4 +1,4 @@
-//! The store that stands in for the cluster, and its responses to a broker.
+//! A single store that replaces the cluster in the MQTT simulation, and responds to the brokers' requests.
 
 use quorate_mqtt::core::{Failure, Reply, Request, records};
 use quorate_protocol::access::{

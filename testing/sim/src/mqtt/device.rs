@@ -233,8 +233,8 @@ impl Device {
             self.unfinished.clear();
             self.unreleased.clear();
         }
-        // A delayed CONNECT may have replaced the session. QoS 2 guarantees nothing in that case, so do not resend
-        // those messages.
+        // A delayed CONNECT might have replaced the session. QoS 2 guarantees nothing in that case, so do not resend
+        // the QoS 2 messages that have no PUBREC yet.
         if self.traits.kind == Kind::Fickle {
             self.unfinished.retain(|it| it.publish.qos != QoS::ExactlyOnce || it.is_received);
         }
@@ -270,12 +270,13 @@ impl Device {
         let outgoing = &mut self.unfinished[at];
         let is_refused = ack.reason_code as u8 >= 0x80;
         let is_qos_2 = outgoing.publish.qos == QoS::ExactlyOnce;
-        // A fickle device forgets ids that the broker may still have.
+        // A `Fickle` device forgets packet ids that the broker can still hold. The broker can then mistake a new QoS 2
+        // message for a duplicate, so its acknowledgement is not checked.
         let may_seem_repeated = is_qos_2 && self.traits.kind == Kind::Fickle;
         if !is_refused && !may_seem_repeated {
             checks.acknowledged(self.number, &name_of(&outgoing.publish.payload));
         }
-        // An MQTT 3 client is not told about a rejection, and releases the id.
+        // MQTT 3 cannot report a rejection, so an MQTT 3 client sends PUBREL even for a rejected message.
         let hears_refusal = is_refused && self.traits.version == Version::V5;
         if is_qos_2 && !hears_refusal {
             outgoing.is_received = true;

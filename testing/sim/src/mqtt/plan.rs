@@ -96,7 +96,7 @@ pub(super) struct Plan {
     pub(super) cuts_revisions: bool,
     /// The maximum skew of a gateway's clock.
     pub(super) skew_ms: u64,
-    /// Long payloads fill sockets and pages.
+    /// The padding added to payloads. Long payloads fill up socket buffers and result pages.
     pub(super) padding_bytes: usize,
     pub(super) limits: LogLimits,
 }
@@ -135,7 +135,8 @@ impl Traits {
         let kind = rng.one_of(&[Kind::Stored, Kind::Stored, Kind::Passing, Kind::Fickle]);
         let is_v5 = kind == Kind::Fickle || rng.percent(60);
         let reliable = [QoS::AtLeastOnce, QoS::ExactlyOnce];
-        // A fickle device may reuse a QoS 2 packet id that its session still holds, and so lose the message.
+        // A `Fickle` device does not use QoS 2 for its status. It could reuse a packet id that its session still holds,
+        // which would lose the message.
         let status_qos = if kind == Kind::Fickle { reliable[0] } else { rng.one_of(&reliable) };
         Self {
             kind,

@@ -22,7 +22,8 @@ use super::check::ChangeId;
 use super::connection::Connection;
 use super::world::{TRY_TIMEOUT, World};
 
-/// A map that is older than this is fetched again. Shorter than in the library, as a run is short.
+/// The age at which the shard map is fetched again. It is lower than in the client library, because a simulated run is
+/// short.
 const MAP_AGE_MAX: Millis = Millis(1_000);
 
 const ABORT_TIMEOUT: Millis = Millis(500);

@@ -1,4 +1,4 @@
-//! One shard: a log, the real store of its coordinator, and that of a member which lags.
+//! One simulated shard: a log and two real stores, one for the coordinator and one for a lagging member.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,8 @@ use quorate_store::{ApplyResult, Loading, SessionLimits, Store};
 
 use crate::quotas;
 
-/// After a pause, a shard must run this many times as long before it may pause again, as in the node's driver.
+/// The minimum time between two pauses of a shard, as a multiple of the first pause's duration. The node's driver uses
+/// the same factor.
 const RUN_FACTOR: u64 = 9;
 
 /// The node that responds to a request.
@@ -152,7 +153,8 @@ impl Cluster {
         now < self.pause.1
     }
 
-    /// Begins a pause if one is allowed, or ends it if `time` is zero.
+    /// Starts a pause of duration `time`, unless the previous pause was too recent. If `time` is zero, ends the current
+    /// pause instead.
     pub(super) fn pause(&mut self, now: Moment, time: Millis) {
         let (began, until) = self.pause;
         if time.0 == 0 {

@@ -49,7 +49,7 @@ struct Waiter {
     outcome: oneshot::Sender<Result<Outcome, Error>>,
 }
 
-/// Cancels a request whose caller has gone.
+/// Cancels a request when the caller drops its future.
 struct CancelOnDrop<'a>(&'a Rc<Connection>, RequestId);
 
 impl Drop for CancelOnDrop<'_> {
@@ -132,7 +132,8 @@ impl Connection {
         }
     }
 
-    /// Hands an event to the state machine once it is ready, unless the caller has died by then.
+    /// Waits for `event`, and passes it to the state machine. Discards the event if the caller has died in the
+    /// meantime.
     fn report(self: &Rc<Self>, event: impl Future<Output = Event> + 'static) {
         let connection = Rc::downgrade(self);
         self.world.executor.spawn(async move {
@@ -174,8 +175,8 @@ impl Connection {
         Ok(FindAnswer { cluster: ClusterId(self.shard.0.into()), is_node: true, info })
     }
 
-    /// Sends a call. Most calls without a quick response lose their connection, and the others stall. In both cases the
-    /// request may still arrive.
+    /// Sends a call. If no response arrives quickly, the call usually loses its connection, and otherwise stalls. In
+    /// both cases the request can still reach the shard.
     fn call(self: &Rc<Self>, call: CallId, request: KvRequest, deadline: Moment) {
         let world = Rc::clone(&self.world);
         let shard = self.shard;

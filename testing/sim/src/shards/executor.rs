@@ -1,4 +1,4 @@
-//! Runs tasks on one thread, in simulated time. The order of their steps depends on nothing but the tasks.
+//! A deterministic executor that runs tasks on one thread, in simulated time.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -68,8 +68,8 @@ impl Executor {
         }
     }
 
-    /// Drops all tasks. They refer to the owner of the executor, which would otherwise leak. A task may spawn another
-    /// while it is dropped.
+    /// Drops all tasks, including those that are spawned while other tasks are dropped. Tasks hold references to the
+    /// executor's owner, which would otherwise leak.
     pub(super) fn clear(&self) {
         while !self.tasks.borrow().is_empty() {
             drop(self.tasks.take());

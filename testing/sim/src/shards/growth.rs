@@ -84,7 +84,7 @@ async fn measure_all(world: &Rc<World>) -> Costs {
     for (name, shards) in writes {
         let keys = plan.keys.iter().step_by(2).take(shards);
         let puts: Vec<_> = keys.map(|key| client.put(key.clone(), LeaseId::NONE)).collect();
-        // If the map is due to be fetched, that happens here and is not counted.
+        // Refresh the shard map now if it is too old, so that the refresh is not counted in the measurement.
         client.caller.route(None).await;
         let writing =
             async { client.change(Txn::of(puts), Vec::new()).await.expect("nothing fails") };

@@ -1,5 +1,5 @@
-//! Tests a user who deletes more keys than one request may, within one shard and across shards. The model cannot handle
-//! so many keys, so this test comes at the end of a run.
+//! Tests a user's delete that exceeds the limit on keys per request, within one shard and across shards. This test
+//! comes at the end of a run, because the model cannot handle so many keys.
 
 use std::rc::Rc;
 use std::sync::Arc;

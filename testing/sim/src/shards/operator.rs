@@ -151,12 +151,13 @@ impl Operator {
         }
     }
 
-    /// Waits until no slice is being moved, then gives a shard that has lost data all keys that no other shard owns.
+    /// Resumes a shard that has lost data. Waits until no slice is being moved, then assigns to the shard all keys that
+    /// no other shard owns.
     pub(super) async fn resume(&self, shard: ShardId) {
         let world = &self.0.world;
         let statuses = || world.plan.all_shards().filter_map(|shard| self.status(shard));
         loop {
-            // A move may be waiting for a transaction that this shard has to decide.
+            // Cancel all moves, because a move might be waiting for a transaction that this shard has to decide.
             for source in statuses().filter(|it| it.order.is_some()).map(|it| it.id) {
                 self.insist(source, ShardCommand::Cancel { number: None, why: None }).await;
             }

@@ -25,8 +25,8 @@ use crate::world::Outcome;
 
 const REST: &str = "comes to rest";
 
-/// The timeout for each activity that must finish after the faults have ended. A shard that has lost the map receives
-/// it again after 30 s.
+/// The timeout for each activity that must finish after the faults have ended. It allows for the 30 s that a shard can
+/// wait to receive a lost shard map again.
 const SETTLE_TIMEOUT: Millis = Millis(60_000);
 
 /// The maximum number of steps per shard. Exceeding it means that a task is spinning.
@@ -94,8 +94,8 @@ fn spawn<T: 'static>(world: &World, task: impl Future<Output = T> + 'static) -> 
 /// Runs clients, watchers and the operator under faults. Afterwards, all activity must finish.
 pub(super) async fn storm(world: &Rc<World>, who: &Principal) {
     let plan = &world.plan;
-    // A client knows only the addresses of its own shard, so that shard must not be removed. A shard that loses data
-    // keeps its membership.
+    // Choose only shards that are never removed, because a client knows only the addresses of its local shard. The
+    // shard that will lose data keeps the log entries written so far, so it remains in the cluster.
     let lasting = || ShardId(world.draw(|rng| rng.between(1, (plan.shards - 1).into())) as u32);
     let victim = lasting();
     let kept = world.at(victim, |cluster| cluster.entries());
@@ -118,8 +118,8 @@ pub(super) async fn storm(world: &Rc<World>, who: &Principal) {
     let resizing = spawn(world, resize(Rc::clone(world)));
     world.sleep(plan.duration).await;
     world.state().is_stormy = false;
-    // Skip the data loss if the first shard would lose its list of shards, or if a shard is removed: a removal must not
-    // outlive the state against which it was validated.
+    // Skip the data loss in two cases. The first shard must not lose its list of shards. And if a shard is removed, the
+    // data loss could roll back the state against which the removal was validated.
     if plan.loses_data && !plan.removes && !(plan.adds_late && victim == ShardId::FIRST) {
         faults::lose_data(world, victim, kept);
         in_time(world, "the shard does not resume", Operator::new(world).resume(victim)).await;

@@ -1,4 +1,4 @@
-//! Watches: the real `Watcher`, with polls as the library sends them and a node answers them.
+//! Runs the real `Watcher`. This module simulates the polls that the client library sends, and the nodes' responses.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -147,7 +147,7 @@ async fn serve(world: &World, shard: ShardId, mut poll: Poll) -> WatchReply {
     })
 }
 
-/// The reply, if there is anything new. Advances the poll's position.
+/// Returns the reply to a poll, or `None` if there is nothing new. Advances the poll's position.
 fn look(store: &Store, poll: &mut Poll, bytes_max: usize) -> Option<WatchReply> {
     let range = &poll.range;
     if store.owners_changed() > poll.tenures_seen

@@ -29,7 +29,8 @@ pub(super) struct Client {
     lease: Option<(LeaseId, Key)>,
 }
 
-/// Runs one client after the other while the faults last. Each dies at a random moment. Returns the last one's map.
+/// Runs one client after another while the faults last. Each client dies at a random moment. Returns the shard map of
+/// the last client.
 pub(super) async fn run(world: Rc<World>, who: Principal, local: ShardId) -> Arc<ShardMap> {
     let mut map = Arc::default();
     while world.is_stormy() {
@@ -217,7 +218,7 @@ impl Client {
         Ok(())
     }
 
-    /// Takes a cut, and reads its pages later, as a backup does.
+    /// Takes a consistent snapshot of the shards (a cut), and reads its pages later, as a backup does.
     async fn list(&self) -> Result<(), Error> {
         let world = &self.caller.world;
         let began = self.moment();

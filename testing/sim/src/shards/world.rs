@@ -53,7 +53,7 @@ pub(super) struct State {
     last: u64,
 }
 
-/// Requests and answers between clients and shards, and among shards, with the size of their contents.
+/// The number and total size of the messages between clients and shards, and between shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
     pub messages: u64,

@@ -56,7 +56,7 @@ impl World {
         self.ask_server(caller, request, then, self.servers.len() - 1);
     }
 
-    /// Calls the preferred server. If it does not lead, up to `more` others are tried.
+    /// Calls the preferred server. If that server is not the leader, tries up to `more` other servers.
     fn ask_server(&mut self, caller: Caller, request: RegistryRequest, then: Purpose, more: usize) {
         let seat = self.preferred_server.get(&caller.end).copied().unwrap_or(1);
         // `call` below takes this id.
@@ -99,7 +99,7 @@ impl World {
     ) {
         let call = CallId(self.next_call);
         self.next_call += 1;
-        // An unanswered heartbeat needs no timeout: the next one follows.
+        // An unanswered heartbeat needs no timeout, because another heartbeat follows anyway.
         let is_awaited = !matches!(then, Purpose::Nothing | Purpose::Beat(_));
         let context = Context { call, caller, then, is_awaited };
         if is_awaited {
@@ -112,7 +112,8 @@ impl World {
         let life = self.life(to);
         let generation = self.net.generation(caller.end, to);
         let mut arrivals = self.net.arrivals(self.scheduler.now(), caller.end, to, &mut self.rng);
-        // No real connection repeats a call. Clients and observers count on that when they report a refusal.
+        // Do not duplicate these calls, because a real connection never repeats a call. Clients and observers rely on
+        // this when they report that a request was not executed.
         if is_forwarded(&request) || matches!(caller.end, Endpoint::Client(_)) {
             arrivals.truncate(1);
         }
@@ -124,7 +125,7 @@ impl World {
         }
     }
 
-    /// The disk that `node` has according to the caller's directory.
+    /// Returns the disk id of `node` according to the caller's directory.
     fn disk_of(&self, caller: &Caller, node: NodeId) -> Option<DiskId> {
         let directory = match caller.end {
             Endpoint::Seat(seat) => &self.servers[&seat].state()?.directory,
@@ -172,7 +173,8 @@ impl World {
             return;
         }
         if !is_up || self.life(to) != life {
-            // The machine refuses the connection, or resets one of an earlier process.
+            // If no process is running, the machine refuses the connection. If the connection belongs to an earlier
+            // process, the machine resets it.
             let failure = if is_up { CommandError::Lost } else { CommandError::Refused };
             return self.send_failure(context, to, failure);
         }
@@ -185,7 +187,8 @@ impl World {
         {
             return self.send_failure(context, to, CommandError::Lost);
         }
-        // A shell numbers the calls that arrive, so a duplicate is a call of its own.
+        // Assign a new id, because a real shell numbers calls as they arrive. A duplicated request therefore becomes a
+        // separate call.
         let call = CallId(self.next_call);
         self.next_call += 1;
         self.inbound.insert(call, context);
@@ -430,7 +433,7 @@ fn is_forwarded(request: &Request) -> bool {
     matches!(**request, driver::Request::Source(SourceRequest::Forward { .. }))
 }
 
-/// Whether a request is valid whichever disk the receiver has.
+/// Returns whether a request is valid regardless of the receiver's disk id.
 fn is_for_any_disk(request: &Request) -> bool {
     let Request::Node(request) = request else { return false };
     match &**request {

@@ -25,7 +25,7 @@ use crate::message::{Caller, CommandError, Endpoint, Purpose, Request, Response}
 use crate::rng::RngExt;
 use crate::server::CLUSTER;
 
-/// A call without an answer counts as stalled after this time at the latest. A node answers within a second.
+/// The maximum time before an unanswered call counts as stalled. A healthy node responds within a second.
 const STALLED_AFTER: Millis = Millis(1_100);
 
 /// A scheduled event of a client.
@@ -50,7 +50,8 @@ pub(super) struct Connection {
 struct Call {
     to: Address,
     deadline: Moment,
-    /// The time from which a liveness check finds the call's connection dead. `None` once that has been reported.
+    /// The time after which a liveness check reports the call's connection as dead, or `None` if it was already
+    /// reported.
     stalls_at: Option<Moment>,
 }
 
@@ -103,7 +104,7 @@ impl World {
         act(&mut self.clients[client], &mut env)
     }
 
-    /// Lets a user log in at any node, if it needs to.
+    /// Logs in the client's user at a random node, if the user has no login.
     fn log_in(&mut self, client: usize) {
         let host = self.rng.between(1, self.hosts.len() as u64) as u32;
         let process = self.hosts[&host].process.as_ref();

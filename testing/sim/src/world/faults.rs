@@ -1,7 +1,7 @@
 //! Fault injection, and the end of all faults.
 //!
-//! Faults that only stop or delay things may strike at any time. Data loss may not: a quorum store survives the loss
-//! of a minority's data, but not of every node's in turn. So a node only loses data while all nodes are members and
+//! Faults that only stop or delay something can be injected at any time. Data loss is restricted, because a quorum
+//! store tolerates it only on a minority of the nodes. A node therefore loses data only while all nodes are members and
 //! have recovered from the previous loss.
 
 use quorate_protocol::time::{Millis, Moment};
@@ -258,7 +258,7 @@ impl World {
         }
     }
 
-    /// The second part of [`Fault::Amnesia`], after `lags` was isolated for a while.
+    /// Injects the second part of [`Fault::Amnesia`], after the host `lags` has been isolated for a while.
     pub(crate) fn amnesia(&mut self, lags: u32) {
         let mut others: Vec<u32> = self.hosts.keys().copied().filter(|it| *it != lags).collect();
         let loses = self.rng.one_of(&others);
@@ -331,7 +331,7 @@ impl World {
     /// Cuts the links between hosts that are not neighbours on a ring.
     fn ring(&mut self) -> bool {
         let hosts: Vec<u32> = self.hosts.keys().copied().collect();
-        // The fewest neighbours on each side that make a majority, with the host itself.
+        // The smallest number of neighbours on each side that, together with the host itself, form a majority.
         let reach = (hosts.len() / 2).div_ceil(2);
         for (a, one) in hosts.iter().enumerate() {
             for (b, other) in hosts.iter().enumerate() {

@@ -1,7 +1,7 @@
 //! The second phase of a run: the cluster must become available with a bare majority, whatever happened before.
 //!
-//! All faults end, but the largest number of nodes and servers that the cluster promises to tolerate stay down or cut
-//! off. Nodes that lost data and have not recovered count among them.
+//! All faults end, but as many nodes and servers as the cluster tolerates stay down or partitioned. A node that has
+//! lost data and has not recovered counts as one of these failures.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ use crate::rng::RngExt;
 const RECOVERY_MS: u64 = 120_000;
 
 impl World {
-    /// Takes a minority away, and waits until a new change is acknowledged.
+    /// Takes down or partitions a minority of the machines, and waits until a new change is acknowledged.
     pub(super) fn run_with_majority(&mut self) -> Option<Violation> {
         if self.rebuilding.is_some() || self.abandoning.is_some() {
             return None;
@@ -64,8 +64,8 @@ impl World {
     fn spare_hosts(&mut self) -> Vec<Endpoint> {
         let copies = &self.checks.copies;
         let Some(state) = copies.registry.as_ref() else { return Vec::new() };
-        // With `one_copy`, the guarantee covers members rather than machines. A first view needs the node with the most
-        // data.
+        // Take no machine down in these cases. With `one_copy`, the guarantee covers a majority of the members, not of
+        // the machines. Without an active view, the cluster needs the node with the most data to form one.
         if !copies.is_enabled || state.active.is_none() || !self.removed.is_empty() {
             return Vec::new();
         }

@@ -178,7 +178,7 @@ pub(crate) struct World {
     pub(crate) rebuilding: Option<Rebuilding>,
     /// A majority of the nodes is lost, and the operator is abandoning this incarnation.
     pub(crate) abandoning: Option<Incarnation>,
-    /// The machines that the operator removed, until their nodes have ended.
+    /// The machines that the operator removed and whose node processes have not exited yet.
     pub(crate) removed: BTreeSet<u32>,
     /// The number of times that the operator removed a registry member.
     pub(crate) removed_seats: u64,
@@ -192,11 +192,11 @@ pub(crate) struct World {
     next_call: u64,
     /// A logical clock that orders the clients' operations.
     stamp: u64,
-    /// Awaited calls in flight, and the machine called.
+    /// The calls in flight whose callers wait for an outcome, each with its destination.
     open: BTreeMap<CallId, (Context, Endpoint)>,
     /// Delivered calls without a response yet.
     inbound: BTreeMap<CallId, Context>,
-    /// The first failure that no checker watches for.
+    /// The first failure that was detected outside the checkers.
     failure: Option<String>,
 }
 
@@ -209,7 +209,7 @@ pub(crate) struct Outcome {
 /// Runs one seed.
 pub(crate) fn run(seed: u64, is_traced: bool) -> Outcome {
     let mut world = World::new(seed, is_traced);
-    // The trace of a run that panics is kept.
+    // Catch panics, so that the trace of the run is not lost.
     let violation = catch_unwind(AssertUnwindSafe(|| world.run()))
         .unwrap_or_else(|why| Some(Violation::of_panic(&*why)));
     let mut figures = std::mem::take(&mut world.figures);
@@ -403,7 +403,8 @@ impl World {
             Due::Client { client, due } => self.client_due(client, due),
             Due::Committed { host, entry_id } => self.tell_committed(host, entry_id),
             Due::Fault => self.fault(),
-            // Skipped if another loss came first: only one node may lose data at a time.
+            // Skip this step if another node has lost data in the meantime, because only one node is allowed to lose
+            // data at a time.
             Due::Amnesia { lags, damages } if damages == self.damages => self.amnesia(lags),
             Due::Amnesia { .. } => {}
             Due::Start { host } => self.start(host),
@@ -418,7 +419,8 @@ impl World {
         }
     }
 
-    /// Handles an event of a process, unless that process has ended. A paused one handles it once it resumes.
+    /// Handles an event for a process, unless the process has exited. If the process is paused, the event is postponed
+    /// until it resumes.
     fn when_awake(&mut self, host: u32, life: u64, due: Due, then: impl FnOnce(&mut Self)) {
         let now = self.scheduler.now();
         let Some(it) = self.hosts.get_mut(&host) else { return };
@@ -445,7 +447,8 @@ impl World {
         self.hosts.values().filter_map(|host| host.process.as_ref()).map(|it| &it.driver)
     }
 
-    /// The state of the leading server. If several believe they lead, the one with the newest ballot counts.
+    /// Returns the registry state of the leading server. If several servers believe that they lead, uses the server
+    /// with the newest ballot.
     pub(crate) fn registry(&self) -> Option<&State> {
         let leading = self.servers.values().filter(|server| server.state().is_some());
         let newest = |server: &&Server| server.seat().map(|seat| seat.record().promised);
@@ -457,7 +460,8 @@ impl World {
         self.seats_are_whole() && self.up_to_date_servers() == self.servers.len()
     }
 
-    /// Whether a majority of the servers has the newest state on disk. Otherwise it may still be lost.
+    /// Returns whether a majority of the servers has the newest registry state on disk. Until then, that state can
+    /// still be lost.
     pub(crate) fn registry_is_durable(&self) -> bool {
         self.up_to_date_servers() > self.servers.len() / 2
     }

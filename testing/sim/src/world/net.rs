@@ -11,7 +11,7 @@ use crate::network::{Delay, Network};
 /// The latency once all faults have ended.
 const HEALTHY_LATENCY: Delay = Delay::Micros(50, 300);
 
-/// All links. A pair of ends is a direction, from the first to the second.
+/// The state of all links. Links are directional: a pair of endpoints means from the first to the second.
 pub(crate) struct Net {
     network: Network,
     /// Each link delivers messages in the order sent.

@@ -43,7 +43,7 @@ impl World {
         self.observer_after_ms(1, observer, ObserverDue::Tick);
     }
 
-    /// Ends the process, or with `power` cuts the power. It starts again later.
+    /// Kills the observer's process or, if `power` is set, cuts the power of its machine. The observer restarts later.
     pub(super) fn end_observer(&mut self, observer: u32, power: bool) {
         let finishes_step = self.rng.percent(50);
         let away_ms = self.rng.below(self.plan.away_ms);
@@ -66,7 +66,8 @@ impl World {
         self.after_ms(ms, Due::Observer { observer, life, due });
     }
 
-    /// Handles an event of a process, unless that process has ended. A paused one handles it once it resumes.
+    /// Handles an event for an observer's process, unless the process has exited. If the process is paused, the event
+    /// is postponed until it resumes.
     pub(super) fn observer_due(&mut self, observer: u32, life: u64, due: ObserverDue) {
         let end = Endpoint::Observer(observer);
         if !self.is_running(Caller { end, life }) {

@@ -23,10 +23,11 @@ const RETRY_MS: u64 = 2_000;
 /// The progress of a rebuild.
 #[derive(Debug, Default)]
 pub(crate) struct Rebuilding {
-    /// Every node is asked twice: see `quorate_server::rebuild`.
+    /// Whether this is the second round of status requests. A rebuild queries every node twice: see
+    /// `quorate_server::rebuild`.
     is_second_round: bool,
-    /// The processes that ran when the registry was lost. All must restart, even a node without an id: a lost server
-    /// may have sent it one.
+    /// The processes that were running when the registry was lost. All of them must restart. This includes a node
+    /// without an id, because a lost server might already have sent it an id.
     old_lives: BTreeMap<u32, u64>,
     /// The answers of this round.
     statuses: BTreeMap<u32, NodeStatus>,
@@ -41,8 +42,8 @@ impl World {
         true
     }
 
-    /// Removes a registry member, provided that all members are up to date, because a registry with only two members
-    /// does not tolerate the loss of a disk. The server is added again later.
+    /// Removes a registry member, and adds it again later. Does nothing unless all members are up to date, because a
+    /// registry with only two members does not tolerate the loss of a disk.
     pub(crate) fn remove_seat(&mut self, seat: u32) -> bool {
         let Some(state) = self.registry() else { return false };
         let newest = self.servers.values().filter_map(|it| Some(it.seat()?.record().step())).max();
@@ -100,8 +101,8 @@ impl World {
         true
     }
 
-    /// Gives all nodes except `survivor` empty disks, but only if that ends the history. The operator must not abandon
-    /// a history that can continue.
+    /// Gives all nodes except `survivor` empty disks. Does nothing if the cluster could continue afterwards, because
+    /// the operator must abandon data only when there is no other way to recover.
     pub(super) fn lose_majority(&mut self, survivor: u32) {
         let is_busy = self.rebuilding.is_some() || self.abandoning.is_some();
         let Some(state) = self.registry().filter(|it| it.active.is_some()) else { return };
@@ -122,7 +123,7 @@ impl World {
             let Self { hosts, rng, .. } = self;
             hosts.get_mut(&host).expect("hosts are never removed").wipe(rng);
         }
-        // Otherwise an empty node may begin the new history.
+        // Usually reconnect the survivor. If it stays isolated, an empty node can start the new history.
         if self.rng.percent(80) {
             self.net.heal();
         }

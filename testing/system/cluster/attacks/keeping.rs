@@ -49,7 +49,7 @@ fn a_backup_brings_users_roles_and_settings_to_another_cluster() {
         succeeds(new.command(None, &["restore"]).arg(old.path("all")));
         let anonymous = new.command(None, &["read", "app/k"]).output().unwrap();
         assert!(stderr(&anonymous).contains("requires a login"), "{}", stderr(&anonymous));
-        // The passwords were salted by the old cluster.
+        // The passwords must still work, although they were hashed with the old cluster's salt.
         assert_eq!(new.run_ok("alice", &["read", "app/k"]), "v\n");
         web::token(&new.etcd, "alice", PASSWORD);
         new.refuses("alice", &["read", "secret"], "may not read");

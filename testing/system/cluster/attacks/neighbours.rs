@@ -37,8 +37,8 @@ async fn waiting_reads(machine: &Machine) -> JoinSet<()> {
         let request = KvRequest::Read { read: read.clone(), user: None };
         let reader = link.clone();
         waiting.spawn_local(async move { drop(reader.call(request, 6 * SHORT_TIMEOUT).await) });
-        // The read is sent first, so it is waiting at the node once this call returns. The last connections are
-        // rejected.
+        // The read is sent first, so it is already waiting at the node when the status call returns. Ignore errors,
+        // because the node rejects the last connections.
         tokio::task::yield_now().await;
         let _ = link.call(KvRequest::Status {}, SHORT_TIMEOUT).await;
     }
@@ -189,7 +189,7 @@ fn the_keys_of_etcd_watches_count_for_their_user() {
     alone(async {
         let machine = Machine::with_passwords().await;
         let alice = web::token(&machine.etcd, "alice", PASSWORD);
-        // A key is limited by a setting, but the end of a range is not.
+        // A setting limits the length of a key, but not the length of a range's end key.
         let mut create = web::key("app/");
         create["range_end"] = web::key(&format!("app/{}", "x".repeat(2 << 20)))["key"].take();
         let mut open = Vec::new();

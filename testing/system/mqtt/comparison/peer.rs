@@ -21,7 +21,7 @@ pub(super) struct Peer {
     pub(super) answers: Vec<String>,
     /// The ids of received QoS 2 messages that have not been released yet.
     pub(super) open: BTreeSet<NonZeroU16>,
-    /// The last marker of QoS 0, and of QoS 1.
+    /// The numbers of the last marker messages received with QoS 0 and with QoS 1.
     markers: [u64; 2],
 }
 
@@ -114,8 +114,8 @@ impl Peer {
         self.socket.shutdown(Shutdown::Write).unwrap();
     }
 
-    /// Waits until the broker closes the connection, and returns the responses received until then. A broker need not
-    /// give a reason, and may send the connection its own will.
+    /// Waits until the broker closes the connection, and returns the responses received until then. Ignores DISCONNECT
+    /// and PUBLISH packets, because a broker need not give a reason, and is allowed to send the client its own will.
     pub(super) async fn wait_for_end(mut self) -> Vec<String> {
         while let Some(packet) = self.client.next().await {
             if !matches!(packet, Packet::Disconnect(_) | Packet::Publish(_)) {

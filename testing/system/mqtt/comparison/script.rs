@@ -42,7 +42,8 @@ pub(super) enum ScriptStep {
     Withhold(Withhold),
 }
 
-/// A further client gets messages, acknowledges some, hangs up, and resumes its session.
+/// A step in which an extra client receives messages, acknowledges only some of them, disconnects, and resumes its
+/// session.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Withhold {
     pub(super) gateways: [usize; 2],
@@ -214,8 +215,8 @@ impl Script {
     fn subscribe(&mut self, client: usize) -> ScriptStep {
         let first = self.below(FILTERS.len());
         let filters = (first..first + self.pick(&[1, 1, 2])).map(|at| at % FILTERS.len());
-        // Mosquitto keeps two options (No Local and Retain As Published) when a subscription is replaced. They
-        // therefore never change here, and are off if the session may continue in MQTT 3.1.1.
+        // Mosquitto keeps the options No Local and Retain As Published when a subscription is replaced. The script
+        // therefore never changes these options. It leaves them off if the session might be resumed with MQTT 3.1.1.
         let has_options = self.versions == [Version::V5];
         let topic_filters = filters.map(|at| {
             let options = v5::SubscriptionOptions {

@@ -17,8 +17,8 @@ const WITHHELD: &str = "$withheld";
 
 pub(super) struct Side<'a> {
     addresses: Vec<String>,
-    /// Access to Quorate's stored state. `None` for Mosquitto, which is single-threaded, so a packet has taken effect
-    /// once it has been read.
+    /// Access to Quorate's stored state, for waiting until a packet has taken effect. `None` for Mosquitto, which is
+    /// single-threaded and handles each packet as soon as it reads it.
     stored: Option<&'a Stored>,
     marker: Client,
     markers: u64,
@@ -59,8 +59,9 @@ impl<'a> Side<'a> {
                 messages.sort_by_key(|message| message.qos != QoS::AtMostOnce);
             }
             if at == client && matches!(step, ScriptStep::Connect { .. }) && self.has_qos_0[at] {
-                // Mosquitto did not queue the copies for QoS 0 subscriptions, but Quorate's single copy represents
-                // those too. Ignore the fields that they affect.
+                // Mosquitto queues one copy of a message per subscription, but none for QoS 0 subscriptions. Quorate
+                // queues a single message for all subscriptions, including those with QoS 0. Ignore the fields that
+                // differ as a result.
                 for message in &mut messages {
                     message.retain = false;
                     message.properties.get_or_insert_default().subscription_ids.clear();
@@ -133,8 +134,8 @@ impl<'a> Side<'a> {
         lines
     }
 
-    /// Waits until Quorate has stored a client's acknowledgements, which it does with a delay. An earlier takeover at
-    /// another gateway would cause duplicates.
+    /// Waits until Quorate has stored a client's acknowledgements, which happens with a delay. If another gateway took
+    /// over the session before then, it would deliver duplicates.
     async fn wait_for_progress(&self, client_id: &str) {
         let Some(stored) = self.stored else { return };
         let id = SessionId::new(None, client_id);
@@ -258,7 +259,7 @@ async fn publish(peer: &mut Peer, mut messages: Vec<Publish>, repeats: bool) {
 }
 
 /// Merges the copies that Mosquitto sends, one per matching subscription, into the single message that Quorate sends.
-/// Empty messages cannot be distinguished from copies, so on both sides those of a topic are merged into one.
+/// Separate empty messages look like copies, so the empty messages of a topic are merged for both brokers.
 fn merge(messages: Vec<Publish>, has_copies: bool) -> Vec<Publish> {
     let mut merged: Vec<Publish> = Vec::new();
     for message in messages {

@@ -8,7 +8,7 @@ use quorate_harness::{rss_anon_bytes, succeeds, wait_until};
 
 use super::start;
 
-/// The header with a token of this user.
+/// Logs in as this user, and returns an `Authorization` header with the bearer token.
 fn bearer(http: &str, name: &str) -> String {
     let token = json(&call(http, "POST /v1/token", &basic(name, PASSWORD), ""), 200);
     format!("Authorization: Bearer {}\r\n", token["token"].as_str().unwrap())

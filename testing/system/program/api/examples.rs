@@ -123,7 +123,8 @@ fn serve_page() -> String {
     std::thread::spawn(move || {
         for stream in listener.incoming().flatten() {
             let page = page.clone();
-            // A browser opens connections ahead of their use.
+            // Serve each connection on its own thread, because a browser opens connections before it has requests to
+            // send.
             std::thread::spawn(move || {
                 BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
                 let _ = write!(&stream, "HTTP/1.0 200 OK\r\nContent-Type: text/html\r\n\r\n{page}");

@@ -1,4 +1,4 @@
-//! The HTTP API: `keys`, `watches`, `locks`, `access` by users and by web pages, and the `examples`.
+//! Tests of the HTTP API: `keys`, `watches`, `locks`, `access` control for users and web pages, and the `examples`.
 
 mod keys;
 mod watches;

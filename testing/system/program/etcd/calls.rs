@@ -53,7 +53,7 @@ pub(super) fn error<T>(outcome: Result<T, Status>) -> (Code, String) {
     (status.code(), status.message().to_owned())
 }
 
-/// A call of any kind, with its requests and responses as streams.
+/// A gRPC call of any kind. Its requests and responses are treated as streams.
 pub(super) struct Exchange<Req, Resp> {
     requests: UnboundedSender<Req>,
     responses: Streaming<Resp>,
@@ -108,7 +108,7 @@ impl Watches {
         Self::begin(channel, "/etcdserverpb.Watch/Watch", metadata, first).await
     }
 
-    /// A stream whose first watch is created.
+    /// Opens a stream, and waits until its first watch is created.
     pub(super) async fn open(
         channel: &Channel,
         metadata: Metadata<'_>,
@@ -150,7 +150,7 @@ pub(super) fn revision_of(event: &pb::Event) -> i64 {
     event.kv.as_ref().unwrap().mod_revision
 }
 
-/// The first key, and the end, of all keys with a prefix.
+/// Returns the `key` and `range_end` that select all keys with a prefix.
 pub(super) fn span(prefix: &str) -> (Vec<u8>, Vec<u8>) {
     (prefix.into(), [prefix.as_bytes(), b"\xff"].concat())
 }

@@ -102,7 +102,7 @@ async fn without_a_majority_a_password_still_gives_serializable_reads() {
         call_with_token::<_, pb::RangeResponse>(&channel, token, "/etcdserverpb.KV/Range", range)
             .await
     };
-    // This makes sure that the machine has the user.
+    // Log in and read once, to make sure that this machine has applied the creation of the user.
     read(&log_in().await, false).await.unwrap();
     (1..3).for_each(|machine| fleet.kill(machine));
     let is_leaderless =

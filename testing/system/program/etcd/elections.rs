@@ -12,7 +12,7 @@ use super::both::Both;
 use super::call;
 use super::random::{LEASES, RandomRequests};
 
-/// Waits until two leases are in the queue of a name.
+/// Waits until two candidates are queued for the election `name`.
 async fn wait_for_two(both: &Both, name: &[u8]) {
     for channel in &both.channels {
         let key = [name, b"/"].concat();

@@ -15,12 +15,13 @@ use super::watch;
 /// The number of requests to compare.
 const REQUESTS: usize = 3_000;
 
-/// The suffixes of the error messages that depend on the state. One put can have the first two errors at once.
+/// The suffixes of the error messages that depend on the store's state. The first two errors can both apply to the same
+/// put.
 const FAULTS: &[&str] = &["key not found", "lease not found", "compacted", "a future revision"];
 const PUT_FAULTS: &[&str] = FAULTS.split_at(2).0;
 
-/// The events of all keys from one revision to another, or the reason and the compact revision if the watch is
-/// canceled.
+/// Returns the events of all keys from revision `from` to revision `to`. If the watch is canceled, fails with the
+/// reason and the compact revision.
 async fn history(channel: &Channel, from: i64, to: i64) -> Result<Vec<pb::Event>, (String, i64)> {
     let create = pb::WatchCreateRequest {
         key: vec![0],
@@ -31,7 +32,7 @@ async fn history(channel: &Channel, from: i64, to: i64) -> Result<Vec<pb::Event>
     };
     let create = pb::watch_request::RequestUnion::CreateRequest(create);
     let create = pb::WatchRequest { request_union: Some(create) };
-    // Keep the request stream open: the watch ends with it.
+    // Keep the request stream open, because closing it would end the watch.
     let asked = futures::stream::iter([create]).chain(futures::stream::pending());
     let mut answers = watch(channel, asked).await;
     let created = answers.message().await.unwrap().unwrap();
@@ -66,7 +67,8 @@ fn strip_txn(answer: &mut pb::TxnResponse) {
     }
 }
 
-/// Whether both answers are among these errors. A request with several faults may fail for any of them.
+/// Returns whether both responses are errors from `faults`. A request that is invalid in several ways is allowed to
+/// fail with any of the matching errors.
 fn is_either_right<T>(answers: &[Outcome<T>; 2], faults: &[&str]) -> bool {
     let is_fault = |message: &str| faults.iter().any(|fault| message.ends_with(fault));
     answers.iter().all(|answer| answer.as_ref().is_err_and(|(_, message)| is_fault(message)))
@@ -102,7 +104,8 @@ async fn compare_range(both: &Both, request: pb::RangeRequest) -> Option<pb::Res
     both.same(&request, answers)?.header
 }
 
-/// Grants, queries or revokes a lease. Returns the newest revision if a revocation may have raised it.
+/// Grants, queries or revokes a lease. Returns the newest revision after a revocation, because revoking a lease can
+/// create a revision.
 async fn compare_lease(both: &Both, random: &mut RandomRequests) -> Option<i64> {
     let id = 1 + random.below(LEASES as u64) as i64;
     if random.one_in(3) {

@@ -55,8 +55,8 @@ impl Three {
         wait_until("it is healthy", || self.probe(machine, "/health") == 200);
     }
 
-    /// Sends a signal to all machines except `left`. To that machine, paused peers look like a partition: their
-    /// connections stay open and silent.
+    /// Sends a signal to all machines except `left`. To machine `left`, paused peers look like a network partition,
+    /// because their connections stay open but carry no data.
     fn signal_all_but(&self, left: usize, signal: Signal) {
         for machine in (0..3).filter(|machine| *machine != left) {
             let pid = Pid::from_raw(self.fleet.pid(machine).try_into().unwrap()).unwrap();
@@ -77,7 +77,8 @@ async fn members(channel: &Channel) -> Result<pb::MemberListResponse, Status> {
     call(channel, "/etcdserverpb.Cluster/MemberList", pb::MemberListRequest::default()).await
 }
 
-/// Checks that a serializable range, and a transaction of one, show the key at this revision.
+/// Checks that a serializable range read returns the key at `revision`, both as a plain request and inside a
+/// transaction.
 async fn check_reads(channel: &Channel, key: &str, revision: i64) {
     let read = range(channel, serializable(key)).await.unwrap();
     assert_eq!(read.kvs[0].mod_revision, revision);
@@ -187,7 +188,7 @@ async fn a_watch_begins_at_the_compacted_revision_after_a_restart_and_on_a_new_d
     let last = write(channel, "k3", "").await;
     compact(channel, compacted).await;
     let check = async |channel: &Channel| {
-        // The machine has applied the compaction once it has answered this.
+        // After this linearizable read, the machine has certainly applied the compaction.
         range(channel, range_of("k")).await.unwrap();
         let mut watches = Watches::open(channel, &[], watch_of("k", compacted)).await;
         assert_eq!(watches.revisions_through(last).await, [compacted, compacted, last]);

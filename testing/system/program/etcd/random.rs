@@ -47,7 +47,8 @@ impl RandomRequests {
             limit,
             revision: if self.one_in(4) { (newest + 1 - self.below(9) as i64).max(0) } else { 0 },
             sort_order: self.below(3) as i32,
-            // Ties may come in any order, so a limit could cut off different keys.
+            // Sort by other fields only without a limit. Ties can come in any order, so a limit could cut off different
+            // keys in etcd and Quorate.
             sort_target: if limit == 0 && self.one_in(2) { self.below(5) as i32 } else { 0 },
             serializable: self.one_in(4),
             keys_only: self.one_in(4),

@@ -85,7 +85,7 @@ async fn check_ranges(count: u8) -> usize {
     let pid = server.pid();
     let mut growth = 0;
     for (request, kvs) in cases {
-        // Resets the peak to the present size.
+        // Reset the process's peak memory (`VmHWM`) to its current memory use.
         fs::write(format!("/proc/{pid}/clear_refs"), "5").unwrap();
         let resident = memory(pid, "VmHWM");
         let whole = range(&channel, request.clone()).await.unwrap();

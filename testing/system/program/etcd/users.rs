@@ -98,7 +98,8 @@ async fn users_and_roles_allow_what_they_allow_in_etcd() {
         let user = ["ann", "bob"][random.below(2) as usize].to_owned();
         let role = ["red", "sky"][random.below(2) as usize].to_owned();
         let password = ["one", "two"][random.below(2) as usize].to_owned();
-        // Each range begins with a different key. Otherwise, etcd 3.4 can list one twice after its permission changed.
+        // Each range starts with a different key. Otherwise, etcd 3.4 can list a range twice after its permission
+        // changes.
         let keys: [(&[u8], &[u8]); 4] = [(b"b", b""), (b"a", b"c"), (b"c", b"\0"), (b"\0", b"\0")];
         let (key, range_end) = keys[random.below(4) as usize];
         let key = key.to_vec();

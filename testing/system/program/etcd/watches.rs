@@ -71,7 +71,7 @@ async fn a_slow_reader_misses_nothing_and_holds_up_nobody() {
     let dir = tempfile::tempdir().unwrap();
     let port = free_pair();
     let _quorate = start_quorate(dir.path(), port);
-    // Each watch has its own connection, whose flow-control window it may fill.
+    // Give each watch its own connection, because a stalled watch fills the flow-control window of its connection.
     let stalled = connect(port).await;
     let channel = connect(port).await;
     let mut slow = Watches::open(&stalled, &[], watch_of("k", 0)).await;
@@ -105,7 +105,8 @@ async fn a_large_revision_is_one_response_unless_the_client_accepts_fragments() 
     }
     let open = async |start, fragment| {
         let create = pb::WatchCreateRequest { prev_kv: true, fragment, ..watch_of("k", start) };
-        // On one connection, the streams that are read later would fill its window.
+        // Use a separate connection for each stream. On a shared connection, the streams that are read later would fill
+        // the flow-control window.
         (Watches::open(&connect(port).await, &[], create).await, fragment)
     };
     let live = [open(0, false).await, open(0, true).await];

@@ -1,6 +1,6 @@
-//! Compares the source text of serialized types with frozen copies. Postcard has no field names, so two fields that
-//! swap places still decode, but to the wrong values. No other test would notice, because both ends of every other test
-//! are the same program.
+//! Compares the source text of serialized types with frozen copies. Postcard has no field names, so two swapped fields
+//! can still decode, but to the wrong values. No other test would notice, because in all other tests the same build
+//! encodes and decodes the data.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -23,7 +23,7 @@ fn begins_definition(line: &str) -> bool {
     is_derived || is_by_hand || line.starts_with("#[tarpc::service") || line == "settings! {"
 }
 
-/// The definitions in a file, each on one line, without what has no effect on the encoding.
+/// Returns the definitions in a file, one per line. Omits any text that does not affect the encoding.
 fn definitions(text: &str) -> Vec<String> {
     let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
     let mut lines = without_comments(code).into_iter().map(str::trim);

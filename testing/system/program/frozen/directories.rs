@@ -1,5 +1,6 @@
-//! Each archive `RELEASE.tar.gz` has the files that a release left after [`write`]: two shards, an observer, a spool, a
-//! backup and a trace. The nodes have logs, and the observer has a checkpoint, whose format nodes use too.
+//! Tests that this program can use the files of earlier releases. Each archive `RELEASE.tar.gz` contains the files that
+//! a release produced by running [`write`]: two shards, an observer, a spool, a backup and a trace. The nodes'
+//! directories cover the log format. The observer's directory covers the checkpoint format, which nodes also use.
 //!
 //! The archive of 1.0.0 also has a ledger. `testing/system/ledger/upgrade.rs` checks it.
 
@@ -17,7 +18,7 @@ use rustix::process::Signal;
 
 use super::{frozen_dir, is_to_freeze};
 
-// The files contain these addresses. No other test uses their hosts.
+// The archived files contain these addresses. No other test uses these IP addresses.
 const FIRST: &str = "127.1.0.1:11747";
 const SECOND: &str = "127.1.0.2:11747";
 const OBSERVER: &str = "127.1.0.3:11770";
@@ -95,7 +96,7 @@ impl Drop for Scene<'_> {
     }
 }
 
-/// Connects the lamp. Also returns whether the broker has its session.
+/// Connects as the MQTT device `lamp`. Also returns whether the broker has a stored session for it.
 fn connect_lamp() -> (TcpStream, bool) {
     let mut connected = None;
     wait_until("the broker accepts the lamp", || {

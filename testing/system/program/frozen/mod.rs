@@ -3,7 +3,7 @@
 //! * [`definitions`]: the source text of everything that is sent or stored, for each version of the protocol.
 //! * [`directories`]: the files that each release has written, which this program must still use.
 //!
-//! `QUORATE_FREEZE=1` writes the frozen files of this version if they are missing. It never changes one.
+//! `QUORATE_FREEZE=1` writes the frozen files of this version if they are missing. It never changes an existing file.
 
 mod definitions;
 mod directories;

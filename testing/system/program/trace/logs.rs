@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-/// The number of known events of each host.
+/// A vector clock: for each host, the number of its events that are known.
 pub(crate) type Clock = BTreeMap<String, u64>;
 
 /// One event of a log.
@@ -44,8 +44,8 @@ fn event(host: &str, first: &str, said: &str) -> Event {
     Event { clock, from, said: said.to_owned() }
 }
 
-/// Checks that every host counts its own events from 1 without a gap, that no clock goes back, that a receiver knows
-/// everything that the sender knew, and that every known event is in a log.
+/// Checks the vector clocks. Each host must number its own events from 1 without a gap, and no counter must decrease. A
+/// receiver's clock must be at least the sender's clock. Every event that a clock counts must be in a log.
 pub(crate) fn check(logs: &BTreeMap<String, Vec<Event>>) {
     for (host, events) in logs {
         let mut known = Clock::new();

@@ -44,7 +44,7 @@ impl Run {
 fn run() -> &'static Run {
     static RUN: OnceLock<Run> = OnceLock::new();
     RUN.get_or_init(|| {
-        // A fixed directory: a `TempDir` in a static would never be deleted.
+        // Use a fixed directory, because a `TempDir` in a static would never be deleted.
         let place = Path::new(env!("CARGO_TARGET_TMPDIR"));
         let kept = place.join("trace-run");
         let _ = std::fs::remove_dir_all(&kept);
@@ -61,7 +61,7 @@ fn run() -> &'static Run {
                 let answers = &answers;
                 scope.spawn(move || load(dir, client, stop, answers));
             }
-            // Stops the load even if `kill_two` panics: the scope waits for its threads.
+            // Stop the load even if `kill_two` panics, because the scope waits for the load's threads.
             let _stop = Stop(&stop);
             kill_two(cluster.dir(), &answers)
         });
@@ -365,7 +365,8 @@ fn check_background_and_requests(stage: &mut Stage, events: usize) {
     stage.run("document.getElementById('background').click()");
     stage.until(&format!("quorate.state().shown < {events}"));
 
-    // The slowest writes may have spanned a takeover, but at least one write must have been synced by three nodes.
+    // At least one write must have been synced by three nodes. This need not hold for the slowest writes, which might
+    // have spanned a takeover.
     stage.run("quorate.clear(); quorate.fit(); window.whole = quorate.state().window");
     let found = stage.run(
         "[...document.querySelectorAll('#timeline [data-answer]')].some((request) => {

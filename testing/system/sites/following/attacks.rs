@@ -55,7 +55,8 @@ impl<'a> Thief<'a> {
         }
     }
 
-    /// Builds the principal of a user. This is realistic because anybody can learn the serial of a certificate.
+    /// Builds the principal of a user from the serial of the user's certificate. A real thief could do this too,
+    /// because serials are not secret.
     fn user(&self, name: &str) -> Principal {
         let path = self.secured.certificates().join(name).join("cert.pem");
         Principal::user(
@@ -239,7 +240,7 @@ async fn an_observers_key_acts_for_no_administrator_and_uses_no_others_token() {
     assert_eq!(secured.run("root", "read secret").status.code(), Some(1));
     assert_fails(&secured.run("observer", "user remove alice"), "an observer may not");
 
-    // A machine's etcd port calls the registry for administrators.
+    // A machine's etcd port calls the registry on behalf of administrators. It must not do so for an observer.
     for (path, body) in [
         ("cluster/member/remove", r#"{"ID":7}"#),
         ("maintenance/transfer-leadership", r#"{"targetID":1}"#),
@@ -279,7 +280,7 @@ async fn an_observers_key_acts_for_no_administrator_and_uses_no_others_token() {
         }
     }
 
-    // Only the calls for the coordinator are forwarded.
+    // The machine accepts forwarded calls only if they are meant for the coordinator, which a weak read is not.
     let read = Box::new(KvRequest::Read { read: Read::weak(Txn::get("secret")), user: None });
     let forward = SourceRequest::Forward { author: Author::MACHINE, request: read };
     thief.source.call(forward, TIMEOUT).await.unwrap_err();

@@ -106,7 +106,7 @@ async fn a_client_of_an_observer_goes_on_when_the_coordinator_dies_or_hangs() {
             client.router().txn_with(Txn::put("count", value.clone()), options).await.unwrap();
             let read = client.router().query(Txn::get("count"), at(Level::Majority)).await.unwrap();
             assert_eq!(read.value(), Some(&value));
-            // One change for each write: no retry has run twice.
+            // The watch sees exactly one change for each write, so no retried write was executed twice.
             let watched = changes.next().await.unwrap();
             let watched: Vec<_> = watched.into_iter().map(|it| it.item.unwrap().value).collect();
             assert_eq!(watched, [value]);

@@ -1,4 +1,4 @@
-//! The clients of etcd and MQTT at an observer, and a sink behind one.
+//! Tests etcd clients, MQTT clients and a sink that connect through an observer.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -81,7 +81,7 @@ fn clients_of_etcd_use_an_observer() {
     ok("lease/revoke", json!({ "ID": lease }));
     assert_eq!(ok("kv/range", json!({ "key": lock["key"] }))["kvs"], Json::Null);
 
-    // Clients that ask for the members must stay at the observer.
+    // The member list contains only the observer, so that clients that discover endpoints stay connected to it.
     let members = ok("cluster/member/list", json!({}))["members"].clone();
     assert_eq!(members.as_array().unwrap().len(), 1, "{members}");
     assert_eq!(members[0]["clientURLs"], json!([etcd.replace("127.0.0.1", "http://site.example")]));

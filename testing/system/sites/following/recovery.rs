@@ -79,7 +79,8 @@ async fn an_observer_that_was_away_for_longer_than_the_log_copies_the_state() {
     assert!(observer.log().contains("the state is copied"));
     assert_eq!(observer.status().unwrap().keys, 70);
     assert!(!observer.data.join("checkpoint.older").exists(), "it is the same history");
-    // A majority read compares fingerprints. This entry comes from the log again.
+    // After the snapshot transfer, the observer follows the log again. The majority read also checks that its
+    // fingerprint matches the cluster's.
     observer.run_ok(&["write", "k", "v"]);
     assert_eq!(observer.run_ok(&["read", "k"]), "v\n");
 }
@@ -111,8 +112,8 @@ fn an_observer_follows_a_rebuild_that_has_lost_nothing() {
     assert_eq!(observer.run_ok(&["read", "k"]), "new\n");
 }
 
-/// Starts three machines and an observer. Only the observer and two machines have the key `lost`. Those two machines
-/// then lose their node data, and with `servers_too` all machines lose their registry data.
+/// Starts three machines and an observer, and writes the key `lost` to only the observer and two machines. Those two
+/// machines then lose their node data. If `servers_too` is set, all machines also lose their registry data.
 fn lose_a_write(servers_too: bool) -> (Fleet, Observer, Revision) {
     let mut fleet = Fleet::founded(3);
     let observer = Observer::of(&fleet, &[]);

@@ -27,7 +27,8 @@ impl Secured {
         secured
     }
 
-    /// Turns access control on. Admin has root's role. Alice and bob may use the keys and topics below their names.
+    /// Turns access control on. The user admin gets the role `root`. Alice and bob can use only the keys and topics
+    /// under their own name.
     pub(super) fn add_users(&self) {
         self.administer("role allow own {user}/");
         self.administer("role allow own mqtt/{user}/");

@@ -1,5 +1,5 @@
-//! Tests clusters whose history does not continue that of a sink's database, because they were rolled back or restored
-//! from a backup.
+//! Tests sinks whose cluster was rolled back or restored from a backup, so that its history diverges from the history
+//! in the sink's database.
 
 use std::process::Command;
 
@@ -17,7 +17,7 @@ fn story(site: &Site, schema: &str) -> String {
     ))
 }
 
-/// The id that an error tells the operator to adopt.
+/// Extracts the cluster id that an error message tells the operator to pass to `--adopt-cluster`.
 #[track_caller]
 fn named_cluster(said: &str) -> String {
     let (_, rest) = said.split_once("--adopt-cluster ").unwrap_or_else(|| panic!("{said}"));

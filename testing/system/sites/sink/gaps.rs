@@ -61,7 +61,8 @@ fn a_gap_is_filled_from_a_sibling_or_recorded_with_the_current_keys() {
     site.catch_up(&whole, &[]);
     assert_eq!(gaps(&site, "whole"), "");
 
-    // An unreachable sibling may have the changes that the sibling with a gap lacks.
+    // The sink must wait for an unreachable sibling, because that sibling might have the changes that the reachable
+    // sibling lacks.
     let absent = format!("postgres://postgres@{}/postgres", free_address());
     let mut sink = site.spawn(&filled, &["--fill-from", &alone, "--fill-from", &absent]);
     sink.wait_for_log("waiting to fill a gap");
@@ -73,7 +74,7 @@ fn a_gap_is_filled_from_a_sibling_or_recorded_with_the_current_keys() {
         (rows(&site, "whole"), String::new())
     );
 
-    // A copy has the gaps of its source.
+    // A new database that is filled from a sibling inherits the sibling's gaps.
     site.catch_up(&new, &["--fill-from", &alone]);
     assert_eq!((rows(&site, "new"), gaps(&site, "new")), (rows(&site, "alone"), "lost".to_owned()));
     deleted_changes_are_a_gap_for_siblings(&site, &whole);

@@ -87,7 +87,8 @@ impl Site {
         lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     }
 
-    /// Waits until the cluster has dropped the history before a revision. No cursor may hold it.
+    /// Waits until the cluster has compacted the history before a revision. The caller must ensure that no cursor holds
+    /// back this compaction.
     pub(super) fn drop_history(&self, before: u64) {
         self.fleet.run_ok(&["settings", "set", "history_bytes_min", "0B"]);
         self.fleet.run_ok(&["settings", "set", "history_keep", "0ms"]);

@@ -56,7 +56,8 @@ pub(crate) struct Seen {
     pub(super) received: BTreeMap<String, usize>,
     /// The name of the last message that the device received on each topic.
     pub(super) last_values: BTreeMap<String, String>,
-    /// The minimum commit index of the next message that arrives for the first time: one for QoS 0, one for higher QoS.
+    /// The lowest index in `commits` that the next newly delivered message is allowed to have. The first element is for
+    /// QoS 0, and the second for QoS 1 and 2.
     pub(super) next_index: [usize; 2],
     /// The socket of the device's last CONNECT that the store has applied.
     pub(super) newest: Option<u64>,
@@ -164,8 +165,8 @@ impl History {
 }
 
 impl Seen {
-    /// Returns the device's subscriptions through which `commit` cannot be lost, because either the QoS is above 0 or
-    /// the connection has stayed up since the subscription.
+    /// Returns the device's subscriptions that guarantee delivery of `commit`. Delivery is guaranteed if the QoS is
+    /// above 0, or if the connection has stayed up since the device subscribed.
     pub(super) fn sure_of<'a>(
         &'a self,
         commit: &'a Commit,

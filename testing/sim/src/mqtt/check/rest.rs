@@ -18,7 +18,8 @@ pub(super) fn nothing_is_left(history: &History, state: &Mirror) -> Verdict {
             return Err(format!("{id:?} is not connected, and has keys: {session:?}"));
         };
         let Some(progress) = &session.progress else { continue };
-        // A device that starts a clean session may forget packet ids that a delayed CONNECT restores.
+        // Check only stored sessions. A device that starts a clean session forgets its packet ids, but a delayed
+        // CONNECT can restore them in the broker.
         let has_open_ids = !progress.sent.is_empty() || !progress.received.is_empty();
         if seen.traits.kind == Kind::Stored && has_open_ids {
             return Err(format!("{id:?} has open ids: {progress:?}"));

@@ -1,4 +1,5 @@
-//! Injects and repairs external faults. The faults of individual calls and packets are injected where those are sent.
+//! Injects and repairs the faults that affect sockets, gateways and the store. The faults of individual calls and
+//! packets are injected by the code that sends them.
 
 use quorate_protocol::access::AccessChange;
 use quorate_protocol::command::{Command, Txn};

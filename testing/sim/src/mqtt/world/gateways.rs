@@ -14,7 +14,7 @@ use crate::mqtt::check::name_of;
 use crate::mqtt::plan::PREFIX;
 use crate::rng::RngExt;
 
-/// The maximum delay with which a call may be applied after its caller has given up.
+/// The maximum time between a caller giving up on a call and the store applying that call.
 const LATE_MS: u64 = 4_000;
 
 /// The delay before a retryable error is reported, as in the real shell.
@@ -103,7 +103,7 @@ impl World {
         if is_from_feed {
             self.within(1, Event::Poll(run));
         }
-        // Inputs that arrive together share a step.
+        // Delay the broker's next step a little, so that one step handles all inputs that arrive together.
         let delay_ms = self.rng.below(2);
         self.plan_advance(run, delay_ms);
     }

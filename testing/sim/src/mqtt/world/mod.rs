@@ -1,5 +1,5 @@
-//! The events and phases of a run: a busy phase with faults, a settling phase, and an idle phase in which nothing may
-//! be written.
+//! The events and phases of a run. A busy phase with faults is followed by a settling phase, and then by an idle phase
+//! in which the store must not change.
 //!
 //! * `gateways`: the shell of a broker, with its calls and its feed.
 //! * `sockets`: connections, and the devices at their other end.
@@ -35,8 +35,8 @@ const GATEWAYS: usize = 3;
 /// The time of day at which a run begins.
 const BEGIN_MS: u64 = 1_000_000;
 
-/// The duration of the settling phase: long enough for late calls, silent sockets, will delays and session expiry to
-/// play out in sequence.
+/// The duration of the settling phase. It covers late calls, timeouts of silent sockets, will delays and session
+/// expiry, even if they happen one after another.
 const SETTLE_MS: u64 = 60_000;
 
 /// The duration of the idle phase, which exceeds every timer of a broker.
@@ -205,7 +205,7 @@ impl World {
         self.note_changes(by_lease);
     }
 
-    /// Shows the checkers what the store has just done, and wakes the feeds.
+    /// Passes the store's new changes to the checkers, and wakes the gateways' change feeds.
     fn note_changes(&mut self, by_lease: bool) {
         let after = WatchPosition { revision: self.checked, changes: 0 };
         let (changes, up_to) = self.cluster.feed(after, usize::MAX).expect("it is just written");

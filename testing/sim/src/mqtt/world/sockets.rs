@@ -1,4 +1,4 @@
-//! Connections, and the devices at their other end. A socket keeps the order of its packets, and may break at any of them.
+//! Connections, and the devices at their other end. A socket delivers its packets in order, but can break at any point.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -17,7 +17,7 @@ pub(super) struct Socket {
     pub(super) run: Run,
     device: usize,
     to_gateway: VecDeque<Input>,
-    /// `None` is the end of the stream.
+    /// The packets in flight to the device. `None` marks the end of the stream.
     to_device: VecDeque<Option<Packet>>,
     /// Whether the socket is broken, and so accepts no more packets.
     is_broken: bool,

@@ -85,7 +85,7 @@ impl Checks {
         self.serial.commit(change.expect("only clients send transactions"))
     }
 
-    /// Records the store's new changes, and checks that they match the model's, in the same order for each key.
+    /// Records the store's new changes. Checks that each key has the same sequence of changes as in the model.
     fn record_changes(&mut self, store: &Store, after: Revision) -> Verdict {
         let after = WatchPosition { revision: after, changes: 0 };
         let all = (&Range::all(), WatchScope::Changes);

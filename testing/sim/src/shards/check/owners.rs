@@ -14,7 +14,8 @@ use super::verdict::{Verdict, require};
 const OWNERS: &str = "one owner";
 const REST: &str = "comes to rest";
 
-/// A reservation is at least this large, and all keys together are far smaller.
+/// The minimum size of a space reservation. All keys together are far smaller, so a store of this size must hold a
+/// reservation.
 const RESERVATION_BYTES_MIN: usize = 1 << 20;
 
 pub(crate) type Stores<'a> = BTreeMap<ShardId, &'a Store>;
@@ -63,7 +64,8 @@ pub(super) fn check_rest(stores: &Stores<'_>, keys: &[Key]) -> Verdict {
         require(owners == [mapped], OWNERS, || {
             format!("{key} belongs to {owners:?}, and the map says {mapped}")
         })?;
-        // Otherwise a client might prefer an outdated hint forever.
+        // The map's claim for the key must be at least as new as the key's last move. Otherwise a client might prefer
+        // an outdated hint forever.
         let taken = stores[&mapped].tenures(&Range::Key(key.clone()))[0].1.from;
         require(map.owners.get(key).revision >= taken, REST, || {
             format!("the claim for {key} is older than its last move")

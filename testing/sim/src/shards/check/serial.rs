@@ -1,8 +1,8 @@
 //! Checks strict serializability across all shards, and at-most-once execution.
 //!
-//! A change takes effect in the model when the entry that decides it is applied: either its only entry, or the deciding
-//! shard's `Commit`. This gives one order that agrees with real time. Each change must return what the model returns at
-//! that position, and each read must return what the model held at some moment during the read.
+//! A change takes effect in the model when its deciding entry is applied. That entry is either the change's only entry,
+//! or the deciding shard's `Commit`. The result is a single order that agrees with real time. Each change must return
+//! the same result as the model at that position. Each read must match the model at some moment during the read.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -60,7 +60,7 @@ impl Serial {
         }
     }
 
-    /// The number of the present moment.
+    /// Returns the index of the current state in `moments`.
     pub(crate) fn now(&self) -> usize {
         self.moments.len() - 1
     }
@@ -142,7 +142,7 @@ impl Serial {
         require(self.leases.remove(&lease), LEASES, || format!("{lease} ends twice"))
     }
 
-    /// Checks a report, by the shard that owns the lease's key, that a lease does not exist.
+    /// Checks that a lease is really gone when the shard that owns the lease's key reports it as not found.
     pub(crate) fn lease_is_gone(&self, lease: LeaseId) -> Verdict {
         require(!self.leases.contains(&lease), LEASES, || {
             format!("{lease} lives, but is not found")
@@ -150,7 +150,8 @@ impl Serial {
     }
 }
 
-/// Whether the conditions did not hold at one of these moments. `Unchanged` may also fail because of a move.
+/// Returns whether the transaction's conditions are allowed to fail, because they were false in one of `moments`. An
+/// `Unchanged` condition is always allowed to fail, because moving a range can invalidate it.
 fn may_fail(txn: &Txn, moments: &[Model]) -> bool {
     txn.compares.iter().any(|it| matches!(it.target, Target::Unchanged(_)))
         || moments.iter().any(|model| !model.meets_conditions(txn))

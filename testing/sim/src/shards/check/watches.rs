@@ -83,8 +83,9 @@ impl Watches {
         })
     }
 
-    /// Checks that a `Compacted` error is justified. Since the watch started, the shard must have compacted or regained
-    /// a part of the range, because it keeps history only for its latest period of ownership (tenure).
+    /// Checks that a `Compacted` error is justified. Since the watch started, the shard must have compacted its
+    /// history, or given away and regained part of the range. The second case counts because a shard keeps history only
+    /// for its latest period of ownership (tenure).
     pub(crate) fn compacted(&self, began: usize, shard: ShardId, watched: &Range) -> Verdict {
         let mut given = Vec::new();
         for (_, event) in self.events[began..].iter().filter(|(at, _)| *at == shard) {

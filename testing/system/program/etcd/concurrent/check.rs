@@ -49,8 +49,8 @@ fn check_read(truth: &Truth, read: &Read) -> Option<Fault> {
     }
 }
 
-/// Replays one watch against the reference history. Only events advance it, so a client that resumes from a wrong
-/// progress notification shows a gap or a repetition.
+/// Replays one watch against the reference history. Progress notifications do not advance the replay. If a client
+/// resumes from a wrong notification, the replay therefore detects a gap or a repeated event.
 struct Replay<'a> {
     truth: &'a Truth,
     watch: &'a Watch,
@@ -60,7 +60,7 @@ struct Replay<'a> {
     skipped: Vec<usize>,
     /// The revision of the newest event seen, or the revision before the watch's start.
     reached: Revision,
-    /// The oldest revision that the watch still needs, as far as the machine knows.
+    /// The oldest revision that the watch still needs, from the point of view of the machine that serves it.
     needs: Revision,
     /// The revision at which the watch was last created or resumed.
     began: Revision,
@@ -126,7 +126,8 @@ impl<'a> Replay<'a> {
         if event.previous != all[at].previous.filter(|_| self.watch.wants_previous) {
             let is_compacted = event.previous.is_none() && event.revision <= self.compaction;
             let fault = if is_compacted { Fault::CompactedPrevious } else { Fault::WrongPrevious };
-            // As in etcd, a watch that begins at the compacted revision has no previous values for it.
+            // As in etcd, a watch that starts at the compacted revision gets no previous values for that revision's
+            // events.
             if !is_compacted || event.revision != self.began {
                 self.report(fault, event);
             }

@@ -169,7 +169,8 @@ pub(super) async fn write_last(run: &Run) {
     }
 }
 
-/// Makes serializable reads at one machine. It does not wait for writes, so it is the first to ask after a restart.
+/// Makes serializable reads at one machine in a loop. This client never waits for a write, so it is the first to reach
+/// a restarted machine.
 pub(super) async fn read(run: Rc<Run>, machine: usize, mut rng: SeededRng) {
     while !run.is_ending.get() {
         read_once(&run, machine, &mut rng).await;
@@ -214,7 +215,7 @@ pub(super) async fn read_last_gaps(run: &Run) {
     read_gaps(run, newest).await;
 }
 
-/// Records the state at the revisions up to `last` that no acknowledged write has.
+/// Reads and records the state at each revision up to `last` that does not belong to an acknowledged write.
 async fn read_gaps(run: &Run, last: Revision) {
     let mut gaps: BTreeSet<_> = (run.explained.replace(last) + 1..=last).collect();
     for (revision, _) in &run.history.borrow().acknowledged {

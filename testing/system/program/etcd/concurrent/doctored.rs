@@ -15,8 +15,8 @@ fn record(tag: u64, created: Revision, modified: Revision, version: i64) -> Reco
     Record { value: Value { tag, bytes: 8 }, created, modified, version, lease: 0 }
 }
 
-/// Returns a correct history. Revision 2 puts two keys, 3 puts one again without a response, 4 deletes the other, and 5
-/// puts it again.
+/// Returns a correct history. Revision 2 puts keys 0 and 1. Revision 3 overwrites key 0, but its writer gets no
+/// response. Revision 4 deletes key 1, and revision 5 puts key 1 again.
 fn correct() -> History {
     let (a, b) = (record(1, 2, 2, 1), record(2, 2, 2, 1));
     let new_a = record(3, 2, 3, 2);

@@ -76,8 +76,8 @@ pub(super) struct Read {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Watch {
     pub(super) keys: Range<u8>,
-    /// The first revision that the watch requests. For a watch from the current revision, zero until a machine has
-    /// reported that revision.
+    /// The first revision that the watch requests. For a watch that starts at the current revision, this is zero until
+    /// a machine reports that revision.
     pub(super) start: Revision,
     pub(super) no_puts: bool,
     pub(super) no_deletes: bool,
@@ -103,7 +103,7 @@ pub(super) enum Seen {
 /// A kind of violation that a check can find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Fault {
-    /// No write or lease explains a revision, or two writes claim it.
+    /// A revision is explained by no write and no lease, or two writes have the same revision.
     Unexplained,
     Twice,
     Missing,
@@ -113,11 +113,12 @@ pub(super) enum Fault {
     /// The events of a revision came in two responses that were not fragments.
     Split,
     WrongPrevious,
-    /// An event is missing, and a compaction may have overtaken the watch.
+    /// An event is missing, possibly because a compaction removed it before the watch delivered it.
     CompactedEvent,
     /// A previous value is missing, and a compaction may have dropped it.
     CompactedPrevious,
-    /// A progress notification is older than an event that was sent, or than the start of the watch.
+    /// A progress notification has a lower revision than an event that was already sent, or than the start of the
+    /// watch.
     NoticeBehind,
     /// A progress notification covers an event that was not sent.
     NoticeAhead,
@@ -125,9 +126,9 @@ pub(super) enum Fault {
     NotCompacted,
     /// A read does not show the state at its revision.
     WrongRead,
-    /// A read is older than what the same process had shown or acknowledged.
+    /// A read returned an older revision than the same process had already returned or acknowledged.
     BackInTime,
-    /// A read is older than what the machine had shown or acknowledged before it was killed.
+    /// A read returned an older revision than the machine had returned or acknowledged before it was killed.
     BackAfterRestart,
 }
 
@@ -161,7 +162,7 @@ impl Value {
         self.tag.to_be_bytes().repeat(self.bytes / 8)
     }
 
-    /// A damaged value gets the tag zero, which no put has.
+    /// Decodes a value. A corrupted value gets the tag zero, which no put uses.
     fn decode(bytes: &[u8]) -> Self {
         let tag = bytes.first_chunk().filter(|_| bytes[8..] == bytes[..bytes.len() - 8]);
         Self { tag: tag.map_or(0, |tag| u64::from_be_bytes(*tag)), bytes: bytes.len() }

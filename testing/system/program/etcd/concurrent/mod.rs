@@ -1,4 +1,4 @@
-//! Concurrent clients of three machines that are killed and frozen in turn.
+//! Runs concurrent clients against three machines, while the machines are killed and paused in turn.
 //!
 //! Writers, readers, watchers and a compactor record what they see. Afterwards, the state at each revision is derived
 //! from the writes alone, and every event, progress notification and read is compared with it. The same clients also
@@ -38,7 +38,8 @@ const ETCD_FAILS: &[Fault] = &[
     // etcd responds to a progress request immediately, regardless of which events its watches have sent.
     Fault::NoticeBehind,
     Fault::NoticeAhead,
-    // A watch that a compaction has overtaken can continue without some events or previous values.
+    // If a compaction removes revisions that a watch has not delivered yet, the watch can continue without some events
+    // or previous values.
     Fault::CompactedEvent,
     Fault::CompactedPrevious,
     // etcd does not guarantee that serializable reads are monotonic across a restart.
@@ -83,7 +84,7 @@ fn setting(name: &str, default: u64) -> u64 {
     text.parse().unwrap_or_else(|_| panic!("{name} must be a number, not '{text}'"))
 }
 
-/// Runs the clients through the faults, and until every watch has seen the last write.
+/// Runs the clients while faults are injected, and then until every watch has seen the last write.
 async fn drive(cluster: &mut Cluster, run: &Rc<Run>, mut rng: SeededRng, faults: u64) {
     in_time("there is a leader", clients::leader(run)).await;
     let mut fork = || SeededRng::new(rng.next_u64());
@@ -111,7 +112,8 @@ async fn drive(cluster: &mut Cluster, run: &Rc<Run>, mut rng: SeededRng, faults:
     in_time("the history can be read", clients::read_last_gaps(run)).await;
 }
 
-/// Kills or freezes the leader or another machine for a while. Occasionally it does so to a majority.
+/// Kills or pauses the leader or another machine for a while. Occasionally the fault affects a majority of the
+/// machines.
 async fn fault(cluster: &mut Cluster, run: &Run, round: u64, rng: &mut SeededRng) {
     let leader = in_time("there is a leader", clients::leader(run)).await;
     let first = if round.is_multiple_of(2) { leader } else { leader + 1 + rng.below(2) as usize };

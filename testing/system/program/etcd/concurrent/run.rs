@@ -17,7 +17,7 @@ use tonic_prost::prost::Message;
 use super::cluster::MACHINES;
 use super::history::{Fault, History, KEYS, KEYS_OF_PREFIX, Read, Revision, State, Value};
 
-/// A client gives up after this long. A machine may be frozen for longer, and carry out the call afterwards.
+/// The timeout of a call. A machine can be paused for longer than this, and still execute the call afterwards.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The pause before a client tries again.
@@ -25,10 +25,10 @@ pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 pub(super) struct Run {
     pub(super) history: RefCell<History>,
-    /// Whether watches resume from progress notifications, and later reads must be at least as new as what a watch has
-    /// shown.
+    /// Whether progress notifications are trusted. If so, watches resume from them, and later reads must be at least as
+    /// new as the revisions that a watch has reported.
     pub(super) trusts_notices: bool,
-    /// Whether a watch may skip events. It could skip the last ones too, and would then wait forever.
+    /// Whether the store is allowed to skip watch events. If so, a watcher must not wait forever for the last events.
     pub(super) may_lose_events: bool,
     /// While set, the slow watchers do not read.
     pub(super) is_flooded: Cell<bool>,
@@ -36,13 +36,14 @@ pub(super) struct Run {
     pub(super) is_ending: Cell<bool>,
     /// The revision at which all keys were put for the last time, before their final deletion.
     pub(super) last_put: Cell<Option<Revision>>,
-    /// The history has a write or a state for each revision up to this one.
+    /// The revision up to which the history is complete: each revision has either an acknowledged write or a recorded
+    /// state.
     pub(super) explained: Cell<Revision>,
     /// The highest revision that a compaction has asked for.
     pub(super) compaction: Cell<Revision>,
     ports: [u16; MACHINES],
     channels: [Channel; MACHINES],
-    /// For each process that a machine has had, the newest revision that it has shown or acknowledged.
+    /// For each machine, the newest revision that each of its successive processes has returned or acknowledged.
     shown: RefCell<[Vec<Revision>; MACHINES]>,
     last_tag: Cell<u64>,
 }
@@ -148,7 +149,7 @@ fn endpoint(port: u16) -> Endpoint {
     Channel::from_shared(format!("http://127.0.0.1:{port}")).unwrap()
 }
 
-/// A client that is ready for a call, and takes answers of any length.
+/// Returns a gRPC client that is ready for a call and accepts responses of any length.
 pub(super) async fn client(channel: Channel) -> Result<Grpc<Channel>, Status> {
     let mut client = Grpc::new(channel).max_decoding_message_size(usize::MAX);
     client.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -159,7 +160,7 @@ pub(super) async fn in_time<T>(what: &str, future: impl Future<Output = T>) -> T
     timeout(TIMEOUT, future).await.unwrap_or_else(|_| panic!("not in time: {what}"))
 }
 
-/// Paces a client or a fault. No check depends on how long it takes.
+/// Sleeps for a random time, to pace a client or a fault. No check depends on the duration.
 pub(super) async fn pause(rng: &mut SeededRng, millis: Range<u64>) {
     sleep(Duration::from_millis(millis.start + rng.below(millis.end - millis.start))).await;
 }

@@ -1,8 +1,8 @@
 //! The reference history: the state at each revision, derived without using any watch.
 //!
-//! An acknowledged write reports its revision, and a model applies it. Every other revision was read from the store
-//! before it was compacted. Such a state is accepted only if it results from a write without a response, or from leases
-//! that expired or were revoked.
+//! An acknowledged write reports its revision, so a model can compute the state at that revision. The state at every
+//! other revision was read from the store before compaction. Such a state is accepted only if it results from a write
+//! that got no response, or from leases that expired or were revoked.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -75,7 +75,8 @@ fn apply_one_of(
     after: &State,
 ) -> Option<State> {
     let at = writes.iter().position(|write| apply(before, write, revision) == *after)?;
-    // A put happens only once. Deletions look alike, so we cannot tell which one it was.
+    // Remove a matched put, because each put can be applied only once. Keep a matched deletion, because several
+    // deletions can have the same effect and we cannot tell which was applied.
     if writes[at].iter().any(|operation| matches!(operation, Operation::Put { .. })) {
         writes.swap_remove(at);
     }

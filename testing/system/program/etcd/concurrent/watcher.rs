@@ -1,8 +1,8 @@
 //! A client with several watches on one stream.
 //!
-//! If the stream breaks, the client resumes the watches on a new one, as Go's client does: each after its last event or
-//! its last progress notification, whichever came later. The client reassembles fragments, and drops those of an
-//! unfinished response.
+//! If the stream breaks, the client resumes the watches on a new stream, as etcd's Go client does. Each watch resumes
+//! after its last event or its last progress notification, whichever came later. The client reassembles fragmented
+//! responses, and drops the fragments of an incomplete response.
 
 use std::cell::RefMut;
 use std::collections::{BTreeMap, VecDeque};
@@ -39,7 +39,7 @@ struct Watcher {
     rng: SeededRng,
     /// Whether the watcher sometimes stops reading, so that the machine must buffer events.
     is_slow: bool,
-    /// The watches that have not ended, by their index in the history. Each would resume at this revision.
+    /// The active watches, by their index in the history, each with the revision at which it would resume.
     next: BTreeMap<usize, Revision>,
 }
 
@@ -87,7 +87,8 @@ impl Watcher {
                 _ = ticks.tick() => match self.run.last_put.get() {
                     None if self.run.is_ending.get() => {}
                     None => self.act(&mut stream).await?,
-                    // Send no requests in the meantime, because the events must arrive unprompted.
+                    // Send no requests while waiting for the last events, because the server must deliver them without
+                    // being prompted.
                     Some(last) if self.next.values().any(|next| *next <= last) => {
                         if self.run.may_lose_events && heard_at.elapsed() > SILENCE_MAX {
                             eprintln!("no last event after revision {last}: {:?}", self.next);
@@ -107,7 +108,7 @@ impl Watcher {
         let window = self.is_slow.then_some(64 << 10);
         let channel = self.run.endpoint(machine).initial_stream_window_size(window).connect_lazy();
         let (requests, receiver) = unbounded();
-        // etcd sends the headers only with its first response.
+        // Send a request immediately, because etcd sends the response headers only with its first response.
         requests.unbounded_send(progress_request()).unwrap();
         let mut request = Request::new(receiver);
         if one_in(&mut self.rng, 2) {
@@ -215,7 +216,7 @@ impl Watcher {
     }
 
     fn ask_for_last_notice(&mut self, stream: &Stream) {
-        // A watch that starts at a future revision holds back all progress notifications.
+        // Cancel the watches that start at a future revision, because they block all progress notifications.
         for (id, index) in &stream.open {
             if self.watch(*index).start > self.run.newest() {
                 self.cancel(stream, *id);
