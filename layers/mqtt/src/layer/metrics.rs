@@ -41,7 +41,7 @@ fn render_gauges(scrape: &mut Scrape, it: Gauges) {
         ("connections", "Number of devices connected to this gateway.", it.connections as u64),
         (
             "queued_bytes",
-            "Number of messages queued for connected devices, excluding the message log.",
+            "Size of the messages queued for connected devices, excluding the message log.",
             it.queued_bytes as u64,
         ),
         (
