@@ -186,9 +186,9 @@ async fn differences_since(part: &ShardListing, to: Revision) -> Result<Differen
     Ok(differences)
 }
 
-/// Removes the keys that must not be undone from `differences`, reports them, and returns their number. There are two
-/// kinds. An old value whose lease has expired cannot be restored. When undoing a prefix, a new key with a lease is
-/// kept, because it may be a running program's lock or registration.
+/// Removes temporary keys from `differences`, reports them, and returns their number. A key is skipped if the lease of
+/// its old value has expired. When undoing a prefix, a new key with a lease is also skipped, because it may be a running
+/// program's lock or registration.
 async fn skip_temporary(
     client: &Router,
     differences: &mut Differences,

@@ -248,7 +248,7 @@ impl Router {
         map.shards.keys().map(|shard| Ok((*shard, self.shard(*shard)?))).collect()
     }
 
-    /// Records the status of the shard at the router's addresses, if the caller already has it.
+    /// Gives the router a status that the caller has already fetched from the router's initial addresses.
     pub fn learn(&self, status: &ShardStatus) {
         self.shared.clusters.learn(status);
     }

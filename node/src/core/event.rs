@@ -43,7 +43,7 @@ pub enum Event {
     Appoint(CallId, Box<Appointment>),
     /// From the server: the current view.
     Announce(Box<Announcement>),
-    /// From this node's own coordinator: this view is active.
+    /// The coordinator that runs on this node reports that its view is now active.
     Activated(View),
     /// The log has completed this durable step and all earlier ones.
     Persisted(Ticket),

@@ -60,7 +60,7 @@ fn a_log_is_found_again_and_reuses_its_files() {
     }
 }
 
-/// Writes a group of two entries after `prev`, which are durably applied at once. Returns the last one.
+/// Writes two entries after `prev` as one group, and durably records both as applied. Returns the second entry.
 fn write_two(log: &mut DiskLog<RealFiles>, prev: EntryId, entry_bytes: usize) -> EntryId {
     let mut last = prev;
     let mut batch = BytesMut::new();

@@ -73,8 +73,8 @@ impl Seat {
         }
     }
 
-    /// Handles a `state` that a leader sent to this address, but for a different disk id. This shows that a registry
-    /// exists. An empty server then contacts the servers in that state, instead of founding a new registry.
+    /// Handles a `state` that was meant for the server that had this address before. Such a message proves that a
+    /// registry exists. If this server has no state, it contacts the listed servers instead of founding a new registry.
     pub(super) fn learn_servers(&mut self, state: &State) {
         let is_empty = self.start.record.accepted.is_none();
         if is_empty && self.start.servers.len() == 1 {

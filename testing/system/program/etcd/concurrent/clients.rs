@@ -215,7 +215,7 @@ pub(super) async fn read_last_gaps(run: &Run) {
     read_gaps(run, newest).await;
 }
 
-/// Reads and records the state at each revision up to `last` that does not belong to an acknowledged write.
+/// Finds the revisions up to `last` that no acknowledged write created, and records the state at each of them.
 async fn read_gaps(run: &Run, last: Revision) {
     let mut gaps: BTreeSet<_> = (run.explained.replace(last) + 1..=last).collect();
     for (revision, _) in &run.history.borrow().acknowledged {
