@@ -7,7 +7,7 @@ use clap::{Command, CommandFactory};
 use super::Cli;
 
 /// Each heading, with its commands.
-const GROUPS: [(&str, &str); 9] = [
+pub(super) const GROUPS: [(&str, &str); 9] = [
     ("Getting started", "demo up down shell"),
     (
         "Keys",

@@ -15,6 +15,8 @@ mod cluster;
 mod access;
 mod bench;
 mod trace;
+#[cfg(test)]
+mod reference;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -69,8 +71,8 @@ pub(crate) enum Command {
     /// Run a guided demo on a real four-node cluster, explained from its trace
     ///
     /// The demo shows the appointment of a coordinator, a write, a majority read, the repair of corrupted data, an
-    /// election and the removal of a failed node. It then stops the cluster and saves a timeline of the run in a new
-    /// temporary directory.
+    /// election, the removal of a failed node and a delete. It then stops the cluster and saves a timeline of the run in
+    /// a new temporary directory.
     Demo,
     /// Start a local development cluster, and open a shell
     Up(Up),

@@ -63,7 +63,7 @@ pub use process::{Process, assert_exit, exit_of, is_alive, read_log, rss_anon_by
 pub use program::{
     executable, program, quorate, quorate_command, run_ok, run_script, stderr, stdout, succeeds,
 };
-pub use skip::skip;
+pub use skip::{is_installed, skip};
 pub use small_disk::SmallDisk;
 pub use wait::{POLL_INTERVAL, SHORT_TIMEOUT, TIMEOUT, eventually, until, wait_until, within};
 

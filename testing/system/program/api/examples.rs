@@ -7,7 +7,9 @@ use std::process::{Command, Stdio};
 
 use quorate_harness::attacks::web::{call, get, json, post};
 use quorate_harness::browser::{self, Browser};
-use quorate_harness::{Process, read_log, skip, stderr, stdout, succeeds, wait_until};
+use quorate_harness::{
+    Process, is_installed, read_log, skip, stderr, stdout, succeeds, wait_until,
+};
 use serde_json::json;
 
 use super::{put, start};
@@ -15,14 +17,6 @@ use crate::source::root;
 
 fn example(path: &str) -> PathBuf {
     root().join("examples").join(path)
-}
-
-fn is_installed(program: &str) -> bool {
-    let is_installed = Command::new(program).arg("--version").output().is_ok();
-    if !is_installed {
-        skip(&format!("there is no {program} in the path"));
-    }
-    is_installed
 }
 
 /// Runs the programs `config` and `lock` of one language.
