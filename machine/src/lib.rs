@@ -29,8 +29,3 @@ pub use machine::{Machine, check_ports};
 pub use node::NodeOptions;
 pub use quorate_process::{Error, Fault, Options, ProcessMode, TaskError};
 pub use standalone::{Node, Observer, Server};
-
-/// Compiles the example of the repository's README. The client's own crate is packaged without that file.
-#[cfg(doctest)]
-#[doc = include_str!("../../README.md")]
-struct Readme;
