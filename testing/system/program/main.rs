@@ -7,6 +7,7 @@
 //! * [`api`]: the HTTP API, and the programs in `examples/`; [`installing`]: features for containers.
 //! * [`import`]: copying a running etcd; [`metrics`]: process metrics and etcd-compatible metrics.
 //! * [`events`]: events, headers and cursors.
+//! * [`documents`]: links, the table of contents, and quoted error messages.
 //! * [`demo`]: the steps of `quorate demo`.
 //! * [`threads`]: a machine exits when one of its threads dies.
 //! * [`wrong_turns`]: common mistakes, and the hints for them; [`mistakes`]: quoting, prompts and `undo`.
@@ -23,6 +24,7 @@ mod context;
 mod dashboard;
 mod data;
 mod demo;
+mod documents;
 mod etcd;
 mod events;
 mod everyday;
