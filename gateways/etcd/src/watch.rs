@@ -298,9 +298,9 @@ impl WatchStream {
                 bytes += length;
             }
             if bytes > self.replies.message_bytes_max() {
-                let why =
-                    "a revision is too large for one response; enable the watch option fragment"
-                        .to_owned();
+                let why = "a revision is too large for one response; enable the watch option \
+                           `fragment`"
+                    .to_owned();
                 self.subscriber.remove(watch_id);
                 self.end(watch_id, Error::Refused(Refused::Invalid { why }));
                 return Ok(());

@@ -165,7 +165,7 @@ impl Time {
     /// Validates this duration as the time to live of a lease.
     pub(crate) fn ttl(self) -> Result<Duration, Problem> {
         if self.0.is_zero() || self.0 > TIME_MAX {
-            return Err(Problem::new(Code::Invalid, "ttl must be from 1ms to 3650d"));
+            return Err(Problem::new(Code::Invalid, "`ttl` must be from 1ms to 3650d"));
         }
         Ok(self.0)
     }
@@ -209,7 +209,7 @@ impl TryFrom<String> for Limit {
     fn try_from(text: String) -> Result<Self, String> {
         let limit = number(&text).and_then(|it| u32::try_from(it).ok());
         let limit = limit.filter(|it| (1..=LIMIT_MAX).contains(it));
-        limit.map(Self).ok_or_else(|| format!("limit must be a number from 1 to {LIMIT_MAX}"))
+        limit.map(Self).ok_or_else(|| format!("`limit` must be a number from 1 to {LIMIT_MAX}"))
     }
 }
 

@@ -132,7 +132,7 @@ pub(super) async fn write(
         _ => {
             return Err(Problem::new(
                 Code::Invalid,
-                "specify only one of ttl, lease and keep_lease",
+                "specify only one of the parameters `ttl`, `lease` and `keep_lease`",
             ));
         }
     }

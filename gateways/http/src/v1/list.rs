@@ -81,7 +81,8 @@ pub(super) async fn list(
         if prefix.or(from).is_some() || limit.is_some() || keys_only.is_some() || page.is_some() {
             return Err(Problem::new(
                 Code::Invalid,
-                "?key= reads one key, and can be combined only with at and level",
+                "the parameter `key` reads a single key, and can be combined only with the \
+                 parameters `at` and `level`",
             ));
         }
         return read_key(client, key.into(), &headers, ReadParameters { at, level }).await;

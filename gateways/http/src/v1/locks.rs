@@ -108,12 +108,12 @@ pub(super) async fn lock(
 ) -> Result<Response, Problem> {
     let wait = wait.map_or(Duration::ZERO, |wait| wait.0);
     if wait > WAIT_MAX {
-        return Err(Problem::new(Code::Invalid, "wait must be at most 1h"));
+        return Err(Problem::new(Code::Invalid, "the parameter `wait` must be at most 1h"));
     }
     if value.as_ref().is_some_and(|value| value.len() > VALUE_BYTES_MAX) {
         return Err(Problem::new(
             Code::Invalid,
-            format!("value can have at most {VALUE_BYTES_MAX} bytes"),
+            format!("the parameter `value` can have at most {VALUE_BYTES_MAX} bytes"),
         ));
     }
     let until = Instant::now() + wait.min(caller.login_time_left());

@@ -184,7 +184,8 @@ impl Condition {
         let mut tests = tests.into_iter().flatten();
         let (Some((relation, target)), None) = (tests.next(), tests.next()) else {
             return Err(invalid(
-                "a condition needs exactly one of exists, revision, created and value",
+                "a condition needs exactly one of the fields `exists`, `revision`, `created` and \
+                 `value`",
             ));
         };
         Ok(Compare { range: Range::Key(key), relation, target })
@@ -210,8 +211,8 @@ impl Operation {
             }
             _ => {
                 return Err(invalid(
-                    "an operation must be an object with exactly one of read, write, delete and \
-                     publish",
+                    "an operation must be an object with exactly one of the fields `read`, \
+                     `write`, `delete` and `publish`",
                 ));
             }
         })

@@ -125,7 +125,12 @@ impl Watching {
         let range = match (prefix, key) {
             (prefix, None) => Range::prefix(&prefix.unwrap_or_default().into()),
             (None, Some(key)) => Range::Key(key.into()),
-            _ => return Err(Problem::new(Code::Invalid, "specify prefix or key, not both")),
+            _ => {
+                return Err(Problem::new(
+                    Code::Invalid,
+                    "specify either `prefix` or `key`, not both",
+                ));
+            }
         };
         let client = caller.begin_waiting();
         let scope =
@@ -165,7 +170,7 @@ impl Watching {
         if self.caller.login_time_left().is_zero() {
             return Err(Problem::new(
                 Code::Unauthenticated,
-                "the token has expired; get a new one, and resume",
+                "the token has expired; get a new token, and resume the watch",
             ));
         }
         let stalled = |_| {

@@ -94,7 +94,7 @@ fn gauges(Report { status, failed_rounds, replays }: &Report) -> Gauges {
         ("failed_rounds_total", "Number of rounds that ended without a block.", *failed_rounds),
         (
             "replays_total",
-            "Number of times that this machine found its own files to be wrong.",
+            "Number of times that this machine found that its own files were incorrect.",
             *replays,
         ),
     ];

@@ -42,8 +42,8 @@ pub(crate) fn up(args: &LedgerUp) -> Result<Code, Failure> {
     let flag = data_flag(&args.data);
     if args.data.join(LEDGER_FILE).exists() && check_running(&args.data).is_ok() {
         return Err(Failure::usage(format!(
-            "a ledger is already running in {}; start a machine that is down with `quorate ledger restart{flag}`, \
-             or stop it with `quorate ledger down{flag}`",
+            "a ledger is already running in {}; to start its stopped machines, run `quorate \
+             ledger restart{flag}`; to stop the ledger, run `quorate ledger down{flag}`",
             args.data.display()
         )));
     }
@@ -124,7 +124,7 @@ async fn start(cluster: &mut Cluster, args: &LedgerUp) -> Result<(), Failure> {
     }
     if cluster.runtime.lies.len() > file.liars_max() {
         print_message(&format!(
-            "warning: this ledger tolerates only {}",
+            "warning: --lie specifies too many machines; this ledger tolerates only {}",
             counted(file.liars_max(), "faulty machine")
         ));
     }

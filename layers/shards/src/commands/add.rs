@@ -183,9 +183,9 @@ async fn wait_joined(
         return Err(Failure::new(
             Code::Unknown,
             format!(
-                "{id} is in the shard map, but has not joined yet. Shard 1 keeps trying, and logs \
-                 why it fails; its machines must be able to reach those of {id}. To give up, run \
-                 `quorate shard remove {}`",
+                "{id} is in the shard map, but has not joined yet. Shard 1 keeps trying, and \
+                 logs why it fails; the machines of shard 1 must be able to reach the machines of \
+                 {id}. To give up, run `quorate shard remove {}`",
                 id.0
             ),
         ));

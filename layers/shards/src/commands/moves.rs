@@ -272,7 +272,7 @@ async fn stop(
     let report = shard.wait_for(|it| it.moving().is_none()).await?;
     if let Some((range, to)) = report.moving() {
         print_message(&format!(
-            "{} has left {}, and is unavailable until {to} accepts it",
+            "the keys in {} have already left {}, and are unavailable until {to} accepts them",
             ranges::show(range),
             shard.id
         ));

@@ -125,7 +125,8 @@ pub(super) async fn recall_shards(shards: &Shards) -> Result<(), Failure> {
 fn needs_new_shard(id: ShardId) -> Failure {
     Failure::refused(format!(
         "{id} has owned keys before, and only a new shard can take over ranges that have no \
-         owner; add a shard with `quorate shard add`, and resume that shard"
+         owner; add a shard with `quorate shard add`, and run `quorate shard resume` for the new \
+         shard"
     ))
 }
 

@@ -206,7 +206,11 @@ impl TlsParameters {
         if check == Check::Authority && roots.is_none() {
             // Require an explicit authority if the host name is not verified, because anybody can get a certificate
             // from a public authority.
-            return Err("this sslmode needs sslrootcert=FILE; or use verify-full".to_owned());
+            return Err(
+                "this sslmode needs a CA certificate; add sslrootcert=FILE to the URL, or use \
+                 sslmode=verify-full"
+                    .to_owned(),
+            );
         }
         let certificate = self.certificate.or_else(|| variable("PGSSLCERT"));
         let identity = match (certificate, self.key.or_else(|| variable("PGSSLKEY"))) {

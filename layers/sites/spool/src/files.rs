@@ -48,7 +48,7 @@ pub enum OpenError {
          another --dir"
     )]
     UnknownFormat(PathBuf),
-    #[error("another spool is using {0}; stop it, or give this one its own --dir")]
+    #[error("another spool is using {0}; stop that spool, or choose another --dir")]
     InUse(PathBuf),
     #[error(
         "{dir} is the spool for the key {found}; specify that key, or use another --dir for \

@@ -75,12 +75,27 @@ impl fmt::Display for Alignment {
                     )?;
                 }
                 (None, Some(most)) => {
-                    writeln!(f, ", at most {}: messages went one way only", duration(most))?;
+                    writeln!(
+                        f,
+                        "; the true offset is at most {} (no lower bound: messages were sent in \
+                         only one direction)",
+                        duration(most)
+                    )?;
                 }
                 (Some(least), None) => {
-                    writeln!(f, ", at least {}: messages went one way only", duration(least))?;
+                    writeln!(
+                        f,
+                        "; the true offset is at least {} (no upper bound: messages were sent in \
+                         only one direction)",
+                        duration(least)
+                    )?;
                 }
-                (None, None) => writeln!(f, ": unknown, because no messages were exchanged")?,
+                (None, None) => {
+                    writeln!(
+                        f,
+                        "; the true offset is unknown, because no messages were exchanged"
+                    )?;
+                }
             }
         }
         Ok(())

@@ -335,7 +335,8 @@ impl Trace {
         for (process, messages) in impossible {
             let host = &self.processes[process].host;
             let text = format!(
-                "the process received {} from itself before sending (the first is event {})",
+                "the process received {} from itself before the matching send (the first is event \
+                 {})",
                 plural(messages.total, "message"),
                 messages.first
             );

@@ -165,8 +165,8 @@ fn describe(finding: &Finding, file: &LedgerFile) -> String {
         ),
         Finding::RolledBack(height) => {
             format!(
-                "most machines are missing block {height}, which an earlier audit or a receipt \
-                 has seen; they were rolled back"
+                "most machines are missing block {height}, although an earlier audit or a \
+                 receipt includes it; they were rolled back"
             )
         }
     }

@@ -51,7 +51,7 @@ async fn show(ledger: &Ledger, timeout: Duration, format: Format) -> Result<(), 
         let few = match (answering < quorum, is_stalled) {
             (true, _) => format!("only {answering} responded"),
             (false, true) => {
-                "requests are not being decided; a machine that responds may not be voting"
+                "no block is being decided; some of the responding machines may not be voting"
                     .to_owned()
             }
             (false, false) => "too few are connected to each other or have caught up".to_owned(),
@@ -78,8 +78,8 @@ async fn show(ledger: &Ledger, timeout: Duration, format: Format) -> Result<(), 
         )),
         _ => Err(Failure::new(
             Code::Degraded,
-            "the ledger is outvoting a machine that lies or differs; run `quorate ledger audit`, \
-             then `quorate ledger replace`",
+            "the ledger is outvoting a machine that has lied or disagrees with the others; run \
+             `quorate ledger audit`, then `quorate ledger replace`",
         )),
     }
 }

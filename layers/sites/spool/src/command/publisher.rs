@@ -292,9 +292,9 @@ impl Publisher {
         let done = done.await?.ok_or_else(|| self.conflict("a copy of this spool's directory"))?;
         if number < done && std::mem::replace(&mut self.warned_at, done) != done {
             print_message(&format!(
-                "warning: {} has no record of lines {} to {done}. They were dropped, or were \
-                 published before that key was deleted or the cluster was replaced. The spool \
-                 continues with the next line",
+                "warning: the position key {} has no record of lines {} to {done}. They were \
+                 dropped, or were published before that key was deleted or the cluster was \
+                 replaced. The spool continues with the next line",
                 self.position_key,
                 number + 1
             ));
