@@ -57,7 +57,7 @@ impl<'a> Access<'a> {
                 let who = id.map_or("the cluster".to_owned(), |id| id.to_string());
                 let why = format!(
                     "this change requires state machine version {needed}, which {who} does not report; \
-                     after all its machines run the new release, run `quorate upgrade finish` on it"
+                     install the new release on all its machines, then run `quorate upgrade finish`"
                 );
                 return Err(Error::Refused(Refused::Invalid { why }));
             }

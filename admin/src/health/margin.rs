@@ -86,7 +86,7 @@ impl Health {
         match self.spare_nodes(view).min(outside) {
             0 => "tolerates no failures".to_owned(),
             count => format!(
-                "tolerates {}, but only of machines that do not vote in the registry",
+                "tolerates {}, but no failure of a registry member",
                 counted(count, "failure")
             ),
         }

@@ -351,11 +351,7 @@ fn the_tolerance_distinguishes_servers_from_nodes() {
     let table: [(&[&str], usize, &str); 5] = [
         (&["m1", "m2", "m3"], 1, "3 machines; tolerates 1 failure"),
         (&["m1", "m2", "w"], 1, "3 machines with data and 1 witness; tolerates 1 failure"),
-        (
-            &["m1"],
-            0,
-            "3 machines; tolerates 1 failure, but only of machines that do not vote in the registry",
-        ),
+        (&["m1"], 0, "3 machines; tolerates 1 failure, but no failure of a registry member"),
         (
             &["s"],
             0,

@@ -57,8 +57,8 @@ pub(super) fn remedy(observer: &Observer) -> &'static str {
             "wait for the observer to catch up; if this persists, check its log"
         }
         ObserverState::Following | ObserverState::Behind => {
-            "check the observer's log, and that it can reach the ports of the nodes; if it has data, \
-             it continues to serve weak reads"
+            "check the observer's log and its connection to the ports of the nodes; an observer that has data \
+             continues to serve weak reads"
         }
     }
 }

@@ -69,7 +69,7 @@ pub(crate) async fn abandon_data(yes: bool, args: &OperatorArgs) -> Result<Code,
     Operator::new(&client)
         .admin(AdminCommand::AbandonData { incarnation: server.incarnation }, timeout)
         .await?;
-    print_message("done; run `quorate status` to see which node the cluster continues with");
+    print_message("done; run `quorate status` to see which node's data the cluster now uses");
     Ok(Code::Done)
 }
 
@@ -108,7 +108,7 @@ pub(crate) async fn rebuild(args: Rebuild) -> Result<Code, Failure> {
         let damaged =
             if is_whole { "" } else { ", but has lost data, so the rebuild does not rely on it" };
         print_message(&format!(
-            "  {node} at {address} has a log up to {}{damaged}",
+            "  {node} at {address} has log entries up to {}{damaged}",
             status.position
         ));
     }
@@ -162,7 +162,7 @@ async fn check_servers(target: &ClusterTarget, timeout: Duration) -> Result<(), 
         if all.len() > target.addresses.len() || all.iter().any(|it| !it.heard) {
             let all: Vec<_> = all.iter().map(|it| it.address.as_str()).collect();
             return Err(Failure::usage(format!(
-                "the server at {address} is waiting for {}; all of them must be running and listed in \
+                "the server at {address} is waiting for {}; all machines must be running and listed in \
                  --server. If some are permanently lost, {REBUILD_STEPS}",
                 all.join(", ")
             )));

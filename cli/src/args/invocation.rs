@@ -25,7 +25,7 @@ pub(crate) fn parse(words: &[OsString]) -> Result<(Command, Format), clap::Error
     let matches = root.try_get_matches_from(&words).map_err(|error| match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion if may_be_value(&words) => clap::Error::raw(
             ErrorKind::ValueValidation,
-            "nothing was written, because -h and -V ask for the help and the version. To store such a \
+            "nothing was written, because -h and -V are the options for help and version. To store such a \
              value, put @= before it, as in @=-h. To see the help, omit the key\n",
         ),
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {

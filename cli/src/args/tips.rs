@@ -25,7 +25,7 @@ const COMMAND_TIPS: &[(&str, &str)] = &[
     ("agent", "to run one machine of a cluster, use `quorate serve`"),
     ("version", "to print the version, run `quorate --version`"),
     ("config", "to show or change the cluster's settings, use `quorate settings`"),
-    ("kv", "the commands on keys need no `kv`: use `quorate get KEY` or `quorate put KEY VALUE`"),
+    ("kv", "there is no `kv` command; use `quorate get KEY` or `quorate put KEY VALUE`"),
     ("keys scan range", "to list keys, use `list PREFIX`; add --keys to omit the values"),
     ("dbsize count", "to count keys, use `list --count`"),
     ("cat exists", "to read a key, use `read KEY`; it exits with 1 if the key does not exist"),

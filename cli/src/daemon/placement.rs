@@ -162,9 +162,9 @@ fn find_own(cluster: &[String], is_new: bool, resolve: Resolve<'_>) -> Result<St
         // If the name also resolves to other machines, each of them would bootstrap a separate cluster.
         [(name, addresses)] if is_new && !addresses.iter().all(is_local) => {
             return Err(Failure::usage(format!(
-                "{name} also resolves to addresses of other machines; if this name covers all \
-                 machines, add --cluster-size {}. Otherwise, specify this machine's address with \
-                 --advertise",
+                "{name} also resolves to addresses of other machines; if this name resolves to \
+                 all machines of the cluster, add --cluster-size {}. Otherwise, specify this \
+                 machine's address with --advertise",
                 addresses.len()
             ))
             .into());

@@ -213,7 +213,11 @@ impl Watcher<'_> {
             }
             let revision = run.revision();
             if self.args.limit.is_some() {
-                let hint = format!("the cursor {} stays before revision {revision}", self.name);
+                let hint = format!(
+                    "the cursor {} did not advance, so its next reader will receive revision \
+                     {revision} again",
+                    self.name
+                );
                 return Err(failure.hint(hint).into());
             }
             print_message(&format!("revision {revision}: {failure}; trying again in {pause:?}"));

@@ -104,8 +104,8 @@ impl Driver {
             CheckpointReply::Failed(why) => {
                 tracing::error!(
                     why,
-                    "cannot write a checkpoint; the log keeps growing until there is disk space \
-                     for one"
+                    "cannot write a checkpoint; the log keeps growing until a checkpoint can be \
+                     written"
                 );
                 self.give_up_checkpoint();
             }

@@ -77,7 +77,7 @@ pub(super) fn open(directory: DataDirectory, log_segment_bytes: u64) -> Result<O
         tracing::error!(
             %rot,
             kept = ?report.set_aside,
-            "the log lost acknowledged data; this node counts in no quorum until it has copied \
+            "the log lost acknowledged data; this node does not count towards a quorum until it has copied \
              the data from its peers"
         );
     }

@@ -62,8 +62,9 @@ impl Core {
         if !using.is_empty() && using.len() >= others.len() {
             let using: Members = using.into_iter().map(|(node, _)| *node).collect();
             let why = format!(
-                "the cluster needs {using}, which use this certificate; first issue new \
-                 certificates with `quorate certs issue`, and restart those machines one at a time"
+                "at least half of the machines, {using}, use this certificate, so revoking it would \
+                 make the cluster unavailable; first issue new certificates with \
+                 `quorate certs issue`, and restart those machines one at a time"
             );
             return Err(RegistryError::BadCommand { why });
         }

@@ -35,7 +35,7 @@ pub enum Effect {
 pub enum StopReason {
     /// Two servers of a new registry were started with different lists of servers.
     #[error(
-        "this server was started with the server list {0}, but another server with {1}; start all \
+        "this server was started with the server list {0}, but another server was started with {1}; start all \
          servers with the same list"
     )]
     OtherSeats(String, String),

@@ -66,7 +66,7 @@ impl Core {
         } else if !members.contains(coordinator) {
             format!(
                 "the proposed members {members} do not include the coordinator, {coordinator}; a \
-                 coordinator must resign to leave"
+                 coordinator must resign before it can leave"
             )
         } else if members.len() > MEMBERS_MAX {
             format!("{} members are too many; the limit is {MEMBERS_MAX}", members.len())

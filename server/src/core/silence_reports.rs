@@ -39,7 +39,7 @@ impl Core {
             let why = if reporter == active.coordinator {
                 "a coordinator cannot report itself as failed; it must resign".to_owned()
             } else {
-                format!("{reporter} lost acknowledged data, so it counts in no quorum")
+                format!("{reporter} lost acknowledged data, so it does not count towards a quorum")
             };
             return Err(RegistryError::BadProposal { why });
         }

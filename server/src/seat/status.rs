@@ -85,7 +85,8 @@ impl Seat {
                     .to_owned()
             }
             None => format!(
-                "all servers, because the first start needs every one; no response from {}",
+                "all servers, because a new cluster needs every server to start; no response \
+                 from {}",
                 silent.join(", ")
             ),
             Some(_) if silent.is_empty() => "the servers to elect a leader".to_owned(),

@@ -91,7 +91,8 @@ impl EtcdOrigin {
         let why = format!("cannot read from etcd at {}: {error}", self.endpoint);
         let failure = match error {
             SourceError::Unreachable(_) | SourceError::Unavailable(_) => Failure::unavailable(why)
-                .hint("check the URL and that etcd is available; if etcd is slow, raise --timeout"),
+                .hint("check that the URL is correct and that etcd is available; if etcd is \
+                     slow, raise --timeout"),
             SourceError::NotEtcd(_) => Failure::unavailable(why).hint(
                 "check that etcd is running, that this is its client port, and whether it requires \
                  https with --etcd-cacert, --etcd-cert and --etcd-key",
@@ -305,7 +306,7 @@ fn report(snapshot: &Snapshot, format: Format) -> Result<(), Failure> {
     if let Some(shortest) = leases.values().min() {
         print_message(&format!(
             "imported {leased} with a lease; each lease keeps its etcd ID and restarts with its full \
-             TTL. Renew the leases on this cluster, or the first one expires in {shortest:?}",
+             TTL. Renew the leases on this cluster, because the first one expires in {shortest:?}",
             leased = counted(leased, "key")
         ));
     }

@@ -116,7 +116,10 @@ impl Rule {
             _ if bytes.is_empty() => "it is empty".to_owned(),
             _ => format!("byte 0 ({}) or a later byte does not match", character_at(bytes, 0)),
         };
-        Err(format!("{place}; it must fully match {}_pattern {}", self.what, self.pattern))
+        Err(format!(
+            "{place}; all of it must match the setting {}_pattern, which is {}",
+            self.what, self.pattern
+        ))
     }
 }
 

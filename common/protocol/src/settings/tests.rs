@@ -109,8 +109,14 @@ fn any_bytes_by_default_and_a_pattern_for_printable_keys() {
     let long = "k".repeat(1025);
     let table: [(&[u8], &str); 7] = [
         (b"", "it is empty; a key must have at least one byte"),
-        (b"a\nb", r"byte 1 ('\n') does not match; it must fully match key_pattern \P{C}+"),
-        (b"\x00", r"byte 0 ('\0') or a later byte does not match; it must fully match key_pattern"),
+        (
+            b"a\nb",
+            r"byte 1 ('\n') does not match; all of it must match the setting key_pattern, which is \P{C}+",
+        ),
+        (
+            b"\x00",
+            r"byte 0 ('\0') or a later byte does not match; all of it must match the setting key_pattern",
+        ),
         ("é\u{7f}".as_bytes(), r"byte 2 ('\u{7f}') does not match;"),
         (b"ab\xff", "byte 2 (0xff) does not match;"),
         (b"ab\n", r"byte 2 ('\n') does not match;"),
@@ -136,7 +142,10 @@ fn alphanumeric_keys_and_values() {
         patterns.check_value(&Value::from(bad)).unwrap_err();
     }
     let error = patterns.check_value(&Value::from("")).unwrap_err();
-    assert_eq!(error, "it is empty; it must fully match value_pattern [A-Za-z0-9]+");
+    assert_eq!(
+        error,
+        "it is empty; all of it must match the setting value_pattern, which is [A-Za-z0-9]+"
+    );
 }
 
 #[test]

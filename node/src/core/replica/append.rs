@@ -146,8 +146,8 @@ impl Replica {
             .find(|(ours, theirs)| ours != theirs)?;
         Some(format!(
             "the coordinator sent entry {theirs}, but this node has applied {ours}, so its data \
-             belongs to another incarnation of the cluster; move the data directory away to join \
-             as a new node"
+             belongs to another incarnation of the cluster; to join as a new node, start \
+             it with an empty data directory"
         ))
     }
 

@@ -137,7 +137,11 @@ fn a_revoked_certificate_stays_out_and_the_users_next_one_gets_in() {
         machine.refuses("bob", &write, "revoked");
 
         // Revoking the only machine's certificate is rejected, because it could not be undone.
-        machine.refuses("root", &["certs", "revoke", "quorate-certs/first"], "the cluster needs");
+        machine.refuses(
+            "root",
+            &["certs", "revoke", "quorate-certs/first"],
+            "use this certificate",
+        );
     });
 }
 
