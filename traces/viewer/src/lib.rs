@@ -12,14 +12,14 @@
 //! ```
 //! use quorate_trace_viewer::print::{Question, explain};
 //! use quorate_trace_viewer::{Limits, Trace};
-//! use quorate_traces::{Identity, Level, Options, Recorder};
+//! use quorate_traces::{ProcessIdentity, Level, Options, Recorder};
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let dir = tempfile::tempdir()?;
 //! # let dir = dir.path();
 //! // Two processes, here in one program. Each has its own recorder.
-//! let alice = Recorder::start(dir, "alice", Identity::default(), Options::default())?;
-//! let bob = Recorder::start(dir, "bob", Identity::default(), Options::default())?;
+//! let alice = Recorder::start(dir, "alice", ProcessIdentity::default(), Options::default())?;
+//! let bob = Recorder::start(dir, "bob", ProcessIdentity::default(), Options::default())?;
 //!
 //! // Alice sends a message. It carries the stamp, and must not leave before the flush.
 //! let stamp = alice.prepare_send(Level::Debug, "greet", |out| {

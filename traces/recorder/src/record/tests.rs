@@ -127,7 +127,7 @@ fn a_full_disk_ends_the_log_and_is_reported_once() {
     let counting = reports.clone();
     let on_error: OnError = Arc::new(move |message| {
         assert!(
-            message.contains("the trace of n.1 stopped recording") && message.contains("continues")
+            message.contains("stopped recording the trace of n.1") && message.contains("continues")
         );
         counting.fetch_add(1, Ordering::Relaxed);
     });
