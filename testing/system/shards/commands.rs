@@ -67,7 +67,7 @@ fn conditions_under_a_lock(cluster: &Cluster) {
     let held = ["lock", "job", "--", quorate_harness::program()];
     cluster.run_ok(&[&held[..], &["write", "b/locked", "1", "--if-absent"]].concat());
     let again = [&held[..], &["write", "b/locked", "2", "--if-absent"]].concat();
-    fails(cluster, &again, 6, "b/locked is at revision");
+    fails(cluster, &again, 6, "b/locked was last written at revision");
     fails(cluster, &["write", "b/locked", "3", "--holding", "locks/job/1@2"], 6, "lock was lost");
     fails(cluster, &["add", "b/locked", "--holding", "locks/job/1@2"], 6, "lock was lost");
     assert_eq!(ok(cluster, "read b/locked"), "1\n");
