@@ -364,6 +364,13 @@ fn the_dashboard_hides_internal_keys_until_they_are_requested() {
         until(browser, &format!("{tree} === 'web/'"));
         press(browser, "label", "Show internal keys");
         until(browser, &format!("{tree} === 'a/elections/web/'"));
+        // More internal keys than the page skips must not hide the keys after them.
+        let line = |at| format!("{{\"key\":\"b/{at}.spool\",\"value\":\"\"}}\n");
+        std::fs::write(cluster.dir().join("keys"), (0..2_300).map(line).collect::<String>())
+            .unwrap();
+        run_ok(cluster.dir(), &["import", "keys", "--merge"]);
+        press(browser, "label", "Show internal keys");
+        until(browser, &format!("{tree} === 'b/elections/web/'"));
     }
     leader.kill().unwrap();
     leader.wait().unwrap();

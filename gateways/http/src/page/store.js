@@ -4,7 +4,8 @@ import { call } from './ui.js'
 
 // The maximum number of keys and folders that one level of the tree shows.
 const ENTRIES_MAX = 200
-// The maximum number of internal keys that are skipped while listing one level.
+// The maximum number of internal keys that are skipped while listing one level. Further ones are shown, so that they cannot
+// hide the ordinary keys after them.
 const HIDDEN_MAX = 2000
 // The number of keys that one request fetches.
 const PAGE_KEYS = 100
@@ -35,11 +36,11 @@ function isInternal(key, lease) {
 export async function level(prefix, withInternal) {
   const entries = []
   let from = prefix, hidden = 0
-  while (entries.length <= ENTRIES_MAX && hidden <= HIDDEN_MAX) {
+  while (entries.length <= ENTRIES_MAX) {
     const page = await read(`kv?prefix=${encode(prefix)}&from=${encode(from)}&keys_only=true&limit=${PAGE_KEYS}`)
     for (const item of page.items) {
       const whole = keyOf(item)
-      if (!withInternal && isInternal(whole, item.lease)) {
+      if (!withInternal && hidden < HIDDEN_MAX && isInternal(whole, item.lease)) {
         hidden += 1
         continue
       }
