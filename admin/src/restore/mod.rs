@@ -151,10 +151,14 @@ impl Restore<'_> {
         }
         let mut counts = Counts::default();
         let write = async |puts, done| {
-            let hint = format!(
-                "processed {}; to resume, run the command again with {resume} --skip {done}",
-                counted(done, "key")
-            );
+            let hint = match self.is_dry_run {
+                // A real run that skipped these keys would never write them.
+                true => "this was a dry run, so nothing was changed".to_owned(),
+                false => format!(
+                    "processed {}; to resume, run the command again with {resume} --skip {done}",
+                    counted(done, "key")
+                ),
+            };
             self.restore_batch((puts, &ttls), limits_hold, &hint, &mut counts).await
         };
         RestoreSource::new(opened, file)?
@@ -200,7 +204,7 @@ impl Restore<'_> {
                 check_accepted(&put.key, &value, patterns).map_err(|why| {
                     AdminError::refused(format!(
                         "key number {count} of {} ({:.100}) cannot be imported, so nothing was written; {why}\n\
-                         remove that line, or change the setting with `quorate settings set`",
+                         remove that line, or raise the limit with `quorate settings set` if it is a setting",
                         file.display(),
                         put.key.to_string()
                     ))

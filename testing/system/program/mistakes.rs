@@ -85,6 +85,18 @@ fn an_import_identifies_a_refused_key_before_it_writes_anything() {
 }
 
 #[test]
+fn a_failed_dry_run_does_not_advise_skipping_keys() {
+    let fleet = Fleet::founded(1);
+    for name in ["ada", "root"] {
+        succeeds(fleet.command(&["user", "add", name]).env("QUORATE_NEW_PASSWORD", "secret"));
+    }
+    std::fs::write(fleet.dir().join("keys"), r#"{"key":"denied","value":""}"#).unwrap();
+    let mut import = fleet.command(&["import", "keys", "--merge", "--dry-run", "--user", "ada"]);
+    let said = stderr(&import.env("QUORATE_PASSWORD", "secret").output().unwrap());
+    assert!(said.contains("nothing was changed") && !said.contains("--skip"), "{said}");
+}
+
+#[test]
 fn a_password_can_be_replaced_in_a_full_store() {
     let fleet = Fleet::founded(1);
     let user = |command, name, password| {
