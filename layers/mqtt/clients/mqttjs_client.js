@@ -3,7 +3,13 @@
 const assert = require("node:assert/strict");
 const { on, once } = require("node:events");
 const fs = require("node:fs");
+const { promisify } = require("node:util");
 const mqtt = require("mqtt");
+
+// MQTT.js 4, which Debian 12 ships, has only callbacks.
+for (const method of ["publish", "subscribe", "end"]) {
+  mqtt.MqttClient.prototype[`${method}Async`] ??= promisify(mqtt.MqttClient.prototype[method]);
+}
 
 const ports = process.env.PORTS.split(" ");
 const certs = process.env.CERTS;
