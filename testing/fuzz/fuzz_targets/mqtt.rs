@@ -176,7 +176,9 @@ fuzz_target!(|data: &[u8]| {
             is_open = true;
             let who = Principal::Unknown;
             let address = ([127, 0, 0, 1], 1).into();
-            let hello = Hello { who, address, version: codec.version(), connect };
+            let version = codec.version();
+            let limits = Default::default();
+            let hello = Hello { who, address, version, connect, limits, is_upgraded: true };
             gateway.codecs.insert(id, codec);
             gateway.step(Input::Connected(id, Box::new(hello)));
         } else if let Some(codec) = gateway.codecs.get_mut(&id).filter(|_| is_open) {

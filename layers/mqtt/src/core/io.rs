@@ -8,6 +8,7 @@ use quorate_protocol::ids::Revision;
 use quorate_protocol::rpc::kv::RightsReply;
 use quorate_protocol::time::{Millis, Moment, Timestamp};
 use rmqtt_codec::v5::{Connect, DisconnectReasonCode, Packet};
+use serde::{Deserialize, Serialize};
 
 use super::records::SessionId;
 pub use crate::codec::Version;
@@ -43,6 +44,20 @@ pub struct Hello {
     pub address: SocketAddr,
     pub version: Version,
     pub connect: Connect,
+    pub limits: UserLimits,
+    /// Whether `quorate upgrade finish` has run, so that no gateway of release 1.0 can be the router.
+    pub is_upgraded: bool,
+}
+
+/// The limits that an administrator has set for one user. `None` leaves only the limits that apply to every user.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UserLimits {
+    /// The maximum number of open connections, on all gateways together.
+    pub connections: Option<u32>,
+    /// The maximum number of persistent sessions, online or offline.
+    pub sessions: Option<u32>,
+    /// The maximum number of subscriptions of each session.
+    pub subscriptions: Option<u32>,
 }
 
 #[derive(Debug)]

@@ -57,7 +57,7 @@ pub use connection::{RECEIVE_MAX, refusal};
 pub use counts::{Counts, Dropped, Gauges};
 pub use io::{
     Call, Caller, Clock, ConnectionId, Effect, Failure, Hello, Input, LogLimits, PACKET_BYTES_MAX,
-    Reply, Request, Version,
+    Reply, Request, UserLimits, Version,
 };
 pub use mirror::{Mirror, MqttSession, Stored};
 pub use subscriptions::{Subscription, Subscriptions};

@@ -18,7 +18,7 @@ use super::outbox::{Outbox, State};
 use super::websocket;
 use super::wire::{Event, Wire};
 use crate::codec::{self, BadConnect, Codec};
-use crate::core::{ConnectionId, Hello, Input, PACKET_BYTES_MAX, refusal};
+use crate::core::{ConnectionId, Hello, Input, PACKET_BYTES_MAX, UserLimits, refusal};
 
 /// The maximum size of a CONNECT, including its will. The limit is low because unauthenticated clients can send one.
 const CONNECT_BYTES_MAX: usize = 16 << 10;
@@ -74,8 +74,14 @@ async fn admit(port: &Port, wire: &mut Wire, visitor: &Visitor) -> Option<Device
         Ok((codec, connect)) => match wait_and_log_in(gateway, &connect, peer, visitor).await {
             Ok(who) => {
                 visitor.acts_as(&who);
-                let hello =
-                    Hello { who, address: visitor.address, version: codec.version(), connect };
+                let hello = Hello {
+                    who,
+                    address: visitor.address,
+                    version: codec.version(),
+                    connect,
+                    limits: UserLimits::default(),
+                    is_upgraded: false,
+                };
                 return Some(Device::new(gateway.clone(), codec, hello));
             }
             Err(reason) => (codec, reason),

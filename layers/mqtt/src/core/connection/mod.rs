@@ -100,7 +100,7 @@ impl Connection {
         hello: Hello,
         shared: &Shared,
     ) -> Result<Self, ConnectAckReason> {
-        let Hello { who, address, version, connect } = hello;
+        let Hello { who, address, version, connect, .. } = hello;
         let assigned = || format!("auto-{:x}-{}", shared.lease.0, id.0);
         let client_id =
             if connect.client_id.is_empty() { assigned() } else { connect.client_id.to_string() };

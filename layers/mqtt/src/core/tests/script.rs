@@ -20,7 +20,7 @@ use rmqtt_codec::v5::{
 
 use super::rig::{Device, Held, PREFIX, Rig};
 use crate::core::records::{self, Head};
-use crate::core::{ConnectionId, Dropped, Failure, Hello, Input, LogLimits, Version};
+use crate::core::{ConnectionId, Dropped, Failure, Hello, Input, LogLimits, UserLimits, Version};
 
 const PASSWORD: Option<Password> =
     Some(Password { salt: ClusterId(1), hash: PasswordHash([0; 32]) });
@@ -86,7 +86,9 @@ impl Rig {
             Principal::user(user, Proof::Password(set_at))
         });
         let version = if args.flag("v3") { Version::V3 } else { Version::V5 };
-        let hello = Hello { who, address: ([127, 0, 0, 1], 1).into(), version, connect };
+        let address = ([127, 0, 0, 1], 1).into();
+        let limits = UserLimits::default();
+        let hello = Hello { who, address, version, connect, limits, is_upgraded: true };
         let id = ConnectionId(self.devices.len() as u64);
         self.give(&gateway, Input::Connected(id, Box::new(hello)));
         self.devices.push(Device { name, gateway, is_stalled: false });

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
-use quorate_mqtt::core::{ConnectionId, Hello, Input};
+use quorate_mqtt::core::{ConnectionId, Hello, Input, UserLimits};
 use rmqtt_codec::v5::{Disconnect, DisconnectReasonCode, Packet};
 
 use super::{Event, Run, World};
@@ -74,6 +74,8 @@ impl World {
             address: SocketAddr::from(([127, 0, 0, 1], 1)),
             version: device.traits.version,
             connect: device.connect(id, &mut self.rng),
+            limits: UserLimits::default(),
+            is_upgraded: true,
         };
         self.checks.history.devices[number].dialed_at = self.cluster.store.revision();
         let is_clean = hello.connect.clean_start;
