@@ -6,11 +6,11 @@
 mod quirks;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use bytestring::ByteString;
 use rmqtt_codec::error::DecodeError;
 use rmqtt_codec::types::{Publish, QoS};
 use rmqtt_codec::v3;
 use rmqtt_codec::v5::{self, ConnectAckReason, DisconnectReasonCode, Packet, SubscribeAckReason};
-use rmqtt_codec::version::{ProtocolVersion, VersionCodec};
 use tokio_util::codec::{Decoder as _, Encoder as _};
 
 /// The session expiry interval that means "never expires".
@@ -18,6 +18,9 @@ pub const NEVER: u32 = u32::MAX;
 
 /// The first byte of a CONNECT.
 pub(crate) const CONNECT: u8 = 0x10;
+
+/// The bit of the protocol level with which a Mosquitto bridge identifies itself (its option `try_private`).
+const BRIDGE: u8 = 0x80;
 
 /// The minimum payload size at which subscribers share one copy of the payload. Smaller payloads are copied.
 const SHARED_BYTES_MIN: usize = 4 << 10;
@@ -76,7 +79,14 @@ pub enum BadConnect {
 
 /// The encoding of one connection.
 #[derive(Debug)]
-pub enum Codec {
+pub struct Codec {
+    parser: Parser,
+    /// Whether the client is an MQTT 3 bridge. A bridge that uses MQTT 5 sets its own subscription options.
+    is_bridge: bool,
+}
+
+#[derive(Debug)]
+enum Parser {
     V3(v3::Codec),
     /// The MQTT 5 codec, which remembers whether the device has requested reason strings.
     V5(v5::Codec),
@@ -85,10 +95,11 @@ pub enum Codec {
 impl Codec {
     #[must_use]
     pub fn new(version: Version) -> Self {
-        match version {
-            Version::V3 => Self::V3(v3::Codec::default()),
-            Version::V5 => Self::V5(v5::Codec::default()),
-        }
+        let parser = match version {
+            Version::V3 => Parser::V3(v3::Codec::default()),
+            Version::V5 => Parser::V5(v5::Codec::default()),
+        };
+        Self { parser, is_bridge: false }
     }
 
     /// Decodes the first packet of a connection, which determines the protocol version.
@@ -96,20 +107,22 @@ impl Codec {
     /// # Errors
     /// Fails unless the packet is an acceptable CONNECT.
     pub fn connect(packet: &[u8]) -> Result<(Self, v5::Connect), BadConnect> {
-        let mut codec = match VersionCodec.decode(&mut packet.into()) {
-            Ok(Some(ProtocolVersion::MQTT3)) => Self::new(Version::V3),
-            Ok(Some(ProtocolVersion::MQTT5)) => Self::new(Version::V5),
-            Err(DecodeError::InvalidProtocol)
-                if packet.windows(6).take(6).any(|it| it == b"\0\x04MQTT") =>
-            {
-                return Err(BadConnect::Refused(
-                    Self::new(Version::V3),
-                    ConnectAckReason::UnsupportedProtocolVersion,
-                ));
+        let (name, level_at) = protocol_name(packet).ok_or(BadConnect::Malformed)?;
+        let level = *packet.get(level_at).ok_or(BadConnect::Malformed)?;
+        let is_bridge = level & BRIDGE != 0;
+        let version = match (name, level & !BRIDGE) {
+            (b"MQIsdp", 3) | (b"MQTT", 4) => Version::V3,
+            (b"MQTT", 5) if !is_bridge => Version::V5,
+            (b"MQIsdp" | b"MQTT", _) => {
+                let reason = ConnectAckReason::UnsupportedProtocolVersion;
+                return Err(BadConnect::Refused(Self::new(Version::V3), reason));
             }
-            Ok(None) | Err(_) => return Err(BadConnect::Malformed),
+            _ => return Err(BadConnect::Malformed),
         };
-        match codec.decode_or_explain(packet) {
+        let mut codec = Self { is_bridge, ..Self::new(version) };
+        let mut standard = packet.to_vec();
+        standard[level_at] &= !BRIDGE;
+        match codec.decode_or_explain(&standard) {
             Ok(Packet::Connect(connect)) => Ok((codec, *connect)),
             Err(DecodeError::InvalidClientId) => {
                 Err(BadConnect::Refused(codec, ConnectAckReason::ClientIdentifierNotValid))
@@ -120,9 +133,9 @@ impl Codec {
 
     #[must_use]
     pub fn version(&self) -> Version {
-        match self {
-            Self::V3(_) => Version::V3,
-            Self::V5(_) => Version::V5,
+        match self.parser {
+            Parser::V3(_) => Version::V3,
+            Parser::V5(_) => Version::V5,
         }
     }
 
@@ -145,11 +158,13 @@ impl Codec {
         let mut bytes = BytesMut::with_capacity(packet.len() + 5);
         bytes.extend_from_slice(packet);
         quirks::correct(&mut bytes, self.version())?;
-        match self {
-            Self::V3(codec) => codec.decode(&mut bytes)?.and_then(|(packet, _)| from_v3(packet)),
-            Self::V5(codec) => codec.decode(&mut bytes)?.map(|(packet, _)| packet),
-        }
-        .ok_or(DecodeError::MalformedPacket)
+        let packet = match &mut self.parser {
+            Parser::V3(codec) => {
+                codec.decode(&mut bytes)?.and_then(|(packet, _)| from_v3(packet, self.is_bridge))
+            }
+            Parser::V5(codec) => codec.decode(&mut bytes)?.map(|(packet, _)| packet),
+        };
+        packet.filter(|packet| !quirks::has_null(packet)).ok_or(DecodeError::MalformedPacket)
     }
 
     /// Encodes a packet for a device, and appends it to `out`. A large payload is not copied into `out`. Instead it is
@@ -181,12 +196,20 @@ impl Codec {
     }
 
     fn encode_whole(&mut self, packet: Packet, out: &mut BytesMut) {
-        let encoded = match self {
-            Self::V3(codec) => to_v3(packet).map_or(Ok(()), |packet| codec.encode(packet, out)),
-            Self::V5(codec) => codec.encode(packet, out),
+        let encoded = match &mut self.parser {
+            Parser::V3(codec) => to_v3(packet).map_or(Ok(()), |packet| codec.encode(packet, out)),
+            Parser::V5(codec) => codec.encode(packet, out),
         };
         encoded.expect("the core sends only strings that fit, and ids where they belong");
     }
+}
+
+/// Returns the protocol name of a CONNECT, and the offset of the protocol level that follows the name.
+fn protocol_name(packet: &[u8]) -> Option<(&[u8], usize)> {
+    let (header, _) = variable_integer(packet.strip_prefix(&[CONNECT])?).ok()??;
+    let name_at = 1 + header;
+    let level_at = quirks::after_string(packet, name_at)?;
+    Some((packet.get(name_at + 2..level_at)?, level_at))
 }
 
 /// Returns the size of the properties of an MQTT 5 PUBLISH.
@@ -209,7 +232,7 @@ pub(crate) fn publish_bytes(publish: &Publish) -> usize {
 }
 
 /// Converts an MQTT 3 packet to MQTT 5. Returns `None` for a packet that only a broker is allowed to send.
-fn from_v3(packet: v3::Packet) -> Option<Packet> {
+fn from_v3(packet: v3::Packet, is_bridge: bool) -> Option<Packet> {
     let ack = |packet_id| v5::PublishAck { packet_id, ..Default::default() };
     let ack2 = |packet_id| v5::PublishAck2 { packet_id, ..Default::default() };
     Some(match packet {
@@ -220,14 +243,18 @@ fn from_v3(packet: v3::Packet) -> Option<Packet> {
         v3::Packet::PublishRelease { packet_id } => Packet::PublishRelease(ack2(packet_id)),
         v3::Packet::PublishComplete { packet_id } => Packet::PublishComplete(ack2(packet_id)),
         v3::Packet::Subscribe { packet_id, topic_filters } => {
-            let options = |qos| v5::SubscriptionOptions {
-                qos,
-                no_local: false,
-                retain_as_published: false,
-                retain_handling: v5::RetainHandling::AtSubscribe,
+            // A bridge must not get its own messages back, and needs the retain flag to pass it on.
+            let with_options = |(filter, qos): (ByteString, QoS)| {
+                let options = v5::SubscriptionOptions {
+                    qos,
+                    // MQTT 5 forbids this option on a shared subscription.
+                    no_local: is_bridge && !filter.starts_with("$share/"),
+                    retain_as_published: is_bridge,
+                    retain_handling: v5::RetainHandling::AtSubscribe,
+                };
+                (filter, options)
             };
-            let topic_filters =
-                topic_filters.into_iter().map(|(filter, qos)| (filter, options(qos))).collect();
+            let topic_filters = topic_filters.into_iter().map(with_options).collect();
             Packet::Subscribe(v5::Subscribe {
                 packet_id,
                 id: None,

@@ -17,11 +17,11 @@ use crate::device_commands::{Guarded, login};
 const RETAINED: u16 = 1_500;
 
 /// A Mosquitto process. When dropped, it is stopped and saves its messages.
-struct Mosquitto(Process);
+pub(crate) struct Mosquitto(Process);
 
 impl Mosquitto {
     /// Starts Mosquitto. Returns `None` if it is not installed.
-    fn start(dir: &Path, port: u16, more: &str) -> Option<Self> {
+    pub(crate) fn start(dir: &Path, port: u16, more: &str) -> Option<Self> {
         let config = format!(
             "user root\nlistener {port} 127.0.0.1\nallow_anonymous true\npersistence true\n{more}"
         );

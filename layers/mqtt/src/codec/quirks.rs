@@ -1,15 +1,20 @@
-//! Corrects packets before decoding, in the cases where the library deviates from the MQTT standard.
+//! Corrects or rejects packets in the cases where the library deviates from the MQTT standard.
 
 use rmqtt_codec::error::DecodeError;
+use rmqtt_codec::v5::Packet;
 
 use super::{CONNECT, Version, variable_integer};
 
 const SUBSCRIBE: u8 = 0x82;
+const PINGREQ: u8 = 0xc0;
+const DISCONNECT: u8 = 0xe0;
 
 /// Flags of a CONNECT.
 const CLEAN_START: u8 = 0x02;
 const WILL: u8 = 0x04;
 const WILL_OPTIONS: u8 = 0x38;
+const PASSWORD: u8 = 0x40;
+const USER_NAME: u8 = 0x80;
 
 /// The offset of the flags in an MQTT 5 CONNECT. They follow the protocol name and level.
 const FLAGS_AT: usize = 7;
@@ -26,9 +31,11 @@ pub(super) fn correct(packet: &mut [u8], version: Version) -> Result<(), DecodeE
     let body = &mut rest[header..];
     let is_malformed = match (version, first) {
         (Version::V3, SUBSCRIBE) => has_reserved_bits(body),
+        (_, PINGREQ) | (Version::V3, DISCONNECT) => !body.is_empty(),
+        (Version::V3, CONNECT) => connect_length(body, version) != Some(body.len()),
         (Version::V5, CONNECT) => {
             correct_connect(body);
-            body.get(FLAGS_AT).is_some_and(|flags| flags & WILL == 0 && flags & WILL_OPTIONS != 0)
+            connect_length(body, version) != Some(body.len())
         }
         (Version::V5, 0x30..=0x3f) => {
             let id_bytes = if first & 0b110 == 0 { 0 } else { 2 };
@@ -40,6 +47,62 @@ pub(super) fn correct(packet: &mut [u8], version: Version) -> Result<(), DecodeE
         _ => false,
     };
     if is_malformed { Err(DecodeError::MalformedPacket) } else { Ok(()) }
+}
+
+/// Returns the length that the body of a CONNECT must have according to its flags. Returns `None` if the flags
+/// contradict each other, or if a field is missing.
+fn connect_length(body: &[u8], version: Version) -> Option<usize> {
+    // The protocol name and level precede the flags, and the keep-alive follows them.
+    let flags_at = after_string(body, 0)? + 1;
+    let flags = *body.get(flags_at)?;
+    let has = |flag: u8| flags & flag != 0;
+    if has(WILL_OPTIONS) && !has(WILL) {
+        return None;
+    }
+    // MQTT 5 allows a password without a user name.
+    if version == Version::V3 && has(PASSWORD) && !has(USER_NAME) {
+        return None;
+    }
+    let after_properties = |at: usize| match version {
+        Version::V3 => Some(at),
+        Version::V5 => {
+            let (header, length) = variable_integer(body.get(at..)?).ok()??;
+            Some(at + header + length)
+        }
+    };
+    let client_id_at = after_properties(flags_at + 3)?;
+    let mut at = after_string(body, client_id_at)?;
+    if has(WILL) {
+        let topic_at = after_properties(at)?;
+        let payload_at = after_string(body, topic_at)?;
+        at = after_string(body, payload_at)?;
+    }
+    for field in [USER_NAME, PASSWORD] {
+        if has(field) {
+            at = after_string(body, at)?;
+        }
+    }
+    Some(at)
+}
+
+/// Returns whether a string contains U+0000, which makes a packet malformed. The core checks the strings that it stores
+/// or forwards, such as client ids, topics and the properties of messages. This function checks all others.
+pub(super) fn has_null(packet: &Packet) -> bool {
+    let (texts, user_properties) = match packet {
+        Packet::Connect(it) => ([&it.username, &it.auth_method], &it.user_properties),
+        Packet::Subscribe(it) => ([&None, &None], &it.user_properties),
+        Packet::Unsubscribe(it) => ([&None, &None], &it.user_properties),
+        Packet::PublishAck(it) | Packet::PublishReceived(it) => {
+            ([&it.reason_string, &None], &it.properties)
+        }
+        Packet::PublishRelease(it) | Packet::PublishComplete(it) => {
+            ([&it.reason_string, &None], &it.properties)
+        }
+        Packet::Disconnect(it) => ([&it.reason_string, &it.server_reference], &it.user_properties),
+        _ => return false,
+    };
+    let pairs = user_properties.iter().flat_map(|(name, value)| [name, value]);
+    texts.into_iter().flatten().chain(pairs).any(|text| text.contains('\0'))
 }
 
 /// Returns whether an MQTT 3 SUBSCRIBE sets option bits other than the QoS.
@@ -97,7 +160,7 @@ fn correct_expiry(body: &mut [u8], mut at: usize) -> Option<()> {
 }
 
 /// Returns the end offset of the string that starts at `at`. The offset may be beyond the end of `bytes`.
-fn after_string(bytes: &[u8], at: usize) -> Option<usize> {
+pub(super) fn after_string(bytes: &[u8], at: usize) -> Option<usize> {
     let length = u16::from_be_bytes(*bytes.get(at..)?.first_chunk()?);
     Some(at + 2 + usize::from(length))
 }
@@ -105,8 +168,6 @@ fn after_string(bytes: &[u8], at: usize) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use std::num::NonZeroU32;
-
-    use rmqtt_codec::v5::Packet;
 
     use super::*;
     use crate::codec::Codec;
