@@ -50,7 +50,7 @@ impl Assembly<'_> {
         move || quorate_gateway::connect(&servers, &cluster, &node)
     }
 
-    /// Adds metrics and a section of the dashboard.
+    /// Adds metrics, a readiness check and a section of the dashboard.
     pub fn extend_http(&mut self, extension: impl Extension + 'static) {
         self.added.extensions.push(Arc::new(extension));
     }

@@ -41,8 +41,8 @@ async fn own_status(gateway: &Gateway) -> Result<NodeStatus, String> {
         .map_err(|why| why.to_string())
 }
 
-/// Checks that this machine's node is a member or an observer, that the node accepts requests, and that no thread is
-/// hung.
+/// Checks that this machine's node is a member or an observer, that the node accepts requests, that no thread is
+/// hung, and that each layer is ready.
 async fn check_ready(gateway: &Gateway) -> Result<(), String> {
     gateway.config.progress.check()?;
     let status = own_status(gateway).await?;
@@ -61,7 +61,8 @@ async fn check_ready(gateway: &Gateway) -> Result<(), String> {
     let serving =
         Operator::new(&gateway.client).check_serving(&gateway.config.node, CLUSTER_TIMEOUT).await;
     let who = if role == Role::Observer { "observer" } else { "node" };
-    serving.map_err(|why| format!("the {who} is unavailable: {why}"))
+    serving.map_err(|why| format!("the {who} is unavailable: {why}"))?;
+    gateway.config.extensions.iter().try_for_each(|extension| extension.check_ready())
 }
 
 /// Requests `/readyz` at an address. Returns the reason if that machine is not ready.

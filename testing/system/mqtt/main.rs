@@ -13,4 +13,5 @@ mod conformance;
 mod expiry;
 mod keys;
 mod operating;
+mod readiness;
 mod websocket;

@@ -112,6 +112,10 @@ impl Extension for Dashboard {
         }
     }
 
+    fn check_ready(&self) -> Result<(), String> {
+        self.monitor.as_ref().map_or(Ok(()), Monitor::check_ready)
+    }
+
     fn section(&self) -> Section {
         Section {
             name: "devices",

@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::calls;
 use super::outbox::{Outbox, State};
+use super::readiness::Readiness;
 use crate::core::{Broker, Call, Clock, ConnectionId, Counts, Effect, Gauges, Input};
 
 /// The time that a graceful shutdown waits for the gateway to revoke its lease. The timeout is needed because the
@@ -35,6 +36,7 @@ pub struct Monitor {
     hub: Arc<Mutex<Hub>>,
     /// Set when the process is stopping. The gateway holds a receiver for as long as it has a lease.
     is_leaving: watch::Sender<bool>,
+    readiness: Readiness,
 }
 
 #[derive(Debug, Default)]
@@ -61,6 +63,11 @@ impl Monitor {
         counts.refused += hub.refused;
         counts.malformed += hub.malformed;
         (counts, hub.broker.as_ref().map(Broker::gauges))
+    }
+
+    /// Fails with a reason if the broker has stopped or is frozen. Never waits for the broker's lock.
+    pub fn check_ready(&self) -> Result<(), String> {
+        self.readiness.check(std::time::Instant::now())
     }
 
     /// Disconnects all devices, stops accepting new ones, and revokes the gateway's lease. The devices then move to
@@ -116,6 +123,10 @@ impl Gateway {
     /// Returns a receiver that signals a graceful shutdown. The shutdown waits until all receivers are dropped.
     pub(super) fn leaving(&self) -> watch::Receiver<bool> {
         self.hub.is_leaving.subscribe()
+    }
+
+    pub(super) fn readiness(&self) -> &Readiness {
+        &self.hub.readiness
     }
 
     pub(super) fn is_leaving(&self) -> bool {

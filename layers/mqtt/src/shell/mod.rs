@@ -5,6 +5,7 @@
 //! * `calls`: the core's calls to the store.
 //! * `hub`: holds the broker behind a lock, and carries out its effects.
 //! * `runs`: runs successive brokers, each with its own lease and feed.
+//! * `readiness`: the broker's part of `/readyz`.
 //! * `login`: authenticates devices.
 //! * `websocket`, `wire`: read and write the bytes of a connection.
 //! * `device`: the task for one connection.
@@ -13,6 +14,7 @@ mod outbox;
 mod calls;
 mod hub;
 mod runs;
+mod readiness;
 mod login;
 mod websocket;
 mod wire;
@@ -77,6 +79,7 @@ pub async fn serve(
     tokio::select! {
         Some(Err(panicked)) = ports.join_next() => Err(panicked.into()),
         never = gateway.run_timers() => Ok(never),
+        never = gateway.readiness().beat() => Ok(never),
         never = runs::run_brokers(&gateway) => Ok(never),
     }
 }

@@ -80,6 +80,7 @@ pub(super) async fn run_brokers(gateway: &Gateway) -> Infallible {
                 () = send_away(gateway, &mut leaving) => None,
             };
             gateway.stop();
+            gateway.readiness().set_stopped(why.as_deref().unwrap_or("the machine is stopping"));
             if why.is_none() {
                 // If the revocation fails, the lease expires by itself.
                 let _ = lease.revoke().await;
@@ -149,6 +150,7 @@ async fn wait_for_prefix(gateway: &Gateway) {
         let options = ReadOptions::default().level(Level::Weak).timeout(LOOK_INTERVAL);
         let found = gateway.client.query(Txn::of([Operation::Get(get)]), options).await;
         let Err(Error::Failed(why)) = found else { return };
+        gateway.readiness().set_unused();
         if Instant::now() >= log_at {
             log_at = Instant::now() + ELSEWHERE_LOG_INTERVAL;
             tracing::error!(
@@ -216,6 +218,7 @@ async fn run(gateway: &Gateway, lease: &mut Lease, standing: &mut Receiver<Stand
         let prefix = mirror.prefix().to_owned();
         let limits = gateway.node.with_standing(|it| limits_of(&it.settings));
         gateway.start(|counts| Broker::new(node, lease_id, mirror, limits, counts));
+        gateway.readiness().set_running(LEASE_TTL);
         feed(gateway, &prefix, after).await
     };
     tokio::select! {
