@@ -27,7 +27,7 @@ use crate::relayed::{ConnectionOrigin, Handshakes};
 use crate::relaying::Relay;
 use crate::service::Service;
 use crate::socket::{move_here, tcp_of};
-use crate::tls::{Audience, Socket, into_tcp};
+use crate::tls::{Socket, into_tcp};
 use quorate_protocol::access::{Name, Principal, User};
 use quorate_protocol::ids::{ClusterId, DiskId};
 use quorate_protocol::since::supports;
@@ -168,7 +168,7 @@ impl Acceptor {
     ) -> Result<Outcome, AcceptError> {
         let cluster = &self.policy.cluster;
         let tls = cluster.credentials().tls.as_deref();
-        let (mut stream, peer) = secure(stream, origin, tls, Audience::Programs).await?;
+        let (mut stream, peer) = secure(stream, origin, tls).await?;
         let answering = self.answer_hello(&mut stream, origin, peer);
         let (hello, purpose) = in_time(origin, answering).await??;
         let (slot, peer) = match purpose {

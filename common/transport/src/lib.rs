@@ -91,6 +91,7 @@
 //! # Features
 //!
 //! * `server`: enables the accepting side. A client needs only the dialing side, and builds without this feature.
+//! * `devices`: adds a port for large numbers of slow devices, with limits of its own.
 //! * `trace`: lets a process be traced.
 //!
 //! # Resource limits
@@ -159,6 +160,8 @@ pub mod relaying;
 mod relayed;
 #[cfg(feature = "server")]
 pub mod port;
+#[cfg(feature = "devices")]
+pub mod devices;
 #[cfg(feature = "server")]
 pub mod accept;
 #[cfg(feature = "server")]

@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
@@ -37,15 +36,11 @@ pub const HANDSHAKES_MAX: usize = 128;
 const STEP_TIMEOUT: Duration = Duration::from_millis(HELLO_TIMEOUT_MS);
 
 /// The pause after the system failed to accept a connection (out of file descriptors, mostly).
-const PAUSE: Duration = Duration::from_millis(50);
+pub(crate) const PAUSE: Duration = Duration::from_millis(50);
 
 /// The grace period during which newer connections cannot abort a TLS handshake. Many clients reconnect at once after a
 /// restart, and they should queue instead of aborting one another.
 const HANDSHAKE_GRACE: Duration = Duration::from_millis(500);
-
-/// The idle time before the first TCP keepalive probe to a device. It is long because a device may sleep to save its
-/// battery.
-const DEVICE_IDLE: Duration = Duration::from_secs(30 * 60);
 
 pub(crate) const REVOKED: &str = "the peer's certificate is revoked";
 
@@ -202,32 +197,12 @@ pub async fn serve_each<S: Future<Output = ()> + Send + 'static>(
     connections_max: usize,
     serve: impl Fn(Socket, Arc<Visitor>) -> S,
 ) -> Infallible {
-    serve_audience(Audience::Programs, listener, tls, connections_max, serve).await
-}
-
-/// Like [`serve_each`], but for devices, which may only support TLS 1.2 and may be idle for a long time.
-pub async fn serve_devices<S: Future<Output = ()> + Send + 'static>(
-    listener: TcpListener,
-    tls: Option<Arc<Tls>>,
-    connections_max: usize,
-    serve: impl Fn(Socket, Arc<Visitor>) -> S,
-) -> Infallible {
-    serve_audience(Audience::Devices, listener, tls, connections_max, serve).await
-}
-
-async fn serve_audience<S: Future<Output = ()> + Send + 'static>(
-    audience: Audience,
-    listener: TcpListener,
-    tls: Option<Arc<Tls>>,
-    connections_max: usize,
-    serve: impl Fn(Socket, Arc<Visitor>) -> S,
-) -> Infallible {
     let limit = ConnectionLimit::new(connections_max, true);
     let mut port = Port::new(listener, HANDSHAKE_GRACE);
     let handshake = |stream, dialer| {
         let tls = tls.clone();
         async move {
-            let (socket, peer) = secure(stream, dialer, tls.as_deref(), audience).await?;
+            let (socket, peer) = secure(stream, dialer, tls.as_deref()).await?;
             Ok((socket, peer.ok_or_else(|| AcceptError::audit(dialer, REVOKED))?, dialer))
         }
     };
@@ -260,24 +235,27 @@ pub(crate) async fn secure(
     stream: TcpStream,
     dialer: impl Display + Copy,
     tls: Option<&Tls>,
-    audience: Audience,
 ) -> Result<(Socket, Option<Principal>), AcceptError> {
     prepare(&stream)?;
-    if audience == Audience::Devices {
-        let probes = TcpKeepalive::new().with_time(DEVICE_IDLE).with_interval(DEVICE_IDLE / 30);
-        SockRef::from(&stream).set_tcp_keepalive(&probes)?;
-    }
     let Some(tls) = tls else { return Ok((Socket::Left(stream), Some(Principal::Unknown))) };
-    let (error, stream) = match in_time(dialer, tls.accept(stream, audience)).await? {
-        Ok(secured) => return Ok(secured),
-        Err(failed) => failed,
-    };
-    let refusal = match tls::explain(&error) {
+    match in_time(dialer, tls.accept(stream, Audience::Programs)).await? {
+        Ok(secured) => Ok(secured),
+        Err((error, stream)) => Err(refuse(stream, dialer, tls::explain(&error)).await),
+    }
+}
+
+/// Ends a connection whose TLS handshake has failed. `why` is `None` if the dialer has hung up.
+pub(crate) async fn refuse(
+    stream: TcpStream,
+    dialer: impl Display,
+    why: Option<String>,
+) -> AcceptError {
+    let refusal = match why {
         Some(why) => AcceptError::audit(dialer, format_args!("the TLS handshake failed: {why}")),
         None => AcceptError::new(dialer, "the peer closed the connection"),
     };
     let _ = timeout(STEP_TIMEOUT, drain(stream)).await;
-    Err(refusal)
+    refusal
 }
 
 /// Limits the time of one step of a handshake.

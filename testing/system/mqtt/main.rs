@@ -11,6 +11,7 @@ mod access;
 mod bounds;
 mod conformance;
 mod expiry;
+mod handshakes;
 mod keys;
 mod operating;
 mod readiness;

@@ -23,9 +23,6 @@ pub use self::command::device;
 use crate::shell::{Listener, Monitor, serve};
 use crate::{PORT, TLS_PORT};
 
-/// The maximum number of connections per port.
-const CONNECTIONS_MAX: usize = 32_768;
-
 /// The MQTT layer. Without an address, it opens no port, and only shows the cluster's devices in the dashboard.
 #[derive(Clone, Debug, Default, Args)]
 pub struct Mqtt {
@@ -83,7 +80,7 @@ impl Mqtt {
         let files = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize);
         let of_relay = 2 * quorate_transport::relaying::connections_max(files);
         let spare = files.saturating_sub(4_096 + of_relay).max(files / 4);
-        let connections_max = (spare / ports.len()).min(CONNECTIONS_MAX);
+        let sockets_max = spare / ports.len();
         let connect = assembly.connector();
         let node = assembly.node.clone();
         let monitor = Monitor::default();
@@ -92,7 +89,7 @@ impl Mqtt {
             let mut listeners = Vec::new();
             for (port, tls, needs_login) in ports {
                 let socket = port.into_listener()?;
-                listeners.push(Listener { socket, tls, needs_login, connections_max });
+                listeners.push(Listener { socket, tls, needs_login, sockets_max });
             }
             match serve(listeners, connect()?, node, monitor).await? {}
         })?;

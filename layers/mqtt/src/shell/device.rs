@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::{Buf as _, BytesMut};
 use quorate_protocol::access::Principal;
 use quorate_transport::budget::{Budget, Held};
-use quorate_transport::port::Visitor;
+use quorate_transport::devices::{DeviceVisitor, HANDSHAKE_TIMEOUT};
 use quorate_transport::tls::Socket;
 use rmqtt_codec::v5::{Connect, ConnectAckReason, DisconnectReasonCode};
 use tokio::sync::Notify;
@@ -23,8 +23,8 @@ use crate::core::{ConnectionId, Hello, Input, PACKET_BYTES_MAX, UserLimits, refu
 /// The maximum size of a CONNECT, including its will. The limit is low because unauthenticated clients can send one.
 const CONNECT_BYTES_MAX: usize = 16 << 10;
 
-/// The timeout for receiving a device's CONNECT.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for receiving a device's CONNECT. It can be long, because a full port evicts silent connections.
+const CONNECT_TIMEOUT: Duration = HANDSHAKE_TIMEOUT;
 
 /// The timeouts for this gateway to become ready, and for a device's login. After either, the device should try another
 /// gateway.
@@ -51,7 +51,7 @@ pub(super) struct Port {
     pub(super) nobody: Principal,
 }
 
-pub(super) async fn serve(port: Arc<Port>, socket: Socket, visitor: Arc<Visitor>) {
+pub(super) async fn serve(port: Arc<Port>, socket: Socket, visitor: Arc<DeviceVisitor>) {
     let mut wire = Wire::new(socket);
     // Box this future, because it is large and this task may live for months.
     if let Some(mut device) = Box::pin(admit(&port, &mut wire, &visitor)).await
@@ -63,7 +63,7 @@ pub(super) async fn serve(port: Arc<Port>, socket: Socket, visitor: Arc<Visitor>
 }
 
 /// Reads the CONNECT, logs the device in, and registers it with the broker. Returns `None` if the device is rejected.
-async fn admit(port: &Port, wire: &mut Wire, visitor: &Visitor) -> Option<Device> {
+async fn admit(port: &Port, wire: &mut Wire, visitor: &DeviceVisitor) -> Option<Device> {
     let gateway = &port.gateway;
     let mut peer = Some(visitor.principal.clone())
         .filter(|it| *it != Principal::Unknown)
@@ -103,7 +103,7 @@ async fn wait_and_log_in(
     gateway: &Gateway,
     connect: &Connect,
     peer: Principal,
-    visitor: &Visitor,
+    visitor: &DeviceVisitor,
 ) -> Result<Principal, ConnectAckReason> {
     let unavailable = |_| ConnectAckReason::ServerUnavailable;
     if gateway.is_leaving() {

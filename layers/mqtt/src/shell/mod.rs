@@ -28,7 +28,7 @@ use quorate_client::router::Router;
 use quorate_protocol::access::Principal;
 use quorate_transport::OwnNode;
 use quorate_transport::Tls;
-use quorate_transport::port::serve_devices;
+use quorate_transport::devices::serve_devices;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
@@ -43,9 +43,8 @@ pub struct Listener {
     pub tls: Option<Arc<Tls>>,
     /// Whether a device without TLS needs a password even while access control is off.
     pub needs_login: bool,
-    /// The maximum number of connections. Beyond it, a new connection replaces another: see
-    /// [`connection_limit`](quorate_transport::connection_limit).
-    pub connections_max: usize,
+    /// The number of file descriptors that the port may use: see [`quorate_transport::devices`].
+    pub sockets_max: usize,
 }
 
 /// Serves devices until the process exits.
@@ -63,7 +62,7 @@ pub async fn serve(
 ) -> io::Result<Infallible> {
     let gateway = Gateway::new(client, node, monitor);
     let mut ports = JoinSet::new();
-    for Listener { socket, tls, needs_login, connections_max } in listeners {
+    for Listener { socket, tls, needs_login, sockets_max } in listeners {
         let port = Arc::new(Port {
             gateway: gateway.clone(),
             is_loopback: socket.local_addr()?.ip().is_loopback(),
@@ -74,7 +73,7 @@ pub async fn serve(
             },
         });
         let serve = move |socket, visitor| device::serve(port.clone(), socket, visitor);
-        ports.spawn(serve_devices(socket, tls, connections_max, serve));
+        ports.spawn(serve_devices(socket, tls, sockets_max, serve));
     }
     tokio::select! {
         Some(Err(panicked)) = ports.join_next() => Err(panicked.into()),
