@@ -77,6 +77,12 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
           action: "Run `quorate certs renew` and copy the new files to the machine. No restart is needed."
+      - alert: QuorateMqttCertificateExpires
+        expr: quorate_mqtt_certificate_valid_seconds < 14 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: "The MQTT certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
+          action: "Renew it, and replace the files of --mqtt-cert and --mqtt-key. No restart is needed."
       - alert: QuorateDenied
         expr: rate(quorate_denied_total[5m]) > 1
         for: 5m

@@ -148,6 +148,12 @@ struct Acceptors {
 struct Loaded {
     /// The latest modification time of the files.
     modified: SystemTime,
+    /// `None` with raw public keys.
+    #[cfg_attr(
+        not(feature = "devices"),
+        expect(dead_code, reason = "only a device port needs it")
+    )]
+    authority: Option<Arc<RootCertStore>>,
     connector: TlsConnector,
     /// `None` if there is no certificate. Then the process can dial, but not accept.
     acceptors: Option<Acceptors>,
@@ -184,6 +190,7 @@ impl Tls {
         let acceptor = TlsAcceptor::from(Arc::new(server));
         let loaded = Loaded {
             modified: SystemTime::UNIX_EPOCH,
+            authority: None,
             connector: TlsConnector::from(Arc::new(client)),
             acceptors: Some(Acceptors { programs: acceptor.clone(), devices: acceptor }),
             owner: Principal::Stranger,
@@ -208,6 +215,12 @@ impl Tls {
     #[must_use]
     pub fn serial(&self) -> Option<Serial> {
         self.current().serial
+    }
+
+    /// The certificates of the cluster's authority. The result is the same allocation until the files change.
+    #[cfg(feature = "devices")]
+    pub(crate) fn authority(&self) -> Option<Arc<RootCertStore>> {
+        self.current().authority.clone()
     }
 
     /// Refuses these certificates from now on, and closes both incoming and outgoing connections that use them.
@@ -243,7 +256,7 @@ impl Tls {
     }
 
     /// Identifies the peer of a new connection by its certificate. Returns `None` if the certificate is revoked.
-    fn admit(
+    pub(crate) fn admit(
         &self,
         stream: &mut RecordStream,
         peer: &CommonState,
@@ -363,6 +376,7 @@ impl Loaded {
         if !directory.join(CERTIFICATE).exists() {
             return Ok(Self {
                 modified,
+                authority: Some(authority),
                 connector: TlsConnector::from(Arc::new(client.with_no_client_auth())),
                 acceptors: None,
                 owner: Principal::Stranger,
@@ -386,6 +400,7 @@ impl Loaded {
         };
         Ok(Self {
             modified,
+            authority: Some(authority),
             acceptors: Some(acceptors),
             connector: TlsConnector::from(Arc::new(
                 client.with_client_auth_cert(chain, key).map_err(wrong)?,
@@ -399,7 +414,7 @@ impl Loaded {
 
 /// `ring` lacks post-quantum key exchange, but the alternative, `aws-lc-rs`, takes minutes to build.
 #[expect(deprecated, reason = "the alternative to `ring` needs another C library")]
-fn provider() -> Arc<CryptoProvider> {
+pub(crate) fn provider() -> Arc<CryptoProvider> {
     let mut provider = ring::default_provider();
     // Omit P-384, which would be preferred, and costs both ends milliseconds for each connection.
     provider.kx_groups = vec![kx_group::X25519, kx_group::SECP256R1];
@@ -458,16 +473,24 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
 
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     let key = PrivateKeyDer::from_pem_file(path).map_err(|error| unreadable(path, &error))?;
-    #[cfg(unix)]
-    {
-        use std::os::unix::fs::MetadataExt as _;
-        // A key owned by root may be readable by the service's group, as with a Kubernetes Secret.
-        let forbidden = |owner| if owner == 0 { 0o037 } else { 0o077 };
-        if fs::metadata(path).is_ok_and(|found| found.mode() & forbidden(found.uid()) != 0) {
-            return Err(TlsError::KeyIsOpen { path: path.to_owned() });
-        }
+    if is_open_to_others(path) {
+        return Err(TlsError::KeyIsOpen { path: path.to_owned() });
     }
     Ok(key)
+}
+
+/// Returns whether other users of this machine have access to a private key.
+#[cfg(unix)]
+pub(crate) fn is_open_to_others(key: &Path) -> bool {
+    use std::os::unix::fs::MetadataExt as _;
+    // A key owned by root may be readable by the service's group, as with a Kubernetes Secret.
+    let forbidden = |owner| if owner == 0 { 0o037 } else { 0o077 };
+    fs::metadata(key).is_ok_and(|found| found.mode() & forbidden(found.uid()) != 0)
+}
+
+#[cfg(not(unix))]
+pub(crate) fn is_open_to_others(_: &Path) -> bool {
+    false
 }
 
 fn unreadable(path: &Path, error: &pem::Error) -> TlsError {
@@ -490,7 +513,7 @@ pub fn read_certificate(path: &Path) -> Result<(Principal, Serial), TlsError> {
         .ok_or(TlsError::Read { path: path.to_owned(), why })
 }
 
-fn identify(certificate: &CertificateDer<'_>) -> Option<(Principal, Serial)> {
+pub(crate) fn identify(certificate: &CertificateDer<'_>) -> Option<(Principal, Serial)> {
     let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
     // Use only the first 16 bytes. Our serial numbers have four more bytes, which change with each renewal. Serial
     // numbers from other tools can be shorter.

@@ -20,6 +20,8 @@ pub mod core;
 pub mod codec;
 pub mod devices;
 #[cfg(feature = "layer")]
+mod login_name;
+#[cfg(feature = "layer")]
 mod shell;
 #[cfg(feature = "layer")]
 mod layer;

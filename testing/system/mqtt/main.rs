@@ -9,6 +9,7 @@ mod stored;
 mod comparison;
 mod access;
 mod bounds;
+mod certificates;
 mod conformance;
 mod expiry;
 mod handshakes;

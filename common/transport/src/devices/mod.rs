@@ -6,9 +6,12 @@
 //!
 //! * `slots`: limits the handshakes and the connections, and chooses which one to evict.
 //! * `turns`: shares the thread between TLS handshakes and everything else.
+//! * `certificate`: a certificate for this port alone. `authority`: client certificates from a separate authority.
 
 mod slots;
 mod turns;
+mod certificate;
+mod authority;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -20,6 +23,8 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
+pub use self::authority::Issuer;
+pub use self::certificate::{CertificateFileError, CertificateFiles, PortCertificate, Reload};
 pub use self::slots::{CONNECTIONS_MAX, HANDSHAKES_MAX};
 use self::slots::{Slot, Slots, Source};
 use self::turns::Turns;
@@ -38,11 +43,47 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(30 * 60);
 /// only then.
 const ACCEPTS_PER_TURN: usize = 64;
 
+/// The certificate that a device port presents.
+#[derive(Clone, Debug)]
+pub enum DeviceTls {
+    /// The machine's certificate from the cluster's authority.
+    Cluster(Arc<Tls>),
+    Own(Arc<PortCertificate>),
+}
+
+/// A connection after its TLS handshake, if the port uses TLS.
+struct Secured {
+    socket: Socket,
+    principal: Principal,
+    issuer: Option<Issuer>,
+}
+
+impl DeviceTls {
+    /// Starts TLS, and identifies the device by its certificate. On an error, returns the socket and the reason, which
+    /// is `None` if the device has hung up.
+    async fn accept(&self, stream: TcpStream) -> Result<Secured, (TcpStream, Option<String>)> {
+        let cluster = match self {
+            Self::Own(own) => return own.accept(stream).await,
+            Self::Cluster(cluster) => cluster,
+        };
+        match cluster.accept(stream, Audience::Devices).await {
+            Ok((socket, Some(principal))) => {
+                let issuer = (principal != Principal::Stranger).then_some(Issuer::Cluster);
+                Ok(Secured { socket, principal, issuer })
+            }
+            Ok((socket, None)) => Err((tls::into_tcp(socket), Some(REVOKED.to_owned()))),
+            Err((error, stream)) => Err((stream, tls::explain(&error))),
+        }
+    }
+}
+
 /// The other end of a connection to a device port.
 #[derive(Debug)]
 pub struct DeviceVisitor {
     /// The owner of the device's certificate.
     pub principal: Principal,
+    /// `None` if no certificate identifies the device.
+    pub issuer: Option<Issuer>,
     pub address: SocketAddr,
     slot: Slot,
 }
@@ -57,7 +98,7 @@ impl DeviceVisitor {
 
 /// The state that the connections of one port share.
 struct DevicePort<F> {
-    tls: Option<Arc<Tls>>,
+    tls: Option<DeviceTls>,
     turns: Turns,
     serve: F,
 }
@@ -66,7 +107,7 @@ struct DevicePort<F> {
 /// connections together.
 pub async fn serve_devices<S: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
-    tls: Option<Arc<Tls>>,
+    tls: Option<DeviceTls>,
     sockets_max: usize,
     serve: impl Fn(Socket, Arc<DeviceVisitor>) -> S + Send + Sync + 'static,
 ) -> Infallible {
@@ -98,8 +139,8 @@ impl<S: Future<Output = ()>, F: Fn(Socket, Arc<DeviceVisitor>) -> S> DevicePort<
     async fn serve(&self, stream: TcpStream, address: SocketAddr, slot: Slot) {
         // Box the handshake, because it is large and this task may live for months.
         let serving = match Box::pin(self.secure(stream, address)).await {
-            Ok((socket, principal)) => {
-                (self.serve)(socket, Arc::new(DeviceVisitor { principal, address, slot }))
+            Ok(Secured { socket, principal, issuer }) => {
+                (self.serve)(socket, Arc::new(DeviceVisitor { principal, issuer, address, slot }))
             }
             // A refusal is already in the audit log.
             Err(_) => return,
@@ -107,22 +148,20 @@ impl<S: Future<Output = ()>, F: Fn(Socket, Arc<DeviceVisitor>) -> S> DevicePort<
         serving.await;
     }
 
-    /// Starts TLS if it is enabled, and identifies the device by its certificate.
-    async fn secure(
-        &self,
-        stream: TcpStream,
-        address: SocketAddr,
-    ) -> Result<(Socket, Principal), AcceptError> {
+    /// Configures the socket, and starts TLS if it is enabled.
+    async fn secure(&self, stream: TcpStream, address: SocketAddr) -> Result<Secured, AcceptError> {
         prepare(&stream)?;
         let probes =
             TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_IDLE / 30);
         SockRef::from(&stream).set_tcp_keepalive(&probes)?;
-        let Some(tls) = &self.tls else { return Ok((Socket::Left(stream), Principal::Unknown)) };
-        let handshake = self.turns.run(Source::of(address), tls.accept(stream, Audience::Devices));
+        let Some(tls) = &self.tls else {
+            let socket = Socket::Left(stream);
+            return Ok(Secured { socket, principal: Principal::Unknown, issuer: None });
+        };
+        let handshake = self.turns.run(Source::of(address), tls.accept(stream));
         match timeout(HANDSHAKE_TIMEOUT, handshake).await {
-            Ok(Ok((socket, Some(principal)))) => Ok((socket, principal)),
-            Ok(Ok((_, None))) => Err(AcceptError::audit(address, REVOKED)),
-            Ok(Err((error, stream))) => Err(refuse(stream, address, tls::explain(&error)).await),
+            Ok(Ok(secured)) => Ok(secured),
+            Ok(Err((stream, why))) => Err(refuse(stream, address, why).await),
             Err(_) => {
                 let seconds = HANDSHAKE_TIMEOUT.as_secs();
                 let why = format!("the TLS handshake did not finish within {seconds} s");

@@ -1,6 +1,7 @@
 //! The metrics of this machine's MQTT gateway.
 
 use quorate_metrics::Scrape;
+use quorate_transport::devices::PortCertificate;
 
 use crate::core::{Dropped, Gauges};
 use crate::shell::Monitor;
@@ -34,6 +35,11 @@ pub(super) fn render(scrape: &mut Scrape, monitor: &Monitor) {
     if let Some(gauges) = gauges {
         render_gauges(scrape, gauges);
     }
+}
+
+pub(super) fn render_certificate(scrape: &mut Scrape, certificate: &PortCertificate) {
+    let help = "Time until the MQTT port's own certificate (--mqtt-cert) expires.";
+    scrape.gauge("quorate_mqtt_certificate_valid_seconds", help, certificate.valid_s());
 }
 
 fn render_gauges(scrape: &mut Scrape, it: Gauges) {

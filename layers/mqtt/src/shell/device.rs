@@ -12,6 +12,7 @@ use rmqtt_codec::v5::{Connect, ConnectAckReason, DisconnectReasonCode};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
+use super::device_authority;
 use super::hub::{Gateway, Hub};
 use super::login::log_in;
 use super::outbox::{Outbox, State};
@@ -113,6 +114,7 @@ async fn wait_and_log_in(
     drop(timeout(READY_TIMEOUT, standing.wait_for(|it| it.is_current)).await.map_err(unavailable)?);
     let login = log_in(&gateway.client, connect, peer, visitor.address.ip());
     let who = timeout(LOGIN_TIMEOUT, login).await.map_err(unavailable)??;
+    device_authority::check_login(&gateway.client, visitor, &who).await?;
     gateway.wanted.notify_one();
     let mut is_running = gateway.is_running.subscribe();
     drop(timeout(READY_TIMEOUT, is_running.wait_for(|it| *it)).await.map_err(unavailable)?);

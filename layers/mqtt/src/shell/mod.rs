@@ -7,6 +7,7 @@
 //! * `runs`: runs successive brokers, each with its own lease and feed.
 //! * `readiness`: the broker's part of `/readyz`.
 //! * `login`: authenticates devices.
+//! * `device_authority`: restricts the logins with certificates of a separate authority.
 //! * `websocket`, `wire`: read and write the bytes of a connection.
 //! * `device`: the task for one connection.
 
@@ -16,6 +17,7 @@ mod hub;
 mod runs;
 mod readiness;
 mod login;
+mod device_authority;
 mod websocket;
 mod wire;
 mod device;
@@ -27,8 +29,7 @@ use std::sync::Arc;
 use quorate_client::router::Router;
 use quorate_protocol::access::Principal;
 use quorate_transport::OwnNode;
-use quorate_transport::Tls;
-use quorate_transport::devices::serve_devices;
+use quorate_transport::devices::{DeviceTls, serve_devices};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
@@ -40,7 +41,7 @@ pub use self::hub::Monitor;
 #[derive(Debug)]
 pub struct Listener {
     pub socket: TcpListener,
-    pub tls: Option<Arc<Tls>>,
+    pub tls: Option<DeviceTls>,
     /// Whether a device without TLS needs a password even while access control is off.
     pub needs_login: bool,
     /// The number of file descriptors that the port may use: see [`quorate_transport::devices`].
