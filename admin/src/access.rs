@@ -6,7 +6,7 @@ use futures::future::join_all;
 use quorate_client::Error;
 use quorate_client::router::{ChangeOptions, Level, Listing, ReadOptions, Refused, Router};
 use quorate_protocol::access::{AccessChange, Name, Role, SystemKey, User};
-use quorate_protocol::command::{Answer, Command, Get, Range, Txn};
+use quorate_protocol::command::{Answer, COMMAND_BYTES_MAX, Command, Get, Range, Txn, USERS_MAX};
 use quorate_protocol::exact;
 use quorate_protocol::ids::{Revision, ShardId};
 use quorate_transport::stub::within;
@@ -20,6 +20,11 @@ const USERS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The timeout for each shard to report its state machine version.
 const VERSIONS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The space that a copy of the users leaves for the shard map, and the space that it needs for each record in addition
+/// to the key and the value.
+const COPY_OVERHEAD_BYTES: usize = 1 << 20;
+const COPIED_RECORD_OVERHEAD_BYTES: usize = 5;
 
 /// The users and roles of a cluster. All methods except [`check_login`](Self::check_login) require an administrator.
 #[derive(Clone, Copy, Debug)]
@@ -52,8 +57,7 @@ impl<'a> Access<'a> {
             return Ok(());
         }
         for (id, shard) in shards::each(self.0, VERSIONS_TIMEOUT).await? {
-            let nodes = Operator::new(&shard).status(VERSIONS_TIMEOUT).await.nodes;
-            if !nodes.iter().flat_map(|node| &node.status).any(|status| status.rules >= needed) {
+            if !reports_version(&shard, needed).await {
                 let who = id.map_or("the cluster".to_owned(), |id| id.to_string());
                 let why = format!(
                     "this change requires state machine version {needed}, which {who} does not report; \
@@ -63,6 +67,21 @@ impl<'a> Access<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether the cluster, and each of its shards, has at least this state machine version. A shard that does
+    /// not respond counts as older, unless it is the first shard.
+    pub async fn supports(self, version: u32, options: ReadOptions) -> Result<bool, Error> {
+        let of_first = self.system_key(&SystemKey::StateMachineVersion, options).await?;
+        if of_first.unwrap_or(1_u32) < version {
+            return Ok(false);
+        }
+        for (id, shard) in self.0.shards(VERSIONS_TIMEOUT).await? {
+            if id != ShardId::FIRST && !reports_version(&shard, version).await {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Calls [`change`](Self::change), then waits up to `wait` for every shard to receive the change. Returns the
@@ -111,6 +130,37 @@ impl<'a> Access<'a> {
         Ok(user.filter(|user| !user.is_removed))
     }
 
+    /// Returns whether a user with this name once existed, and does not exist now.
+    pub async fn is_removed(self, name: &Name, options: ReadOptions) -> Result<bool, Error> {
+        let user: Option<User> = self.system_key(&SystemKey::User(name.clone()), options).await?;
+        Ok(user.is_some_and(|user| user.is_removed))
+    }
+
+    /// Returns the decoded value of a user's attribute, if it exists.
+    pub async fn attribute<T: DeserializeOwned>(
+        self,
+        user: &Name,
+        name: Name,
+        options: ReadOptions,
+    ) -> Result<Option<T>, Error> {
+        self.system_key(&SystemKey::Attribute { user: user.clone(), name }, options).await
+    }
+
+    /// Returns whether the users, roles, attributes and quotas fit into the one command that copies them to a new
+    /// shard.
+    pub async fn fit_one_copy(self, options: ReadOptions) -> Result<bool, Error> {
+        let mut listing = Listing::new(self.0, Get::system(SystemKey::all()), options);
+        let mut records = 0;
+        let mut bytes = COPY_OVERHEAD_BYTES;
+        while let Some(page) = listing.next().await? {
+            records += page.len();
+            for item in page {
+                bytes += item.key.len() + item.value.len() + COPIED_RECORD_OVERHEAD_BYTES;
+            }
+        }
+        Ok(records <= USERS_MAX && bytes <= COMMAND_BYTES_MAX)
+    }
+
     /// Returns the role with this name, if it exists.
     pub async fn role(self, name: &Name, options: ReadOptions) -> Result<Option<Role>, Error> {
         self.system_key(&SystemKey::Role(name.clone()), options).await
@@ -152,10 +202,15 @@ impl<'a> Access<'a> {
             SystemKey::User(name) | SystemKey::Role(name) => {
                 Some((name, exact::decode(item.value.as_bytes())?))
             }
-            SystemKey::Switch | SystemKey::StateMachineVersion | SystemKey::Quota(_) => None,
+            _ => None,
         });
         Ok(named.collect())
     }
+}
+
+async fn reports_version(shard: &Router, version: u32) -> bool {
+    let nodes = Operator::new(shard).status(VERSIONS_TIMEOUT).await.nodes;
+    nodes.iter().flat_map(|node| &node.status).any(|status| status.rules >= version)
 }
 
 /// Returns how current this shard's copy of the users is, as a revision of the first shard.

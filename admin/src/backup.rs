@@ -12,7 +12,8 @@
 //! `"revisions":{"1":R,"2":R}` instead of `revision`.
 //!
 //! A key with headers has the field `headers_base64`. A key with a lease has `lease` and `ttl_ms`, and is omitted if
-//! the lease's TTL is unknown. A backup that contains leases or quotas has format 2, which release 1.0 refuses to read.
+//! the lease's TTL is unknown. A backup that contains leases, quotas or attributes of users has format 2, which release
+//! 1.0 refuses to read.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -237,8 +238,9 @@ impl Backup {
         };
         if is_first && !self.is_plain {
             let ttls = self.read_leases().await?;
-            let has_quotas = self.has_quotas().await?;
-            self.writer.begin(&self.as_of(), ttls, has_quotas);
+            let has_new_records = self.includes(SystemKey::quotas()).await?
+                || self.includes(SystemKey::attributes()).await?;
+            self.writer.begin(&self.as_of(), ttls, has_new_records);
         }
         self.read_other_leases(&items).await?;
         self.writer.keys(&items);
@@ -288,11 +290,11 @@ impl Backup {
         Ok(())
     }
 
-    async fn has_quotas(&self) -> Result<bool, Error> {
+    async fn includes(&self, system_keys: Range) -> Result<bool, Error> {
         if !self.has_all_keys {
             return Ok(false);
         }
-        let first = Get { limit: Some(1), ..Get::system(SystemKey::quotas()) };
+        let first = Get { limit: Some(1), ..Get::system(system_keys) };
         match self.client.get(first, self.options).await {
             Err(Error::Refused(Refused::Denied(_))) => Ok(false),
             found => Ok(!found?.0.items.is_empty()),
@@ -391,9 +393,9 @@ struct LastLine {
 }
 
 impl BackupWriter {
-    /// Writes the first line.
-    pub fn begin(&mut self, as_of: &AsOf, ttls: Ttls, has_quotas: bool) {
-        let format = if ttls.is_empty() && !has_quotas { 1 } else { 2 };
+    /// Writes the first line. `has_new_records` tells whether quotas or attributes will follow.
+    pub fn begin(&mut self, as_of: &AsOf, ttls: Ttls, has_new_records: bool) {
+        let format = if ttls.is_empty() && !has_new_records { 1 } else { 2 };
         self.ttls = ttls;
         self.line(&to_json(FirstLine { quorate_backup: format, as_of: as_of.json() }));
     }

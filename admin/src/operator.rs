@@ -7,9 +7,9 @@ use futures::future::{BoxFuture, join_all, select_ok};
 use quorate_client::connection::core::explain_silence;
 use quorate_client::connection::{Links, NodeLink, failure_of};
 use quorate_client::router::Router;
-use quorate_protocol::command::Txn;
+use quorate_protocol::command::{Range, Txn};
 use quorate_protocol::ids::{ClusterId, NodeId};
-use quorate_protocol::metrics::Metrics;
+use quorate_protocol::metrics::{Metrics, QuotaUsage};
 use quorate_protocol::rpc::kv::{KvClient, Level, NodeStatus, Read, ReadReply, Role};
 use quorate_protocol::rpc::registry::{
     AdminCommand, RegistryClient, RegistryRequest, RegistryResponse, SeatStatus, ServerStatus,
@@ -247,6 +247,23 @@ impl<'a> Operator<'a> {
         let context = within(self.with_setup(timeout));
         match node.metrics(context, self.0.acts_for()).await.map_err(unwrap_error) {
             Ok(metrics) => Ok(*metrics),
+            Err(error) => Err(OperatorError::Unavailable { why: explain(&error) }),
+        }
+    }
+
+    /// Returns the first page of the quotas that overlap `keys`, from the node at this address. The node must support
+    /// quotas.
+    pub(crate) async fn quotas_of(
+        self,
+        address: &str,
+        keys: Range,
+        timeout: Duration,
+    ) -> Result<Vec<QuotaUsage>, OperatorError> {
+        let node = self.node_at(address, timeout).await;
+        let context = within(self.with_setup(timeout));
+        match node.quotas(context, keys, self.0.acts_for()).await.map_err(unwrap_error) {
+            Ok(Ok(page)) => Ok(page.0),
+            Ok(Err(refused)) => Err(OperatorError::Unavailable { why: refused.to_string() }),
             Err(error) => Err(OperatorError::Unavailable { why: explain(&error) }),
         }
     }

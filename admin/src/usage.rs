@@ -21,7 +21,9 @@ pub struct Usage {
     /// The users with the highest cost. Each node measures cost separately, and this list has each user's maximum over
     /// all nodes.
     pub costliest: Vec<UserCost>,
+    /// The fullest quotas, sorted by prefix.
     pub quotas: Vec<Quota>,
+    pub quota_count: u64,
 }
 
 #[derive(Serialize)]
@@ -48,10 +50,12 @@ impl Usage {
         }
         let mut all = Vec::new();
         let mut quotas = Vec::new();
+        let mut quota_count = 0;
         for (is_newest, metrics) in calls.join_all().await {
             let Ok(metrics) = metrics else { continue };
             all.extend(metrics.costliest.into_iter().filter(|_| newest.access_is_on));
             if is_newest {
+                quota_count = metrics.quota_count;
                 quotas = metrics
                     .quotas
                     .into_iter()
@@ -63,7 +67,7 @@ impl Usage {
         let mut seen = BTreeSet::new();
         all.retain(|cost| seen.insert(cost.user.clone()));
         all.truncate(COSTLIEST_MAX);
-        Self { costliest: all, quotas }
+        Self { costliest: all, quotas, quota_count }
     }
 
     /// Returns the complete output of `status --json`.
@@ -75,6 +79,7 @@ impl Usage {
         let mut all = health.json();
         all["costliest"] = self.costliest.iter().map(cost).collect();
         all["quotas"] = self.quotas.iter().map(Quota::json).collect();
+        all["quota_count"] = self.quota_count.into();
         if let Some(shards) = shards {
             shards.put(&mut all);
         }

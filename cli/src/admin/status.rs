@@ -94,7 +94,7 @@ pub(crate) fn print(
             let summary: String =
                 [summary].into_iter().chain(of_shards.map(|it| it + "\n")).collect();
             let shards = shards.map(shard_table::text).unwrap_or_default();
-            let quotas = super::quotas::text(&usage.quotas);
+            let quotas = super::quotas::summary(usage);
             let gap = if quotas.is_empty() { "" } else { "\n" };
             format!("{summary}\n{table}{}{shards}{gap}{quotas}", observers::text(health))
         }

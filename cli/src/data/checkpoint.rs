@@ -58,7 +58,8 @@ fn backup(named: &Path, args: &Backup, is_plain: bool) -> Result<(), Failure> {
     let as_of = AsOf::Revision(store.revision());
     if !is_plain {
         let ttls = store.leases().map(|(id, lease)| (id, lease.ttl)).collect();
-        writer.begin(&as_of, ttls, args.prefix.is_empty() && !store.quotas().is_empty());
+        let has_new_records = store.quota_count() > 0 || store.has_attributes();
+        writer.begin(&as_of, ttls, args.prefix.is_empty() && has_new_records);
     }
     let range = prefix_range(&args.prefix);
     let shard = store.shard_status();

@@ -19,6 +19,9 @@ pub const SLOW_MAX: usize = 20;
 /// The maximum number of users in the list of users who cause the most work.
 pub const COSTLIEST_MAX: usize = 5;
 
+/// The maximum number of quotas in a node's metrics.
+pub const FULLEST_MAX: usize = 256;
+
 /// The limit on the list of request counts. It exceeds the number of possible pairs of operation and outcome.
 const REQUEST_COUNTS_MAX: usize = 256;
 
@@ -91,8 +94,12 @@ pub struct Metrics {
     /// The users who have caused the most work on this node, in descending order.
     #[serde(deserialize_with = "list::at_most::<_, _, COSTLIEST_MAX>")]
     pub costliest: Vec<UserCost>,
+    /// The [`FULLEST_MAX`] fullest quotas, sorted by prefix.
     #[serde(with = "crate::since::Since::<22>")]
     pub quotas: Vec<QuotaUsage>,
+    /// The number of all quotas.
+    #[serde(with = "crate::since::Since::<22>")]
+    pub quota_count: u64,
 }
 
 /// A quota, and how much of it is used in one shard.
@@ -103,6 +110,14 @@ pub struct QuotaUsage {
     /// The bytes of keys, values and headers, and a constant for each key.
     pub bytes: u64,
     pub keys: u64,
+}
+
+impl QuotaUsage {
+    /// Returns the usage in percent, rounded down. The result can exceed 100 if the quota was lowered.
+    #[must_use]
+    pub fn percent(&self) -> u64 {
+        self.bytes.saturating_mul(100) / self.bytes_max.max(1)
+    }
 }
 
 /// The resources that one user has consumed on a node since the node started.

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use quorate_protocol::command::{LimitError, Put, Range};
-use quorate_protocol::metrics::QuotaUsage;
+use quorate_protocol::metrics::{FULLEST_MAX, QuotaUsage};
 use quorate_protocol::record::Key;
 
 use crate::record::ChangeSeq;
@@ -18,7 +18,26 @@ impl Store {
     /// All quotas, by prefix.
     #[must_use]
     pub fn quotas(&self) -> Vec<QuotaUsage> {
-        self.records.usage().iter().map(|(_, quota)| quota.clone()).collect()
+        self.quotas_in(&Range::all()).cloned().collect()
+    }
+
+    /// The quotas that overlap a range, by prefix.
+    pub fn quotas_in(&self, keys: &Range) -> impl Iterator<Item = &QuotaUsage> {
+        self.records.usage().overlapping(keys).map(|(_, quota)| quota)
+    }
+
+    /// The [`FULLEST_MAX`] fullest quotas, by prefix.
+    #[must_use]
+    pub fn fullest_quotas(&self) -> Vec<QuotaUsage> {
+        let mut fullest: Vec<_> =
+            self.records.usage().fullest().take(FULLEST_MAX).cloned().collect();
+        fullest.sort_by(|one, other| one.prefix.cmp(&other.prefix));
+        fullest
+    }
+
+    #[must_use]
+    pub fn quota_count(&self) -> usize {
+        self.records.usage().len()
     }
 
     /// Checks change `first` and all later changes against the quotas. The changes have already been made to the state.
@@ -43,11 +62,9 @@ impl Store {
     /// has keys outside a quota's prefix, the size within the prefix is unknown. The check then only requires that the
     /// quota is not already exceeded.
     pub(crate) fn check_quotas_of_move(&self, range: &Range, bytes: u64) -> Result<(), LimitError> {
-        for (prefix, quota) in self.records.usage().iter() {
-            let keys = Range::prefix(prefix);
-            if keys.overlaps(range) {
-                self.check_capacity(prefix, quota, if keys.covers(range) { bytes } else { 0 })?;
-            }
+        for (prefix, quota) in self.records.usage().overlapping(range) {
+            let more = if Range::prefix(prefix).covers(range) { bytes } else { 0 };
+            self.check_capacity(prefix, quota, more)?;
         }
         Ok(())
     }

@@ -26,6 +26,8 @@
 //! when KEY, revision-at MS                the time of a key's last change; the revision at a time
 //! leases USER, memory                     prints a user's leases; prints the memory usage
 //! quotas                                  all quotas, with their usage
+//! attributes                              all attributes of users, with their sizes
+//! many-quotas COUNT, fullest              sets COUNT quotas in one entry; summarizes the quotas in the metrics
 //! cursors                                 all cursors, as a node lists them
 //! many-cursors PREFIX COUNT LEASE         creates COUNT cursors
 //! limits [sessions=] [bytes=]             restarts with a new store that has lower session limits

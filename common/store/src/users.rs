@@ -1,4 +1,5 @@
-//! Changes to system keys: users, roles, quotas, the access control switch, and the state machine version.
+//! Changes to system keys: users and their attributes, roles, quotas, the access control switch, and the state machine
+//! version.
 //!
 //! All changes of a command are first made to a draft. The draft is written, in one revision, only if every change is
 //! valid.
@@ -7,8 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_protocol::access::{
-    AccessChange, AccessError, GRANTS_MAX, Grant, Name, Password, QUOTAS_MAX, ROLES_MAX, ROOT,
-    Role, SERIALS_MAX, Serial, SystemKey, USER_PLACEHOLDER, User, encode,
+    ATTRIBUTE_BYTES_MAX, ATTRIBUTES_MAX, AccessChange, AccessError, GRANTS_MAX, Grant, Name,
+    Password, QUOTAS_MAX, ROLES_MAX, ROOT, Role, SERIALS_MAX, Serial, SystemKey, USER_PLACEHOLDER,
+    User, encode,
 };
 use quorate_protocol::command::{Answer, CommandError, Range, TxnResult};
 use quorate_protocol::exact;
@@ -26,7 +28,9 @@ type Writes = BTreeMap<Key, Option<Value>>;
 
 impl Store {
     pub(crate) fn change_access(&mut self, changes: Vec<AccessChange>, origin: &Origin) -> Answer {
-        let mut draft = Draft { store: self, time: origin.time, writes: Writes::new() };
+        let quota_count = self.quota_count();
+        let mut draft =
+            Draft { store: self, time: origin.time, writes: Writes::new(), quota_count };
         let outcome = changes.into_iter().try_for_each(|change| draft.change(change));
         match outcome.and_then(|()| draft.finish()) {
             Ok(writes) => self.write_system(writes, origin),
@@ -49,6 +53,12 @@ impl Store {
             self.revision = Revision(self.revision.0 - 1);
         }
         self.write_system(raised.into_iter().collect(), origin)
+    }
+
+    /// Whether any user has an attribute.
+    #[must_use]
+    pub fn has_attributes(&self) -> bool {
+        self.records.range(&SystemKey::attributes()).next().is_some()
     }
 
     /// Whether nothing was ever written.
@@ -90,6 +100,7 @@ struct Draft<'a> {
     store: &'a Store,
     time: Timestamp,
     writes: Writes,
+    quota_count: usize,
 }
 
 impl Draft<'_> {
@@ -113,6 +124,8 @@ impl Draft<'_> {
                 if !old.is_removed {
                     return Err(AccessError::UserExists(name));
                 }
+                // An interrupted restore can leave attributes without their user.
+                self.remove_attributes(&name);
                 self.set_password(name, User { is_removed: false, ..old }, password);
             }
             AccessChange::SetPassword { user: name, password } => {
@@ -151,7 +164,11 @@ impl Draft<'_> {
                 self.put_user(name, &user);
             }
             AccessChange::Restore { key, value } => self.restore(&key, &value)?,
-            AccessChange::SetQuota { prefix, bytes_max } => self.set_quota(prefix, bytes_max)?,
+            AccessChange::SetQuota { prefix, bytes_max } => self.set_quota(&prefix, bytes_max)?,
+            AccessChange::SetAttribute { user, name, value } => {
+                self.user(&user)?;
+                self.set_attribute(user, name, value)?;
+            }
         }
         Ok(())
     }
@@ -211,8 +228,31 @@ impl Draft<'_> {
         if !name.is_root() {
             revoke_before(&mut left, now.max(self.time));
         }
+        self.remove_attributes(&name);
         self.put_user(name, &left);
         Ok(())
+    }
+
+    fn set_attribute(
+        &mut self,
+        user: Name,
+        name: Name,
+        value: Option<Value>,
+    ) -> Result<(), AccessError> {
+        let all = SystemKey::attributes_of(&user);
+        let is_too_large = value.as_ref().is_some_and(|value| value.len() > ATTRIBUTE_BYTES_MAX);
+        self.writes.insert(SystemKey::Attribute { user, name }.key(), value);
+        if is_too_large || self.keys(&all).count() > ATTRIBUTES_MAX {
+            return Err(invalid(format!(
+                "a user has at most {ATTRIBUTES_MAX} attributes, of up to {ATTRIBUTE_BYTES_MAX} bytes each"
+            )));
+        }
+        Ok(())
+    }
+
+    fn remove_attributes(&mut self, user: &Name) {
+        let keys: Vec<_> = self.keys(&SystemKey::attributes_of(user)).cloned().collect();
+        self.writes.extend(keys.into_iter().map(|key| (key, None)));
     }
 
     fn set_role(&mut self, name: Name, role: Name, has: bool) -> Result<(), AccessError> {
@@ -265,38 +305,48 @@ impl Draft<'_> {
         Ok(())
     }
 
-    fn set_quota(&mut self, prefix: String, bytes_max: Option<u64>) -> Result<(), AccessError> {
-        let range = SystemKey::quotas();
-        let stored = self.store.records.range(&range).map(|(key, _)| key);
-        let drafted = self.writes.range::<Key, _>(range.bounds());
-        let all = stored.filter(|key| !self.writes.contains_key(key));
-        let all = all.chain(drafted.filter(|(_, value)| value.is_some()).map(|(key, _)| key));
-        let mut others = 0;
-        let mut exists = false;
-        for key in all {
+    fn set_quota(&mut self, prefix: &str, bytes_max: Option<u64>) -> Result<(), AccessError> {
+        let key = SystemKey::Quota(prefix.to_owned());
+        let exists = self.get::<u64>(&key).is_some();
+        match (exists, bytes_max) {
+            (false, None) => {
+                return Err(invalid(format!("'{prefix}' has no quota; see `quorate quota list`")));
+            }
+            (false, Some(_)) => {
+                self.check_new_quota(prefix)?;
+                self.quota_count += 1;
+            }
+            (true, None) => self.quota_count -= 1,
+            (true, Some(_)) => {}
+        }
+        self.writes.insert(key.key(), bytes_max.as_ref().map(encode));
+        Ok(())
+    }
+
+    fn check_new_quota(&self, prefix: &str) -> Result<(), AccessError> {
+        // The existing quotas do not overlap each other, so only the nearest one on each side can overlap the new one.
+        let key = SystemKey::Quota(prefix.to_owned()).key();
+        let before = Range::Span(SystemKey::quotas().first().clone(), Some(key.clone()));
+        let after = Range::Span(key, SystemKey::quotas().end());
+        let neighbours = [
+            self.unchanged_keys(&before).next_back(),
+            self.written_keys(&before).next_back(),
+            self.unchanged_keys(&after).next(),
+            self.written_keys(&after).next(),
+        ];
+        for key in neighbours.into_iter().flatten() {
             let Some(SystemKey::Quota(other)) = SystemKey::of(key) else { continue };
-            let overlaps = other.starts_with(&prefix) || prefix.starts_with(&other);
-            if other == prefix {
-                exists = true;
-            } else if bytes_max.is_some() && overlaps {
+            if other.starts_with(prefix) || prefix.starts_with(&other) {
                 return Err(invalid(format!(
                     "quotas must not overlap, and '{other}' has one; remove that, or choose another prefix"
                 )));
-            } else {
-                others += 1;
             }
         }
-        match bytes_max {
-            None if !exists => {
-                return Err(invalid(format!("'{prefix}' has no quota; see `quorate quota list`")));
-            }
-            Some(_) if others >= QUOTAS_MAX || prefix.len() > GRANT_BYTES_MAX => {
-                return Err(invalid(format!(
-                    "there are at most {QUOTAS_MAX} quotas, with prefixes of up to {GRANT_BYTES_MAX} bytes"
-                )));
-            }
-            _ => self.writes.insert(SystemKey::Quota(prefix).key(), bytes_max.as_ref().map(encode)),
-        };
+        if self.quota_count >= QUOTAS_MAX || prefix.len() > GRANT_BYTES_MAX {
+            return Err(invalid(format!(
+                "there are at most {QUOTAS_MAX} quotas, with prefixes of up to {GRANT_BYTES_MAX} bytes"
+            )));
+        }
         Ok(())
     }
 
@@ -307,7 +357,11 @@ impl Draft<'_> {
             SystemKey::StateMachineVersion => return Err(damaged()),
             SystemKey::Quota(prefix) => {
                 let bytes_max = exact::decode(value.as_bytes()).ok_or_else(damaged)?;
-                self.set_quota(prefix, Some(bytes_max))?;
+                self.set_quota(&prefix, Some(bytes_max))?;
+            }
+            // The user need not exist yet, because a backup lists attributes before users.
+            SystemKey::Attribute { user, name } => {
+                self.set_attribute(user, name, Some(value.clone()))?;
             }
             SystemKey::Role(name) => {
                 let role: Role = exact::decode(value.as_bytes()).ok_or_else(damaged)?;
@@ -321,11 +375,31 @@ impl Draft<'_> {
                 let old = self.record_of(&name);
                 revoke_before(&mut user, old.revoked_before);
                 old.revoked.into_iter().try_for_each(|serial| revoke(&mut user, serial))?;
+                if user.is_removed {
+                    self.remove_attributes(&name);
+                }
                 let password = user.password;
                 self.set_password(name, user, password);
             }
         }
         Ok(())
+    }
+
+    /// Returns the keys of a range that exist in the draft, in no particular order.
+    fn keys(&self, range: &Range) -> impl Iterator<Item = &Key> {
+        self.unchanged_keys(range).chain(self.written_keys(range))
+    }
+
+    /// Returns the stored keys of a range that the draft neither writes nor deletes, in order.
+    fn unchanged_keys(&self, range: &Range) -> impl DoubleEndedIterator<Item = &Key> {
+        let stored = self.store.records.range(range).map(|(key, _)| key);
+        stored.filter(|key| !self.writes.contains_key(key))
+    }
+
+    /// Returns the keys of a range that the draft writes, in order.
+    fn written_keys(&self, range: &Range) -> impl DoubleEndedIterator<Item = &Key> {
+        let drafted = self.writes.range::<Key, _>(range.bounds());
+        drafted.filter(|(_, value)| value.is_some()).map(|(key, _)| key)
     }
 
     fn get<T: DeserializeOwned>(&self, key: &SystemKey) -> Option<T> {

@@ -41,6 +41,7 @@ impl Traced for KvRequest {
             Self::RevisionAt { .. } => "store.revision_at",
             Self::Metrics { .. } => "store.metrics",
             Self::Cursors { .. } => "store.cursors",
+            Self::Quotas { .. } => "store.quotas",
             Self::Rights { .. } => "store.rights",
             Self::Settings {} => "store.settings",
             Self::Shard { .. } => "shard.status",

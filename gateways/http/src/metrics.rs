@@ -284,9 +284,10 @@ fn render_quotas(scrape: &mut Scrape, quotas: &[QuotaUsage], shows_prefixes: boo
     let each = |number: fn(&QuotaUsage) -> u64| {
         shown.iter().map(move |it| (vec![("prefix", it.prefix.clone())], number(it)))
     };
-    let help = "Bytes that each prefix uses of its quota.";
+    let help = "Bytes that a prefix uses of its quota, for the 256 fullest quotas.";
     scrape.gauges("quorate_quota_used_bytes", help, each(|it| it.bytes));
-    scrape.gauges("quorate_quota_bytes", "The quota of each prefix.", each(|it| it.bytes_max));
+    let help = "The quota of a prefix, for the 256 fullest quotas.";
+    scrape.gauges("quorate_quota_bytes", help, each(|it| it.bytes_max));
 }
 
 fn render_histogram(scrape: &mut Scrape, name: &str, help: &str, histogram: &Histogram) {

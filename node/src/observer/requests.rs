@@ -66,6 +66,9 @@ impl Driver {
                 KvResponse::RevisionAt(self.reader().revision_at(&author.who, time))
             }
             KvRequest::Cursors { .. } => KvResponse::Cursors(self.reader().cursors(&author.who)),
+            KvRequest::Quotas { keys, .. } => {
+                KvResponse::Quotas(self.reader().quotas(&author.who, &keys))
+            }
             KvRequest::Rights { of } => KvResponse::Rights(self.reader().rights(&author.who, &of)),
             KvRequest::Shard { .. } => KvResponse::Shard(self.reader().shard(&author.who)),
             KvRequest::Steward { .. } => KvResponse::Steward(Err(Refused::NotServing)),

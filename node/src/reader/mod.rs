@@ -9,10 +9,10 @@ mod reads;
 mod watches;
 
 use quorate_protocol::access::Principal;
-use quorate_protocol::command::CommandError;
+use quorate_protocol::command::{CommandError, Range};
 use quorate_protocol::ids::{NodeId, Revision};
 use quorate_protocol::rpc::kv::{
-    Cursors, KvResponse, NodeStatus, Principals, Refused, RightsReply,
+    Cursors, KvResponse, NodeStatus, Principals, QUOTA_PAGE_MAX, QuotaPage, Refused, RightsReply,
 };
 use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::settings::Settings;
@@ -88,6 +88,11 @@ impl<'a> Reader<'a> {
         self.waiting.shares.charge_list(store, who, (cursors.len(), 0), self.now);
         cursors.retain(|it| store.authorize(who, Action::UseCursor(&it.cursor.name)).is_ok());
         Ok(Cursors(cursors))
+    }
+
+    pub(crate) fn quotas(&self, who: &Principal, keys: &Range) -> Result<QuotaPage, Refused> {
+        let store = self.store_for(who, Action::Administer)?;
+        Ok(QuotaPage(store.quotas_in(keys).take(QUOTA_PAGE_MAX).cloned().collect()))
     }
 
     pub(crate) fn rights(&self, who: &Principal, of: &Principals) -> Result<RightsReply, Refused> {

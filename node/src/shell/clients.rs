@@ -169,6 +169,7 @@ impl Clients {
                 | KvRequest::Watch { .. }
                 | KvRequest::Leases { .. }
                 | KvRequest::Cursors { .. }
+                | KvRequest::Quotas { .. }
         );
         let (has_room, bytes) = caller.room_and_bytes();
         if is_long && !has_room {

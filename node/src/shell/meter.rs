@@ -136,7 +136,8 @@ impl Meter {
         Metrics {
             counts,
             costliest: store.map(Store::costliest).unwrap_or_default(),
-            quotas: store.map(Store::quotas).unwrap_or_default(),
+            quotas: store.map(Store::fullest_quotas).unwrap_or_default(),
+            quota_count: store.map_or(0, Store::quota_count) as u64,
             now_ms: now_ms(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             disk_free_bytes: disk.map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize)),

@@ -11,7 +11,7 @@ use crate::range::Range;
 use crate::record::{Key, Value};
 use crate::time::Timestamp;
 
-/// The maximum number of changes in one command. It is enough to restore 100,000 users at once.
+/// The maximum number of changes in one command. A larger restore takes several commands.
 pub const ACCESS_CHANGES_MAX: usize = 1 << 17;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,6 +79,13 @@ pub enum AccessChange {
         prefix: String,
         bytes_max: Option<u64>,
     },
+    /// Sets an [attribute](SystemKey::Attribute) of a user. `None` removes the attribute, if it exists. Since state
+    /// machine version 2.
+    SetAttribute {
+        user: Name,
+        name: Name,
+        value: Option<Value>,
+    },
 }
 
 impl AccessChange {
@@ -87,7 +94,7 @@ impl AccessChange {
     #[must_use]
     pub fn since_version(&self) -> u32 {
         match self {
-            Self::SetQuota { .. } => 2,
+            Self::SetQuota { .. } | Self::SetAttribute { .. } => 2,
             Self::Switch { .. } => 1,
             Self::AddUser { user: name, .. }
             | Self::SetPassword { user: name, .. }
@@ -137,6 +144,13 @@ impl fmt::Display for AccessChange {
             }
             Self::SetQuota { prefix, bytes_max: None } => {
                 write!(f, "remove the quota of {prefix:?}")
+            }
+            // Never print the value, which may be a password hash.
+            Self::SetAttribute { user, name, value: Some(_) } => {
+                write!(f, "set the attribute {name} of {user}")
+            }
+            Self::SetAttribute { user, name, value: None } => {
+                write!(f, "remove the attribute {name} of {user}")
             }
         }
     }

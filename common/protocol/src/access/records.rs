@@ -17,7 +17,11 @@ pub const GRANTS_MAX: usize = 64;
 pub const SERIALS_MAX: usize = 256;
 
 /// The maximum number of quotas in a cluster.
-pub const QUOTAS_MAX: usize = 1_024;
+pub const QUOTAS_MAX: usize = 1_000_000;
+
+/// The maximum number of attributes of one user, and the maximum size of each.
+pub const ATTRIBUTES_MAX: usize = 8;
+pub const ATTRIBUTE_BYTES_MAX: usize = 1 << 10;
 
 /// A placeholder in a role's key prefix. It expands to the name of the user who has the role.
 pub const USER_PLACEHOLDER: &str = "{user}";
@@ -35,6 +39,9 @@ pub enum SystemKey {
     User(Name),
     /// The maximum total size of the keys with this prefix, in bytes, as a `u64`. Since state machine version 2.
     Quota(String),
+    /// Data that a layer attaches to a user, under a name that the layer chooses. The store does not interpret the
+    /// value, and deletes it when the user is removed. Since state machine version 2.
+    Attribute { user: Name, name: Name },
 }
 
 impl SystemKey {
@@ -46,6 +53,9 @@ impl SystemKey {
             Self::Role(name) => Key::system(&["role/", name.as_str()]),
             Self::User(name) => Key::system(&["user/", name.as_str()]),
             Self::Quota(prefix) => Key::system(&["quota/", prefix]),
+            Self::Attribute { user, name } => {
+                Key::system(&["attribute/", user.as_str(), "/", name.as_str()])
+            }
         }
     }
 
@@ -57,6 +67,10 @@ impl SystemKey {
             Some(("role", name)) => name.parse().ok().map(Self::Role),
             Some(("user", name)) => name.parse().ok().map(Self::User),
             Some(("quota", prefix)) => Some(Self::Quota(prefix.to_owned())),
+            Some(("attribute", rest)) => {
+                let (user, name) = rest.split_once('/')?;
+                Some(Self::Attribute { user: user.parse().ok()?, name: name.parse().ok()? })
+            }
             None if path == "access" => Some(Self::Switch),
             None if path == "rules" => Some(Self::StateMachineVersion),
             _ => None,
@@ -69,7 +83,7 @@ impl SystemKey {
         match self {
             Self::Switch | Self::StateMachineVersion => 1,
             Self::Role(name) | Self::User(name) => name.since_version(),
-            Self::Quota(_) => 2,
+            Self::Quota(_) | Self::Attribute { .. } => 2,
         }
     }
 
@@ -77,6 +91,18 @@ impl SystemKey {
     #[must_use]
     pub fn quotas() -> Range {
         Range::prefix(&Key::system(&["quota/"]))
+    }
+
+    /// The keys of the attributes of all users.
+    #[must_use]
+    pub fn attributes() -> Range {
+        Range::prefix(&Key::system(&["attribute/"]))
+    }
+
+    /// The keys of one user's attributes.
+    #[must_use]
+    pub fn attributes_of(user: &Name) -> Range {
+        Range::prefix(&Key::system(&["attribute/", user.as_str(), "/"]))
     }
 
     /// The keys of all users.
@@ -223,7 +249,8 @@ mod tests {
             SystemKey::Switch,
             SystemKey::StateMachineVersion,
             SystemKey::Role(ann.clone()),
-            SystemKey::User(ann),
+            SystemKey::User(ann.clone()),
+            SystemKey::Attribute { user: ann.clone(), name: ann },
             SystemKey::Quota("app/a/".to_owned()),
         ];
         for system in all {

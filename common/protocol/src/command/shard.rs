@@ -23,7 +23,7 @@ pub const ATTEMPTS_MAX: usize = 16_384;
 /// The maximum number of keys in a slice. The same limit applies to the slice's leases.
 pub const SLICE_KEYS_MAX: usize = 100_000;
 
-/// The maximum number of users and roles that can be copied to a shard.
+/// The maximum number of users, roles, attributes and quotas that can be copied to a shard at once.
 pub const USERS_MAX: usize = 200_000;
 
 /// The maximum number of ranges in one command.

@@ -1,11 +1,16 @@
 //! Calls from clients to nodes.
 
+mod lists;
+
 use serde::{Deserialize, Serialize};
 
-use crate::access::{Denial, Principal, Rights, Serial};
+pub use self::lists::{
+    Cursors, PRINCIPALS_MAX, Principals, QUOTA_PAGE_MAX, QuotaPage, RightsReply,
+};
+use crate::access::{Denial, Principal, Serial};
 use crate::command::{
-    Answer, CURSORS_MAX, Command, CommandError, CursorInfo, KeyChange, RANGES_MAX, Range, Txn,
-    WatchPosition, WatchScope,
+    Answer, Command, CommandError, CursorInfo, KeyChange, RANGES_MAX, Range, Txn, WatchPosition,
+    WatchScope,
 };
 use crate::entry::Token;
 use crate::entry_id::{EntryId, Promise};
@@ -72,31 +77,9 @@ pub trait Kv {
     async fn pause(time: Millis, user: Option<Principal>) -> Result<bool, Refused>;
     /// Answers a query from this process's shard recovery task. Coordinator only.
     async fn steward(query: StewardQuery) -> Result<StewardReply, Refused>;
-}
-
-/// The answer to a request for cursors.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cursors(
-    #[serde(deserialize_with = "list::at_most::<_, _, { 2 * CURSORS_MAX }>")] pub Vec<CursorInfo>,
-);
-
-/// The maximum number of users in a request for permissions.
-pub const PRINCIPALS_MAX: usize = 256;
-
-/// The principals whose permissions a gateway requests.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Principals(
-    #[serde(deserialize_with = "list::at_most::<_, _, PRINCIPALS_MAX>")] pub Vec<Principal>,
-);
-
-/// The response to a request for permissions.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RightsReply {
-    /// The revision of the state from which the permissions were read.
-    pub revision: Revision,
-    /// The permissions of each principal, in the order of the request.
-    #[serde(deserialize_with = "list::at_most::<_, _, PRINCIPALS_MAX>")]
-    pub rights: Vec<Result<Rights, Denial>>,
+    /// Returns the usage of the first [`QUOTA_PAGE_MAX`] quotas that overlap `keys`, on any node. For administrators
+    /// only. Since protocol version 22.
+    async fn quotas(keys: Range, user: Option<Principal>) -> Result<QuotaPage, Refused>;
 }
 
 /// The consistency of a read.
@@ -288,6 +271,7 @@ impl KvRequest {
             | Self::KeepAlive { user, .. }
             | Self::Leases { user, .. }
             | Self::Cursors { user }
+            | Self::Quotas { user, .. }
             | Self::Shard { user }
             | Self::Pause { user, .. }
             | Self::Metrics { user } => user.take(),
@@ -329,6 +313,7 @@ impl KvRequest {
             Self::Leases { .. } => KvResponse::Leases(LeasesReply::Refused(why)),
             Self::RevisionAt { .. } => KvResponse::RevisionAt(Err(why)),
             Self::Cursors { .. } => KvResponse::Cursors(Err(why)),
+            Self::Quotas { .. } => KvResponse::Quotas(Err(why)),
             Self::Rights { .. } => KvResponse::Rights(Err(why)),
             Self::Shard { .. } => KvResponse::Shard(Err(why)),
             Self::Pause { .. } => KvResponse::Pause(Err(why)),
@@ -353,6 +338,7 @@ impl KvResponse {
             | Self::Leases(LeasesReply::Refused(why))
             | Self::RevisionAt(Err(why))
             | Self::Cursors(Err(why))
+            | Self::Quotas(Err(why))
             | Self::Rights(Err(why))
             | Self::Shard(Err(why))
             | Self::Pause(Err(why))

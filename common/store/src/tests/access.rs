@@ -11,6 +11,9 @@
 //! access allow ROLE PREFIX [read=] [write=], disallow ROLE PREFIX
 //! access revoke NAME MS, revoke-all NAME
 //! access restore NAME               from a backup in which the user has no roles, and nothing is revoked
+//! access quota PREFIX [bytes=]
+//! access attribute NAME ATTRIBUTE [bytes=]      without `bytes`, removes the attribute
+//! access restore-attribute NAME ATTRIBUTE
 //! ```
 
 use quorate_golden_scripts::{Args, ScriptResult};
@@ -83,6 +86,15 @@ pub(super) fn change(args: &mut Args<'_>, now: Timestamp) -> ScriptResult<Access
         "quota" => AccessChange::SetQuota {
             prefix: args.word().ok_or("no prefix")?.to_owned(),
             bytes_max: args.key("bytes")?,
+        },
+        "attribute" => AccessChange::SetAttribute {
+            user: name(args)?,
+            name: name(args)?,
+            value: args.key::<usize>("bytes")?.map(|bytes| vec![b'v'; bytes].into()),
+        },
+        "restore-attribute" => AccessChange::Restore {
+            key: SystemKey::Attribute { user: name(args)?, name: name(args)? }.key(),
+            value: b"v".to_vec().into(),
         },
         "restore" => AccessChange::Restore {
             key: SystemKey::User(name(args)?).key(),

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use goldenscript::{Command as Line, Context};
 use quorate_golden_scripts::{Args, ScriptResult, parse, print};
-use quorate_protocol::access::{AccessChange, Author};
+use quorate_protocol::access::{AccessChange, Author, SystemKey};
 use quorate_protocol::command::{
     Answer, Barrier, Command, Compare, CursorInfo, Delete, Get, Operation, Publish, Put, Range,
     Relation, SCANNED_BYTES_MAX, SetCursor, Target, Txn, WatchPosition, WatchScope,
@@ -373,12 +373,12 @@ impl Runner {
                     self.store.live_bytes()
                 )
             }
-            other => self.prepare(other, args)?,
+            other => self.system_keys(other, args)?,
         })
     }
 
-    /// Commands that apply many entries, snapshots, and damage.
-    fn prepare(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult<String> {
+    /// Commands for quotas and attributes.
+    fn system_keys(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult<String> {
         let mut output = String::new();
         match name {
             "quotas" => {
@@ -387,6 +387,37 @@ impl Runner {
                     writeln!(output, "{prefix}: {bytes} of {bytes_max} bytes in {keys} keys")?;
                 }
             }
+            "many-quotas" => {
+                let count: usize = args.take()?;
+                let quota = |at| AccessChange::SetQuota {
+                    prefix: format!("q{at}/"),
+                    bytes_max: Some(1_000),
+                };
+                output = self.apply(Command::Access((0..count).map(quota).collect()));
+            }
+            "fullest" => {
+                let fullest = self.store.fullest_quotas();
+                writeln!(output, "{} of {} quotas", fullest.len(), self.store.quota_count())?;
+                for it in fullest.iter().filter(|it| it.bytes > 0) {
+                    writeln!(output, "{}: {}%", it.prefix, it.percent())?;
+                }
+            }
+            "attributes" => {
+                for (key, record) in self.store.records.range(&SystemKey::attributes()) {
+                    if let Some(SystemKey::Attribute { user, name }) = SystemKey::of(key) {
+                        writeln!(output, "{user} {name}: {} bytes", record.value.len())?;
+                    }
+                }
+            }
+            other => output = self.prepare(other, args)?,
+        }
+        Ok(output)
+    }
+
+    /// Commands that apply many entries, snapshots, and damage.
+    fn prepare(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult<String> {
+        let mut output = String::new();
+        match name {
             "fill" => {
                 let count: usize = args.take()?;
                 let prefix = args.text("prefix").unwrap_or("k");

@@ -37,8 +37,9 @@ struct RoleJson<'a> {
 struct UsersJson {
     users: Vec<Json>,
     roles: Vec<Json>,
-    /// `None` while a shard is unavailable.
+    /// The fullest quotas. `None` while a shard is unavailable.
     quotas: Option<Vec<Json>>,
+    has_more_quotas: bool,
 }
 
 /// Users, roles and quotas. The store shows them to administrators only.
@@ -52,9 +53,15 @@ pub(super) async fn users(client: &Router) -> Result<Json, Error> {
         let grants = grants.map(|it| GrantJson { rights: it.rights(), keys: describe(&it.keys) });
         to_json(RoleJson { name: name.as_str(), grants: grants.collect() })
     });
-    let quotas = quotas::list(client, CLUSTER_TIMEOUT).await.ok();
-    let quotas = quotas.map(|all| all.iter().map(Quota::json).collect());
-    Ok(to_json(UsersJson { users: users.collect(), roles: roles.collect(), quotas }))
+    let fullest = quotas::fullest(client, CLUSTER_TIMEOUT).await.ok();
+    let has_more_quotas = fullest.as_ref().is_some_and(|(_, has_more)| *has_more);
+    let quotas = fullest.map(|(all, _)| all.iter().map(Quota::json).collect());
+    Ok(to_json(UsersJson {
+        users: users.collect(),
+        roles: roles.collect(),
+        quotas,
+        has_more_quotas,
+    }))
 }
 
 pub(super) fn describe(keys: &Range) -> String {

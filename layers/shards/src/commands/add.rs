@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use quorate_admin::Operator;
-use quorate_client::router::command::{Answer, ShardAnswer, ShardCommand};
-use quorate_client::router::{Credentials, Router, ShardId};
+use quorate_admin::{Access, Operator};
+use quorate_client::router::command::{Answer, ShardAnswer, ShardCommand, USERS_MAX};
+use quorate_client::router::{Credentials, ReadOptions, Router, ShardId};
 use quorate_protocol::rpc::kv::NodeStatus;
 use quorate_protocol::rpc::registry::AdminCommand;
 use quorate_protocol::shard::{ADDRESSES_MAX, Site};
@@ -109,6 +109,13 @@ pub async fn enter(
         return Err(
             Failure::refused(why).hint("upgrade it, and run `quorate upgrade finish` there")
         );
+    }
+    let options = ReadOptions::default().timeout(timeout);
+    if !Access::new(&shards.first().client).fit_one_copy(options).await? {
+        return Err(Failure::refused(format!(
+            "the users, roles and quotas are too many to copy to a new shard; the limit is \
+             {USERS_MAX} records and 15 MiB"
+        )));
     }
     // Copy the list of revoked certificates to the new shard. Each registry has its own list, and a shard trusts every
     // machine that is not on its list.

@@ -11,7 +11,8 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use quorate_protocol::access::{
-    AccessChange, AccessError, GRANTS_MAX, QUOTAS_MAX, ROLES_MAX, SERIALS_MAX,
+    ATTRIBUTE_BYTES_MAX, ATTRIBUTES_MAX, AccessChange, AccessError, GRANTS_MAX, QUOTAS_MAX,
+    ROLES_MAX, SERIALS_MAX,
 };
 use quorate_protocol::command::{
     ANSWER_BYTES_MAX, ATTEMPTS_MAX, Answer, CURSORS_MAX, CURSORS_OF_USER_MAX, Command,
@@ -54,7 +55,8 @@ fn limits(version: u32) -> String {
     let scans = [SCANNED_BYTES_MAX, scan::NEXT_KEY, scan::LINK, scan::RECORD, scan::PAGE];
     let access = [ROLES_MAX, GRANTS_MAX, SERIALS_MAX];
     let since_2 = if version >= 2 {
-        format!(" keys {USER_KEYS_MAX} quotas {QUOTAS_MAX}")
+        let attributes = [ATTRIBUTES_MAX, ATTRIBUTE_BYTES_MAX];
+        format!(" keys {USER_KEYS_MAX} quotas {QUOTAS_MAX} attributes {attributes:?}")
     } else {
         String::new()
     };
@@ -103,7 +105,7 @@ fn freeze() {
 }
 
 /// The number of kinds that [`kinds`] distinguishes.
-const KINDS: usize = 44;
+const KINDS: usize = 45;
 
 /// Assigns a number to each kind of command. If you add a kind here, add it to the frozen log as well.
 fn kinds(command: &Command) -> Vec<usize> {
@@ -121,6 +123,7 @@ fn kinds(command: &Command) -> Vec<usize> {
         AccessChange::RevokeAll { .. } => 16,
         AccessChange::Restore { .. } => 17,
         AccessChange::SetQuota { .. } => 43,
+        AccessChange::SetAttribute { .. } => 44,
     };
     let of_operation = |operation: &Operation| match operation {
         Operation::Get(_) => 1,

@@ -36,6 +36,7 @@ function open(root) {
       ? table(['Prefix', 'Keys', 'Used', 'Limit', 'Usage'], found.quotas.map(quotaRow))
       : found.quotas ? empty('There are no quotas. ', h('code', 'quorate quota set PREFIX SIZE'), ' sets one.')
         : empty('Quota usage is unknown while part of the cluster is unavailable.'))
+    if (found.has_more_quotas) quotas.append(h('p.note', 'These are the fullest quotas. ', h('code', 'quorate quota list'), ' shows all.'))
   }
 }
 
