@@ -24,9 +24,8 @@ use crate::sync::Mutex;
 /// The delay before the answer to a wrong password.
 pub const WRONG_PASSWORD_DELAY: Duration = Duration::from_millis(300);
 
-/// The memory and the number of passes that Argon2 takes for one password.
-const ARGON_KIB: u32 = 19 << 10;
-const ARGON_PASSES: u32 = 2;
+/// The cost of deriving the key of one password.
+const ARGON_COST: ArgonCost = ArgonCost { memory_kib: 19 << 10, passes: 2, lanes: 1 };
 
 /// A generated password consists of this prefix followed by `GENERATED_DIGITS` hexadecimal digits.
 const GENERATED_PREFIX: &str = "qd-";
@@ -56,19 +55,9 @@ impl PasswordKey {
         if is_generated(password) {
             return Self(sha256(&[&salt, password.as_bytes()].concat()));
         }
-        let params = Params::new(ARGON_KIB, ARGON_PASSES, 1, Some(size_of::<Self>()));
-        let params = params.expect("the parameters are constants in their bounds");
-        // Derive one key at a time, because each derivation takes 19 MiB, and anyone who can reach a node's etcd port
-        // can start a derivation. Keep the buffer between calls, because the allocator does not reuse a freed block of
-        // this size.
-        static MEMORY: Mutex<Vec<Block>> = Mutex::new(Vec::new());
-        let mut memory = MEMORY.lock();
-        memory.resize(params.block_count(), Block::default());
         let mut key = [0; 32];
-        Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
-            .hash_password_into_with_memory(password.as_bytes(), &salt, &mut key, &mut memory[..])
-            .expect("salt and key have a length that Argon2 takes");
-        memory.fill(Block::default());
+        argon2id(ARGON_COST, password.as_bytes(), &salt, &mut key)
+            .expect("the cost and the lengths of salt and key are within the bounds of Argon2");
         Self(key)
     }
 
@@ -90,11 +79,7 @@ impl PasswordKey {
         Ed25519KeyPair::from_seed_unchecked(&self.0).expect("any 32 bytes are a seed")
     }
 
-    /// Like [`derive`](Self::derive), but runs on another thread, one password at a time.
-    ///
-    /// Anyone who can reach a gateway can request a derivation. Client addresses therefore take turns, and so do the
-    /// users within one address. An attacker who guesses passwords then delays only the logins of the same user from
-    /// the same address. If a caller gives up while it waits, its derivation is never started.
+    /// Like [`derive`](Self::derive), but runs on another thread, [in turn](in_turn) with other passwords.
     pub async fn derive_in_turn(
         salt: ClusterId,
         user: &str,
@@ -104,25 +89,9 @@ impl PasswordKey {
         if is_generated(password) {
             return Self::derive(salt, user, password);
         }
-        type Queues<K> = LazyLock<PerKey<K, tokio::sync::Mutex<()>>>;
-        static OF_USER: Queues<(Option<IpAddr>, String)> = LazyLock::new(PerKey::default);
-        static OF_ADDRESS: Queues<Option<IpAddr>> = LazyLock::new(PerKey::default);
-        static OF_ALL: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
-        let _user = OF_USER.get((from, user.to_owned()), Default::default).lock_owned().await;
-        let _address = OF_ADDRESS.get(from, Default::default).lock_owned().await;
-        let turn = OF_ALL.lock().await;
-        let user = user.to_owned();
+        let name = user.to_owned();
         let password = password.to_owned();
-        let derived = tokio::task::spawn_blocking(move || {
-            // Hold the turn inside this task, because the task continues even if the caller gives up.
-            let _turn = turn;
-            Self::derive(salt, &user, &password)
-        });
-        match derived.await {
-            Ok(key) => key,
-            // The runtime is shutting down.
-            Err(_) => std::future::pending().await,
-        }
+        in_turn(user, from, move || Self::derive(salt, &name, &password)).await
     }
 
     /// Returns the logged-in principal, if this key matches the user's password.
@@ -138,6 +107,65 @@ impl fmt::Debug for PasswordKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("PasswordKey(..)")
     }
+}
+
+/// Runs the expensive check of a password on another thread, one check at a time.
+///
+/// Anyone who can reach a gateway can request a check. Client addresses therefore take turns, and so do the users
+/// within one address. An attacker who guesses passwords then delays only the logins of the same user from the same
+/// address. If a caller gives up while it waits, its check is never started.
+pub async fn in_turn<T: Send + 'static>(
+    user: &str,
+    from: Option<IpAddr>,
+    check: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    type Queues<K> = LazyLock<PerKey<K, tokio::sync::Mutex<()>>>;
+    static OF_USER: Queues<(Option<IpAddr>, String)> = LazyLock::new(PerKey::default);
+    static OF_ADDRESS: Queues<Option<IpAddr>> = LazyLock::new(PerKey::default);
+    static OF_ALL: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let _user = OF_USER.get((from, user.to_owned()), Default::default).lock_owned().await;
+    let _address = OF_ADDRESS.get(from, Default::default).lock_owned().await;
+    let turn = OF_ALL.lock().await;
+    let checked = tokio::task::spawn_blocking(move || {
+        // Hold the turn inside this task, because the task continues even if the caller gives up.
+        let _turn = turn;
+        check()
+    });
+    match checked.await {
+        Ok(result) => result,
+        // The runtime is shutting down.
+        Err(_) => std::future::pending().await,
+    }
+}
+
+/// The parameters of Argon2.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ArgonCost {
+    pub memory_kib: u32,
+    pub passes: u32,
+    pub lanes: u32,
+}
+
+/// Fills `hash` with the Argon2id hash of a password. The caller must limit the cost.
+///
+/// # Errors
+/// Fails if Argon2 does not accept the cost, or the length of `salt` or `hash`.
+pub fn argon2id(
+    cost: ArgonCost,
+    password: &[u8],
+    salt: &[u8],
+    hash: &mut [u8],
+) -> Result<(), argon2::Error> {
+    let params = Params::new(cost.memory_kib, cost.passes, cost.lanes, Some(hash.len()))?;
+    // Compute one hash at a time, because each takes many MiB, and anyone who can reach a node's etcd port can start
+    // one. Keep the buffer between calls, because the allocator does not reuse a freed block of this size.
+    static MEMORY: Mutex<Vec<Block>> = Mutex::new(Vec::new());
+    let mut memory = MEMORY.lock();
+    memory.resize(params.block_count(), Block::default());
+    let argon = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
+    let outcome = argon.hash_password_into_with_memory(password, salt, hash, &mut memory[..]);
+    memory.fill(Block::default());
+    outcome
 }
 
 fn sha256(bytes: &[u8]) -> [u8; 32] {

@@ -63,13 +63,19 @@ impl<'a> Logins<'a> {
                 return Ok(Some((who, user, key)));
             }
         }
-        let name = name.as_ref().map_or("with an invalid name", Name::as_str);
+        Self::reject(name.as_ref(), from).await;
+        Ok(None)
+    }
+
+    /// Writes a wrong password to the audit log, and delays the response. `name` is `None` if the client sent an
+    /// invalid user name.
+    pub async fn reject(name: Option<&Name>, from: IpAddr) {
+        let name = name.map_or("with an invalid name", Name::as_str);
         audit::refusal(
             &Principal::Stranger,
             format_args!("rejected a login from {from}: wrong password for user {name}"),
         );
         tokio::time::sleep(WRONG_PASSWORD_DELAY).await;
-        Ok(None)
     }
 
     /// Exchanges a password for a token, and returns the token with its expiry time. Every machine can verify the
