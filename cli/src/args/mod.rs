@@ -413,7 +413,8 @@ mod tests {
                             certificate read write key break resign of all-of from-etcd skip-refused \
                             etcd-cacert etcd-cert etcd-key etcd-user initial events cursor allow \
                             status position-key via checkpoint observer shard into replaces name \
-                            dry-run batches missing-only check check-interval also keep";
+                            dry-run batches missing-only check check-interval also keep \
+                            connections sessions subscriptions quota purge";
                 let what = command.get_name() != "bench" && what.split(' ').any(|it| it == long);
                 if flag.is_hide_set() || never || what {
                     continue;

@@ -11,6 +11,7 @@
 //! * [`core`]: all of the logic. Like the cores of the node and the server, it does no I/O.
 //! * [`codec`]: decodes and encodes packets. The core sees only MQTT 5 packets.
 //! * [`devices`]: the sessions, as operators see them.
+//! * `login_name`, `attributes`, `mosquitto`: the users of devices, with their limits and imported passwords.
 //! * `shell`: sockets, logins, the lease, and calls to the store.
 //! * `layer`: plugs the broker into a machine, with its metrics, its dashboard section and `quorate device`.
 //!
@@ -22,12 +23,16 @@ pub mod devices;
 #[cfg(feature = "layer")]
 mod login_name;
 #[cfg(feature = "layer")]
+mod attributes;
+#[cfg(feature = "layer")]
+mod mosquitto;
+#[cfg(feature = "layer")]
 mod shell;
 #[cfg(feature = "layer")]
 mod layer;
 
 #[cfg(feature = "layer")]
-pub use layer::{DeviceCommand, Mqtt, NewDevice, device};
+pub use layer::{DeviceCommand, ImportArgs, LimitArgs, Mqtt, NewDevice, device};
 #[cfg(feature = "layer")]
 pub use shell::{Listener, Monitor, serve};
 

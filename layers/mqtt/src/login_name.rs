@@ -1,29 +1,67 @@
 //! Maps the name with which a device logs in to the name of a user.
+//!
+//! Devices that were set up for another broker have names such as `DVES_USER` or `esp.kitchen`, which a user cannot
+//! have. The mapping is a pure function, so a gateway needs no table for it. Stored users depend on the mapping, so it
+//! must never change.
 
 use quorate_protocol::access::Name;
 use ring::digest::{SHA256, digest};
 
-/// The maximum length of a device's user name.
+/// The maximum length of a device's user name. The name of the device's own role is 7 bytes longer.
 const USER_BYTES_MAX: usize = 25;
 
-/// The number of bytes of the hash in a derived name. Each takes two characters.
-const HASH_BYTES: usize = 8;
+/// The number of hexadecimal digits at the end of a mapped name.
+const HASH_DIGITS: usize = 12;
 
-/// Returns the user for a login name. A name that is not a valid user name, or is `root`, maps to a sanitised prefix
-/// and a hash.
+/// Returns the user for a login name. A valid user name of at most 25 bytes maps to itself, unless it is reserved. Any
+/// other name maps to its first letters and digits, followed by a hash of the whole name.
 pub(crate) fn user_of(login: &str) -> Name {
-    let same = login.parse::<Name>().ok();
-    if let Some(name) = same.filter(|name| login.len() <= USER_BYTES_MAX && !name.is_root()) {
+    if let Ok(name) = login.parse::<Name>()
+        && login.len() <= USER_BYTES_MAX
+        && !is_reserved(&name)
+    {
         return name;
     }
-    let letters = login.chars().filter(char::is_ascii_alphanumeric);
-    let mut name: String = letters.take(USER_BYTES_MAX - 2 * HASH_BYTES - 1).collect();
-    name.make_ascii_lowercase();
-    if !name.is_empty() {
-        name.push('-');
+    let words = login.split(|it: char| !it.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
+    let mut start = words.collect::<Vec<_>>().join("-").to_ascii_lowercase();
+    start.truncate(USER_BYTES_MAX - HASH_DIGITS - 1);
+    let start = if start.is_empty() { "device" } else { start.trim_end_matches('-') };
+    let hash = digest(&SHA256, login.as_bytes());
+    let hash = hash.as_ref()[..HASH_DIGITS / 2].iter().fold(0, |sum, it| sum << 8 | u64::from(*it));
+    format!("{start}-{hash:0HASH_DIGITS$x}").parse().expect("all of its characters are valid")
+}
+
+/// Returns the users that a login name may refer to, in order of preference. The second one exists because users with
+/// long names, and root, can also log in under their own names.
+pub(crate) fn candidates(login: &str) -> Vec<Name> {
+    let mapped = user_of(login);
+    let literal = login.parse().ok().filter(|name| *name != mapped);
+    [mapped].into_iter().chain(literal).collect()
+}
+
+/// Returns whether the cluster itself uses this name.
+pub(crate) fn is_reserved(name: &Name) -> bool {
+    name.is_root() || *name == Name::observer()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_mapping_never_changes() {
+        for (login, user) in [
+            ("lamp_2", "lamp_2"),
+            ("abcdefghijklmnopqrstuvwxy", "abcdefghijklmnopqrstuvwxy"),
+            ("abcdefghijklmnopqrstuvwxyz", "abcdefghijkl-71c480df93d6"),
+            ("DVES_USER", "dves-user-98acfa5c9979"),
+            ("esp.kitchen.left", "esp-kitchen-d8b9cfd43458"),
+            ("root", "root-4813494d137e"),
+            ("quorate-observer", "quorate-obse-2fc3dd8c587e"),
+            ("灯", "device-28656d470286"),
+            ("", "device-e3b0c44298fc"),
+        ] {
+            assert_eq!(user_of(login).as_str(), user);
+        }
     }
-    for byte in &digest(&SHA256, login.as_bytes()).as_ref()[..HASH_BYTES] {
-        name += &format!("{byte:02x}");
-    }
-    name.parse().expect("it has only letters, digits and an inner dash")
 }

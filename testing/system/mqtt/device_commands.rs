@@ -1,6 +1,6 @@
 //! `quorate device`.
 
-use std::process::Output;
+use std::process::{Command, Output};
 
 use quorate_harness::mqtt_client::{Client, clean, persistent, will};
 use quorate_harness::{stderr, stdout, wait_until};
@@ -12,7 +12,7 @@ use serde_json::{Value as Json, json};
 use crate::brokers::Brokers;
 
 /// Root's password. It has the format of a generated password, because hashing a user-chosen password is slow.
-const ROOT_PASSWORD: &str = "qd-0123456789abcdef0123456789abcdef";
+pub(crate) const ROOT_PASSWORD: &str = "qd-0123456789abcdef0123456789abcdef";
 
 /// One machine with access control.
 pub(crate) struct Guarded(pub(crate) Brokers);
@@ -25,10 +25,15 @@ impl Guarded {
         Self(brokers)
     }
 
-    /// Runs a command as root.
-    fn run(&self, args: &[&str]) -> Output {
+    /// Returns a command that runs as root.
+    pub(crate) fn command(&self, args: &[&str]) -> Command {
         let mut command = self.0.fleet.command(args);
-        command.env("QUORATE_USER", "root").env("QUORATE_PASSWORD", ROOT_PASSWORD).output().unwrap()
+        command.env("QUORATE_USER", "root").env("QUORATE_PASSWORD", ROOT_PASSWORD);
+        command
+    }
+
+    pub(crate) fn run(&self, args: &[&str]) -> Output {
+        self.command(args).output().unwrap()
     }
 
     #[track_caller]
@@ -52,7 +57,7 @@ impl Guarded {
         Client::connect(&self.0.addresses[0], Version::V5, connect).await
     }
 
-    async fn answer_to(&self, connect: Connect) -> ConnectAckReason {
+    pub(crate) async fn answer_to(&self, connect: Connect) -> ConnectAckReason {
         let mut client = Client::dial(&self.0.addresses[0], Version::V5).await.unwrap();
         client.greet(connect).await.unwrap().reason_code
     }
@@ -62,7 +67,7 @@ pub(crate) fn login(user: &str, password: &str, connect: Connect) -> Connect {
     Connect { username: Some(user.into()), password: Some(password.to_owned().into()), ..connect }
 }
 
-fn lines(text: &str) -> Vec<Json> {
+pub(crate) fn lines(text: &str) -> Vec<Json> {
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 

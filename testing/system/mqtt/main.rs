@@ -4,6 +4,8 @@
 
 mod brokers;
 mod device_commands;
+mod device_limits;
+mod device_import;
 mod recipes;
 mod stored;
 mod comparison;

@@ -3,13 +3,22 @@
 //! * `certificate`: the MQTT port's own certificate.
 //! * `metrics`: the metrics for Prometheus.
 //! * `api`, `devices.js`, `devices.css`: the section of the dashboard.
-//! * `args`, `command`: `quorate device`.
+//! * `args`, `command`, `dispatch`: `quorate device`.
+//! * `account`, `quotas`: the user, the roles and the quotas of a device.
+//! * `add`, `import`, `limit`, `remove`: the subcommands with these names.
 
 mod certificate;
 mod metrics;
 mod api;
 mod args;
 mod command;
+mod account;
+mod quotas;
+mod add;
+mod import;
+mod limit;
+mod remove;
+mod dispatch;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -24,8 +33,8 @@ use quorate_transport::devices::{CertificateFiles, DeviceTls, PortCertificate};
 use rustix::process::{Resource, getrlimit};
 use serde_json::Value as Json;
 
-pub use self::args::{DeviceCommand, NewDevice};
-pub use self::command::device;
+pub use self::args::{DeviceCommand, ImportArgs, LimitArgs, NewDevice};
+pub use self::dispatch::device;
 use crate::shell::{Listener, Monitor, serve};
 use crate::{PORT, TLS_PORT};
 

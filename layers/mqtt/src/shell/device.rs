@@ -14,12 +14,12 @@ use tokio::time::{sleep, timeout};
 
 use super::device_authority;
 use super::hub::{Gateway, Hub};
-use super::login::log_in;
+use super::login::{Authenticator, LoggedIn};
 use super::outbox::{Outbox, State};
 use super::websocket;
 use super::wire::{Event, Wire};
 use crate::codec::{self, BadConnect, Codec};
-use crate::core::{ConnectionId, Hello, Input, PACKET_BYTES_MAX, UserLimits, refusal};
+use crate::core::{ConnectionId, Hello, Input, PACKET_BYTES_MAX, refusal};
 
 /// The maximum size of a CONNECT, including its will. The limit is low because unauthenticated clients can send one.
 const CONNECT_BYTES_MAX: usize = 16 << 10;
@@ -50,6 +50,7 @@ pub(super) struct Port {
     pub(super) is_loopback: bool,
     /// The principal of a device that has neither a certificate nor a password.
     pub(super) nobody: Principal,
+    pub(super) authenticator: Authenticator,
 }
 
 pub(super) async fn serve(port: Arc<Port>, socket: Socket, visitor: Arc<DeviceVisitor>) {
@@ -72,16 +73,16 @@ async fn admit(port: &Port, wire: &mut Wire, visitor: &DeviceVisitor) -> Option<
     let first =
         timeout(CONNECT_TIMEOUT, read_connect(wire, port.is_loopback, &mut peer)).await.ok()??;
     let (mut codec, reason) = match first {
-        Ok((codec, connect)) => match wait_and_log_in(gateway, &connect, peer, visitor).await {
-            Ok(who) => {
+        Ok((codec, connect)) => match wait_and_log_in(port, &connect, peer, visitor).await {
+            Ok(LoggedIn { who, limits, is_upgraded }) => {
                 visitor.acts_as(&who);
                 let hello = Hello {
                     who,
                     address: visitor.address,
                     version: codec.version(),
                     connect,
-                    limits: UserLimits::default(),
-                    is_upgraded: false,
+                    limits,
+                    is_upgraded,
                 };
                 return Some(Device::new(gateway.clone(), codec, hello));
             }
@@ -101,24 +102,25 @@ async fn admit(port: &Port, wire: &mut Wire, visitor: &DeviceVisitor) -> Option<
 }
 
 async fn wait_and_log_in(
-    gateway: &Gateway,
+    port: &Port,
     connect: &Connect,
     peer: Principal,
     visitor: &DeviceVisitor,
-) -> Result<Principal, ConnectAckReason> {
+) -> Result<LoggedIn, ConnectAckReason> {
+    let gateway = &port.gateway;
     let unavailable = |_| ConnectAckReason::ServerUnavailable;
     if gateway.is_leaving() {
         return Err(ConnectAckReason::ServerUnavailable);
     }
     let mut standing = gateway.node.standing();
     drop(timeout(READY_TIMEOUT, standing.wait_for(|it| it.is_current)).await.map_err(unavailable)?);
-    let login = log_in(&gateway.client, connect, peer, visitor.address.ip());
-    let who = timeout(LOGIN_TIMEOUT, login).await.map_err(unavailable)??;
-    device_authority::check_login(&gateway.client, visitor, &who).await?;
+    let login = port.authenticator.log_in(&gateway.client, connect, peer, visitor.address.ip());
+    let logged_in = timeout(LOGIN_TIMEOUT, login).await.map_err(unavailable)??;
+    device_authority::check_login(&gateway.client, visitor, &logged_in.who).await?;
     gateway.wanted.notify_one();
     let mut is_running = gateway.is_running.subscribe();
     drop(timeout(READY_TIMEOUT, is_running.wait_for(|it| *it)).await.map_err(unavailable)?);
-    Ok(who)
+    Ok(logged_in)
 }
 
 /// Reads and decodes the CONNECT. Returns `None` if the peer disconnects before it has sent a packet.

@@ -1,52 +1,170 @@
-//! Authenticates a device. Whether the store accepts the device is decided later, by its CONNECT transaction.
+//! Authenticates a device, and looks up its limits. Whether the store accepts the device is decided later, by its
+//! CONNECT transaction.
+//!
+//! A login takes at most one read of the store, because thousands of devices may log in at once.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorate_admin::Access;
 use quorate_client::Error;
+use quorate_client::router::command::{Get, Operation, OperationResult, Range, Txn};
 use quorate_client::router::{ReadOptions, Router};
 use quorate_gateway::Logins;
-use quorate_protocol::access::{Name, Principal};
+use quorate_protocol::access::{Name, Principal, Proof, SystemKey, User};
+use quorate_protocol::exact;
+use quorate_protocol::record::{Key, Value};
 use quorate_transport::audit;
+use quorate_transport::password::PasswordKey;
 use rmqtt_codec::v5::{Connect, ConnectAckReason as Reason};
+use serde::de::DeserializeOwned;
 
 use super::calls::TIMEOUT;
+use crate::attributes::{self, LoginRecord, UPGRADED_VERSION};
+use crate::core::UserLimits;
+use crate::login_name;
+use crate::mosquitto::MosquittoHash;
 
-/// Returns the device's principal. If the device sends no password, the result is `peer`, which is either the owner of
-/// its certificate or an anonymous principal.
-///
-/// # Errors
-/// Fails with the reason code to send to the device.
-pub(super) async fn log_in(
-    client: &Router,
-    connect: &Connect,
-    peer: Principal,
-    from: IpAddr,
-) -> Result<Principal, Reason> {
-    let options = ReadOptions::default().timeout(TIMEOUT);
-    let unavailable = |_: Error| Reason::ServerUnavailable;
-    let (Some(name), Some(password)) = (&connect.username, &connect.password) else {
-        if peer == Principal::Stranger {
+/// The result of a successful login.
+#[derive(Debug)]
+pub(super) struct LoggedIn {
+    pub(super) who: Principal,
+    pub(super) limits: UserLimits,
+    pub(super) is_upgraded: bool,
+}
+
+/// Logs in the devices of one port.
+#[derive(Debug, Default)]
+pub(super) struct Authenticator {
+    /// Whether a login has seen that the upgrade is finished. The state machine version never decreases.
+    is_upgraded: AtomicBool,
+}
+
+impl Authenticator {
+    /// Logs a device in. If the device sends no password, its principal is `peer`, which is either the owner of its
+    /// certificate or an anonymous principal.
+    ///
+    /// # Errors
+    /// Fails with the reason code to send to the device.
+    pub(super) async fn log_in(
+        &self,
+        client: &Router,
+        connect: &Connect,
+        peer: Principal,
+        from: IpAddr,
+    ) -> Result<LoggedIn, Reason> {
+        let credentials = connect.username.as_ref().zip(connect.password.as_ref());
+        if credentials.is_none() && peer == Principal::Stranger {
             audit::refusal(
                 &peer,
                 format_args!("rejected a connection from {from}: the MQTT client did not log in"),
             );
             return Err(Reason::NotAuthorized);
         }
-        return Ok(peer);
-    };
-    if peer == Principal::Unknown
-        && !Access::new(client).is_on(options).await.map_err(unavailable)?
-    {
-        // Many devices send a user name even if none is needed. Ignore it unless such a user exists.
-        let Ok(name) = name.parse::<Name>() else { return Ok(peer) };
-        if Access::new(client).user(&name, options).await.map_err(unavailable)?.is_none() {
-            return Ok(peer);
-        }
+        let users = match credentials {
+            Some((login, _)) => login_name::candidates(login),
+            None => peer.name().cloned().into_iter().collect(),
+        };
+        let found = self.read(client, &users).await.map_err(|_| Reason::ServerUnavailable)?;
+        let who = match credentials {
+            None => peer,
+            // Many devices send a user name even if none is needed. Ignore it unless such a user exists.
+            Some(_) if peer == Principal::Unknown && found.needs_no_login(&users) => peer,
+            Some((_, password)) => found.authenticate(&users, password, from).await?,
+        };
+        let limits = who.name().and_then(|user| found.attribute(user, attributes::limits_name()));
+        let is_upgraded = self.is_upgraded.load(Ordering::Relaxed);
+        Ok(LoggedIn { who, limits: limits.unwrap_or_default(), is_upgraded })
     }
-    let password = std::str::from_utf8(password).map_err(|_| Reason::BadUserNameOrPassword)?;
-    match Logins::new(client).log_in((name, password), from, options).await.map_err(unavailable)? {
-        Some((who, ..)) => Ok(who),
-        None => Err(Reason::BadUserNameOrPassword),
+
+    /// Reads the records for a login as one of these users, and updates `is_upgraded`.
+    async fn read(&self, client: &Router, users: &[Name]) -> Result<LoginState, Error> {
+        let mut ranges = Vec::new();
+        if !self.is_upgraded.load(Ordering::Relaxed) {
+            ranges.push(Range::Key(SystemKey::StateMachineVersion.key()));
+        }
+        if !users.is_empty() {
+            ranges.push(Range::Key(SystemKey::Switch.key()));
+        }
+        for user in users {
+            ranges.push(Range::Key(SystemKey::User(user.clone()).key()));
+            ranges.push(SystemKey::attributes_of(user));
+        }
+        let mut found = LoginState::default();
+        if ranges.is_empty() {
+            return Ok(found);
+        }
+        let gets = ranges.into_iter().map(|range| Operation::Get(Get::system(range)));
+        let txn = Txn::of(gets.collect::<Vec<_>>());
+        let options = ReadOptions::default().timeout(TIMEOUT);
+        for result in client.query(txn, options).await?.result.results {
+            if let OperationResult::Get(got) = result {
+                found.0.extend(got.items.into_iter().map(|item| (item.key, item.value)));
+            }
+        }
+        if found.get::<u32>(&SystemKey::StateMachineVersion) >= Some(UPGRADED_VERSION) {
+            self.is_upgraded.store(true, Ordering::Relaxed);
+        }
+        Ok(found)
+    }
+}
+
+/// The system keys that one login has read, all at the same revision.
+#[derive(Default)]
+struct LoginState(BTreeMap<Key, Value>);
+
+impl LoginState {
+    /// Returns whether access control is off and none of these users exists.
+    fn needs_no_login(&self, users: &[Name]) -> bool {
+        let is_on = self.0.contains_key(&SystemKey::Switch.key());
+        !is_on && users.iter().all(|name| self.user(name).is_none())
+    }
+
+    /// Returns the first of these users that has this password.
+    async fn authenticate(
+        &self,
+        users: &[Name],
+        password: &[u8],
+        from: IpAddr,
+    ) -> Result<Principal, Reason> {
+        for name in users {
+            if let Some(who) = self.check_password(name, password, from).await {
+                return Ok(who);
+            }
+        }
+        let name = users.iter().find(|name| self.user(name).is_some()).or(users.last());
+        Logins::reject(name, from).await;
+        Err(Reason::BadUserNameOrPassword)
+    }
+
+    async fn check_password(
+        &self,
+        name: &Name,
+        password: &[u8],
+        from: IpAddr,
+    ) -> Option<Principal> {
+        let user = self.user(name)?;
+        let login: Option<LoginRecord> = self.attribute(name, attributes::login_name());
+        if let Some(hash) = login.as_ref().and_then(|login| login.imported_hash(&user)) {
+            let is_correct = MosquittoHash::parse(hash).ok()?.verify(password, name, from).await;
+            let proof = Proof::Password(user.password_set_at);
+            return is_correct.then(|| Principal::user(name.clone(), proof));
+        }
+        let salt = user.password?.salt;
+        let password = std::str::from_utf8(password).ok()?;
+        let key = PasswordKey::derive_in_turn(salt, name.as_str(), password, Some(from)).await;
+        key.log_in(name.clone(), &user)
+    }
+
+    fn user(&self, name: &Name) -> Option<User> {
+        self.get(&SystemKey::User(name.clone())).filter(|user: &User| !user.is_removed)
+    }
+
+    fn attribute<T: DeserializeOwned>(&self, user: &Name, name: Name) -> Option<T> {
+        self.get(&SystemKey::Attribute { user: user.clone(), name })
+    }
+
+    fn get<T: DeserializeOwned>(&self, key: &SystemKey) -> Option<T> {
+        exact::decode(self.0.get(&key.key())?.as_bytes())
     }
 }

@@ -36,6 +36,7 @@ use tokio::task::JoinSet;
 use self::device::Port;
 use self::hub::Gateway;
 pub use self::hub::Monitor;
+use self::login::Authenticator;
 
 /// An open port.
 #[derive(Debug)]
@@ -72,6 +73,7 @@ pub async fn serve(
             } else {
                 Principal::Unknown
             },
+            authenticator: Authenticator::default(),
         });
         let serve = move |socket, visitor| device::serve(port.clone(), socket, visitor);
         ports.spawn(serve_devices(socket, tls, sockets_max, serve));

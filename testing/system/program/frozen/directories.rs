@@ -170,6 +170,11 @@ fn check_shards(dir: &Path, age: Duration) {
     let quota = scene.command("quota set config/ 1MiB").output().unwrap();
     let is_version_1 = scene.run("status --json").contains("\"rules\":1");
     assert_eq!(stderr(&quota).contains("does not report; "), is_version_1, "{quota:?}");
+    let device = scene.command("device add new-lamp").output().unwrap();
+    assert!(device.status.success(), "{}", stderr(&device));
+    assert_eq!(stderr(&device).contains("has no limits"), is_version_1, "{device:?}");
+    let removed = scene.run("device remove new-lamp --purge --json");
+    assert_eq!(removed.contains("mqtt/new-lamp/"), !is_version_1, "{removed}");
     let mut as_alice = scene.command("list config/ --user alice");
     let as_alice = as_alice.env("QUORATE_PASSWORD", "frozen password").output().unwrap();
     assert!(as_alice.status.success(), "{}", stderr(&as_alice));
