@@ -7,21 +7,19 @@
 use quorate_protocol::access::Name;
 use ring::digest::{SHA256, digest};
 
-/// The maximum length of a device's user name. The name of the device's own role is 7 bytes longer.
+/// The maximum length of a derived user name. The name of the device's own role is 7 bytes longer.
 const USER_BYTES_MAX: usize = 25;
 
 /// The number of hexadecimal digits at the end of a mapped name.
 const HASH_DIGITS: usize = 12;
 
-/// Returns the user for a login name. A valid user name of at most 25 bytes maps to itself, unless it is reserved. Any
-/// other name maps to its first letters and digits, followed by a hash of the whole name.
+/// Returns the user for a login name. A valid user name maps to itself, unless it is reserved.
 pub(crate) fn user_of(login: &str) -> Name {
-    if let Ok(name) = login.parse::<Name>()
-        && login.len() <= USER_BYTES_MAX
-        && !is_reserved(&name)
-    {
-        return name;
-    }
+    login.parse().ok().filter(|name| !is_reserved(name)).unwrap_or_else(|| derived(login))
+}
+
+/// Returns a short name that consists of the first letters and digits of `login`, followed by a hash of all of it.
+pub(crate) fn derived(login: &str) -> Name {
     let words = login.split(|it: char| !it.is_ascii_alphanumeric()).filter(|it| !it.is_empty());
     let mut start = words.collect::<Vec<_>>().join("-").to_ascii_lowercase();
     start.truncate(USER_BYTES_MAX - HASH_DIGITS - 1);
@@ -31,8 +29,8 @@ pub(crate) fn user_of(login: &str) -> Name {
     format!("{start}-{hash:0HASH_DIGITS$x}").parse().expect("all of its characters are valid")
 }
 
-/// Returns the users that a login name may refer to, in order of preference. The second one exists because users with
-/// long names, and root, can also log in under their own names.
+/// Returns the users that a login name may refer to, in order of preference. The second one exists because root
+/// can also log in under its own name.
 pub(crate) fn candidates(login: &str) -> Vec<Name> {
     let mapped = user_of(login);
     let literal = login.parse().ok().filter(|name| *name != mapped);
@@ -52,8 +50,8 @@ mod tests {
     fn the_mapping_never_changes() {
         for (login, user) in [
             ("lamp_2", "lamp_2"),
-            ("abcdefghijklmnopqrstuvwxy", "abcdefghijklmnopqrstuvwxy"),
-            ("abcdefghijklmnopqrstuvwxyz", "abcdefghijkl-71c480df93d6"),
+            ("abcdefghijklmnopqrstuvwxyz", "abcdefghijklmnopqrstuvwxyz"),
+            ("abcdefghijklmnopqrstuvwxyz0123456", "abcdefghijkl-e44ff69bfbf0"),
             ("DVES_USER", "dves-user-98acfa5c9979"),
             ("esp.kitchen.left", "esp-kitchen-d8b9cfd43458"),
             ("root", "root-4813494d137e"),

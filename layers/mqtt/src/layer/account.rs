@@ -13,14 +13,14 @@ use quorate_transport::password::{self, PasswordKey};
 
 use super::args::TopicArgs;
 use crate::core::topic;
-use crate::login_name::user_of;
+use crate::login_name::{derived, user_of};
 
 /// The role that all devices share. Initially the role gives each device access to its own topics. Operators can change
 /// the role.
 const SHARED_ROLE: &str = "mqtt-device";
 
 /// The prefix of a device's own role. The device's name follows it.
-pub(super) const OWN_ROLE_PREFIX: &str = "device-";
+const OWN_ROLE_PREFIX: &str = "device-";
 
 /// The maximum length of the name with which a new device logs in.
 const LOGIN_BYTES_MAX: usize = 256;
@@ -65,9 +65,11 @@ impl DeviceAccount {
         self.login != self.user.as_str()
     }
 
-    /// Returns the name of the device's own role, or `None` if that name would be too long.
-    pub(super) fn own_role(&self) -> Option<Name> {
-        format!("{OWN_ROLE_PREFIX}{}", self.user).parse().ok()
+    /// Returns the name of the device's own role. A user name that is too long for that is shortened.
+    pub(super) fn own_role(&self) -> Name {
+        let role_of = |user: &Name| format!("{OWN_ROLE_PREFIX}{user}").parse();
+        let role = role_of(&self.user).or_else(|_| role_of(&derived(self.user.as_str())));
+        role.expect("a derived name leaves room for the prefix")
     }
 
     /// Returns the topic prefix `LOGIN/` if the login name was mapped. The shared role cannot grant that prefix,

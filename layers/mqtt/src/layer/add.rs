@@ -9,14 +9,11 @@ use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::{escaped, json_line, print_data, print_message, size, table};
 use quorate_client::router::Listing;
 use quorate_client::router::command::{Get, Range};
-use quorate_protocol::access::{
-    AccessChange, Grant, NAME_BYTES_MAX, Name, Password, SystemKey, USER_PLACEHOLDER,
-};
+use quorate_protocol::access::{AccessChange, Grant, Name, Password, SystemKey, USER_PLACEHOLDER};
 use serde::Serialize;
 
 use super::account::{
-    DeviceAccount, OWN_ROLE_PREFIX, WritablePrefix, default_grants, is_device, new_role,
-    shared_role,
+    DeviceAccount, WritablePrefix, default_grants, is_device, new_role, shared_role,
 };
 use super::args::{LimitArgs, NewDevice, TopicArgs};
 use super::command::{Admin, host_of};
@@ -31,8 +28,8 @@ pub(super) const DEFAULT_LIMITS: UserLimits =
     UserLimits { connections: Some(16), sessions: Some(16), subscriptions: Some(500) };
 const DEFAULT_QUOTA_BYTES: u64 = 4 << 20;
 
-const IS_OFF: &str = "warning: access control is off, so this device, and any client \
-    without a password, can use every topic; enable access control with `quorate user add root`";
+const IS_OFF: &str = "warning: access control is off, so this device, and every other \
+    client that can connect, can use every topic; enable access control with `quorate user add root`";
 
 const NOT_UPGRADED: &str = "warning: this device has no limits and no quota, so it can fill the \
     store and disrupt other devices. Limits require that all shards respond and have finished the \
@@ -113,28 +110,18 @@ impl<'a> DeviceTemplate<'a> {
     }
 
     /// Returns the changes that create a device's user and give it its roles.
-    pub(super) fn create(
-        &self,
-        device: &DeviceAccount,
-        password: Password,
-    ) -> Result<Vec<AccessChange>, Failure> {
+    pub(super) fn create(&self, device: &DeviceAccount, password: Password) -> Vec<AccessChange> {
         let user = &device.user;
         let give = |role| AccessChange::SetRole { user: user.clone(), role, has: true };
         let add = AccessChange::AddUser { user: user.clone(), password: Some(password) };
         let mut changes = vec![add, give(shared_role())];
         let further = self.further_grants(device);
         if !further.is_empty() {
-            let role = device.own_role().ok_or_else(|| {
-                let bytes_max = NAME_BYTES_MAX - OWN_ROLE_PREFIX.len();
-                Failure::usage(format!(
-                    "the name of a device with additional topics can have at most {bytes_max} \
-                     bytes until you run `quorate upgrade finish`"
-                ))
-            })?;
+            let role = device.own_role();
             changes.extend(new_role(&role, &further));
             changes.push(give(role));
         }
-        Ok(changes)
+        changes
     }
 
     /// Appends the changes that set a new device's limits and quotas. Returns all limits and quotas that will apply.
@@ -196,7 +183,7 @@ pub(super) async fn add(admin: &Admin, new: &NewDevice) -> Result<(), Failure> {
     let (text, password) = device.new_password(&status)?;
 
     let mut changes = template.setup.clone();
-    changes.extend(template.create(&device, password)?);
+    changes.extend(template.create(&device, password));
     let mut restrictions = RestrictionsJson::default();
     if is_upgraded {
         restrictions = template.restrict(&device, &mut plan, &mut changes);

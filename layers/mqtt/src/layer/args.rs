@@ -63,7 +63,7 @@ pub enum DeviceCommand {
 #[derive(Debug, Args)]
 pub struct NewDevice {
     /// The name with which the device logs in, which is also the first level of its topics. If it
-    /// is not a valid user name of at most 25 characters, a user name is derived from it
+    /// is not a valid user name, a user name is derived from it
     pub(crate) name: String,
     #[command(flatten)]
     pub(crate) topics: TopicArgs,

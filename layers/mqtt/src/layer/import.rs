@@ -134,7 +134,7 @@ impl ImportStep<'_> {
         let DeviceAccount { login, user } = &self.device;
         let (_, password) = self.device.new_password(status)?;
         let mut changes = match self.result {
-            ImportResult::Added => template.create(&self.device, password)?,
+            ImportResult::Added => template.create(&self.device, password),
             _ => vec![AccessChange::SetPassword { user: user.clone(), password: Some(password) }],
         };
         let imported = ImportedPassword { hash: self.hash.to_owned(), placeholder: password.hash };
@@ -201,9 +201,8 @@ impl ExistingUsers {
         let names = candidates(line.login);
         let mut names = names.iter().filter(|name| !is_reserved(name));
         let Some((name, user)) = names.find_map(|name| self.users.get_key_value(name)) else {
-            if let Some(role) = device.own_role().filter(|role| self.roles.contains(role))
-                && !template.further_grants(&device).is_empty()
-            {
+            let role = device.own_role();
+            if self.roles.contains(&role) && !template.further_grants(&device).is_empty() {
                 return Err(format!("the role {role} already exists; remove it, or this line"));
             }
             return Ok(ImportStep { device, hash: line.hash, result: ImportResult::Added });

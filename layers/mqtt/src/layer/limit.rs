@@ -105,7 +105,7 @@ async fn writable(
     let mut further = Vec::new();
     for name in &user.roles {
         let role = Access::new(&admin.client).role(name, admin.read_options()).await?;
-        let is_own = Some(name) == device.own_role().as_ref();
+        let is_own = *name == device.own_role();
         let grants = if is_own { &mut further } else { &mut common };
         grants.extend(role.unwrap_or_default().grants);
     }

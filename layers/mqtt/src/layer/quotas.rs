@@ -163,7 +163,7 @@ impl OtherWriters {
         let mut ranges = Vec::new();
         for (name, role) in roles {
             let holders = holders.get(name).map_or(&[][..], Vec::as_slice);
-            if holders.is_empty() && Some(name) == own_role.as_ref() {
+            if holders.is_empty() && *name == own_role {
                 continue;
             }
             for grant in role.grants.iter().filter(|grant| grant.write) {

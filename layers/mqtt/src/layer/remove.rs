@@ -97,7 +97,7 @@ async fn clean_up(
         roles.iter().find(|(name, _)| name == role).map(|(_, role)| role.grants.clone())
     };
     let shared = grants_of(&shared_role()).unwrap_or_else(|| default_grants(&prefix));
-    let own_role = device.own_role().filter(|role| grants_of(role).is_some());
+    let own_role = Some(device.own_role()).filter(|role| grants_of(role).is_some());
     let further = own_role.as_ref().and_then(grants_of).unwrap_or_default();
 
     let writable = device.writable(&shared, &further, &prefix);
