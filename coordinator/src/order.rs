@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use bytes::BytesMut;
-use quorate_protocol::access::{AccessChange, Author, Name};
+use quorate_protocol::access::{AccessChange, Author, Name, Principal};
 use quorate_protocol::command::{
     COMMAND_BYTES_MAX, Command, CursorName, Footprint, Range, ShardCommand, Txn,
 };
@@ -279,7 +279,10 @@ fn check(
         let max = COMMAND_BYTES_MAX >> 20;
         return Err(invalid(format!("the transaction writes more than {max} MiB; split it")));
     }
-    match replica.is_full() {
+    // The gateways of a machine need a lease to start, and their clients must be able to read from a full store.
+    let is_own_lease = matches!(command, Command::Grant { key: None, .. })
+        && matches!(waiting.author.who, Principal::Machine | Principal::Observer);
+    match replica.is_full().filter(|_| !is_own_lease) {
         Some((bytes, max)) if command.grows() || creates_cursor(command, store) => {
             Err(Refused::Full { bytes: bytes >> 20, max: max >> 20 })
         }
