@@ -73,6 +73,26 @@ async fn check_prefix(client: &Router, wanted: &str, timeout: Duration) -> Resul
     }
 }
 
+/// Fails if a restore has set an `mqtt_prefix` that cannot take effect, because a device connected before the restore.
+/// Only an administrator can restore settings, and can read what this check needs, so it ignores failed reads.
+pub(crate) async fn check_restored_prefix(
+    client: &Router,
+    timeout: Duration,
+) -> Result<(), Failure> {
+    let fixed = fixed_prefix(client, ReadOptions::default().timeout(timeout)).await;
+    let Ok(Some(fixed)) = fixed else { return Ok(()) };
+    let Ok(settings) = Operator::new(client).settings(timeout).await else { return Ok(()) };
+    let wanted = settings.mqtt_prefix;
+    if wanted == fixed || wanted == Settings::default().mqtt_prefix {
+        return Ok(());
+    }
+    Err(Failure::refused(format!(
+        "the keys were restored, but MQTT devices cannot use them: their topics have the prefix \
+         '{wanted}', and a device that connected earlier has permanently set it to '{fixed}'; \
+         restore into a new cluster, and start its machines without --mqtt until then"
+    )))
+}
+
 /// Requires state machine version 2 for a setting added after 1.0. Such a setting changes the format of the servers'
 /// files, after which release 1.0 cannot start from them.
 async fn check_upgraded(client: &Router, name: &str, timeout: Duration) -> Result<(), Failure> {

@@ -20,6 +20,7 @@ use serde_json::Value as Json;
 use super::at;
 use super::keys::{fence, prefix_range, read_options};
 use super::origin::last_heard;
+use crate::admin::settings::check_restored_prefix;
 use crate::args;
 
 /// A backup that uses weak reads prints a warning if its data may be older than this.
@@ -158,7 +159,8 @@ pub(crate) async fn restore(client: &Router, args: &args::Restore) -> Result<(),
     let (opened, file) = open(path)?;
     let restored = destination(client, args)?.run(&opened, file).await;
     progress("");
-    Ok(restored?)
+    restored?;
+    check_restored_prefix(client, args.common.request.timeout).await
 }
 
 /// The restore that these arguments describe.

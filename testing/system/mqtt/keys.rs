@@ -74,3 +74,17 @@ async fn the_prefix_is_fixed_by_the_first_device() {
     lamp.publish("lamp", "off", true).await;
     assert_eq!(brokers.fleet.run_ok(&["read", "home/lamp"]).trim(), "off");
 }
+
+#[tokio::test]
+async fn a_restore_fails_if_a_device_has_already_fixed_another_prefix() {
+    let old = Brokers::start(1);
+    old.fleet.run_ok(&["settings", "set", "mqtt_prefix", "iot/"]);
+    old.fleet.run_ok(&["write", "iot/lamp", "on"]);
+    let backup = old.fleet.dir().join("backup").to_str().unwrap().to_owned();
+    old.fleet.run_ok(&["backup", &backup]);
+    let new = Brokers::start(1);
+    Client::connect(&new.addresses[0], Version::V5, clean("early")).await.disconnect().await;
+    let restored = new.fleet.run(&["restore", &backup]);
+    let message = quorate_harness::stderr(&restored);
+    assert!(!restored.status.success() && message.contains("without --mqtt"), "{message}");
+}
