@@ -1,0 +1,108 @@
+//! The read permissions of the users that have stored sessions, whether or not those sessions are online.
+//!
+//! These permissions decide which messages a full log keeps, and which member of a group gets a message. They never
+//! decide whether a message may be sent: each connection checks that with the permissions of its own login.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_protocol::access::{Name, Principal, Proof, Rights, Serial};
+use quorate_protocol::command::Range;
+use quorate_protocol::ids::Revision;
+use quorate_protocol::rpc::kv::{PRINCIPALS_MAX, RightsReply};
+use quorate_protocol::time::Timestamp;
+
+use super::io::{Call, Caller, Request};
+use super::records::SessionId;
+
+#[derive(Debug, Default)]
+pub(crate) struct Readers {
+    /// The permissions of each user, and the revision at which they were read. Clients without a user have the empty
+    /// name.
+    known: BTreeMap<String, (Rights, Revision)>,
+    wanted: BTreeSet<String>,
+    is_fetching: bool,
+    /// No user or role has changed between this revision and that of the mirror.
+    pub(crate) access_changed: Revision,
+    /// The users that have been members of groups. Their permissions are fetched before they are needed, because a
+    /// message of QoS 0 does not wait for them.
+    members: BTreeSet<String>,
+}
+
+/// Whether a user may read a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    Allowed,
+    Denied,
+    /// The user's current permissions have been requested. `was_denied` is the verdict before they last changed.
+    Unknown {
+        was_denied: bool,
+    },
+}
+
+impl Readers {
+    /// Returns whether the user of a session may read a key.
+    pub(crate) fn verdict(&mut self, session: &SessionId, key: &Range) -> Verdict {
+        let user = session.user().unwrap_or_default();
+        let known = self.known.get(user);
+        let is_denied = known.is_some_and(|(rights, _)| !rights.may_read(key));
+        if known.is_some_and(|(_, at)| *at >= self.access_changed) {
+            return if is_denied { Verdict::Denied } else { Verdict::Allowed };
+        }
+        if !self.wanted.contains(user) {
+            self.wanted.insert(user.to_owned());
+        }
+        Verdict::Unknown { was_denied: is_denied }
+    }
+
+    /// Keeps the permissions of a member of a group current from now on.
+    pub(crate) fn follow(&mut self, member: &SessionId) {
+        let user = member.user().unwrap_or_default();
+        if self.members.insert(user.to_owned()) {
+            self.wanted.insert(user.to_owned());
+        }
+    }
+
+    /// Notes that users or roles have changed at this revision.
+    pub(crate) fn invalidate(&mut self, revision: Revision) {
+        self.access_changed = revision;
+        self.wanted.extend(self.members.iter().cloned());
+    }
+
+    /// Returns whether a reply is expected that may settle an unknown verdict.
+    pub(crate) fn is_fetching(&self) -> bool {
+        self.is_fetching
+    }
+
+    /// Returns the call that fetches the requested permissions, unless such a call is in flight.
+    pub(crate) fn fetch(&mut self) -> Option<Call> {
+        if self.is_fetching || self.wanted.is_empty() {
+            return None;
+        }
+        self.is_fetching = true;
+        let names = self.wanted.iter().take(PRINCIPALS_MAX).map(|name| name.parse().ok());
+        let users: Vec<Option<Name>> = names.collect();
+        let request = Request::Rights(users.iter().cloned().map(principal_of).collect());
+        Some(Call { caller: Caller::Readers(users), request })
+    }
+
+    /// Handles the end of the call. After a failure, the permissions are requested again.
+    pub(crate) fn fetched(&mut self, users: &[Option<Name>], reply: Option<RightsReply>) {
+        self.is_fetching = false;
+        let Some(RightsReply { revision, rights }) = reply else { return };
+        for (user, rights) in users.iter().zip(rights) {
+            let name = user.as_ref().map_or("", Name::as_str);
+            let rights = rights.unwrap_or(Rights::Granted(Vec::new()));
+            if revision >= self.access_changed {
+                self.wanted.remove(name);
+            }
+            self.known.insert(name.to_owned(), (rights, revision));
+        }
+    }
+}
+
+/// Returns a principal for asking what a user may do, regardless of any login. The store wants a credential, and no
+/// revocation applies to a certificate from the end of time. This principal is never used to act.
+fn principal_of(user: Option<Name>) -> Principal {
+    let proof = Proof::Certificate(Serial::new(Timestamp(u64::MAX), [0; 16]));
+    user.map_or(Principal::Unknown, |name| Principal::user(name, proof))
+}
