@@ -97,7 +97,7 @@ impl Health {
         (percent > LOG_PERCENT_MAX).then(|| Warning {
             what: format!(
                 "queued messages for MQTT devices use {percent}% of mqtt_log_bytes; at the limit, the \
-                 oldest messages are dropped"
+                 users with the largest backlogs lose their oldest messages"
             ),
             remedy: "run `quorate device list` to see which devices have queued messages".to_owned(),
         })

@@ -158,8 +158,9 @@ settings! {
     /// device connects; after that, `settings set` refuses the change.
     mqtt_prefix: String = "mqtt/".to_owned(), Text();
 
-    /// The maximum memory for MQTT messages that are queued for devices. At this limit, the oldest
-    /// messages are dropped.
+    /// The maximum memory for MQTT messages that are queued for devices. At this limit, the users
+    /// with the largest backlogs lose their oldest messages. If `state_bytes_max` is set, at most a
+    /// quarter of it is used.
     mqtt_log_bytes: u64 = 64 * MIB, Size(MIB, 1 << 40);
 
     /// The maximum time for which an MQTT message is queued for a device before it is dropped.

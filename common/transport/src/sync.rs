@@ -12,6 +12,7 @@ use std::ops::{Deref, DerefMut};
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::LazyLock;
 use std::thread;
+use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -65,6 +66,14 @@ impl<T> Mutex<T> {
 
     pub fn lock(&self) -> MutexGuard<'_, T> {
         MutexGuard { guard: self.0.lock(), was_panicking: thread::panicking() }
+    }
+
+    /// Like [`lock`](Self::lock), but returns `None` if the lock is not free within `timeout`.
+    pub fn try_lock_for(&self, timeout: Duration) -> Option<MutexGuard<'_, T>> {
+        Some(MutexGuard {
+            guard: self.0.try_lock_for(timeout)?,
+            was_panicking: thread::panicking(),
+        })
     }
 
     pub fn get_mut(&mut self) -> &mut T {

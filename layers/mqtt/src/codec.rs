@@ -23,7 +23,7 @@ pub(crate) const CONNECT: u8 = 0x10;
 const BRIDGE: u8 = 0x80;
 
 /// The minimum payload size at which subscribers share one copy of the payload. Smaller payloads are copied.
-const SHARED_BYTES_MIN: usize = 4 << 10;
+pub(crate) const SHARED_BYTES_MIN: usize = 4 << 10;
 
 /// The maximum size of a packet that carries no message payload. Decoding such a packet takes up to twenty times its
 /// size in memory.

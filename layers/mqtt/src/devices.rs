@@ -42,15 +42,17 @@ pub struct Device {
     pub expiry_s: u32,
     /// `None` if the device is online, or if the session never expires.
     pub expires_at: Option<Timestamp>,
-    /// Each filter with its QoS. Empty if the session ends with its connection, because only its gateway knows the
-    /// filters in that case.
+    /// Each filter with its QoS. If the session ends with its connection, only its shared subscriptions are
+    /// listed, because only its gateway knows the others.
     pub subscriptions: Vec<(String, u8)>,
     /// The number of messages that the device has not acknowledged, according to its stored progress.
     pub waiting_messages: usize,
     /// The total payload size of the unacknowledged messages.
     pub waiting_bytes: usize,
-    /// Whether the session may have lost messages, because messages after its position were deleted from the log or
-    /// fell into a gap. The loss is not certain, because the log does not record the recipients of those messages.
+    /// The time at which the log last began to drop messages that this session needed, if it ever has.
+    pub lost_at: Option<Timestamp>,
+    /// Whether the log has dropped messages that the session needed, and the session has not caught up since. After a
+    /// gap in the history, this is true of every session that uses the log, because the lost messages are unknown.
     pub may_have_lost: bool,
 }
 
@@ -119,6 +121,7 @@ impl Device {
             subscriptions: Vec::new(),
             waiting_messages: 0,
             waiting_bytes: 0,
+            lost_at: None,
             may_have_lost: false,
         }
     }
@@ -140,7 +143,8 @@ impl Device {
             waiting_messages += 1;
             waiting_bytes += message.content.payload.len();
         }
-        let uses_log = session.subscriptions.iter().any(|(_, it)| it.qos != QoS::AtMostOnce);
+        let has_qos = session.subscriptions.iter().any(|(_, it)| it.qos != QoS::AtMostOnce);
+        let uses_log = has_qos && session.progress.is_some();
         let is_behind_cut = mirror.head().is_some_and(|head| session.position() < head.cut_through);
         let subscriptions = session.subscriptions.iter();
         Self {
@@ -153,7 +157,8 @@ impl Device {
             subscriptions: subscriptions.map(|(it, to)| (it.to_string(), to.qos.value())).collect(),
             waiting_messages,
             waiting_bytes,
-            may_have_lost: uses_log && is_behind_cut,
+            lost_at: session.lost.as_ref().map(|lost| lost.time),
+            may_have_lost: session.has_lost() || (uses_log && is_behind_cut),
         }
     }
 
@@ -174,6 +179,7 @@ impl Device {
             subscriptions: subscriptions.collect(),
             waiting_messages: self.waiting_messages,
             waiting_bytes: self.waiting_bytes,
+            lost_at_ms: self.lost_at.map(|time| time.0),
             may_have_lost: self.may_have_lost,
         })
     }
@@ -206,6 +212,7 @@ struct DeviceJson<'a> {
     subscriptions: Vec<SubscriptionJson<'a>>,
     waiting_messages: usize,
     waiting_bytes: usize,
+    lost_at_ms: Option<u64>,
     may_have_lost: bool,
 }
 

@@ -11,7 +11,7 @@ use bytes::BytesMut;
 use libfuzzer_sys::fuzz_target;
 use quorate_mqtt::codec::{Codec, packet_length};
 use quorate_mqtt::core::{
-    Broker, Clock, ConnectionId, Counts, Effect, Hello, Input, LogLimits, Mirror, PACKET_BYTES_MAX,
+    Broker, Clock, ConnectionId, Counts, Effect, Hello, Input, Limits, Mirror, PACKET_BYTES_MAX,
     Reply, Request,
 };
 use quorate_protocol::access::{Principal, Rights};
@@ -38,7 +38,8 @@ impl Gateway {
         let revision = Revision(1);
         let mirror = Mirror::load("mqtt/".to_owned(), &[], revision);
         // The limits are small, so that an input can reach both.
-        let limits = LogLimits { bytes_max: 4 << 10, keep: Millis(20 * STEP_MS) };
+        let log_keep = Millis(20 * STEP_MS);
+        let limits = Limits { log_bytes_max: 4 << 10, log_keep, user_bytes_max: 1 << 20 };
         let broker = Broker::new(NodeId(1), LeaseId(1), mirror, limits, Counts::default());
         let clock = Clock::default();
         Self { broker, codecs: BTreeMap::new(), clock, items: BTreeMap::new(), revision }
@@ -63,7 +64,7 @@ impl Gateway {
                         let reply = self.answer(call.request, &mut inputs);
                         inputs.push(Input::Reply(call.caller, Ok(reply)));
                     }
-                    Effect::Close(_) | Effect::Abort(_) | Effect::Resume(_) => {}
+                    Effect::Close(_) | Effect::Abort(_) | Effect::Resume(_) | Effect::Audit(..) => {}
                 }
             }
         }

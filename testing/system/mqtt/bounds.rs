@@ -156,8 +156,8 @@ async fn a_full_message_log_loses_its_oldest_messages_and_counts_them() {
 
 #[tokio::test]
 async fn a_full_store_refuses_what_needs_room_and_acknowledges_none_of_it() {
-    let brokers = Brokers::start(1);
-    let address = &brokers.addresses[0];
+    let mut brokers = Brokers::start(1);
+    let address = &brokers.addresses[0].clone();
     let mut old = Client::connect(address, V5, persistent("old")).await;
     let mut device = Client::connect(address, V5, clean("device")).await;
     for number in 0..3 {
@@ -178,10 +178,17 @@ async fn a_full_store_refuses_what_needs_room_and_acknowledges_none_of_it() {
     let mut plain = Client::connect(address, V3, clean("plain")).await;
     assert_eq!(plain.ask(Packet::Publish(Box::new(publish))).await, None);
 
-    // An existing session can still be resumed. Publishing an empty retained message is rejected because it also stores
-    // an event, so only a plain delete frees space.
+    // Even a gateway that starts now lets an existing session resume, and lets a device remove a retained message.
+    brokers.fleet.run_ok(&["settings", "set", "state_bytes_max", "1MiB"]);
+    brokers.fleet.kill(0);
+    brokers.restart(0, &[]);
+    let accepts = || {
+        let socket = std::net::TcpStream::connect(address);
+        socket.is_ok() && brokers.fleet.run(&["read", "mqtt/big/2"]).status.success()
+    };
+    quorate_harness::wait_until("the machine serves", accepts);
     let mut old = Client::connect(address, V5, persistent("old")).await;
-    assert_eq!(old.publish("big/0", "", true).await, PublishAckReason::QuotaExceeded);
+    assert_eq!(old.publish("big/0", "", true).await, PublishAckReason::Success);
     brokers.fleet.run_ok(&["delete", "--prefix", "mqtt/big/"]);
     assert_eq!(old.publish("small", "!", true).await, PublishAckReason::Success);
 }

@@ -1,36 +1,45 @@
 //! One gateway: its connections, its mirror, and its role as the router.
+//!
+//! A step gives one turn to the feed, then turns to the accounts that have work, and then a few to the router. Work
+//! that does not fit continues in the next step, so the shell can serve the sockets and the lease in between.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 use quorate_protocol::command::{KeyChange, Range, Txn};
 use quorate_protocol::ids::{LeaseId, NodeId, Revision};
 use quorate_protocol::rpc::kv::PRINCIPALS_MAX;
-use quorate_protocol::time::{Millis, Moment};
-use quorate_transport::budget::PerKey;
+use quorate_protocol::time::Moment;
+use rmqtt_codec::types::QoS;
 use rmqtt_codec::v5::DisconnectReasonCode;
 
-use super::connection::{Connection, refusal};
+use super::account::{Account, AccountId, Accounts, Offer, OfferKind, Task};
+use super::assigner;
+use super::connection::{Connection, Entry, refusal};
 use super::counts::{Counts, Gauges};
-use super::filter_index::FilterIndex;
+use super::filter_index::Tally;
 use super::io::{
-    Caller, Clock, ConnectionId, Effect, Failure, Hello, Input, LogLimits, Reply, Request,
+    Caller, Clock, ConnectionId, Effect, Failure, Hello, Input, Limits, Reply, Request,
 };
+use super::message::Message;
 use super::mirror::{Mirror, Update};
+use super::readers::Readers;
 use super::records::{self, SessionId, SessionPart};
 use super::router::Router;
-use super::shared::Shared;
+use super::shared::{Shared, before};
+use super::shedder::Shedder;
+use super::work::{ITEM_NS, LOOKUP_NS, Work};
 
-/// The maximum memory for messages queued for slow devices, excluding the message log. When the limit is exceeded, the
-/// broker frees half of this memory, starting with the longest queues. If a queue holds only QoS 0 messages, they are
-/// dropped. Otherwise the device is disconnected.
-const QUEUED_BYTES_MAX: usize = 64 << 20;
+/// The length of the feed's turn, in ordinary turns. The feed gets most of a step, because every user waits for it, and
+/// because nothing slows down a publisher at another gateway when this gateway's feed falls behind.
+const FEED_TURNS: u64 = 25;
 
-/// A device with fewer queued bytes than this does not count as slow.
-const SLOW_BYTES_MIN: usize = 32 << 10;
+/// The total length of the accounts' turns in one step, in ordinary turns.
+const ACCOUNT_TURNS: u64 = 8;
 
-/// The minimum interval between two searches for slow devices.
-const SHED_INTERVAL: Millis = Millis(20);
+/// The length of an account's turn for its inbox, in ordinary turns. Offering several messages before a connection runs
+/// lets the connection write them together.
+const INBOX_TURNS: u64 = 5;
 
 /// The state of a gateway for the lifetime of one lease and one feed.
 #[derive(Debug)]
@@ -41,18 +50,11 @@ pub struct Broker {
     /// For each session on this gateway, its current connection and the connection that waits to replace it.
     owners: BTreeMap<SessionId, SessionOwner>,
     timers: BTreeSet<(Moment, ConnectionId)>,
-    /// The connections that may have work to do in this step.
-    woken: BTreeSet<ConnectionId>,
+    /// The changes that the mirror has not applied yet, and the revision that it reaches with the last of them.
+    changes: VecDeque<KeyChange>,
+    changes_through: Option<Revision>,
     is_fetching_permissions: bool,
-    shed_at: Moment,
-}
-
-#[derive(Debug)]
-struct Entry {
-    connection: Box<Connection>,
-    /// The time under which the connection is listed in `timers`. This time can be earlier than the connection's actual
-    /// next deadline.
-    timer: Option<Moment>,
+    shedder: Shedder,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -69,34 +71,48 @@ impl Broker {
         node: NodeId,
         lease: LeaseId,
         mirror: Mirror,
-        limits: LogLimits,
+        limits: Limits,
         counts: Counts,
     ) -> Self {
+        let mut readers = Readers::default();
+        for (id, _) in
+            mirror.sessions().filter(|(_, it)| it.subscriptions.shared_filters().len() > 0)
+        {
+            readers.follow(id);
+        }
         let shared = Shared {
             node,
             lease,
             clock: Clock::default(),
+            limits,
+            work: Work::default(),
             mirror,
-            access_changed: Revision(0),
-            subscribers: FilterIndex::default(),
-            awaiting_feed: BTreeSet::new(),
+            readers,
+            accounts: Accounts::default(),
+            inboxes: BTreeSet::new(),
             awaiting_permissions: BTreeSet::new(),
-            reads: 0,
-            subscription_budgets: PerKey::default(),
-            retained_budgets: PerKey::default(),
+            reads: Tally::default(),
             counts,
             effects: Vec::new(),
         };
         Self {
             shared,
-            router: Router::new(limits),
+            router: Router::default(),
             connections: BTreeMap::new(),
             owners: BTreeMap::new(),
             timers: BTreeSet::new(),
-            woken: BTreeSet::new(),
+            changes: VecDeque::new(),
+            changes_through: None,
             is_fetching_permissions: false,
-            shed_at: Moment(0),
+            shedder: Shedder::default(),
         }
+    }
+
+    /// Sets the estimated length of a turn, instead of [`TURN_NS`](super::TURN_NS). Every length gives correct results.
+    #[must_use]
+    pub fn with_turn(mut self, nanoseconds: u64) -> Self {
+        self.shared.work.turn_ns = nanoseconds;
+        self
     }
 
     /// Accepts an input. The input has no effect until the next [`advance`](Self::advance), so that packets that arrive
@@ -109,14 +125,19 @@ impl Broker {
             Input::Drained(id) => self.with(id, |it, _| it.drained()),
             Input::Closed(id, reason) => self.with(id, |it, shared| it.close(reason, shared)),
             Input::Changes { changes, through, access_changed } => {
-                self.changes(changes, through, access_changed);
+                self.changes.extend(changes);
+                self.changes_through = Some(through);
+                self.note_access_change(access_changed);
             }
             Input::Reply(caller, outcome) => self.reply(caller, outcome),
-            Input::Limits(limits) => self.router.limits = limits,
+            Input::Limits(limits) => {
+                self.shared.limits = limits;
+                self.shared.accounts.end_waiting();
+            }
         }
     }
 
-    /// Processes the accepted inputs and the expired timers, and returns the effects.
+    /// Runs one step, and returns the effects. A step takes a few milliseconds at most.
     pub fn advance(&mut self, clock: Clock) -> Vec<Effect> {
         self.shared.clock = clock;
         while let Some(&(at, id)) = self.timers.first()
@@ -124,23 +145,41 @@ impl Broker {
         {
             self.timers.pop_first();
             self.connections.entry(id).and_modify(|entry| entry.timer = None);
-            self.woken.insert(id);
+            self.wake(id);
         }
-        self.advance_woken();
-        if self.shared.mirror.queued_bytes() > QUEUED_BYTES_MAX && clock.now >= self.shed_at {
-            self.shed();
-            self.advance_woken();
+        self.apply_changes();
+        self.shedder.advance(&mut self.connections, &mut self.shared);
+        let ends_at_ns = self.shared.work.spent_ns() + ACCOUNT_TURNS * self.shared.work.turn_ns;
+        while self.shared.work.spent_ns() < ends_at_ns
+            && let Some(account) = self.shared.accounts.turns.pop()
+        {
+            self.run_turn(&account);
         }
         self.fetch_permissions();
         self.router.advance(&mut self.shared);
+        self.shared.effects.extend(self.shared.readers.fetch().map(Effect::Call));
         std::mem::take(&mut self.shared.effects)
     }
 
-    /// Returns the time at which to call [`advance`](Self::advance) if no input arrives first.
+    /// Returns the time at which to call [`advance`](Self::advance) if no input arrives first. If the last step has
+    /// left work, that is the time of that step.
     #[must_use]
     pub fn next_timer(&self) -> Option<Moment> {
+        if self.has_changes() || !self.shared.accounts.turns.is_empty() {
+            return Some(self.shared.clock.now);
+        }
         let of_connections = self.timers.first().map(|(at, _)| *at);
-        of_connections.into_iter().chain(self.router.next_timer(&self.shared)).min()
+        let of_router = self.router.next_timer(&self.shared);
+        [of_connections, of_router, self.shedder.next_timer(&self.shared)]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    /// Returns whether the broker has accepted changes from the feed that it has not applied yet.
+    #[must_use]
+    pub fn has_changes(&self) -> bool {
+        self.changes_through.is_some()
     }
 
     /// Returns the size of a connection's packets that wait for the store, or `None` if the connection accepts no
@@ -175,11 +214,11 @@ impl Broker {
             connections: self.connections.len(),
             queued_bytes: mirror.queued_bytes(),
             is_router: self.router.is_elected(),
-            sessions: mirror.sessions().count(),
+            sessions: mirror.sessions().len(),
             unrouted: mirror.unrouted().len(),
             log_messages,
             log_bytes,
-            log_bytes_max: self.router.limits.bytes_max,
+            log_bytes_max: self.shared.limits.log_bytes_max as u64,
             cut: head.cut,
             gaps: head.gaps,
         }
@@ -189,21 +228,33 @@ impl Broker {
     fn with(&mut self, id: ConnectionId, take: impl FnOnce(&mut Connection, &mut Shared)) {
         if let Some(entry) = self.connections.get_mut(&id) {
             take(&mut entry.connection, &mut self.shared);
-            self.woken.insert(id);
+            self.shared.accounts.add_task(entry.connection.account(), Task::Advance(id));
         }
+    }
+
+    fn wake(&mut self, id: ConnectionId) {
+        self.with(id, |_, _| {});
     }
 
     /// Adds a new connection. If the same session already has a connection on this gateway, the old connection is
     /// closed first, so that its last packets and its progress are stored.
     fn connected(&mut self, id: ConnectionId, hello: Hello) {
+        let account = hello.who.account();
+        let new_account = || Account::new(self.shared.mirror.memory());
+        self.shared
+            .accounts
+            .all
+            .entry(account.clone())
+            .or_insert_with(new_account)
+            .connections
+            .insert(id);
         let connection = match Connection::new(id, hello, &self.shared) {
             Ok(connection) => Box::new(connection),
             Err(reason) => {
+                self.shared.leave_account(&account, id);
                 self.shared.counts.refused += 1;
-                return self
-                    .shared
-                    .effects
-                    .extend([Effect::Send(id, refusal(reason)), Effect::Close(id)]);
+                self.shared.effects.extend([Effect::Send(id, refusal(reason)), Effect::Close(id)]);
+                return;
             }
         };
         let owner = self
@@ -221,42 +272,153 @@ impl Broker {
         }
     }
 
-    fn changes(&mut self, changes: Vec<KeyChange>, through: Revision, access_changed: Revision) {
-        if access_changed > self.shared.access_changed {
-            self.shared.access_changed = access_changed;
+    fn note_access_change(&mut self, revision: Revision) {
+        if revision > self.shared.readers.access_changed {
+            self.shared.readers.invalidate(revision);
+            self.router.access_changed();
             let open =
                 self.connections.iter().filter(|(_, entry)| entry.connection.needs_permissions());
             self.shared.awaiting_permissions.extend(open.map(|(id, _)| *id));
         }
-        for change in changes {
-            let Some(update) = self.shared.mirror.apply(change) else { continue };
-            self.router.note(&update, &self.shared.mirror);
-            match &update {
-                Update::Message(message) | Update::Logged(_, message) => {
-                    for id in self.shared.subscribers.find(&message.content.topic) {
-                        let connection = &mut self
-                            .connections
-                            .get_mut(id)
-                            .expect("it leaves the index first")
-                            .connection;
-                        match update {
-                            Update::Logged(number, _) => connection.offer_logged(number),
-                            _ => connection.offer(message),
-                        }
-                        self.woken.insert(*id);
-                    }
-                }
-                Update::Session(session) => {
-                    if let Some(owner) = self.owners.get(session) {
-                        self.with(owner.current, Connection::check_generation);
-                    }
-                    self.remove_orphan(session);
-                }
-                Update::Progress(_) | Update::Subscriptions(_) => {}
+    }
+
+    /// Gives the feed its turn.
+    fn apply_changes(&mut self) {
+        let Some(through) = self.changes_through else { return };
+        self.shared.work.begin_turn(FEED_TURNS);
+        while let Some(change) = self.changes.pop_front() {
+            let revision = change.revision;
+            if let Some(update) = self.shared.mirror.apply(change, &self.shared.work) {
+                self.router.note(&update, &self.shared.mirror);
+                self.distribute(update, revision);
+            }
+            if self.shared.work.is_turn_over() {
+                break;
             }
         }
-        self.shared.mirror.reach(through);
-        self.woken.extend(std::mem::take(&mut self.shared.awaiting_feed));
+        self.changes_through = Some(through).filter(|_| !self.changes.is_empty());
+        self.shared
+            .mirror
+            .reach(self.changes.front().map_or(through, |next| before(next.revision)));
+        self.shared.accounts.end_waiting();
+    }
+
+    /// Passes an update of the mirror to the accounts and connections that it concerns.
+    fn distribute(&mut self, update: Update, revision: Revision) {
+        let shared = &mut self.shared;
+        let now = shared.clock.now;
+        match update {
+            Update::Message(message) => {
+                for account in
+                    shared.accounts.subscribers.find(&message.content.topic, &shared.work)
+                {
+                    let charged = shared.accounts.of(&account).charge(&message, now);
+                    shared.push_offer(&account, revision, OfferKind::Message(charged.into()));
+                }
+                if message.content.meta.qos == QoS::AtMostOnce {
+                    self.distribute_to_groups(&message);
+                }
+            }
+            Update::Logged(number, message) => {
+                // Copy the topic, so that an offer does not keep a deleted message in memory.
+                let topic = &message.content.topic;
+                let mut copy = None;
+                for account in shared.accounts.subscribers.find(topic, &shared.work) {
+                    let topic = copy.get_or_insert_with(|| Arc::<str>::from(&**topic)).clone();
+                    shared.push_offer(&account, revision, OfferKind::Logged(number, topic));
+                }
+            }
+            Update::Membership(member) => shared.readers.follow(&member),
+            Update::Assigned(member) => {
+                if let Some(owner) = self.owners.get(&member) {
+                    self.wake(owner.current);
+                }
+            }
+            Update::Session(session) => {
+                if let Some(owner) = self.owners.get(&session) {
+                    self.with(owner.current, Connection::check_generation);
+                }
+                self.remove_orphan(&session);
+            }
+            _ => {}
+        }
+    }
+
+    /// Offers a message of QoS 0 to the chosen member of each group, if that member is connected to this gateway.
+    fn distribute_to_groups(&mut self, message: &Arc<Message>) {
+        let shared = &mut self.shared;
+        for group in shared.mirror.groups.matching(&message.content.topic, &shared.work) {
+            let member = assigner::pick_online(message, &group, shared);
+            let online = member.and_then(|it| shared.mirror.session(&it)?.online.as_ref());
+            let local = online.filter(|online| online.lease == shared.lease);
+            let id = local.map(|online| ConnectionId(online.record.connection));
+            let Some((id, entry)) = id.and_then(|id| self.connections.get_key_value(&id)) else {
+                continue;
+            };
+            let account = entry.connection.account();
+            let charged = shared.accounts.of(account).charge(message, shared.clock.now);
+            let offer = OfferKind::Shared(charged.into(), *id, group);
+            shared.push_offer(account, message.place.revision, offer);
+        }
+    }
+
+    /// Runs the tasks of an account for one turn.
+    fn run_turn(&mut self, id: &AccountId) {
+        self.shared.work.begin_turn(1);
+        while let Some(task) = self.shared.accounts.all.get_mut(id).and_then(|it| it.tasks.pop()) {
+            self.shared.work.spend(ITEM_NS);
+            match task {
+                Task::Dispatch => self.dispatch(id),
+                Task::EndWaiting => {
+                    let account = self.shared.accounts.of(id);
+                    while let Some(connection) = account.waiting.pop() {
+                        self.shared.work.spend(LOOKUP_NS);
+                        account.tasks.push(&Task::Advance(connection));
+                    }
+                }
+                Task::Advance(connection) => self.advance_connection(connection),
+            }
+            if self.shared.work.is_turn_over() {
+                break;
+            }
+        }
+        if self.shared.accounts.all.get(id).is_some_and(|it| !it.tasks.is_empty()) {
+            self.shared.accounts.turns.push(id);
+        }
+    }
+
+    /// Offers the messages in an account's inbox to its connections.
+    fn dispatch(&mut self, id: &AccountId) {
+        self.shared.work.begin_turn(INBOX_TURNS);
+        self.shared.change_inbox(id, |account, work| {
+            while let Some(Offer { kind, .. }) = account.pop_offer() {
+                let recipients = match &kind {
+                    OfferKind::Message(it) => {
+                        account.subscribers.find(&it.message.content.topic, work)
+                    }
+                    OfferKind::Logged(_, topic) => account.subscribers.find(topic, work),
+                    OfferKind::Shared(_, connection, _) => vec![*connection],
+                };
+                work.spend((2 + recipients.len() as u64) * LOOKUP_NS);
+                for recipient in recipients {
+                    let Some(Entry { connection, .. }) = self.connections.get_mut(&recipient)
+                    else {
+                        continue;
+                    };
+                    match &kind {
+                        OfferKind::Message(it) => connection.offer(it.clone(), None, work),
+                        OfferKind::Shared(it, _, group) => {
+                            connection.offer(it.clone(), Some(group.clone()), work);
+                        }
+                        OfferKind::Logged(number, _) => connection.offer_logged(*number),
+                    }
+                    account.tasks.push(&Task::Advance(recipient));
+                }
+                if work.is_turn_over() {
+                    return;
+                }
+            }
+        });
     }
 
     /// Deletes the online record of a session, if the record belongs to this gateway but its connection no longer
@@ -280,8 +442,8 @@ impl Broker {
     fn reply(&mut self, caller: Caller, outcome: Result<Reply, Failure>) {
         match caller {
             Caller::Connection(id) => self.with(id, |it, shared| it.take_reply(outcome, shared)),
-            Caller::Retained(id) => {
-                self.shared.reads -= 1;
+            Caller::Retained(account, id) => {
+                self.shared.reads.count(account, false);
                 self.with(id, |it, shared| it.take_page(outcome, shared));
             }
             Caller::Rights(ids) => {
@@ -290,17 +452,21 @@ impl Broker {
                     return self.shared.awaiting_permissions.extend(ids);
                 };
                 for (id, rights) in ids.into_iter().zip(found.rights) {
-                    if found.revision >= self.shared.access_changed {
+                    if found.revision >= self.shared.readers.access_changed {
                         self.shared.awaiting_permissions.remove(&id);
                     }
                     self.with(id, |it, shared| it.set_permissions(rights, found.revision, shared));
                 }
             }
+            Caller::Readers(users) => {
+                let found = if let Ok(Reply::Rights(found)) = outcome { Some(found) } else { None };
+                self.shared.readers.fetched(&users, found);
+            }
             Caller::Orphan(session) if outcome.is_err() => self.remove_orphan(&session),
             Caller::Orphan(_) => {}
-            Caller::Router => self.router.routed(&outcome),
-            Caller::Offline { session, revision, has_will } => {
-                self.router.settled((session, revision, has_will), outcome, &mut self.shared);
+            Caller::Router => self.router.routed(&outcome, &mut self.shared),
+            Caller::Offline { session, revision, will_weight } => {
+                self.router.settled((session, revision, will_weight), outcome, &mut self.shared);
             }
         }
     }
@@ -319,20 +485,22 @@ impl Broker {
         }
     }
 
-    fn advance_woken(&mut self) {
-        while let Some(id) = self.woken.pop_first() {
-            let Some(entry) = self.connections.get_mut(&id) else { continue };
-            entry.connection.advance(&mut self.shared);
-            if entry.connection.is_gone() {
-                self.remove(id);
-            } else if let Some(at) = entry.connection.next_timer()
-                && entry.timer.is_none_or(|set| at < set)
-            {
-                if let Some(set) = entry.timer.replace(at) {
-                    self.timers.remove(&(set, id));
-                }
-                self.timers.insert((at, id));
+    fn advance_connection(&mut self, id: ConnectionId) {
+        let Some(entry) = self.connections.get_mut(&id) else { return };
+        entry.connection.advance(&mut self.shared);
+        if entry.connection.is_gone() {
+            entry.connection.clean_up(&mut self.shared);
+            match entry.connection.is_cleaned_up() {
+                true => self.remove(id),
+                false => self.wake(id),
             }
+        } else if let Some(at) = entry.connection.next_timer()
+            && entry.timer.is_none_or(|set| at < set)
+        {
+            if let Some(set) = entry.timer.replace(at) {
+                self.timers.remove(&(set, id));
+            }
+            self.timers.insert((at, id));
         }
     }
 
@@ -343,7 +511,7 @@ impl Broker {
             self.timers.remove(&(at, id));
         }
         let session = connection.session().clone();
-        connection.forget(&mut self.shared);
+        self.shared.leave_account(connection.account(), id);
         self.remove_orphan(&session);
         let Some(owner) = self.owners.get_mut(&session) else { return };
         if owner.next == Some(id) {
@@ -356,28 +524,6 @@ impl Broker {
                 }
                 None => drop(self.owners.remove(&session)),
             }
-        }
-    }
-
-    /// Frees memory by dropping messages or connections of the devices with the longest queues.
-    fn shed(&mut self) {
-        self.shed_at = self.shared.clock.now + SHED_INTERVAL;
-        let sizes = self
-            .connections
-            .iter()
-            .map(|(id, entry)| (Reverse(entry.connection.queued_bytes()), *id));
-        let mut slow: Vec<_> =
-            sizes.filter(|(Reverse(bytes), _)| *bytes >= SLOW_BYTES_MIN).collect();
-        slow.sort_unstable();
-        // Count the bytes that the shell will free separately, because the shell drops unwritten output only after this
-        // step.
-        let mut being_freed = 0;
-        for (_, id) in slow {
-            if self.shared.mirror.queued_bytes().saturating_sub(being_freed) <= QUEUED_BYTES_MAX / 2
-            {
-                return;
-            }
-            self.with(id, |it, shared| being_freed += it.shed(shared));
         }
     }
 }

@@ -27,6 +27,8 @@ pub enum Dropped {
     Invalid,
     /// The store is full.
     Full,
+    /// A retained message would exceed the quota of its topic.
+    Quota,
     /// The publisher's connection ended before the message was acknowledged.
     Unacknowledged,
     /// The message expired before it could be sent.
@@ -36,17 +38,21 @@ pub enum Dropped {
     /// The subscriber was too slow. This applies only to messages that are delivered directly from the feed, not
     /// through the log.
     Slow,
+    /// A shared subscription has lost its last member, or none of its members may read the message.
+    NoMember,
 }
 
 impl Dropped {
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 9] = [
         Self::Denied,
         Self::Invalid,
         Self::Full,
+        Self::Quota,
         Self::Unacknowledged,
         Self::Expired,
         Self::TooLarge,
         Self::Slow,
+        Self::NoMember,
     ];
 
     /// The label in metrics.
@@ -56,10 +62,12 @@ impl Dropped {
             Self::Denied => "denied",
             Self::Invalid => "invalid",
             Self::Full => "full",
+            Self::Quota => "quota",
             Self::Unacknowledged => "unacknowledged",
             Self::Expired => "expired",
             Self::TooLarge => "too_large",
             Self::Slow => "slow",
+            Self::NoMember => "no_member",
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use core::net::SocketAddr;
 
-use quorate_protocol::access::Principal;
+use quorate_protocol::access::{Name, Principal};
 use quorate_protocol::command::{Get, GetResult, KeyChange, Txn};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::rpc::kv::RightsReply;
@@ -26,11 +26,15 @@ pub struct Clock {
     pub time: Timestamp,
 }
 
-/// The limits of the message log. When either is exceeded, the oldest messages are dropped.
+/// The limits that follow from the cluster's settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LogLimits {
-    pub bytes_max: u64,
-    pub keep: Millis,
+pub struct Limits {
+    /// The maximum size of the message log, and the maximum age of its messages.
+    pub log_bytes_max: usize,
+    pub log_keep: Millis,
+    /// The maximum size of one user's sessions in the store, with their wills and subscriptions. It does not apply to
+    /// root, or to clients without a user.
+    pub user_bytes_max: usize,
 }
 
 /// Identifies a connection within a process. Ids are never reused.
@@ -72,12 +76,13 @@ pub enum Input {
     /// No further packets will arrive. If a reason is given, the shell is closing the connection, and the device should
     /// be told that reason.
     Closed(ConnectionId, Option<DisconnectReasonCode>),
-    /// The next changes of the feed: see [`WatchReply`](quorate_protocol::rpc::kv::WatchReply).
+    /// The next changes of the feed: see [`WatchReply`](quorate_protocol::rpc::kv::WatchReply). The shell should
+    /// wait until [`Broker::has_changes`](super::Broker::has_changes) is false before it gives more.
     Changes { changes: Vec<KeyChange>, through: Revision, access_changed: Revision },
     /// The outcome of a call. The shell delays the report of a transient failure, so the broker can retry immediately.
     Reply(Caller, Result<Reply, Failure>),
     /// The settings have changed.
-    Limits(LogLimits),
+    Limits(Limits),
 }
 
 #[derive(Debug)]
@@ -91,6 +96,8 @@ pub enum Effect {
     Resume(ConnectionId),
     /// Call the store, and deliver the result as [`Input::Reply`].
     Call(Call),
+    /// Write to the audit log that a user has reached a limit.
+    Audit(Principal, String),
 }
 
 #[derive(Debug)]
@@ -104,16 +111,19 @@ pub struct Call {
 pub enum Caller {
     /// A connection, for its single transaction in flight.
     Connection(ConnectionId),
-    /// A connection that reads retained messages.
-    Retained(ConnectionId),
+    /// A connection of this user that reads retained messages.
+    Retained(Option<Name>, ConnectionId),
     /// The broker, which fetches the permissions of these connections.
     Rights(Vec<ConnectionId>),
+    /// The broker, which fetches the permissions of these users for their stored sessions.
+    Readers(Vec<Option<Name>>),
     /// The broker, which removes the record of a connection that it has abandoned.
     Orphan(SessionId),
     /// The router, for its single log transaction in flight.
     Router,
-    /// The router's transaction for a session whose record has this revision.
-    Offline { session: SessionId, revision: Revision, has_will: bool },
+    /// The router's transaction for a session whose record has this revision. The transaction publishes a will of
+    /// this weight, or none if the weight is zero.
+    Offline { session: SessionId, revision: Revision, will_weight: usize },
 }
 
 #[derive(Debug)]
@@ -149,6 +159,8 @@ pub enum Failure {
     /// A key or a value is not allowed.
     Invalid(String),
     Full,
+    /// A retained message would exceed the quota of its prefix.
+    OverQuota,
     /// The revision to read at has been compacted.
     Compacted,
     Unavailable,

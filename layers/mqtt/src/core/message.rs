@@ -131,6 +131,11 @@ pub struct Content {
 }
 
 impl Content {
+    /// Returns whether this message removes the retained message of its topic.
+    pub(crate) fn is_removal(&self) -> bool {
+        self.meta.retain && self.payload.is_empty()
+    }
+
     /// Appends the operations that publish this message.
     pub fn publish(&self, prefix: &str, now: Timestamp, operations: &mut Vec<Operation>) {
         let key = topic::key(prefix, &self.topic);
@@ -141,7 +146,7 @@ impl Content {
         let value = self.payload.clone().into();
         if !self.meta.retain {
             operations.push(Operation::Publish(Publish { key, value, headers }));
-        } else if self.payload.is_empty() {
+        } else if self.is_removal() {
             // Subscribers get the empty message even if there was nothing to delete. The event must come first: see
             // `Mirror::message_of`.
             operations.push(Operation::Publish(Publish { key: key.clone(), value, headers }));
@@ -185,18 +190,6 @@ impl Message {
         let published_at = self.content.meta.retained_at.map_or(self.time, |at| at.min(self.time));
         let age_s = u32::try_from(now.since(published_at).0 / 1_000).unwrap_or(u32::MAX);
         Some(self.content.meta.properties.expiry_s?.saturating_sub(age_s))
-    }
-
-    /// Returns the payload. The payload keeps the message alive, so the message counts against its budget until the
-    /// payload has been written.
-    pub(crate) fn shared_payload(self: &Arc<Self>) -> Bytes {
-        struct PayloadOwner(Arc<Message>);
-        impl AsRef<[u8]> for PayloadOwner {
-            fn as_ref(&self) -> &[u8] {
-                &self.0.content.payload
-            }
-        }
-        Bytes::from_owner(PayloadOwner(self.clone()))
     }
 }
 

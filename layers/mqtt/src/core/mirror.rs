@@ -5,6 +5,7 @@
 //! because the loaded state already includes them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -17,17 +18,25 @@ use quorate_transport::budget::Budget;
 use rmqtt_codec::types::QoS;
 use serde::de::DeserializeOwned;
 
-use super::filter_index::FilterIndex;
-use super::log::Log;
+use super::filter_index::{FilterIndex, Shape, Tally};
+use super::groups::Groups;
+use super::log::{Found, Log, Search};
 use super::message::{Content, Message, Meta, Place};
 use super::records::{
-    self, End, Head, Online, ParsedKey, Progress, SessionId, SessionPart, SessionRecord,
+    self, End, Head, Lost, Online, ParsedKey, Progress, SessionId, SessionPart, SessionRecord,
+    Unconfirmed,
 };
 use super::subscriptions::{Subscription, Subscriptions};
 use super::topic;
+use super::usage::Usage;
+use super::work::{ITEM_NS, LOOKUP_NS, TEXT_BYTE_NS, Work};
 
 /// The maximum size of the messages that wait for the router. Beyond it, gateways accept no publishes.
 const UNROUTED_BYTES_MAX: usize = 8 << 20;
+
+/// The maximum number of sessions that are examined to decide whether a message belongs in the log. If there are more
+/// candidates, the message is logged. The router later deletes it if no session needs it.
+const CANDIDATES_MAX: usize = 16;
 
 /// A record, with its metadata from the store.
 #[derive(Clone, Debug)]
@@ -45,7 +54,19 @@ pub struct MqttSession {
     /// The session record. Its `end` is never [`End::Now`].
     pub stored: Option<Stored<SessionRecord>>,
     pub progress: Option<Progress>,
+    /// The revision that wrote `progress`.
+    progress_at: Revision,
+    pub(crate) unconfirmed: Vec<Unconfirmed>,
+    pub lost: Option<Stored<Lost>>,
     pub subscriptions: Subscriptions,
+}
+
+/// The totals of one user's sessions.
+#[derive(Debug, Default)]
+pub(crate) struct UserTotals {
+    pub(crate) usage: Usage,
+    /// The shapes of the filters that select messages from the log.
+    pub(crate) shapes: Tally<Shape>,
 }
 
 impl MqttSession {
@@ -53,6 +74,22 @@ impl MqttSession {
     #[must_use]
     pub fn position(&self) -> u64 {
         self.progress.as_ref().map_or(0, |progress| progress.position)
+    }
+
+    /// Returns whether the router has deleted a message that the session needed, and the session has not caught up
+    /// since then.
+    #[must_use]
+    pub fn has_lost(&self) -> bool {
+        self.lost.as_ref().is_some_and(|lost| self.position() < lost.record.through)
+    }
+
+    pub(crate) fn usage(&self) -> Usage {
+        let record = self.stored.as_ref().map(|stored| &stored.record);
+        Usage {
+            connections: usize::from(self.online.is_some()),
+            sessions: usize::from(self.progress.is_some()),
+            bytes: Usage::bytes_of(record) + self.subscriptions.bytes(),
+        }
     }
 
     fn is_empty(&self) -> bool {
@@ -67,12 +104,20 @@ pub(crate) enum Update {
     Message(Arc<Message>),
     /// A message has entered the log.
     Logged(u64, Arc<Message>),
+    /// A message has left the log.
+    Unlogged(u64),
+    /// The router has assigned a logged message to a member of a shared subscription.
+    Assigned(SessionId),
+    /// An assignment of the logged message with this number was deleted.
+    Unassigned(u64),
     /// The connection of a session has changed, or its record.
     Session(SessionId),
     /// A session has stored its progress.
     Progress(SessionId),
     /// A subscription of a session was written or removed.
     Subscriptions(SessionId),
+    /// A session has joined or left a shared subscription.
+    Membership(SessionId),
 }
 
 /// The broker's state as of one revision.
@@ -92,7 +137,11 @@ pub struct Mirror {
     /// The keys for which an event with an empty payload was published in the revision of `place`.
     emptied: BTreeSet<Key>,
     sessions: BTreeMap<SessionId, MqttSession>,
-    subscribers: FilterIndex<SessionId>,
+    /// The totals of each user that has a session. Clients without a user have the empty name.
+    users: BTreeMap<String, UserTotals>,
+    /// The filters that select messages from the log.
+    pub(crate) subscribers: FilterIndex<SessionId>,
+    pub(crate) groups: Groups,
     pub(crate) log: Log,
     head: Option<Stored<Head>>,
     /// The lease of the router.
@@ -100,8 +149,10 @@ pub struct Mirror {
     /// The messages that belong in the log, and come after the head's `routed` position.
     unrouted: VecDeque<Arc<Message>>,
     unrouted_bytes: usize,
-    /// The place of the last message from before `loaded_at` that this mirror skipped because it found no recipient.
-    /// The message may have had a recipient when it was published.
+    /// The place of the last message that this mirror skipped because it found no recipient.
+    skipped: Place,
+    /// The place of the last skipped message that another gateway may expect in the log. A mirror judges the messages
+    /// from before it was loaded by the loaded sessions, which can have fewer recipients, or a newer group.
     passed_over: Place,
     /// All messages from the log and the feed count against this budget for as long as they are referenced.
     memory: Arc<Budget>,
@@ -123,12 +174,15 @@ impl Mirror {
             place: Place::default(),
             emptied: BTreeSet::new(),
             sessions: BTreeMap::new(),
+            users: BTreeMap::new(),
             subscribers: FilterIndex::default(),
+            groups: Groups::default(),
             log: Log::default(),
             head: None,
             router: None,
             unrouted: VecDeque::new(),
             unrouted_bytes: 0,
+            skipped: Place::default(),
             passed_over: Place::default(),
             memory: Arc::new(Budget::new(usize::MAX)),
         };
@@ -171,7 +225,7 @@ impl Mirror {
         self.head.as_ref().map(|head| &head.record)
     }
 
-    pub fn sessions(&self) -> impl Iterator<Item = (&SessionId, &MqttSession)> {
+    pub fn sessions(&self) -> impl ExactSizeIterator<Item = (&SessionId, &MqttSession)> {
         self.sessions.iter()
     }
 
@@ -180,30 +234,46 @@ impl Mirror {
         self.sessions.get(id)
     }
 
-    /// Returns the logged messages that a session has not acknowledged, according to its stored progress.
-    pub fn waiting_for<'a>(
-        &'a self,
-        id: &SessionId,
-    ) -> impl Iterator<Item = &'a Message> + use<'a> {
-        let session = self.sessions.get(id);
-        let own = id.hash();
-        let mut after = session.map_or(0, MqttSession::position);
-        std::iter::from_fn(move || {
-            let subscriptions = &session?.subscriptions;
-            loop {
-                after = self.log.next_for(subscriptions, own, after)?;
-                let message = self.log.get(after)?;
-                if subscriptions.need_logged(message, own) {
-                    return Some(&**message);
-                }
-            }
-        })
+    /// Returns the session that follows `after`, or the first one.
+    pub(crate) fn next_session(&self, after: Option<&SessionId>) -> Option<&SessionId> {
+        let start = after.map_or(Bound::Unbounded, Bound::Excluded);
+        self.sessions.range((start, Bound::Unbounded)).next().map(|(id, _)| id)
     }
 
-    /// Returns the number of messages in the log, and their accounted size.
+    /// Returns the totals of a session's user, or `None` if the user has no sessions.
+    pub(crate) fn totals_of(&self, session: &SessionId) -> Option<&UserTotals> {
+        self.users.get(session.user().unwrap_or_default())
+    }
+
+    /// Returns the logged messages that a session has not acknowledged, according to the store.
+    #[must_use]
+    pub fn waiting_for(&self, id: &SessionId) -> Vec<&Message> {
+        let Some(session) = self.sessions.get(id) else { return Vec::new() };
+        let work = Work::default();
+        let reader = (&session.subscriptions, id.hash());
+        let mut search = Search::default();
+        let mut after = session.position();
+        let mut waiting = Vec::new();
+        while let Found::Message(number) = search.next(&self.log, reader, after, &work) {
+            let message = self.log.get(number);
+            waiting.extend(message.filter(|it| reader.0.need_logged(it, reader.1, &work)));
+            after = number;
+        }
+        waiting
+            .extend(self.groups.assigned_to(id, 0).filter_map(|(id, _)| self.log.get(id.message)));
+        waiting.into_iter().map(Arc::as_ref).collect()
+    }
+
+    /// Returns the number of messages in the log, and their accounted size including their assignments.
     #[must_use]
     pub fn log_size(&self) -> (usize, usize) {
-        (self.log.len(), self.log.bytes())
+        (self.log.len(), self.log.bytes() + self.groups.bytes())
+    }
+
+    /// Returns the publication time of the oldest logged message.
+    #[must_use]
+    pub fn oldest_logged_at(&self) -> Option<Timestamp> {
+        self.log.after(0).map(|(_, message)| message.time)
     }
 
     /// Whether the feed has reached the revision at which the mirror was loaded.
@@ -222,12 +292,26 @@ impl Mirror {
         self.head().is_some_and(|head| head.routed.complete() < self.began_after)
     }
 
+    /// Returns the revision after which the feed began.
+    pub(crate) fn began_after(&self) -> Revision {
+        self.began_after
+    }
+
     /// Returns whether a session may have lost a message in the gap. No message was lost if all subscriptions started
     /// after the gap.
     pub(crate) fn has_loss(&self) -> bool {
-        let is_hit = |it: &Subscription| it.qos != QoS::AtMostOnce && it.since() < self.began_after;
-        let mut all = self.sessions.values().flat_map(|session| session.subscriptions.iter());
-        self.has_gap() && all.any(|(_, subscription)| is_hit(subscription))
+        if !self.has_gap() {
+            return false;
+        }
+        let is_hit = |it: &Subscriptions| {
+            let mut starts = it.filters().filter_map(|filter| it.logged_since(filter));
+            let mut joins = it.shared_filters().filter_map(|filter| it.get(filter));
+            starts.any(|since| since < self.began_after)
+                || joins.any(|it| it.since() < self.began_after)
+        };
+        // A group can be older than its members. Only a log that was never used shows that it is not.
+        let may_hit_group = self.groups.len() > 0 && self.log.last() > 0;
+        may_hit_group || self.sessions.values().any(|it| is_hit(&it.subscriptions))
     }
 
     /// The revision that wrote the head; zero if there is none.
@@ -270,17 +354,21 @@ impl Mirror {
         self.memory.held().saturating_sub(self.log.bytes() + self.unrouted_bytes)
     }
 
-    /// Returns the stored sessions that receive a message through the log. A session may appear more than once.
-    pub(crate) fn recipients<'a>(
-        &'a self,
-        message: &'a Message,
-    ) -> impl Iterator<Item = (&'a SessionId, &'a MqttSession)> {
-        let subscribed = self
-            .subscribers
-            .find(&message.content.topic)
-            .into_iter()
-            .map(|id| (id, &self.sessions[id]));
-        subscribed.filter(|(id, session)| session.subscriptions.need_logged(message, id.hash()))
+    /// Returns whether a message of QoS 1 or 2 belongs in the log.
+    fn has_recipient(&self, message: &Message, work: &Work) -> bool {
+        let name = &message.content.topic;
+        if !self.groups.matching(name, work).is_empty() {
+            return true;
+        }
+        // Do not guess for a message from before the mirror was loaded, because the router might not guess the same.
+        let may_guess = message.place.revision > self.loaded_at;
+        let sets = self.subscribers.matching(name, work);
+        sets.into_iter().flat_map(|(_, ids)| ids).enumerate().any(|(examined, id)| {
+            work.spend(LOOKUP_NS);
+            let subscriptions = &self.sessions[id].subscriptions;
+            let is_guessed = may_guess && examined >= CANDIDATES_MAX;
+            is_guessed || subscriptions.need_logged(message, id.hash(), work)
+        })
     }
 
     /// Records that the feed has delivered all changes up to this revision.
@@ -289,19 +377,24 @@ impl Mirror {
     }
 
     /// Applies the next change from the feed.
-    pub(crate) fn apply(&mut self, change: KeyChange) -> Option<Update> {
+    pub(crate) fn apply(&mut self, change: KeyChange, work: &Work) -> Option<Update> {
+        work.spend(ITEM_NS + change.key.len() as u64 * TEXT_BYTE_NS);
         if change.key.is_layer() {
+            work.spend(ITEM_NS);
             let is_new = change.revision > self.loaded_at;
             return if is_new { self.set(&change.key, change.item.as_ref()) } else { None };
         }
         let message = self.message_of(change)?;
         let is_due = message.content.meta.qos != QoS::AtMostOnce
             && self.head().is_some_and(|head| message.place > head.routed);
-        if is_due && self.recipients(&message).next().is_some() {
+        if is_due && self.has_recipient(&message, work) {
             self.unrouted_bytes += message.content.bytes();
             self.unrouted.push_back(message.clone());
-        } else if is_due && message.place.revision <= self.loaded_at {
-            self.passed_over = message.place;
+        } else if is_due {
+            self.skipped = message.place;
+            if message.place.revision <= self.loaded_at {
+                self.passed_over = message.place;
+            }
         }
         Some(Update::Message(message))
     }
@@ -346,10 +439,20 @@ impl Mirror {
                         self.log.insert(number, message.clone());
                         return Some(Update::Logged(number, message));
                     }
-                    None => self.log.remove(number),
+                    None => {
+                        self.log.remove(number);
+                        return Some(Update::Unlogged(number));
+                    }
                 }
             }
-            ParsedKey::Session(id, part) => return Some(self.set_session(id, &part, item)),
+            ParsedKey::Assigned(id) => {
+                self.groups.unassign(id);
+                let Some(Stored { record, .. }) = item.and_then(stored) else {
+                    return Some(Update::Unassigned(id.message));
+                };
+                return Some(Update::Assigned(self.groups.assign(id, record)));
+            }
+            ParsedKey::Session(id, part) => return self.set_session(&id, &part, item),
         }
         None
     }
@@ -365,46 +468,109 @@ impl Mirror {
 
     fn set_session(
         &mut self,
-        id: SessionId,
+        id: &SessionId,
         part: &SessionPart<'_>,
         item: Option<&Item>,
-    ) -> Update {
+    ) -> Option<Update> {
         let session = self.sessions.entry(id.clone()).or_default();
+        let user = id.user().unwrap_or_default();
+        let totals = self.users.entry(user.to_owned()).or_default();
+        totals.usage -= session.usage();
+        let update = session.set(id, part, item);
+        totals.usage += session.usage();
+        let is_online = session.online.is_some();
+        match *part {
+            SessionPart::Online => {
+                for group in session.subscriptions.shared_filters() {
+                    self.groups.join(group, id, is_online);
+                }
+            }
+            SessionPart::Subscription(group) if topic::is_shared(group) => {
+                match session.subscriptions.get(group) {
+                    Some(_) => {
+                        self.groups.join(&group.into(), id, is_online);
+                        self.passed_over = self.skipped;
+                    }
+                    None => self.groups.leave(group, id),
+                }
+            }
+            SessionPart::Subscription(filter) | SessionPart::Retired(_, filter) => {
+                let uses_log = session.subscriptions.logged_since(filter).is_some();
+                let is_changed = self.subscribers.set(&filter.into(), id, uses_log);
+                if let Some(shape) = Shape::of(filter).filter(|_| is_changed) {
+                    totals.shapes.count(shape, uses_log);
+                }
+            }
+            _ => {}
+        }
+        if totals.usage == Usage::default() {
+            self.users.remove(user);
+        }
+        // The keys that `is_empty` ignores are deleted in the same revision as the others.
+        if session.is_empty() {
+            self.sessions.remove(id);
+        }
+        update
+    }
+}
+
+impl MqttSession {
+    fn set(
+        &mut self,
+        id: &SessionId,
+        part: &SessionPart<'_>,
+        item: Option<&Item>,
+    ) -> Option<Update> {
+        let subscription = || {
+            let Stored { record, revision, .. } = item.and_then(stored)?;
+            Some(Subscription { made_at: revision, ..record })
+        };
         let update = match *part {
             SessionPart::Online => {
-                session.online = item.and_then(stored);
+                self.online = item.and_then(stored);
                 Update::Session
             }
             SessionPart::Record => {
-                session.stored = item.and_then(stored);
-                if let Some(stored) = session.stored.as_mut().filter(|it| it.record.end == End::Now)
-                {
+                self.stored = item.and_then(stored);
+                if let Some(stored) = self.stored.as_mut().filter(|it| it.record.end == End::Now) {
                     stored.record.end = End::At(stored.time);
                 }
                 Update::Session
             }
             SessionPart::Progress => {
-                session.progress = item.and_then(stored).map(|stored| stored.record);
+                self.progress = item.and_then(stored).map(|stored| stored.record);
+                self.progress_at = item.map_or(Revision(0), |item| item.modified);
+                self.unconfirmed = Vec::new();
                 Update::Progress
             }
+            SessionPart::Lost => {
+                self.lost = item.and_then(stored);
+                return None;
+            }
+            SessionPart::Unconfirmed => {
+                let current = item.filter(|item| item.modified == self.progress_at);
+                self.unconfirmed = current.and_then(stored).map_or(Vec::new(), |it| it.record);
+                return None;
+            }
+            SessionPart::Retired(since, filter) => {
+                match subscription() {
+                    Some(it) => self.subscriptions.insert_retired(filter.into(), it),
+                    None => self.subscriptions.remove_retired(filter, since),
+                }
+                Update::Subscriptions
+            }
             SessionPart::Subscription(filter) => {
-                if let Some(Stored { record, revision, .. }) = item.and_then(stored) {
-                    let filter = Arc::from(filter);
-                    self.subscribers.insert(&filter, id.clone());
-                    session
-                        .subscriptions
-                        .insert(filter, Subscription { made_at: revision, ..record });
-                } else {
-                    self.subscribers.remove(filter, &id);
-                    session.subscriptions.remove(filter);
+                match subscription() {
+                    Some(it) => self.subscriptions.insert(filter.into(), it),
+                    None => self.subscriptions.remove(filter),
+                }
+                if topic::is_shared(filter) {
+                    return Some(Update::Membership(id.clone()));
                 }
                 Update::Subscriptions
             }
         };
-        if session.is_empty() {
-            self.sessions.remove(&id);
-        }
-        update(id)
+        Some(update(id.clone()))
     }
 }
 

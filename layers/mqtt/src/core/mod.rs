@@ -13,7 +13,13 @@
 //! Once a device has moved to another gateway, the old gateway therefore cannot affect its session.
 //!
 //! A *stored* session outlives its connection, and consists of its subscriptions and a position in the message log.
-//! Other sessions, and all QoS 0 messages, are served directly from the feed.
+//! Other sessions, and all QoS 0 messages, are served directly from the feed. The members of a shared subscription get
+//! the logged messages that the router assigns to them.
+//!
+//! # Isolation
+//!
+//! Memory and time on a gateway are accounted per user, and so are the sessions in the store and the messages in the
+//! log. Users take turns, and when a resource runs out, the user who holds the most of it loses first.
 //!
 //! # The mirror and the router
 //!
@@ -27,40 +33,54 @@
 //!
 //! # Modules
 //!
+//! * `work`: measures work, and splits it into turns.
 //! * [`topic`], `filter_index`, `subscriptions`: match messages to subscribers.
 //! * [`message`], [`records`]: the data in the store.
-//! * `log`, `mirror`: the gateway's copy of that data.
+//! * `log`, `groups`, `usage`, `mirror`: the gateway's copy of that data.
 //! * `io`: inputs and effects.
 //! * `counts`: metrics.
+//! * `readers`: the permissions of the users with stored sessions.
+//! * `account`: what one user holds on this gateway.
 //! * `shared`: the state that the connections and the router share.
 //! * `connection`: one device.
-//! * `sweeper`, `router`: the router's work.
+//! * `sweeper`, `eviction`, `assigner`, `agenda`, `router`: the router's work.
+//! * `shedder`: frees memory when devices are too slow.
 //! * `broker`: combines all of the above.
 
+mod work;
 pub mod topic;
 mod filter_index;
 mod subscriptions;
 pub mod message;
 pub mod records;
 mod log;
+mod groups;
+mod usage;
 mod mirror;
 mod io;
 mod counts;
+mod readers;
+mod account;
 mod shared;
 mod connection;
 mod sweeper;
+mod eviction;
+mod assigner;
+mod agenda;
 mod router;
+mod shedder;
 mod broker;
 
 pub use broker::Broker;
 pub use connection::{RECEIVE_MAX, refusal};
 pub use counts::{Counts, Dropped, Gauges};
 pub use io::{
-    Call, Caller, Clock, ConnectionId, Effect, Failure, Hello, Input, LogLimits, PACKET_BYTES_MAX,
+    Call, Caller, Clock, ConnectionId, Effect, Failure, Hello, Input, Limits, PACKET_BYTES_MAX,
     Reply, Request, UserLimits, Version,
 };
 pub use mirror::{Mirror, MqttSession, Stored};
 pub use subscriptions::{Subscription, Subscriptions};
+pub use work::TURN_NS;
 
 #[cfg(test)]
 mod tests;

@@ -1,15 +1,22 @@
 //! The broker's keys in the store, and the records that they hold. All of them are layer keys.
 //!
 //! ```text
-//! mqtt/head                          Head
-//! mqtt/log/NUMBER                    a message
-//! mqtt/prefix                        the key prefix of all topics; never changes
-//! mqtt/router                        empty; attached to the router's lease
-//! mqtt/session/USER\0CLIENT\0a       Online; attached to the gateway's lease
-//!                          \0b       SessionRecord
-//!                          \0c       Progress
-//!                          \0dFILTER Subscription
+//! mqtt/assigned/MESSAGE NUMBER              Assignment
+//! mqtt/head                                 Head
+//! mqtt/log/NUMBER                           a message
+//! mqtt/prefix                               the key prefix of all topics; never changes
+//! mqtt/router                               empty; attached to the router's lease
+//! mqtt/session/USER\0CLIENT\0a              Online; attached to the gateway's lease
+//!                          \0b              SessionRecord
+//!                          \0c              Progress
+//!                          \0cl             Lost
+//!                          \0crSINCE/FILTER a retired Subscription
+//!                          \0cu             a list of Unconfirmed
+//!                          \0dFILTER        Subscription
 //! ```
+//!
+//! Release 1.0 froze its records, so new data gets new keys. A gateway of that release ignores the keys that it does
+//! not know. The new keys of a session lie between `c` and `d`, so that it still deletes them with the session.
 
 use core::net::SocketAddr;
 use std::fmt;
@@ -18,7 +25,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use bytestring::ByteString;
-use quorate_protocol::access::{Name, Principal, encode};
+use quorate_protocol::access::{Name, Principal, ROOT, encode};
 use quorate_protocol::command::{Compare, Delete, Operation, Put, Range, Relation, Target};
 use quorate_protocol::ids::{LeaseId, NodeId, Revision};
 use quorate_protocol::record::{Key, Value};
@@ -32,7 +39,7 @@ pub use crate::codec::NEVER;
 const FOLDER: &[u8] = b"mqtt/";
 
 /// Identifies a session by user and client id, so that no user can take over another user's session.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct SessionId(Arc<str>);
 
 impl SessionId {
@@ -53,6 +60,17 @@ impl SessionId {
         self.0.split_once('\0').map_or("", |(_, client_id)| client_id)
     }
 
+    /// Returns the name under which the session competes for space in the message log. That is its user. Root and
+    /// clients without a user are often many unrelated devices, so each of their sessions competes separately.
+    pub(crate) fn owner(&self) -> &str {
+        self.user().filter(|user| *user != ROOT).unwrap_or(&self.0)
+    }
+
+    /// Returns the first possible id of a session of the same user.
+    pub(crate) fn first_of_user(&self) -> Self {
+        Self(format!("{}\0", self.user().unwrap_or_default()).into())
+    }
+
     /// Returns the hash that identifies this session in the messages that it publishes.
     pub(crate) fn hash(&self) -> u64 {
         xxh3_64(self.0.as_bytes())
@@ -64,6 +82,11 @@ impl SessionId {
             SessionPart::Online => self.key_with(b"a", ""),
             SessionPart::Record => self.key_with(b"b", ""),
             SessionPart::Progress => self.key_with(b"c", ""),
+            SessionPart::Lost => self.key_with(b"cl", ""),
+            SessionPart::Retired(since, filter) => {
+                self.key_with(b"cr", &format!("{}/{filter}", since.0))
+            }
+            SessionPart::Unconfirmed => self.key_with(b"cu", ""),
             SessionPart::Subscription(filter) => self.key_with(b"d", filter),
         }
     }
@@ -91,12 +114,17 @@ pub enum SessionPart<'a> {
     Online,
     Record,
     Progress,
+    Lost,
+    /// A retired subscription, with the revision at which it started. The revision of the key is its end.
+    Retired(Revision, &'a str),
+    Unconfirmed,
     Subscription(&'a str),
 }
 
 /// The meaning of one of the broker's keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ParsedKey<'a> {
+    Assigned(AssignmentId),
     Head,
     Logged(u64),
     Prefix,
@@ -112,6 +140,12 @@ impl<'a> ParsedKey<'a> {
         if let Some(number) = path.strip_prefix(b"log/") {
             return Some(Self::Logged(u64::from_be_bytes(number.try_into().ok()?)));
         }
+        if let Some(numbers) = path.strip_prefix(b"assigned/") {
+            let (message, number) = numbers.split_first_chunk()?;
+            let message = u64::from_be_bytes(*message);
+            let number = u64::from_be_bytes(number.try_into().ok()?);
+            return Some(Self::Assigned(AssignmentId { message, number }));
+        }
         let path = match std::str::from_utf8(path).ok()? {
             "head" => return Some(Self::Head),
             "prefix" => return Some(Self::Prefix),
@@ -123,6 +157,12 @@ impl<'a> ParsedKey<'a> {
             ("a", "") => SessionPart::Online,
             ("b", "") => SessionPart::Record,
             ("c", "") => SessionPart::Progress,
+            ("c", "l") => SessionPart::Lost,
+            ("c", "u") => SessionPart::Unconfirmed,
+            ("c", rest) => {
+                let (since, filter) = rest.strip_prefix('r')?.split_once('/')?;
+                SessionPart::Retired(Revision(since.parse().ok()?), filter)
+            }
             ("d", filter) => SessionPart::Subscription(filter),
             _ => return None,
         };
@@ -201,12 +241,12 @@ pub fn unchanged(key: Key, revision: Revision) -> Compare {
 /// The state of the message log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
-    /// The number of the newest message that was ever in the log.
+    /// The highest number that the router has given to a message, an assignment or a gap.
     pub last: u64,
     /// The router has processed all messages up to this position.
     pub routed: Place,
-    /// The number of the newest message that a session lost, because the log's size or age limit deleted the message
-    /// while the session still needed it. A gap in the history counts as one lost message, and gets its own number.
+    /// Any session whose position is below this number may have lost a message. The router sets it at a gap. A router
+    /// of release 1.0 also sets it when the log is full, instead of writing [`Lost`].
     pub cut_through: u64,
     /// The number of messages that were deleted while a session still needed them.
     pub cut: u64,
@@ -300,6 +340,46 @@ pub struct Sent {
     pub number: Option<u64>,
     /// The device has answered with PUBREC, so the message must never be sent again.
     pub is_received: bool,
+}
+
+/// Identifies the retained message behind a [`Sent`] without a number, so that the next connection can send the same
+/// message with the same packet id. The list is valid only if it was written together with the current [`Progress`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unconfirmed {
+    pub id: NonZeroU16,
+    /// A hash of the message's topic and revision.
+    pub fingerprint: u64,
+}
+
+/// The router writes this record before it deletes a message that the session still needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lost {
+    /// The last number of the log at that time. Further losses are not recorded until the session has got that far.
+    pub through: u64,
+}
+
+/// Gives a logged message to one member of a shared subscription. The member deletes the assignment when its device
+/// has acknowledged the message. Until then, the router can replace it with an assignment to another member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Assignment {
+    pub member: SessionId,
+    /// The full filter, `$share/GROUP/FILTER`, which also identifies the group.
+    pub group: Arc<str>,
+}
+
+/// The key of an [`Assignment`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct AssignmentId {
+    /// The number of the logged message.
+    pub message: u64,
+    /// The assignment's own number. A member gets its messages in the order of these numbers.
+    pub number: u64,
+}
+
+impl AssignmentId {
+    pub(crate) fn key(self) -> Key {
+        key(&[b"assigned/", &self.message.to_be_bytes(), &self.number.to_be_bytes()])
+    }
 }
 
 /// Encodes a message as a value in the log. The payload comes last, so that a mirror can share the payload's memory

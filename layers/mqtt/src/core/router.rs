@@ -4,31 +4,42 @@
 //! therefore applied twice, even with two routers or after an unknown outcome. Electing a single router only avoids
 //! duplicate work.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::VecDeque;
 
 use quorate_protocol::access::Principal;
-use quorate_protocol::command::{Operation, Put, Range, SetCursor, Txn};
+use quorate_protocol::command::{Compare, Operation, Put, Range, Relation, SetCursor, Txn};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::time::{Millis, Moment, Timestamp};
 
+use super::agenda::Agenda;
+use super::assigner::{GROUPS_PER_MESSAGE_MAX, NewAssignments, Reviewer};
 use super::counts::Dropped;
-use super::io::{Caller, Failure, LogLimits, Reply, Request};
+use super::eviction::{Eviction, Outcome};
+use super::io::{Caller, Failure, Reply, Request};
 use super::message::Place;
-use super::mirror::{Mirror, Update};
-use super::records::{self, End, Head, SessionId, SessionPart, SessionRecord};
+use super::mirror::{Mirror, MqttSession, Update};
+use super::records::{self, AssignmentId, End, Head, Lost, SessionId, SessionPart, SessionRecord};
 use super::shared::Shared;
-use super::sweeper::{self, Sweeper};
+use super::sweeper::Sweeper;
+use super::work::{ITEM_NS, TurnQueue};
 
 /// The cursor that preserves the history for the next router while no gateway runs.
 const CURSOR: &str = "quorate.mqtt";
 
-/// The maximum number of messages that one transaction writes to the log, and their approximate maximum size.
-const ROUTED_MAX: usize = 2_048;
+/// The maximum number of messages and assignments that one transaction writes to the log, and the approximate maximum
+/// size of the messages.
+const ROUTED_MAX: usize = GROUPS_PER_MESSAGE_MAX + 1;
 const ROUTED_BYTES_MAX: usize = 4 << 20;
 
-/// The maximum number of messages, and of ranges, that one transaction deletes.
-const DELETED_MAX: usize = 8_192;
-const RANGES_MAX: usize = 1_024;
+/// The maximum number of messages, and of runs of neighbouring messages, that one transaction deletes.
+const DELETED_MAX: usize = 4_096;
+const RUNS_MAX: usize = 512;
+
+/// The maximum number of sessions whose loss one transaction records.
+const LOSERS_MAX: usize = 128;
+
+/// The length of the router's turns for finding garbage, for an eviction and for routing, in ordinary turns.
+const TURN_LENGTH: u64 = 5;
 
 const SWEEP_INTERVAL: Millis = Millis(250);
 
@@ -43,18 +54,32 @@ const PASS_OVER_AFTER: Millis = Millis(250);
 /// The maximum number of transactions in flight for wills and expired sessions.
 const OFFLINE_CALLS_MAX: usize = 128;
 
+/// The maximum [weight](Shared::weight_of) of the wills that have been published but not routed yet.
+const WILL_WEIGHT_MAX: usize = 256 << 10;
+
+/// The maximum number of subscriptions that the removal of a session deletes one by one. A larger session is deleted as
+/// a range. The coordinator orders only one range operation of the gateways at a time, and the log's transactions are
+/// among those. The router therefore removes large sessions one after another, so that the log never waits for many.
+const SMALL_SESSION_MAX: usize = 32;
+
 /// The pause before a transaction for a will or an expired session is retried.
 const RETRY: Millis = Millis(1_000);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Router {
-    pub(crate) limits: LogLimits,
     /// Whether a log transaction is in flight.
     is_calling: bool,
+    /// The number of messages that this transaction drops for groups.
+    dropping: usize,
     /// The revision that the mirror must reach before the next log transaction.
     awaited: Revision,
     called_at: Moment,
     offline_calls: usize,
+    /// The weight of the wills in flight and in `unrouted_wills`, which has the revision and weight of committed ones.
+    will_weight: usize,
+    unrouted_wills: VecDeque<(Revision, usize)>,
+    /// The large session that is being removed.
+    removing: Option<SessionId>,
     /// `None` while another gateway is the router.
     elected: Option<ElectedState>,
 }
@@ -64,18 +89,16 @@ pub(crate) struct Router {
 struct ElectedState {
     sweeper: Sweeper,
     sweep_at: Moment,
-    /// The time at which each offline session next needs attention. `by_time` holds the same entries, ordered by time.
-    due: BTreeMap<SessionId, Timestamp>,
-    by_time: BTreeSet<(Timestamp, SessionId)>,
+    eviction: Option<Eviction>,
+    reviewer: Reviewer,
+    /// The next of the sessions that existed at the election and have not been scheduled yet.
+    unscheduled: Option<SessionId>,
+    agenda: Agenda,
+    /// The large sessions that have expired, and wait for their removal.
+    expired: TurnQueue<SessionId>,
 }
 
 impl Router {
-    pub(crate) fn new(limits: LogLimits) -> Self {
-        let awaited = Revision(0);
-        let called_at = Moment(0);
-        Self { limits, is_calling: false, awaited, called_at, offline_calls: 0, elected: None }
-    }
-
     pub(crate) fn is_elected(&self) -> bool {
         self.elected.is_some()
     }
@@ -84,27 +107,51 @@ impl Router {
     pub(crate) fn note(&mut self, update: &Update, mirror: &Mirror) {
         let Some(elected) = &mut self.elected else { return };
         match update {
-            Update::Session(id) => elected.schedule(id, due_at(mirror, id)),
+            Update::Session(id) => {
+                elected.agenda.schedule(id, due_at(mirror, id));
+                if mirror.session(id).is_some_and(|it| it.subscriptions.shared_filters().len() > 0)
+                {
+                    elected.reviewer.invalidate();
+                }
+            }
             Update::Progress(id) => elected.sweeper.moved(id, mirror),
             Update::Subscriptions(id) => elected.sweeper.resubscribed(id),
-            Update::Message(_) | Update::Logged(..) => {}
+            Update::Membership(_) => elected.reviewer.invalidate(),
+            Update::Unassigned(number) => elected.sweeper.unassigned(*number, mirror),
+            Update::Unlogged(number) => {
+                elected.sweeper.unlogged(*number);
+                if let Some(eviction) = &mut elected.eviction {
+                    eviction.unlogged(*number);
+                }
+            }
+            Update::Message(_) | Update::Logged(..) | Update::Assigned(_) => {}
         }
     }
 
-    /// Performs the work that is due.
+    /// Handles a change of users or roles.
+    pub(crate) fn access_changed(&mut self) {
+        if let Some(elected) = &mut self.elected {
+            elected.reviewer.invalidate();
+        }
+    }
+
+    /// Performs the work that is due, for a few turns.
     pub(crate) fn advance(&mut self, shared: &mut Shared) {
         let mirror = &shared.mirror;
+        if mirror.router() != Some(shared.lease) || !mirror.has_caught_up() {
+            self.elected = None;
+        } else if self.elected.is_none() {
+            let unscheduled = mirror.next_session(None).cloned();
+            self.elected = Some(ElectedState { unscheduled, ..ElectedState::default() });
+        }
         if !mirror.has_caught_up() {
             return;
         }
-        if mirror.router() != Some(shared.lease) {
-            self.elected = None;
-        } else if self.elected.is_none() {
-            let elected = self.elected.insert(ElectedState::default());
-            for (id, _) in mirror.sessions() {
-                elected.schedule(id, due_at(mirror, id));
-            }
+        if let Some(elected) = &mut self.elected {
+            elected.schedule_old_sessions(shared);
+            elected.find_deletions(shared);
         }
+        let mirror = &shared.mirror;
         if self.may_call(mirror) {
             let txn = match mirror.router() {
                 // An observer never becomes the router, because it could not publish every user's will.
@@ -118,11 +165,35 @@ impl Router {
                 shared.change(Caller::Router, txn);
             }
         }
-        while self.offline_calls < OFFLINE_CALLS_MAX
-            && let Some(id) = self.elected.as_mut().and_then(|it| it.pop_due(shared.clock.time))
-        {
-            self.settle(id, shared, WithWill::IfDue);
+        self.settle_due(shared);
+    }
+
+    /// Starts the transactions for the offline sessions that are due.
+    fn settle_due(&mut self, shared: &mut Shared) {
+        let now = shared.clock.time;
+        let is_routed = |(at, _): &mut (Revision, usize)| shared.mirror.is_routed_through(*at);
+        while let Some((_, weight)) = self.unrouted_wills.pop_front_if(is_routed) {
+            self.will_weight -= weight;
         }
+        shared.work.begin_turn(TURN_LENGTH);
+        while self.may_settle()
+            && let Some(elected) = &mut self.elected
+        {
+            let large = self.removing.is_none().then(|| elected.expired.pop()).flatten();
+            let Some(id) = large.or_else(|| elected.agenda.pop(now, &shared.work)) else { return };
+            shared.work.spend(4 * ITEM_NS);
+            // The device may have returned while the session waited for its turn.
+            if due_at(&shared.mirror, &id).is_some_and(|at| at <= now) {
+                self.settle(id, shared, WithWill::IfDue);
+            }
+            if shared.work.is_turn_over() {
+                return;
+            }
+        }
+    }
+
+    fn may_settle(&self) -> bool {
+        self.offline_calls < OFFLINE_CALLS_MAX && self.will_weight < WILL_WEIGHT_MAX
     }
 
     fn may_call(&self, mirror: &Mirror) -> bool {
@@ -135,22 +206,31 @@ impl Router {
         let mirror = &shared.mirror;
         let clock = shared.clock;
         let moment_of = |time: Timestamp| clock.now + time.since(clock.time);
-        let offline = elected.by_time.first().filter(|_| self.offline_calls < OFFLINE_CALLS_MAX);
-        let offline = offline.map(|(time, _)| moment_of(*time));
-        if !self.may_call(mirror) {
-            return offline;
-        }
+        let may_remove = self.removing.is_none() && !elected.expired.is_empty();
+        let due_at = if may_remove { Some(clock.time) } else { elected.agenda.next_at() };
+        let offline = due_at.filter(|_| self.may_settle()).map(moment_of);
         let sweep = elected.sweeper.has_work(mirror).then_some(elected.sweep_at);
-        [offline, sweep, self.idle_move_at(mirror), self.too_old_at(mirror).map(moment_of)]
+        let eviction = match &elected.eviction {
+            Some(eviction) => (!eviction.is_done()).then_some(clock.now),
+            None if is_too_large(shared) => Some(clock.now),
+            None => too_old_at(shared).map(moment_of),
+        };
+        let may_call = self.may_call(mirror);
+        let has_work =
+            elected.unscheduled.is_some() || (may_call && elected.reviewer.has_work(shared));
+        let idle_move = self.idle_move_at(mirror).filter(|_| may_call);
+        [offline, sweep, eviction, has_work.then_some(clock.now), idle_move]
             .into_iter()
             .flatten()
             .min()
     }
 
-    pub(crate) fn routed(&mut self, outcome: &Result<Reply, Failure>) {
+    pub(crate) fn routed(&mut self, outcome: &Result<Reply, Failure>, shared: &mut Shared) {
         self.is_calling = false;
-        if let Ok(Reply::Done { revision, .. }) = outcome {
+        let dropping = std::mem::take(&mut self.dropping);
+        if let Ok(Reply::Done { revision, succeeded }) = outcome {
             self.awaited = *revision;
+            shared.counts.note_dropped(Dropped::NoMember, if *succeeded { dropping } else { 0 });
         }
     }
 
@@ -163,50 +243,33 @@ impl Router {
         pauses.map(|(pause, _)| self.called_at + *pause).min()
     }
 
-    /// Returns the time at which the oldest logged message must be deleted. The time includes some slack, so that many
-    /// messages are deleted together.
-    fn too_old_at(&self, mirror: &Mirror) -> Option<Timestamp> {
-        let (_, oldest) = mirror.log.after(0).next()?;
-        let keep = self.limits.keep.0;
-        Some(Timestamp(oldest.time.0.saturating_add(keep + keep / 16)))
-    }
-
     /// The next transaction for the log, if one is needed.
-    fn route(&mut self, shared: &Shared) -> Option<Txn> {
-        let mirror = &shared.mirror;
-        let clock = shared.clock;
-        let must_move = self.idle_move_at(mirror).is_some_and(|at| at <= clock.now);
-        let is_too_old = self.too_old_at(mirror).is_some_and(|at| at <= clock.time);
+    fn route(&mut self, shared: &mut Shared) -> Option<Txn> {
+        let must_move = self.idle_move_at(&shared.mirror).is_some_and(|at| at <= shared.clock.now);
         let elected = self.elected.as_mut()?;
-        let bytes_max = usize::try_from(self.limits.bytes_max).unwrap_or(usize::MAX);
-        let is_sweep_due = elected.sweep_at <= clock.now || mirror.log.bytes() > bytes_max;
-        if is_sweep_due && elected.sweeper.has_work(mirror) {
-            elected.sweeper.sweep(mirror);
-            if !elected.sweeper.has_work(mirror) {
-                elected.sweep_at = clock.now + SWEEP_INTERVAL;
-            }
-        }
-        let mut head = mirror.head().copied().unwrap_or_default();
+        let mut head = shared.mirror.head().copied().unwrap_or_default();
         let mut operations = Vec::new();
-        let garbage = elected.sweeper.garbage(mirror, DELETED_MAX);
-        let left = mirror.log.bytes() - delete_garbage(mirror, &garbage, &mut operations);
-        if left > bytes_max || is_too_old {
-            // Delete somewhat more than necessary, so that the log does not reach its size limit again immediately.
-            let surplus = if left > bytes_max { left - bytes_max / 16 * 15 } else { 0 };
-            let before = Timestamp(clock.time.0.saturating_sub(self.limits.keep.0));
-            let through = cut(mirror, surplus, before, &mut head);
-            elected.sweeper.cut(through);
-            operations.push(delete_logged(0, through));
+        let mut assignments = NewAssignments::default();
+        elected.delete(&shared.mirror, &mut head, &mut operations);
+        // An eviction deletes assignments, and a transaction can change a key only once.
+        let is_evicting = elected.eviction.as_ref().is_some_and(Eviction::is_done);
+        if !is_evicting {
+            shared.work.begin_turn(TURN_LENGTH);
+            elected.reviewer.review(&mut assignments, &mut head, &mut operations, shared);
         }
-        if mirror.has_loss() {
+        if shared.mirror.has_loss() {
             head.gaps += 1;
             head.last += 1;
             head.cut_through = head.last;
         }
-        append(mirror, &mut head, &mut operations);
-        if operations.is_empty() && !must_move && !mirror.has_gap() {
+        // Passing a gap moves the head, so that the gap is counted only once.
+        head.routed = head.routed.max(Place::end_of(shared.mirror.began_after()));
+        shared.work.begin_turn(2 * TURN_LENGTH);
+        append(&mut assignments, &mut head, &mut operations, shared);
+        if operations.is_empty() && !must_move && !shared.mirror.has_gap() {
             return None;
         }
+        self.dropping = assignments.dropped;
         Some(with_head(shared, &head, operations))
     }
 
@@ -214,24 +277,41 @@ impl Router {
     /// offline.
     fn settle(&mut self, id: SessionId, shared: &mut Shared, with_will: WithWill) {
         let offline = shared.mirror.session(&id).filter(|session| session.online.is_none());
-        let Some(stored) = offline.and_then(|session| session.stored.as_ref()) else { return };
+        let Some((session, stored)) = offline.and_then(|it| Some((it, it.stored.as_ref()?))) else {
+            return;
+        };
         let revision = stored.revision;
         let now = shared.clock.time;
         let mut record = stored.record.clone();
         let is_will_due = record.will_at().is_some_and(|at| at <= now);
-        let will = record.will.take_if(|_| is_will_due).filter(|_| with_will == WithWill::IfDue);
+        let mut will =
+            record.will.take_if(|_| is_will_due).filter(|_| with_will != WithWill::Never);
+        if let Some(will) = will.as_mut().filter(|_| with_will == WithWill::Unretained) {
+            will.content.meta.retain = false;
+        }
         let mut then = Vec::new();
         if let Some(will) = &will {
             will.content.publish(shared.mirror.prefix(), now, &mut then);
         }
-        if record.expires_at().is_some_and(|at| at <= now) {
+        let has_expired = record.expires_at().is_some_and(|at| at <= now);
+        if has_expired && session.subscriptions.len() <= SMALL_SESSION_MAX {
+            then.extend(parts_of(session).map(|part| records::delete(Range::Key(id.key(&part)))));
+        } else if has_expired && self.removing.is_none() {
+            self.removing = Some(id.clone());
             then.push(records::delete(id.keys_from(&SessionPart::Record)));
+        } else if has_expired {
+            if let Some(elected) = &mut self.elected {
+                elected.expired.push(&id);
+            }
+            return;
         } else {
             let end = if record.end == End::NotYet { End::Now } else { record.end };
             then.push(records::put(id.key(&SessionPart::Record), &SessionRecord { end, ..record }));
         }
         let compares = vec![records::unchanged(id.key(&SessionPart::Record), revision)];
-        let caller = Caller::Offline { session: id, revision, has_will: will.is_some() };
+        let will_weight = will.as_ref().map_or(0, |will| shared.weight_of(&will.content));
+        self.will_weight += will_weight;
+        let caller = Caller::Offline { session: id, revision, will_weight };
         let who = will.map_or(Principal::Machine, |will| will.who);
         self.offline_calls += 1;
         shared.call(
@@ -244,23 +324,25 @@ impl Router {
     /// session again.
     pub(crate) fn settled(
         &mut self,
-        (id, revision, has_will): (SessionId, Revision, bool),
+        (id, revision, will_weight): (SessionId, Revision, usize),
         outcome: Result<Reply, Failure>,
         shared: &mut Shared,
     ) {
         self.offline_calls -= 1;
-        let failure = match outcome {
-            Ok(Reply::Done { succeeded: true, .. }) => {
-                return shared.counts.wills += u64::from(has_will);
-            }
-            Ok(_) => return,
-            Err(failure) => failure,
-        };
+        self.removing.take_if(|it| *it == id);
+        let has_will = will_weight > 0;
+        if let Ok(Reply::Done { succeeded: true, revision }) = outcome {
+            self.unrouted_wills.extend(has_will.then_some((revision, will_weight)));
+            return shared.counts.wills += u64::from(has_will);
+        }
+        self.will_weight -= will_weight;
+        let Err(failure) = outcome else { return };
         let stored = shared.mirror.session(&id).and_then(|session| session.stored.as_ref());
         if stored.is_none_or(|stored| stored.revision != revision) {
             return;
         }
         let why = match failure {
+            Failure::OverQuota if has_will => return self.settle(id, shared, WithWill::Unretained),
             Failure::Denied | Failure::LoginEnded if has_will => Dropped::Denied,
             Failure::Invalid(_) if has_will => Dropped::Invalid,
             _ => {
@@ -268,7 +350,7 @@ impl Router {
                 return self
                     .elected
                     .iter_mut()
-                    .for_each(|elected| elected.schedule(&id, Some(again)));
+                    .for_each(|elected| elected.agenda.schedule(&id, Some(again)));
             }
         };
         shared.counts.note_dropped(why, 1);
@@ -279,26 +361,73 @@ impl Router {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WithWill {
     IfDue,
+    /// Publish the will without retaining it, because its topic is over its quota.
+    Unretained,
     /// Skip the will, because the store has refused it.
     Never,
 }
 
 impl ElectedState {
-    fn schedule(&mut self, id: &SessionId, at: Option<Timestamp>) {
-        if let Some(before) = self.due.remove(id) {
-            self.by_time.remove(&(before, id.clone()));
-        }
-        if let Some(at) = at {
-            self.due.insert(id.clone(), at);
-            self.by_time.insert((at, id.clone()));
+    fn schedule_old_sessions(&mut self, shared: &Shared) {
+        shared.work.begin_turn(TURN_LENGTH);
+        while let Some(id) = self.unscheduled.take() {
+            self.agenda.schedule(&id, due_at(&shared.mirror, &id));
+            self.unscheduled = shared.mirror.next_session(Some(&id)).cloned();
+            shared.work.spend(ITEM_NS);
+            if shared.work.is_turn_over() {
+                return;
+            }
         }
     }
 
-    fn pop_due(&mut self, now: Timestamp) -> Option<SessionId> {
-        let (_, id) = self.by_time.first().filter(|(at, _)| *at <= now)?.clone();
-        self.schedule(&id, None);
-        Some(id)
+    /// Gives one turn each to the sweeper and the eviction, if they have work.
+    fn find_deletions(&mut self, shared: &mut Shared) {
+        let clock = shared.clock;
+        if self.sweep_at <= clock.now && self.sweeper.has_work(&shared.mirror) {
+            shared.work.begin_turn(TURN_LENGTH);
+            self.sweeper.sweep(&shared.mirror, &shared.work);
+            if !self.sweeper.has_work(&shared.mirror) {
+                self.sweep_at = clock.now + SWEEP_INTERVAL;
+            }
+        }
+        self.eviction.take_if(|it| it.is_done() && it.outcome.messages.is_empty());
+        let is_too_old = too_old_at(shared).is_some_and(|at| at <= clock.time);
+        if self.eviction.is_none() && (is_too_old || is_too_large(shared)) {
+            self.eviction = Some(Eviction::new(shared));
+        }
+        if let Some(eviction) = &mut self.eviction {
+            shared.work.begin_turn(2 * TURN_LENGTH);
+            eviction.advance(shared);
+        }
+        self.eviction.take_if(|it| it.is_done() && it.outcome.messages.is_empty());
     }
+
+    /// Adds the operations that delete the evicted messages or, if there are none, the garbage.
+    fn delete(&mut self, mirror: &Mirror, head: &mut Head, operations: &mut Vec<Operation>) {
+        let Some(Eviction { outcome, .. }) = self.eviction.as_mut().filter(|it| it.is_done())
+        else {
+            delete_logged(mirror, &self.sweeper.garbage(mirror, DELETED_MAX), operations);
+            return;
+        };
+        record_losses(outcome, mirror, operations);
+        // No session may lose a message before that is recorded.
+        if outcome.losers.len() <= LOSERS_MAX {
+            let numbers: Vec<_> = outcome.messages.keys().take(DELETED_MAX).copied().collect();
+            let deleted = delete_logged(mirror, &numbers, operations);
+            head.cut += outcome.messages.values().take(deleted).filter(|it| **it).count() as u64;
+        }
+    }
+}
+
+/// Returns every key that an offline session can have. Only the router writes to such a session, and only `Lost`.
+fn parts_of(session: &MqttSession) -> impl Iterator<Item = SessionPart<'_>> {
+    let subscriptions = &session.subscriptions;
+    let retired =
+        subscriptions.retired().map(|(filter, it)| SessionPart::Retired(it.since(), filter));
+    let current = subscriptions.iter().map(|(filter, _)| SessionPart::Subscription(filter));
+    let fixed =
+        [SessionPart::Record, SessionPart::Progress, SessionPart::Lost, SessionPart::Unconfirmed];
+    fixed.into_iter().chain(retired).chain(current)
 }
 
 /// Returns the time at which the router next has work for a session.
@@ -347,58 +476,92 @@ fn with_head(shared: &Shared, head: &Head, mut operations: Vec<Operation>) -> Tx
     Txn { compares, ..Txn::of(operations) }
 }
 
-/// Copies the next messages into the log.
-fn append(mirror: &Mirror, head: &mut Head, operations: &mut Vec<Operation>) {
+/// Copies the next messages into the log, and assigns them to members of shared subscriptions.
+fn append(
+    assignments: &mut NewAssignments,
+    head: &mut Head,
+    operations: &mut Vec<Operation>,
+    shared: &mut Shared,
+) {
+    let mut written = 0;
     let mut bytes = 0;
-    for (count, message) in mirror.unrouted().iter().enumerate() {
-        bytes += message.content.bytes();
+    for at in 0..shared.mirror.unrouted().len() {
+        let message = shared.mirror.unrouted()[at].clone();
+        let mut groups = shared.mirror.groups.matching(&message.content.topic, &shared.work);
+        let skipped = groups.split_off(groups.len().min(GROUPS_PER_MESSAGE_MAX));
+        written += 1 + groups.len();
+        bytes += message.content.bytes() + groups.iter().map(|it| it.len()).sum::<usize>();
         // Leave a large message for the next transaction, because the largest possible value fills most of a command.
-        let is_too_large = count > 0 && bytes > ROUTED_BYTES_MAX;
-        if count >= ROUTED_MAX || is_too_large {
+        let is_full = written > ROUTED_MAX || bytes > ROUTED_BYTES_MAX;
+        if at > 0 && (is_full || shared.work.is_turn_over()) {
             return;
         }
+        let Ok(chosen) = assignments.choose_all(&message, groups, head, shared) else { return };
+        shared.work.spend(ITEM_NS / 2 * (1 + chosen.len() as u64));
+        head.cut += u64::from(!skipped.is_empty());
         head.last += 1;
         head.routed = message.place;
-        operations.push(Operation::Put(Put::of(
-            records::log_key(head.last),
-            records::encode_logged(message),
-        )));
+        let number = head.last;
+        let value = records::encode_logged(&message);
+        operations.push(Operation::Put(Put::of(records::log_key(number), value)));
+        operations.extend(chosen.iter().map(|it| assignments.put(number, it, head)));
     }
-    head.routed = head.routed.max(Place::end_of(mirror.revision()));
+    head.routed = head.routed.max(Place::end_of(shared.mirror.revision()));
 }
 
-/// Deletes the messages in `garbage`, or as many as fit into one transaction. Returns the number of bytes freed.
-fn delete_garbage(mirror: &Mirror, garbage: &[u64], operations: &mut Vec<Operation>) -> usize {
+/// Adds the operations that record the next losers of an eviction. A loser stays in `outcome` until the mirror shows
+/// its record, because the transaction may fail.
+fn record_losses(outcome: &mut Outcome, mirror: &Mirror, operations: &mut Vec<Operation>) {
+    let mut recorded = Vec::new();
+    while recorded.len() < LOSERS_MAX
+        && let Some(id) = outcome.losers.pop_first()
+    {
+        let needs_record = |session: &&MqttSession| {
+            let is_recorded =
+                session.lost.as_ref().is_some_and(|it| it.revision > outcome.began_at);
+            session.stored.is_some() && !is_recorded && !session.has_lost()
+        };
+        if let Some(session) = mirror.session(&id).filter(needs_record) {
+            // The position says nothing about assignments, so it can already be at the end of the log.
+            let through = mirror.log.last().max(session.position() + 1);
+            // The session may be removed before this transaction is applied.
+            let is_missing = records::unchanged(id.key(&SessionPart::Record), Revision(0));
+            let compares = vec![Compare { relation: Relation::NotEqual, ..is_missing }];
+            let put = records::put(id.key(&SessionPart::Lost), &Lost { through });
+            operations.push(Operation::Txn(Box::new(Txn { compares, ..Txn::of([put]) })));
+            recorded.push(id);
+        }
+    }
+    outcome.losers.extend(recorded);
+}
+
+/// Deletes the first of these messages with their assignments, as many as fit into one transaction. Returns how many.
+fn delete_logged(mirror: &Mirror, numbers: &[u64], operations: &mut Vec<Operation>) -> usize {
     let are_neighbours =
-        |a: &u64, b: &u64| mirror.log.after(*a).next().is_some_and(|(next, _)| next == *b);
-    let mut bytes = 0;
-    for run in garbage.chunk_by(are_neighbours).take(RANGES_MAX) {
-        let messages = run.iter().filter_map(|number| mirror.log.get(*number));
-        bytes += messages.map(|message| message.content.bytes()).sum::<usize>();
-        operations.push(delete_logged(run[0], run[run.len() - 1]));
+        |a: &u64, b: &u64| mirror.log.after(*a).is_some_and(|(next, _)| next == *b);
+    let mut count = 0;
+    for run in numbers.chunk_by(are_neighbours).take(RUNS_MAX) {
+        let first = run[0];
+        let last = run[run.len() - 1];
+        if mirror.groups.of_messages(first..=last).next().is_some() {
+            let start = |message| AssignmentId { message, number: 0 }.key();
+            operations.push(records::delete(Range::Span(start(first), Some(start(last + 1)))));
+        }
+        let end = records::log_key(last).successor();
+        operations.push(records::delete(Range::Span(records::log_key(first), Some(end))));
+        count += run.len();
     }
-    bytes
+    count
 }
 
-/// Selects the oldest messages for deletion. The selection frees at least `surplus` bytes, and includes the messages
-/// published at or before the time `before`, up to the limit for one transaction. Records the loss in the head, and
-/// returns the number of the last selected message.
-fn cut(mirror: &Mirror, mut surplus: usize, before: Timestamp, head: &mut Head) -> u64 {
-    let mut through = 0;
-    for (number, message) in mirror.log.after(0).take(DELETED_MAX) {
-        if surplus == 0 && message.time > before {
-            break;
-        }
-        surplus = surplus.saturating_sub(message.content.bytes());
-        through = number;
-        if sweeper::needed_by(mirror, number, message).next().is_some() {
-            head.cut += 1;
-            head.cut_through = number;
-        }
-    }
-    through
+fn is_too_large(shared: &Shared) -> bool {
+    shared.mirror.log_size().1 > shared.limits.log_bytes_max
 }
 
-fn delete_logged(first: u64, last: u64) -> Operation {
-    records::delete(Range::Span(records::log_key(first), Some(records::log_key(last).successor())))
+/// Returns the time at which the oldest logged message must be deleted. The time includes some slack, so that many
+/// messages are deleted together.
+fn too_old_at(shared: &Shared) -> Option<Timestamp> {
+    let oldest = shared.mirror.oldest_logged_at()?;
+    let keep = shared.limits.log_keep.0;
+    Some(Timestamp(oldest.0.saturating_add(keep + keep / 16)))
 }

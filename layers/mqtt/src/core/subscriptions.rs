@@ -1,7 +1,6 @@
 //! The subscriptions of one session.
 
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
@@ -11,6 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use super::filter_index::matching;
 use super::message::Message;
+use super::topic;
+use super::work::Work;
 
 /// The approximate memory used by a subscription, excluding its filter.
 const SUBSCRIPTION_BYTES: usize = 400;
@@ -37,6 +38,11 @@ impl Subscription {
     pub fn since(&self) -> Revision {
         self.continues.unwrap_or(self.made_at)
     }
+
+    /// Returns whether a persistent session gets this subscription's messages through the log.
+    pub(crate) fn uses_log(&self) -> bool {
+        self.qos != QoS::AtMostOnce
+    }
 }
 
 /// The options with which a message is delivered to a session. The session gets one copy, however many of its
@@ -48,47 +54,64 @@ pub(crate) struct DeliveryTerms {
     pub(crate) ids: Vec<NonZeroU32>,
 }
 
-/// The shape of a topic filter: the levels at which the filter has a `+` wildcard. Among the filters with one shape,
-/// only a few can match a given topic. Limiting the number of shapes therefore bounds the time spent matching a
-/// message.
-pub(crate) type Shape = Vec<usize>;
-
-pub(crate) fn shape_of(filter: &str) -> Shape {
-    let levels = filter.split('/').enumerate();
-    levels.filter_map(|(at, level)| (level == "+").then_some(at)).collect()
-}
-
 /// Subscriptions by filter.
 #[derive(Clone, Debug, Default)]
 pub struct Subscriptions {
-    all: BTreeMap<Arc<str>, Subscription>,
-    /// The number of filters with each non-empty shape.
-    shapes: BTreeMap<Shape, usize>,
+    ordinary: BTreeMap<Arc<str>, Subscription>,
+    /// The subscriptions that were removed, or replaced by ones with another QoS, while the log might still hold messages for
+    /// them. Each one covers the revisions from its `since` to its `made_at`.
+    retired: BTreeMap<Arc<str>, Vec<Subscription>>,
+    /// The shared subscriptions, by their full filter. The router chooses their messages.
+    shared: BTreeMap<Arc<str>, Subscription>,
+    len: usize,
     bytes: usize,
 }
 
 impl Subscriptions {
     #[must_use]
     pub fn get(&self, filter: &str) -> Option<&Subscription> {
-        self.all.get(filter)
+        if topic::is_shared(filter) { self.shared.get(filter) } else { self.ordinary.get(filter) }
     }
 
+    /// Returns the current subscriptions, including the shared ones.
     pub fn iter(&self) -> impl Iterator<Item = (&Arc<str>, &Subscription)> {
-        self.all.iter()
+        self.ordinary.iter().chain(&self.shared)
     }
 
+    /// Returns the number of subscriptions, including the retired ones.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.all.len()
+        self.len
     }
 
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.len == 0
     }
 
-    pub(crate) fn shapes(&self) -> impl Iterator<Item = &Shape> {
-        self.shapes.keys()
+    pub(crate) fn shared_filters(&self) -> impl ExactSizeIterator<Item = &Arc<str>> {
+        self.shared.keys()
+    }
+
+    pub(crate) fn retired(&self) -> impl Iterator<Item = (&Arc<str>, &Subscription)> {
+        self.retired.iter().flat_map(|(filter, all)| all.iter().map(move |it| (filter, it)))
+    }
+
+    /// Returns the filters that select messages: those of the ordinary and the retired subscriptions.
+    pub(crate) fn filters(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.ordinary.keys().chain(self.retired.keys())
+    }
+
+    /// Returns whether [`filters`](Self::filters) contains this filter.
+    pub(crate) fn has_filter(&self, filter: &str) -> bool {
+        self.ordinary.contains_key(filter) || self.retired.contains_key(filter)
+    }
+
+    /// Returns the revision after which this filter selects messages from the log, or `None` if it selects none.
+    pub(crate) fn logged_since(&self, filter: &str) -> Option<Revision> {
+        let current = self.ordinary.get(filter).filter(|it| it.uses_log());
+        let oldest_retired = self.retired.get(filter).and_then(|all| all.first());
+        oldest_retired.or(current).map(Subscription::since)
     }
 
     /// Returns the approximate memory used by the subscriptions.
@@ -102,39 +125,66 @@ impl Subscriptions {
     }
 
     pub(crate) fn insert(&mut self, filter: Arc<str>, subscription: Subscription) {
-        let bytes = Self::bytes_of(&filter);
-        let shape = shape_of(&filter);
-        if self.all.insert(filter, subscription).is_some() {
-            return;
-        }
-        self.bytes += bytes;
-        if !shape.is_empty() {
-            *self.shapes.entry(shape).or_default() += 1;
-        }
+        self.remove(&filter);
+        self.len += 1;
+        self.bytes += Self::bytes_of(&filter);
+        self.map_of(&filter).insert(filter, subscription);
     }
 
     pub(crate) fn remove(&mut self, filter: &str) {
-        if self.all.remove(filter).is_none() {
-            return;
+        if self.map_of(filter).remove(filter).is_some() {
+            self.len -= 1;
+            self.bytes -= Self::bytes_of(filter);
         }
+    }
+
+    pub(crate) fn insert_retired(&mut self, filter: Arc<str>, subscription: Subscription) {
+        self.remove_retired(&filter, subscription.since());
+        self.len += 1;
+        self.bytes += Self::bytes_of(&filter);
+        let all = self.retired.entry(filter).or_default();
+        all.insert(all.partition_point(|it| it.since() < subscription.since()), subscription);
+    }
+
+    pub(crate) fn remove_retired(&mut self, filter: &str, since: Revision) {
+        let Some(all) = self.retired.get_mut(filter) else { return };
+        let Ok(at) = all.binary_search_by_key(&since, Subscription::since) else { return };
+        all.remove(at);
+        if all.is_empty() {
+            self.retired.remove(filter);
+        }
+        self.len -= 1;
         self.bytes -= Self::bytes_of(filter);
-        if let Entry::Occupied(mut count) = self.shapes.entry(shape_of(filter)) {
-            *count.get_mut() -= 1;
-            if *count.get() == 0 {
-                count.remove();
-            }
-        }
+    }
+
+    /// Removes the subscriptions with one of the [`filters`](Self::filters), and returns that filter.
+    pub(crate) fn pop_filter(&mut self) -> Option<Arc<str>> {
+        let filter = self.filters().next()?.clone();
+        self.remove(&filter);
+        let retired = self.retired.remove(&filter).map_or(0, |all| all.len());
+        self.len -= retired;
+        self.bytes -= retired * Self::bytes_of(&filter);
+        Some(filter)
+    }
+
+    fn map_of(&mut self, filter: &str) -> &mut BTreeMap<Arc<str>, Subscription> {
+        if topic::is_shared(filter) { &mut self.shared } else { &mut self.ordinary }
     }
 
     /// Returns the delivery options for a message, or `None` if the message is not for this session. `own` is the
     /// session's publisher hash.
-    pub(crate) fn terms(&self, message: &Message, own: u64) -> Option<DeliveryTerms> {
+    pub(crate) fn terms(&self, message: &Message, own: u64, work: &Work) -> Option<DeliveryTerms> {
         let name = &*message.content.topic;
         let meta = &message.content.meta;
+        let revision = message.place.revision;
+        let ordinary = matching(&self.ordinary, name, work).into_iter().map(|(_, it)| it);
+        let retired = matching(&self.retired, name, work).into_iter();
+        let retired =
+            retired.filter_map(|(_, all)| all.get(all.partition_point(|it| it.made_at < revision)));
         let mut found: Option<DeliveryTerms> = None;
-        for subscription in matching(&self.all, name) {
+        for subscription in ordinary.chain(retired) {
             let is_own = subscription.no_local && meta.publisher == own;
-            if is_own || message.place.revision <= subscription.since() {
+            if is_own || revision <= subscription.since() {
                 continue;
             }
             let terms = found.get_or_insert(DeliveryTerms {
@@ -149,8 +199,26 @@ impl Subscriptions {
         found
     }
 
-    /// Whether a stored session with these subscriptions gets the message through the log.
-    pub(crate) fn need_logged(&self, message: &Message, own: u64) -> bool {
-        self.terms(message, own).is_some_and(|terms| terms.qos != QoS::AtMostOnce)
+    /// Returns the delivery options for a message that was given to this session as a member of a shared subscription.
+    /// Returns `None` if the session is no longer a member.
+    pub(crate) fn shared_terms(&self, message: &Message, filter: &str) -> Option<DeliveryTerms> {
+        let subscription = self.shared.get(filter)?;
+        let meta = &message.content.meta;
+        Some(DeliveryTerms {
+            qos: subscription.qos.min(meta.qos),
+            retain: subscription.retain_as_published && meta.retain,
+            ids: subscription.id.into_iter().collect(),
+        })
+    }
+
+    /// Returns whether a persistent session with these subscriptions gets the message through the log.
+    pub(crate) fn need_logged(&self, message: &Message, own: u64, work: &Work) -> bool {
+        self.terms(message, own, work).is_some_and(|terms| terms.qos != QoS::AtMostOnce)
+    }
+
+    /// Returns whether logged messages with this topic might be for the session.
+    pub(crate) fn log_topic(&self, name: &str, work: &Work) -> bool {
+        matching(&self.ordinary, name, work).iter().any(|(_, it)| it.uses_log())
+            || !matching(&self.retired, name, work).is_empty()
     }
 }

@@ -2,27 +2,41 @@
 //!
 //! A message does not list its recipients. The sweeper therefore assigns each message to one session that needs it,
 //! called the message's *keeper*. The sweeper examines the message again only after the keeper's position has passed
-//! it.
+//! it. A message that is assigned to a member of a shared subscription needs no keeper until its assignments are gone.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
-use super::message::Message;
 use super::mirror::{Mirror, MqttSession};
 use super::records::SessionId;
+use super::work::{LOOKUP_NS, Work};
 
-/// The maximum work of one sweep. Each examined message counts as one unit, and so does each of its recipients.
-const EXAMINED_MAX: usize = 1 << 14;
+/// The maximum number of sessions that are compared to choose a keeper.
+const COMPARED_MAX: usize = 32;
 
-/// Finds the logged messages that no session needs. Invariant: each message up to `examined_through` is in one of
-/// `kept`, `doubtful` and `garbage`.
+/// Finds the logged messages that no session needs. Invariant: each message up to `examined_through` is assigned, or
+/// is in one of `kept`, `doubtful`, `current` and `garbage`.
 #[derive(Debug, Default)]
 pub(crate) struct Sweeper {
     examined_through: u64,
     kept: BTreeMap<SessionId, BTreeSet<u64>>,
-    /// The messages that their keepers no longer need, and that must be examined again.
-    doubtful: BTreeSet<u64>,
+    /// The most recent keeper of each message.
+    keepers: BTreeMap<u64, SessionId>,
+    /// The messages that must be examined again. Whole sets are queued, so that releasing a long backlog is cheap.
+    doubtful: VecDeque<BTreeSet<u64>>,
+    current: Option<Examination>,
     /// The messages that no session needs. They stay here until the mirror shows that they have been deleted.
     garbage: BTreeSet<u64>,
+}
+
+/// The examination of one message, which can span several turns. A session that did not need the message when it was
+/// examined cannot need it later, because a new subscription gets only new messages.
+#[derive(Debug)]
+struct Examination {
+    number: u64,
+    /// The matching filters whose subscribers remain to be examined, and the last examined subscriber.
+    filters: Vec<Arc<str>>,
+    after: Option<SessionId>,
 }
 
 impl Sweeper {
@@ -32,7 +46,7 @@ impl Sweeper {
         let position = mirror.session(id).map_or(u64::MAX, MqttSession::position);
         let later = kept.split_off(&position.saturating_add(1));
         let passed = std::mem::replace(kept, later);
-        self.doubtful.extend(passed);
+        self.doubtful.extend(Some(passed).filter(|it| !it.is_empty()));
         if kept.is_empty() {
             self.kept.remove(id);
         }
@@ -40,62 +54,114 @@ impl Sweeper {
 
     /// Handles a change of a session's subscriptions.
     pub(crate) fn resubscribed(&mut self, id: &SessionId) {
-        self.doubtful.extend(self.kept.remove(id).unwrap_or_default());
+        self.doubtful.extend(self.kept.remove(id));
     }
 
-    /// Handles the deletion of all messages up to this number, whether or not they are needed.
-    pub(crate) fn cut(&mut self, through: u64) {
-        self.kept.retain(|_, kept| {
-            while kept.first().is_some_and(|first| *first <= through) {
-                self.doubtful.extend(kept.pop_first());
-            }
-            !kept.is_empty()
-        });
+    /// Handles the deletion of an assignment of this message.
+    pub(crate) fn unassigned(&mut self, number: u64, mirror: &Mirror) {
+        if !mirror.groups.is_assigned(number) {
+            self.doubtful.push_back([number].into());
+        }
+    }
+
+    /// Handles the deletion of a message.
+    pub(crate) fn unlogged(&mut self, number: u64) {
+        self.garbage.remove(&number);
+        self.release(number);
+    }
+
+    /// Takes a message from its keeper.
+    fn release(&mut self, number: u64) {
+        let Some(keeper) = self.keepers.remove(&number) else { return };
+        let Some(kept) = self.kept.get_mut(&keeper) else { return };
+        kept.remove(&number);
+        if kept.is_empty() {
+            self.kept.remove(&keeper);
+        }
     }
 
     /// Whether a sweep has anything to look at.
     pub(crate) fn has_work(&self, mirror: &Mirror) -> bool {
-        !self.doubtful.is_empty() || mirror.log.after(self.examined_through).next().is_some()
+        let has_new = mirror.log.after(self.examined_through).is_some();
+        has_new || self.current.is_some() || !self.doubtful.is_empty()
     }
 
-    pub(crate) fn sweep(&mut self, mirror: &Mirror) {
-        let mut examined = 0;
-        while examined < EXAMINED_MAX {
-            examined += 1;
-            let new = || Some(mirror.log.after(self.examined_through).next()?.0);
-            let Some(number) = self.doubtful.pop_first().or_else(new) else { return };
-            self.examined_through = self.examined_through.max(number);
-            let Some(message) = mirror.log.get(number) else { continue };
-            let recipients: Vec<_> = mirror.recipients(message).collect();
-            examined += recipients.len();
-            let behind = recipients.into_iter().filter(|(_, session)| session.position() < number);
-            // Choose the session that is furthest behind as the keeper, because it will need the message for the
-            // longest time.
-            match behind.min_by_key(|(_, session)| session.position()) {
-                Some((keeper, _)) => self.kept.entry(keeper.clone()).or_default().insert(number),
-                None => self.garbage.insert(number),
+    /// Examines messages for one turn.
+    pub(crate) fn sweep(&mut self, mirror: &Mirror, work: &Work) {
+        while self.has_work(mirror) {
+            work.spend(4 * LOOKUP_NS);
+            if let Some(examination) = self.current.take().or_else(|| self.begin(mirror, work)) {
+                self.examine(examination, mirror, work);
+            }
+            if work.is_turn_over() {
+                return;
+            }
+        }
+    }
+
+    /// Takes the next message. Returns `None` if that message needs no examination.
+    fn begin(&mut self, mirror: &Mirror, work: &Work) -> Option<Examination> {
+        let number = match self.doubtful.pop_front() {
+            Some(mut numbers) => {
+                let first = numbers.pop_first()?;
+                self.doubtful.extend(Some(numbers).filter(|it| !it.is_empty()));
+                first
+            }
+            None => {
+                self.examined_through = mirror.log.after(self.examined_through)?.0;
+                self.examined_through
+            }
+        };
+        self.release(number);
+        let message = mirror.log.get(number).filter(|_| !mirror.groups.is_assigned(number))?;
+        let matching = mirror.subscribers.matching(&message.content.topic, work);
+        let filters = matching.into_iter().map(|(filter, _)| filter.clone()).collect();
+        Some(Examination { number, filters, after: None })
+    }
+
+    /// Finds a keeper, finds that the message is garbage, or stops at the end of the turn.
+    fn examine(&mut self, mut examination: Examination, mirror: &Mirror, work: &Work) {
+        let number = examination.number;
+        let Some(message) = mirror.log.get(number) else { return };
+        let mut candidates = Vec::new();
+        while let Some(filter) = examination.filters.last() {
+            work.spend(3 * LOOKUP_NS);
+            let next = mirror.subscribers.next_subscriber(filter, examination.after.as_ref());
+            examination.after = next.cloned();
+            let Some((id, session)) = next.and_then(|id| Some((id, mirror.session(id)?))) else {
+                examination.filters.pop();
+                continue;
             };
+            let is_behind = session.position() < number;
+            if is_behind && session.subscriptions.need_logged(message, id.hash(), work) {
+                candidates.push((session.position(), id));
+            }
+            if candidates.len() >= COMPARED_MAX || work.is_turn_over() {
+                break;
+            }
+        }
+        // Choose the session that is furthest behind as the keeper, because it will need the message for the longest
+        // time.
+        match candidates.into_iter().min() {
+            Some((_, keeper)) => {
+                self.kept.entry(keeper.clone()).or_default().insert(number);
+                self.keepers.insert(number, keeper.clone());
+            }
+            None if examination.filters.is_empty() => drop(self.garbage.insert(number)),
+            None => self.current = Some(examination),
         }
     }
 
     /// Returns the oldest logged messages that no session needs.
     pub(crate) fn garbage(&mut self, mirror: &Mirror, count_max: usize) -> Vec<u64> {
         let mut found = Vec::new();
+        // The feed may have stopped between a message and its assignments when the message was examined.
         while found.len() < count_max
             && let Some(number) = self.garbage.pop_first()
         {
-            found.extend(mirror.log.get(number).map(|_| number));
+            found.extend(Some(number).filter(|it| !mirror.groups.is_assigned(*it)));
         }
         self.garbage.extend(&found);
         found
     }
-}
-
-/// The sessions that have yet to acknowledge a message of the log.
-pub(crate) fn needed_by<'a>(
-    mirror: &'a Mirror,
-    number: u64,
-    message: &'a Message,
-) -> impl Iterator<Item = (&'a SessionId, &'a MqttSession)> {
-    mirror.recipients(message).filter(move |(_, session)| session.position() < number)
 }

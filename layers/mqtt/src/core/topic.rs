@@ -6,6 +6,8 @@ use quorate_protocol::record::Key;
 /// The maximum length of a topic name or filter. A longer one closes the connection.
 pub const TOPIC_BYTES_MAX: usize = 1 << 10;
 
+const SHARE_PREFIX: &str = "$share/";
+
 /// Returns whether every client accepts this string. Some clients disconnect if they receive a control character.
 #[must_use]
 pub fn is_text(text: &str) -> bool {
@@ -52,12 +54,31 @@ pub fn matches(filter: &str, topic: &str) -> bool {
     levels.next().is_none()
 }
 
-/// Returns the common prefix of all topics that a filter matches.
+/// Returns the part of a filter before its first wildcard.
 #[must_use]
-pub fn stem(filter: &str) -> &str {
-    // `a/#` also matches `a`.
-    let filter = filter.strip_suffix("/#").unwrap_or(filter);
+pub fn literal_prefix(filter: &str) -> &str {
     &filter[..filter.find(['+', '#']).unwrap_or(filter.len())]
+}
+
+/// Returns whether a filter requests a shared subscription.
+#[must_use]
+pub fn is_shared(filter: &str) -> bool {
+    filter.starts_with(SHARE_PREFIX)
+}
+
+/// Returns the `FILTER` of `$share/GROUP/FILTER`, or `None` if the text does not have that form.
+#[must_use]
+pub fn shared_filter(filter: &str) -> Option<&str> {
+    let (group, inner) = filter.strip_prefix(SHARE_PREFIX)?.split_once('/')?;
+    let is_valid = !group.is_empty() && !has_wildcard(group) && !inner.is_empty();
+    is_valid.then_some(inner)
+}
+
+/// Returns whether devices are forbidden to publish to a topic, whatever their permissions. Clients trust `$SYS/` to
+/// come from the broker. The one exception is the topic on which a Mosquitto bridge announces its own state.
+#[must_use]
+pub fn is_reserved(topic: &str) -> bool {
+    matches("$SYS/#", topic) && !matches("$SYS/broker/connection/+/state", topic)
 }
 
 /// The key of a topic.
@@ -76,7 +97,8 @@ pub fn of_key<'a>(prefix: &str, key: &'a Key) -> Option<&'a str> {
 /// Returns a range that contains the keys of all topics that a filter matches, and possibly other keys.
 #[must_use]
 pub fn keys(prefix: &str, filter: &str) -> Range {
-    let first = key(prefix, stem(filter));
+    // `a/#` also matches `a`.
+    let first = key(prefix, literal_prefix(filter.strip_suffix("/#").unwrap_or(filter)));
     match filter.strip_suffix("/#") {
         // '0' is the character after '/'.
         Some(parent) if !has_wildcard(parent) => {

@@ -138,8 +138,8 @@ impl Admin {
         print_data(table(&rows))?;
         if all.iter().any(|device| device.may_have_lost) {
             print_message(
-                "warning: the message log was truncated, so offline sessions may have lost \
-                 messages; raise mqtt_log_bytes or mqtt_log_keep, or remove unused sessions with \
+                "warning: the marked sessions may have lost messages, in a recovery or to the limits \
+                 of the message log; in the second case, raise mqtt_log_bytes or mqtt_log_keep, or remove unused sessions with \
                  `quorate device forget`",
             );
         }
@@ -190,6 +190,8 @@ fn row(device: &Device, machines: &BTreeMap<NodeId, &str>, now: Timestamp) -> [S
     };
     if device.may_have_lost {
         waiting += ", some may be lost";
+    } else if let Some(at) = device.lost_at {
+        waiting += &format!(", lost some {} ago", span(now.since(at).0));
     }
     [
         or_dash(device.id.user().map(str::to_owned)),

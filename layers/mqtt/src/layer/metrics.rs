@@ -7,7 +7,7 @@ use crate::core::{Dropped, Gauges};
 use crate::shell::Monitor;
 
 pub(super) fn render(scrape: &mut Scrape, monitor: &Monitor) {
-    let (counts, gauges) = monitor.measure();
+    let Some((counts, gauges)) = monitor.measure() else { return };
     for (name, help, value) in [
         ("connected", "Number of accepted MQTT connections.", counts.connected),
         ("refused", "Number of refused MQTT connections.", counts.refused),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_client::Error;
 use quorate_client::router::command::{
-    Answer, Command, CommandError, Operation, OperationResult, Txn,
+    Answer, Command, CommandError, LimitError, Operation, OperationResult, Txn,
 };
 use quorate_client::router::{ChangeOptions, Denial, Level, ReadOptions, Refused, Router};
 use quorate_gateway::Logins;
@@ -48,6 +48,15 @@ async fn attempt(client: &Router, request: Request) -> Result<Reply, Failure> {
                     // Log the refusal, because an MQTT 3 device is not notified of it.
                     audit::refusal(&who, format_args!("refused an MQTT message: {why}"));
                     Err(Failure::Invalid(why))
+                }
+                Err(Error::Failed(CommandError::Limit(why)))
+                    if matches!(*why, LimitError::Quota { .. }) =>
+                {
+                    audit::refusal(
+                        &who,
+                        format_args!("refused a retained MQTT message of {who}: {why}"),
+                    );
+                    Err(Failure::OverQuota)
                 }
                 Err(error) => Err(failure_of(error)),
             }

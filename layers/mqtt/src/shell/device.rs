@@ -9,7 +9,7 @@ use quorate_transport::budget::{Budget, Held};
 use quorate_transport::devices::{DeviceVisitor, HANDSHAKE_TIMEOUT};
 use quorate_transport::tls::Socket;
 use rmqtt_codec::v5::{Connect, ConnectAckReason, DisconnectReasonCode};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 use tokio::time::{sleep, timeout};
 
 use super::device_authority;
@@ -39,6 +39,13 @@ const OWN_BYTES: usize = 4 << 10;
 
 /// The number of bytes read ahead on a busy connection.
 const READ_AHEAD_BYTES: usize = 32 << 10;
+
+/// A connection that has passed this much input to the broker waits for its turn before it reads more. Each packet
+/// counts as `PACKET_BYTES` more than its size. In one round of the runtime, `BUSY_READS_MAX` such connections of each
+/// user get a turn, so a user with many connections gets no more time than a user with a few.
+const BUSY_BYTES: usize = 8 << 10;
+const PACKET_BYTES: usize = 256;
+const BUSY_READS_MAX: usize = 4;
 
 /// The interval at which a connection checks whether its user's budget has space again.
 const BUDGET_INTERVAL: Duration = Duration::from_millis(20);
@@ -181,6 +188,9 @@ struct Device {
     wake: Arc<Notify>,
     /// The connection's reservation in its user's budget.
     held: Held,
+    read_turns: Arc<Semaphore>,
+    /// The input passed to the broker since the connection's last turn.
+    busy_bytes: usize,
     /// Whether the broker has been notified that no more packets will arrive.
     is_closed: bool,
 }
@@ -197,6 +207,8 @@ impl Device {
     fn new(gateway: Arc<Gateway>, codec: Codec, hello: Hello) -> Self {
         let wake = Arc::new(Notify::new());
         let held = gateway.budgets.get(hello.who.account(), || Budget::new(USER_BYTES_MAX)).hold(0);
+        let read_turns =
+            gateway.read_turns.get(hello.who.account(), || Semaphore::new(BUSY_READS_MAX));
         let mut hub = gateway.lock();
         hub.last_connection += 1;
         let id = ConnectionId(hub.last_connection);
@@ -207,7 +219,7 @@ impl Device {
         hub.outboxes.insert(id, outbox);
         gateway.give(&mut hub, gateway.clock(), Input::Connected(id, Box::new(hello)));
         drop(hub);
-        Self { gateway, id, wake, held, is_closed: false }
+        Self { gateway, id, wake, held, read_turns, busy_bytes: 0, is_closed: false }
     }
 
     /// Runs until the broker ends the connection.
@@ -229,6 +241,10 @@ impl Device {
                 }
                 self.hand_over(hub, wire)
             };
+            if self.busy_bytes >= BUSY_BYTES {
+                self.busy_bytes = 0;
+                Box::pin(self.wait_for_turn()).await;
+            }
             let retry = async {
                 if !allowance.is_short {
                     std::future::pending::<()>().await;
@@ -242,6 +258,11 @@ impl Device {
                 () = retry => None,
             };
         }
+    }
+
+    async fn wait_for_turn(&self) {
+        let _turn = self.read_turns.acquire().await;
+        tokio::task::yield_now().await;
     }
 
     /// Passes the complete packets in the input to the broker, for as long as the broker accepts them.
@@ -259,6 +280,7 @@ impl Device {
                         outbox.is_paused = true;
                         return InputAllowance { bytes: 0, is_short: true };
                     }
+                    self.busy_bytes += PACKET_BYTES + length;
                     outbox
                         .codec
                         .decode(&wire.input[..length])

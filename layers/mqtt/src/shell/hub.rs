@@ -15,10 +15,11 @@ use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::kv::DeviceCounts;
 use quorate_protocol::time::{Moment, Timestamp};
 use quorate_transport::OwnNode;
+use quorate_transport::audit;
 use quorate_transport::budget::{Budget, PerKey};
 use quorate_transport::sync::essential;
 use quorate_transport::sync::{Mutex, MutexGuard};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::calls;
@@ -29,6 +30,13 @@ use crate::core::{Broker, Call, Clock, ConnectionId, Counts, Effect, Gauges, Inp
 /// The time that a graceful shutdown waits for the gateway to revoke its lease. The timeout is needed because the
 /// revocation cannot succeed without a majority.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The time that a measurement waits for the broker to finish its step.
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The maximum number of rounds that the runtime gets between two steps of a busy broker, and their maximum duration.
+const ROUNDS_MAX: usize = 8;
+const ROUNDS_TIME: Duration = Duration::from_millis(2);
 
 /// Lets other threads measure a gateway, and stop it.
 #[derive(Clone, Debug, Default)]
@@ -55,14 +63,15 @@ pub(super) struct Hub {
 }
 
 impl Monitor {
-    /// Returns the totals, and the broker's gauges if a broker is running.
+    /// Returns the totals, and the broker's gauges if a broker is running. Returns `None` if the gateway is frozen, so
+    /// that the caller's thread stays free to answer health checks.
     #[must_use]
-    pub fn measure(&self) -> (Counts, Option<Gauges>) {
-        let hub = self.lock();
+    pub fn measure(&self) -> Option<(Counts, Option<Gauges>)> {
+        let hub = self.hub.try_lock_for(MEASURE_TIMEOUT)?;
         let mut counts = hub.broker.as_ref().map_or(hub.counts, Broker::counts);
         counts.refused += hub.refused;
         counts.malformed += hub.malformed;
-        (counts, hub.broker.as_ref().map(Broker::gauges))
+        Some((counts, hub.broker.as_ref().map(Broker::gauges)))
     }
 
     /// Fails with a reason if the broker has stopped or is frozen. Never waits for the broker's lock.
@@ -90,6 +99,8 @@ pub(super) struct Gateway {
     began: Instant,
     /// Notified when the broker has received an input.
     has_input: Notify,
+    /// Notified when the broker has applied all changes from the feed.
+    has_applied: Notify,
     /// Notified when a device is waiting for a broker.
     pub(super) wanted: Notify,
     pub(super) is_running: watch::Sender<bool>,
@@ -97,6 +108,8 @@ pub(super) struct Gateway {
     pub(super) reported: watch::Sender<Option<DeviceCounts>>,
     /// The per-user memory budgets for packets that have not reached the store yet.
     pub(super) budgets: PerKey<Option<Name>, Budget>,
+    /// The per-user permits for reading from a busy connection.
+    pub(super) read_turns: PerKey<Option<Name>, Semaphore>,
 }
 
 impl Gateway {
@@ -109,10 +122,12 @@ impl Gateway {
             hub,
             began: Instant::now(),
             has_input: Notify::new(),
+            has_applied: Notify::new(),
             wanted: Notify::new(),
             is_running: watch::Sender::new(false),
             reported,
             budgets: PerKey::default(),
+            read_turns: PerKey::default(),
         })
     }
 
@@ -149,6 +164,13 @@ impl Gateway {
         self.give(&mut self.lock(), self.clock(), input);
     }
 
+    /// Waits until the broker has applied the changes that it was given.
+    pub(super) async fn changes_applied(&self) {
+        while self.lock().broker.as_ref().is_some_and(Broker::has_changes) {
+            self.has_applied.notified().await;
+        }
+    }
+
     /// Starts a new broker. `make` receives the counts so far.
     pub(super) fn start(&self, make: impl FnOnce(Counts) -> Broker) {
         let mut hub = self.lock();
@@ -175,6 +197,10 @@ impl Gateway {
         tokio::pin!(timer);
         loop {
             let next = self.advance().map(|at| self.began + Duration::from_micros(at.0));
+            if next.is_some_and(|at| at <= Instant::now()) {
+                let_others_run().await;
+                continue;
+            }
             if let Some(at) = next.filter(|at| *at < timer.deadline() || timer.is_elapsed()) {
                 timer.as_mut().reset(at);
             }
@@ -199,6 +225,10 @@ impl Gateway {
                     ));
                     continue;
                 }
+                Effect::Audit(who, text) => {
+                    audit::refusal(&who, text);
+                    continue;
+                }
                 Effect::Send(id, _)
                 | Effect::Close(id)
                 | Effect::Abort(id)
@@ -214,6 +244,9 @@ impl Gateway {
                 _ => {}
             }
         }
+        if !broker.has_changes() {
+            self.has_applied.notify_one();
+        }
         broker.next_timer()
     }
 
@@ -222,6 +255,18 @@ impl Gateway {
         let mut hub = self.lock();
         if hub.run == run {
             self.give(&mut hub, self.clock(), Input::Reply(call.caller, outcome));
+        }
+    }
+}
+
+/// Lets the sockets, the lease and the feed run between two steps. A call to the store passes through several tasks,
+/// and would otherwise wait for a whole step at each of them.
+async fn let_others_run() {
+    let began = Instant::now();
+    for _ in 0..ROUNDS_MAX {
+        tokio::task::yield_now().await;
+        if began.elapsed() >= ROUNDS_TIME {
+            return;
         }
     }
 }

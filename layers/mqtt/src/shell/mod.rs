@@ -4,6 +4,7 @@
 //! * `outbox`: the pending output of a connection.
 //! * `calls`: the core's calls to the store.
 //! * `hub`: holds the broker behind a lock, and carries out its effects.
+//! * `limits`: derives the broker's limits from the settings.
 //! * `runs`: runs successive brokers, each with its own lease and feed.
 //! * `readiness`: the broker's part of `/readyz`.
 //! * `login`: authenticates devices.
@@ -14,6 +15,7 @@
 mod outbox;
 mod calls;
 mod hub;
+mod limits;
 mod runs;
 mod readiness;
 mod login;

@@ -35,11 +35,7 @@ impl Readiness {
     }
 
     pub(super) fn set_stopped(&self, why: &str) {
-        let mut state = self.0.lock();
-        // An attempt to start the first broker can fail too.
-        if !matches!(*state, BrokerState::Unused) {
-            *state = BrokerState::Stopped { why: why.to_owned() };
-        }
+        *self.0.lock() = BrokerState::Stopped { why: why.to_owned() };
     }
 
     pub(super) fn set_unused(&self) {
@@ -78,9 +74,8 @@ mod tests {
     const LEASE_TTL: Duration = Duration::from_secs(5);
 
     #[test]
-    fn only_a_broker_that_has_run_can_make_a_machine_unready() {
+    fn only_a_broker_that_is_needed_can_make_a_machine_unready() {
         let readiness = Readiness::default();
-        readiness.set_stopped("it could not start");
         let later = Instant::now() + 1_000 * LEASE_TTL;
         assert_eq!(readiness.check(later), Ok(()));
         let start = Instant::now();

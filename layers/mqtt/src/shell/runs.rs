@@ -3,15 +3,12 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use quorate_client::router::command::{
-    Get, KeyChange, Operation, Range, Txn, WatchPosition, WatchScope,
-};
+use quorate_client::router::command::{Get, Operation, Range, Txn, WatchPosition, WatchScope};
 use quorate_client::router::{Level, Listing, Polled, ReadOptions, poll};
-use quorate_client::{Client, Error, Lease, Revision};
+use quorate_client::{Client, Error, Lease};
 use quorate_protocol::access::Principal;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{DeviceCounts, Watch};
-use quorate_protocol::settings::Settings;
 use quorate_transport::own_node::Standing;
 use rmqtt_codec::v5::DisconnectReasonCode;
 use tokio::sync::watch::Receiver;
@@ -19,7 +16,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::calls::{TIMEOUT, call};
 use super::hub::Gateway;
-use crate::core::{Broker, Input, LogLimits, Mirror, Request, records};
+use super::limits::{Grace, follow_settings, limits_of};
+use crate::core::{Broker, Input, Mirror, Request, records};
 
 /// The TTL of a gateway's lease. After a gateway crashes, its devices count as online for this long. If that gateway
 /// was the router, no messages are logged during that time. A running gateway keeps its devices through a cluster
@@ -56,10 +54,6 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// could cause another poll.
 const IDLE_PAUSE: Duration = Duration::from_millis(1);
 
-/// The number of changes given to the broker at once, and the maximum time spent on changes before yielding.
-const SLICE_CHANGES: usize = 16;
-const SLICE_TIME: Duration = Duration::from_millis(2);
-
 pub(super) async fn run_brokers(gateway: &Gateway) -> Infallible {
     let mut standing = gateway.node.standing();
     while !is_in_use(gateway).await {
@@ -73,24 +67,30 @@ pub(super) async fn run_brokers(gateway: &Gateway) -> Infallible {
         if is_observer(gateway) {
             wait_for_router(gateway).await;
         }
-        if let Ok(mut lease) = Client::from(gateway.client.clone()).lease(LEASE_TTL).await {
-            let mut leaving = gateway.leaving();
-            let why = tokio::select! {
-                why = run(gateway, &mut lease, &mut standing) => Some(why),
-                () = send_away(gateway, &mut leaving) => None,
-            };
-            gateway.stop();
-            gateway.readiness().set_stopped(why.as_deref().unwrap_or("the machine is stopping"));
-            if why.is_none() {
-                // If the revocation fails, the lease expires by itself.
-                let _ = lease.revoke().await;
-                drop(leaving);
-                return std::future::pending().await;
+        let mut lease = match Client::from(gateway.client.clone()).lease(LEASE_TTL).await {
+            Ok(lease) => lease,
+            Err(why) => {
+                gateway.readiness().set_stopped(&format!("it cannot get a lease: {why}"));
+                sleep(PAUSE).await;
+                continue;
             }
-            tracing::warn!(why, "the MQTT gateway has closed its connections");
-            // Revoke the lease, so that the other gateways need not wait for it to expire.
-            tokio::spawn(lease.revoke());
+        };
+        let mut leaving = gateway.leaving();
+        let why = tokio::select! {
+            why = run(gateway, &mut lease, &mut standing) => Some(why),
+            () = send_away(gateway, &mut leaving) => None,
+        };
+        gateway.stop();
+        gateway.readiness().set_stopped(why.as_deref().unwrap_or("the machine is stopping"));
+        if why.is_none() {
+            // If the revocation fails, the lease expires by itself.
+            let _ = lease.revoke().await;
+            drop(leaving);
+            return std::future::pending().await;
         }
+        tracing::warn!(why, "the MQTT gateway has closed its connections");
+        // Revoke the lease, so that the other gateways need not wait for it to expire.
+        tokio::spawn(lease.revoke());
         sleep(PAUSE).await;
     }
 }
@@ -212,21 +212,27 @@ async fn run(gateway: &Gateway, lease: &mut Lease, standing: &mut Receiver<Stand
             items.extend(page);
         }
         let revision = listing.first().expect("a page was read").result.revision;
-        let mirror =
-            Mirror::load(settings.mqtt_prefix.clone(), &std::mem::take(&mut items), revision);
+        // A large log takes long to load, and this thread must renew the lease meanwhile.
+        let prefix = settings.mqtt_prefix.clone();
+        let loading = tokio::task::spawn_blocking(move || Mirror::load(prefix, &items, revision));
+        let Ok(mirror) = loading.await else { return Ok("the sessions could not be loaded") };
         let after = WatchPosition { revision: mirror.revision(), changes: 0 };
         let prefix = mirror.prefix().to_owned();
-        let limits = gateway.node.with_standing(|it| limits_of(&it.settings));
+        let grace = Grace::of(&mirror, gateway.clock().time);
+        let limits = gateway.node.with_standing(|it| limits_of(&it.settings, grace));
         gateway.start(|counts| Broker::new(node, lease_id, mirror, limits, counts));
         gateway.readiness().set_running(LEASE_TTL);
-        feed(gateway, &prefix, after).await
+        tokio::select! {
+            ended = feed(gateway, &prefix, after) => ended,
+            never = follow_settings(gateway, grace) => match never {},
+        }
     };
     tokio::select! {
         ended = serve => ended.map_or_else(|error| error.to_string(), str::to_owned),
         never = report(gateway) => match never {},
         () = miss_router(gateway), if node.is_observer() => "no machine runs an MQTT gateway".to_owned(),
         () = lease.ended() => "the gateway's lease may have expired".to_owned(),
-        why = follow_standing(gateway, standing) => why.to_owned(),
+        why = follow_standing(standing) => why.to_owned(),
     }
 }
 
@@ -247,13 +253,22 @@ async fn feed(
             scope: WatchScope::Layers,
             tenures_seen,
         };
-        match poll(&gateway.client, watch, 2 * TIMEOUT).await {
+        // Fetch the next changes while the broker applies the previous ones.
+        let applied = async {
+            gateway.changes_applied().await;
+            let is_outdated =
+                gateway.lock().broker.as_ref().is_some_and(|it| it.mirror().is_outdated());
+            if is_outdated { Err("another gateway uses a different mqtt_prefix") } else { Ok(()) }
+        };
+        let polled = async { Ok(poll(&gateway.client, watch, 2 * TIMEOUT).await) };
+        let polled = match tokio::try_join!(applied, polled) {
+            Ok(((), polled)) => polled,
+            Err(why) => return Ok(why),
+        };
+        match polled {
             Ok(Polled { changes, up_to, access_changed }) => {
                 let is_idle = changes.is_empty();
-                give_in_slices(gateway, changes, up_to.revision, access_changed).await;
-                if gateway.lock().broker.as_ref().is_some_and(|it| it.mirror().is_outdated()) {
-                    return Ok("another gateway uses a different mqtt_prefix");
-                }
+                gateway.input(Input::Changes { changes, through: up_to.revision, access_changed });
                 after = up_to;
                 if is_idle {
                     sleep(IDLE_PAUSE).await;
@@ -272,40 +287,10 @@ async fn feed(
     }
 }
 
-/// Gives changes to the broker in slices, because a message for many subscribers takes a long time. The lease and the
-/// connections run between the slices.
-async fn give_in_slices(
-    gateway: &Gateway,
-    changes: Vec<KeyChange>,
-    through: Revision,
-    access_changed: Revision,
-) {
-    let mut changes = changes.into_iter().peekable();
-    let mut began = Instant::now();
+/// Returns when the gateway's node has been behind for so long that the broker cannot continue.
+async fn follow_standing(standing: &mut Receiver<Standing>) -> &'static str {
     loop {
-        let slice = changes.by_ref().take(SLICE_CHANGES).collect();
-        let before_next = changes.peek().map(|next| Revision(next.revision.0 - 1));
-        gateway.input(Input::Changes {
-            changes: slice,
-            through: before_next.unwrap_or(through),
-            access_changed,
-        });
-        if before_next.is_none() {
-            return;
-        }
-        if began.elapsed() >= SLICE_TIME {
-            tokio::task::yield_now().await;
-            began = Instant::now();
-        }
-    }
-}
-
-/// Passes new settings to the broker. Returns when the broker cannot continue.
-async fn follow_standing(gateway: &Gateway, standing: &mut Receiver<Standing>) -> &'static str {
-    loop {
-        let settings = standing.borrow_and_update().settings.clone();
-        gateway.input(Input::Limits(limits_of(&settings)));
-        wait_for(standing, |it| !it.is_current || it.settings.version != settings.version).await;
+        wait_for(standing, |it| !it.is_current).await;
         if timeout(BEHIND_MAX, wait_for(standing, |it| it.is_current)).await.is_err() {
             return "the gateway's node has no contact with a coordinator, or is lagging";
         }
@@ -314,8 +299,4 @@ async fn follow_standing(gateway: &Gateway, standing: &mut Receiver<Standing>) -
 
 async fn wait_for(standing: &mut Receiver<Standing>, test: impl FnMut(&Standing) -> bool) {
     drop(standing.wait_for(test).await.expect("the gateway has the sender"));
-}
-
-fn limits_of(settings: &Settings) -> LogLimits {
-    LogLimits { bytes_max: settings.mqtt_log_bytes, keep: settings.mqtt_log_keep_ms }
 }

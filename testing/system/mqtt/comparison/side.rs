@@ -149,7 +149,7 @@ impl<'a> Side<'a> {
                     .iter()
                     .any(|(_, it)| it.sends_retained && it.made_at > through)
             });
-            !lacks_retained && mirror.waiting_for(&id).next().is_none()
+            !lacks_retained && mirror.waiting_for(&id).is_empty()
         };
         stored.wait_until("the progress is stored", is_stored).await;
     }

@@ -6,9 +6,13 @@ use std::num::{NonZeroU16, NonZeroU32};
 
 use bytestring::ByteString;
 use rmqtt_codec::types::Publish;
-use rmqtt_codec::v5::{DisconnectReasonCode as Reason, Packet, Subscribe, Unsubscribe};
+use rmqtt_codec::v5::{
+    DisconnectReasonCode as Reason, Packet, Subscribe, SubscribeAckReason, Unsubscribe,
+    UnsubscribeAckReason,
+};
 
 use super::link::Link;
+use crate::core::io::Version;
 use crate::core::message::{Content, Meta, Properties};
 use crate::core::topic;
 
@@ -42,6 +46,12 @@ pub(super) struct Inbound {
     /// The number of packets at the front of the queue that must each be sent in a separate transaction. The store
     /// refused a batch of these packets, and sending them separately finds the cause.
     pub(super) singly: usize,
+    /// Whether the first packet removes a retained message from a full store.
+    pub(super) omits_event: bool,
+    /// The results for the first filters of the SUBSCRIBE or UNSUBSCRIBE at the front of the queue. A packet with many
+    /// filters takes several transactions.
+    pub(super) subscribed: Vec<SubscribeAckReason>,
+    pub(super) unsubscribed: Vec<UnsubscribeAckReason>,
 }
 
 impl Inbound {
@@ -60,6 +70,12 @@ impl Inbound {
             }
             Packet::Subscribe(mut subscribe) => {
                 subscribe.user_properties = Vec::new();
+                let mut filters = subscribe.topic_filters.iter();
+                let is_local_share =
+                    filters.any(|(it, options)| options.no_local && topic::is_shared(it));
+                if is_local_share && link.version == Version::V5 {
+                    return Err(Reason::ProtocolError);
+                }
                 let bytes = filter_bytes(subscribe.topic_filters.iter().map(|(filter, _)| filter))?;
                 (QueuedPacket::Subscribe(subscribe), bytes)
             }
@@ -135,6 +151,7 @@ impl Inbound {
     /// Removes the first `count` packets, which have been processed.
     pub(super) fn pop(&mut self, count: usize) {
         self.bytes -= self.waiting.drain(..count).map(|(_, bytes)| bytes).sum::<usize>();
+        self.omits_event &= count == 0;
         self.singly = self.singly.saturating_sub(count);
         if self.waiting.is_empty() {
             self.waiting.shrink_to(4);

@@ -1,14 +1,19 @@
 //! The device at the other end of a connection, and the state of the output to that device.
 
-use std::num::NonZeroU32;
+use std::num::{NonZeroU16, NonZeroU32};
 
+use bytes::BytesMut;
 use quorate_protocol::access::{Principal, Rights};
 use quorate_protocol::ids::Revision;
+use quorate_protocol::time::Moment;
 use rmqtt_codec::v5::{Disconnect, DisconnectReasonCode, Packet};
 
+use crate::codec::Codec;
+use crate::core::account::{AccountId, Task};
 use crate::core::io::{ConnectionId, Effect, Version};
 use crate::core::records::SessionId;
 use crate::core::shared::Shared;
+use crate::core::work::{ITEM_NS, WRITE_NS};
 
 /// The amount of unwritten output at which a device gets no further messages.
 pub(super) const UNSENT_BYTES_MAX: usize = 16 << 10;
@@ -27,14 +32,19 @@ pub(super) struct Link {
     /// The hash of the session id.
     pub(super) own: u64,
     pub(super) who: Principal,
+    pub(super) account: AccountId,
     pub(super) version: Version,
     /// The maximum packet size that the device accepts.
     pub(super) packet_bytes_max: Option<NonZeroU32>,
     socket: Socket,
+    /// Whether the CONNACK has been sent.
+    is_accepted: bool,
     /// The number of bytes passed to the shell since it last finished writing all output. Messages and other packets
     /// are counted separately.
     unsent_messages: usize,
     unsent_answers: usize,
+    /// The time at which the first of those bytes was passed to the shell.
+    pub(super) unsent_since: Option<Moment>,
     /// The user's permissions, with the revision at which they were read.
     rights: Option<(Rights, Revision)>,
 }
@@ -59,12 +69,15 @@ impl Link {
             id,
             own: session.hash(),
             session,
+            account: who.account(),
             who,
             version,
             packet_bytes_max,
             socket: Socket::Open,
+            is_accepted: false,
             unsent_messages: 0,
             unsent_answers: 0,
+            unsent_since: None,
             rights: None,
         }
     }
@@ -77,11 +90,41 @@ impl Link {
         self.unsent_messages + self.unsent_answers
     }
 
-    /// Sends a packet. Does nothing if the socket is closed.
-    pub(super) fn send(&mut self, packet: Packet, shared: &mut Shared) {
+    /// Requests another turn for the connection.
+    pub(super) fn wake(&self, shared: &mut Shared) {
+        shared.accounts.add_task(&self.account, Task::Advance(self.id));
+    }
+
+    /// Requests a turn for the connection once the mirror has advanced, or a reservation has been released.
+    pub(super) fn wait(&self, shared: &mut Shared) {
+        shared.accounts.wait(&self.account, self.id);
+    }
+
+    /// Writes to the audit log that this connection has reached a limit.
+    pub(super) fn audit(&self, what: &str, shared: &mut Shared) {
+        let text = format!("MQTT client {} of {}: {what}", self.session.client_id(), self.who);
+        shared.effects.push(Effect::Audit(self.who.clone(), text));
+    }
+
+    /// Sends a packet. Does nothing if the socket is closed. An answer that cannot be made small enough for the device
+    /// closes the socket, because the device would wait for it forever.
+    pub(super) fn send(&mut self, mut packet: Packet, shared: &mut Shared) {
         if !self.is_open() {
             return;
         }
+        let is_answer = !matches!(packet, Packet::Publish(_));
+        let bytes_max = self.packet_bytes_max.filter(|_| is_answer);
+        while bytes_max.is_some_and(|max| encoded_bytes(&packet) > max.get() as usize) {
+            let is_disconnect = matches!(packet, Packet::Disconnect(_));
+            let Some(shorter) = shortened(packet) else {
+                let reason = (!is_disconnect).then_some(DisconnectReasonCode::PacketTooLarge);
+                return self.close(reason.filter(|_| self.is_accepted), shared);
+            };
+            packet = shorter;
+        }
+        self.is_accepted |= matches!(packet, Packet::ConnectAck(_));
+        shared.work.spend(if self.unsent_since.is_none() { WRITE_NS } else { ITEM_NS });
+        self.unsent_since.get_or_insert(shared.clock.now);
         match &packet {
             Packet::Publish(_) => {
                 self.unsent_messages += packet_bytes(&packet);
@@ -98,6 +141,7 @@ impl Link {
     pub(super) fn drained(&mut self) {
         self.unsent_messages = 0;
         self.unsent_answers = 0;
+        self.unsent_since = None;
     }
 
     /// Closes the socket. Only MQTT 5 can report the reason to the device.
@@ -122,11 +166,16 @@ impl Link {
     /// Returns the user's permissions, if they are at least as recent as every message in the mirror. Otherwise returns
     /// `None`, and asks the broker to fetch them.
     pub(super) fn rights(&self, shared: &mut Shared) -> Option<&Rights> {
-        let current = self.rights.as_ref().filter(|(_, at)| *at >= shared.access_changed);
+        let current = self.rights.as_ref().filter(|(_, at)| *at >= shared.readers.access_changed);
         if current.is_none() {
             shared.awaiting_permissions.insert(self.id);
         }
         current.map(|(rights, _)| rights)
+    }
+
+    /// Returns the most recently fetched permissions.
+    pub(super) fn known_rights(&self) -> Option<&Rights> {
+        self.rights.as_ref().map(|(rights, _)| rights)
     }
 
     /// Returns whether the most recently fetched permissions pass `test`.
@@ -155,4 +204,29 @@ pub(super) fn packet_bytes(packet: &Packet) -> usize {
             Packet::UnsubscribeAck(ack) => ack.status.len(),
             _ => 0,
         }
+}
+
+/// Returns the exact size of an MQTT 5 packet other than a PUBLISH.
+fn encoded_bytes(packet: &Packet) -> usize {
+    let mut bytes = BytesMut::new();
+    let _ = Codec::new(Version::V5).encode(packet.clone(), &mut bytes);
+    bytes.len()
+}
+
+/// Returns a packet without its least important optional property, or `None` if it has no such property.
+fn shortened(mut packet: Packet) -> Option<Packet> {
+    match &mut packet {
+        Packet::PublishAck(ack) | Packet::PublishReceived(ack) => drop(ack.reason_string.take()?),
+        Packet::ConnectAck(ack) if ack.reason_string.is_some() => ack.reason_string = None,
+        Packet::ConnectAck(ack) if ack.topic_alias_max > 0 => ack.topic_alias_max = 0,
+        Packet::ConnectAck(ack) if ack.max_packet_size.is_some() => ack.max_packet_size = None,
+        Packet::ConnectAck(ack) if !ack.shared_subscription_available => {
+            ack.shared_subscription_available = true;
+        }
+        Packet::ConnectAck(ack) if ack.receive_max < NonZeroU16::MAX => {
+            ack.receive_max = NonZeroU16::MAX;
+        }
+        _ => return None,
+    }
+    Some(packet)
 }

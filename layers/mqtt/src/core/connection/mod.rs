@@ -6,6 +6,9 @@
 //! The submodules are:
 //! * `link`: the device's identity, and the state of the output to it.
 //! * `window`: the messages that wait for the device's acknowledgement.
+//! * `delivery`: builds the packets for a message.
+//! * `queue`: the messages from the feed.
+//! * `membership`: the messages of shared subscriptions.
 //! * `retained`: the retained messages that a SUBSCRIBE has requested.
 //! * `outbound`: chooses the next message for the device.
 //! * `inbound`: the packets received from the device.
@@ -13,6 +16,9 @@
 
 mod link;
 mod window;
+mod delivery;
+mod queue;
+mod membership;
 mod retained;
 mod outbound;
 mod inbound;
@@ -20,7 +26,6 @@ mod connect;
 mod publish;
 mod subscribe;
 
-use std::num::NonZeroU16;
 use std::sync::Arc;
 
 use quorate_protocol::access::{Denial, Principal, Rights};
@@ -35,12 +40,14 @@ use self::inbound::{Inbound, QueuedPacket};
 use self::link::Link;
 use self::outbound::Outbound;
 use self::publish::Batch;
+use self::queue::Queued;
 use self::subscribe::{Subscribing, Unsubscribing};
+use super::account::{AccountId, Charged, Reservation};
 use super::counts::Dropped;
 use super::io::{Caller, ConnectionId, Failure, Hello, Reply, Request};
-use super::message::Message;
-use super::records::{self, Progress, SessionId, SessionPart};
+use super::records::{self, SessionId, SessionPart};
 use super::shared::Shared;
+use super::work::{ITEM_NS, Work};
 
 #[derive(Debug)]
 pub(crate) struct Connection {
@@ -51,6 +58,8 @@ pub(crate) struct Connection {
     generation: Revision,
     /// The transaction in flight.
     pending: Option<Pending>,
+    /// What that transaction adds to the user's totals.
+    reservation: Reservation,
     /// Set if a transaction had an unknown outcome. The store may then hold QoS 2 packet ids that this connection does
     /// not know about.
     is_in_doubt: bool,
@@ -60,6 +69,15 @@ pub(crate) struct Connection {
     heard_at: Moment,
     inbound: Inbound,
     outbound: Outbound,
+}
+
+/// A connection in the broker's table.
+#[derive(Debug)]
+pub(crate) struct Entry {
+    pub(crate) connection: Box<Connection>,
+    /// The time under which the broker lists the connection among its timers. This time can be earlier than the
+    /// connection's actual next deadline.
+    pub(crate) timer: Option<Moment>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,6 +93,14 @@ enum Phase {
     Ended,
     /// The broker can drop the connection.
     Gone,
+}
+
+/// The result of trying to process a device's next packet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Attempt {
+    Begun,
+    /// There is no packet, or the packet must wait.
+    Waiting,
 }
 
 /// The purpose of the transaction in flight.
@@ -100,19 +126,20 @@ impl Connection {
         hello: Hello,
         shared: &Shared,
     ) -> Result<Self, ConnectAckReason> {
-        let Hello { who, address, version, connect, .. } = hello;
+        let Hello { who, version, connect, .. } = &hello;
         let assigned = || format!("auto-{:x}-{}", shared.lease.0, id.0);
         let client_id =
             if connect.client_id.is_empty() { assigned() } else { connect.client_id.to_string() };
         let session = SessionId::new(who.account().as_ref(), &client_id);
-        let link = Link::new(id, session, who, version, connect.max_packet_size);
+        let link = Link::new(id, session, who.clone(), *version, connect.max_packet_size);
         Ok(Self {
             outbound: Outbound::new(&link, connect.receive_max, shared),
-            terms: ConnectTerms::of(connect, address, &link)?,
+            terms: ConnectTerms::of(hello, &link)?,
             link,
             phase: Phase::Queued,
             generation: Revision(0),
             pending: None,
+            reservation: Reservation::default(),
             is_in_doubt: false,
             published_at: [Revision(0); 2],
             heard_at: shared.clock.now,
@@ -126,6 +153,10 @@ impl Connection {
 
     pub(crate) fn who(&self) -> &Principal {
         &self.link.who
+    }
+
+    pub(crate) fn account(&self) -> &AccountId {
+        &self.link.account
     }
 
     pub(crate) fn is_gone(&self) -> bool {
@@ -147,9 +178,13 @@ impl Connection {
         takes_more.then(|| self.inbound.bytes())
     }
 
-    /// Returns the approximate memory used by output that the device has not yet read or acknowledged.
-    pub(crate) fn queued_bytes(&self) -> usize {
-        self.outbound.queued_bytes() + self.link.unsent_bytes()
+    /// Returns how far the device is behind: the size of the output that it has not yet read or acknowledged, times the
+    /// age of that output. A healthy device can have much output for a moment, and a stalled one only a little.
+    pub(crate) fn lag(&self, now: Moment) -> u64 {
+        let bytes = self.outbound.queued_bytes() + self.link.unsent_bytes();
+        let queued_since = self.outbound.queue.front().map(|it| it.charged.arrived_at);
+        let since = queued_since.into_iter().chain(self.link.unsent_since).min();
+        (bytes as u64).saturating_mul(1 + since.map_or(0, |since| now.since(since).0))
     }
 
     pub(crate) fn take_packet(&mut self, packet: Packet, shared: &mut Shared) {
@@ -210,13 +245,23 @@ impl Connection {
     /// Returns the number of additional bytes that the shell will free.
     pub(crate) fn shed(&mut self, shared: &mut Shared) -> usize {
         let may_continue = self.outbound.waits_with_qos_0();
-        shared.counts.note_dropped(Dropped::Slow, self.outbound.clear_queue());
+        let dropped = self.outbound.queue.clear(&shared.work);
+        shared.work.spend(ITEM_NS);
+        shared.counts.note_dropped(Dropped::Slow, dropped);
         if may_continue {
             return 0;
         }
         let unsent = self.link.unsent_bytes();
         self.link.abort(shared);
         unsent
+    }
+
+    /// Handles the loss of the account's inbox. Closes the connection if it may have missed a message of QoS 1 or 2.
+    pub(crate) fn miss_offers(&mut self, shared: &mut Shared) {
+        self.outbound.miss_offers();
+        if self.outbound.relies_on_feed() || self.is_subscribing() {
+            self.link.abort(shared);
+        }
     }
 
     /// Handles a change of this session in the mirror. If the generation has changed, the connection ends.
@@ -231,10 +276,11 @@ impl Connection {
         }
     }
 
-    /// Offers a message from the feed that matches one of this connection's filters.
-    pub(crate) fn offer(&mut self, message: &Arc<Message>) {
+    /// Offers a message from the feed that matches one of this connection's filters, or that the connection gets as a
+    /// member of `group`.
+    pub(crate) fn offer(&mut self, charged: Arc<Charged>, group: Option<Arc<str>>, work: &Work) {
         if self.link.is_open() {
-            self.outbound.offer(message, self.is_subscribing());
+            self.outbound.offer(Queued { charged, group }, self.is_subscribing(), work);
         }
     }
 
@@ -269,7 +315,7 @@ impl Connection {
         self.outbound.take_page(outcome, shared);
     }
 
-    /// Performs all work that is currently possible.
+    /// Performs the work that is currently possible. If the turn ends first, the connection requests another one.
     pub(crate) fn advance(&mut self, shared: &mut Shared) {
         if self.pending.is_none() {
             match self.phase {
@@ -289,9 +335,14 @@ impl Connection {
         if self.silence_ends_at().is_some_and(|at| at <= shared.clock.now) {
             self.close(Some(Reason::KeepAliveTimeout), shared);
         }
-        while self.pending.is_none() && self.begin_request(shared) {}
+        while self.pending.is_none() && self.begin_request(shared) == Attempt::Begun {
+            if shared.work.is_turn_over() {
+                self.link.wake(shared);
+                break;
+            }
+        }
         if !self.link.is_open() {
-            self.outbound.discard();
+            self.outbound.discard(&shared.work);
         } else if !self.is_subscribing() {
             self.outbound.pump(&mut self.link, shared);
         }
@@ -300,30 +351,40 @@ impl Connection {
         }
         if !self.link.is_open() && self.inbound.front().is_none() {
             self.end(shared);
-        } else if self.outbound.store_at().is_some_and(|at| at <= shared.clock.now) {
+        } else if self.outbound.store_at.is_some_and(|at| at <= shared.clock.now) {
             self.send_batch(Batch::default(), Vec::new(), shared);
         }
     }
 
-    /// Starts processing the device's next packet. Returns whether a packet could be started.
-    fn begin_request(&mut self, shared: &mut Shared) -> bool {
-        let is_ahead = self.published_at[0] > shared.mirror.revision();
+    /// Starts processing the device's next packet.
+    fn begin_request(&mut self, shared: &mut Shared) -> Attempt {
         match self.inbound.front() {
-            None => return false,
-            Some(QueuedPacket::Publish(..)) if is_ahead || shared.mirror.is_router_behind() => {
-                shared.awaiting_feed.insert(self.link.id);
-                return false;
+            None => return Attempt::Waiting,
+            Some(QueuedPacket::Publish(..)) if self.is_ahead(shared) => {
+                self.link.wait(shared);
+                return Attempt::Waiting;
             }
             Some(QueuedPacket::Publish(..) | QueuedPacket::Release(_)) => self.publish(shared),
+            Some(_) if self.weight_allowed(shared) == 0 => {
+                self.link.wait(shared);
+                return Attempt::Waiting;
+            }
             Some(QueuedPacket::Subscribe(_))
                 if self.link.is_open() && self.link.rights(shared).is_none() =>
             {
-                return false;
+                return Attempt::Waiting;
             }
-            Some(QueuedPacket::Subscribe(_)) => self.subscribe(shared),
+            Some(QueuedPacket::Subscribe(_)) => return self.subscribe(shared),
             Some(QueuedPacket::Unsubscribe(_)) => self.unsubscribe(shared),
         }
-        true
+        Attempt::Begun
+    }
+
+    /// Returns whether the device's next message must wait until the broker has delivered earlier ones.
+    fn is_ahead(&self, shared: &mut Shared) -> bool {
+        self.published_at[0] > shared.mirror.revision()
+            || shared.mirror.is_router_behind()
+            || self.weight_allowed(shared) == 0
     }
 
     /// Returns the time at which the connection next has work, unless an input arrives first.
@@ -331,7 +392,7 @@ impl Connection {
         if self.phase != Phase::Open {
             return None;
         }
-        let store_at = self.outbound.store_at().filter(|_| self.pending.is_none());
+        let store_at = self.outbound.store_at.filter(|_| self.pending.is_none());
         let retry_at = self.outbound.retry_at().filter(|_| !self.is_subscribing());
         [self.silence_ends_at(), store_at, retry_at].into_iter().flatten().min()
     }
@@ -354,6 +415,13 @@ impl Connection {
                 unreachable!("a transaction is answered with Done")
             }
         });
+        let reservation = std::mem::take(&mut self.reservation);
+        match outcome {
+            _ if reservation == Reservation::default() => {}
+            Ok((at, true)) => shared.accounts.of(&self.link.account).commit(reservation, at),
+            _ => shared.accounts.of(&self.link.account).release(reservation),
+        }
+        shared.accounts.end_waiting_of(&self.link.account);
         self.outbound.stored(matches!(outcome, Ok((_, true))), &mut self.link, shared);
         match (pending, outcome) {
             (Pending::Connect { is_resumed, old_will }, outcome) => {
@@ -371,7 +439,12 @@ impl Connection {
             }
             (
                 Pending::Batch(batch),
-                Err(why @ (Failure::Denied | Failure::Invalid(_) | Failure::Full)),
+                Err(
+                    why @ (Failure::Denied
+                    | Failure::Invalid(_)
+                    | Failure::Full
+                    | Failure::OverQuota),
+                ),
             ) => {
                 self.refused(&batch, why, shared);
             }
@@ -379,7 +452,7 @@ impl Connection {
                 self.subscribed(it, Some(revision), shared);
             }
             (Pending::Subscribe(it), Err(Failure::Full)) => self.subscribed(it, None, shared),
-            (Pending::Unsubscribe(it), Ok((_, true))) => self.unsubscribed(it, shared),
+            (Pending::Unsubscribe(it), Ok((at, true))) => self.unsubscribed(&it, at, shared),
             (pending, outcome) => {
                 if let Pending::Subscribe(subscribing) = pending {
                     self.forget_filters(&subscribing, shared);
@@ -418,19 +491,29 @@ impl Connection {
         Txn { compares, ..Txn::of(operations) }
     }
 
-    /// Returns the operation that stores the progress. It must be part of the connection's next transaction.
-    fn put_progress(&mut self, received: Vec<NonZeroU16>, shared: &Shared) -> Operation {
-        let progress = Progress { received, ..self.outbound.begin_storing(shared) };
-        records::put(self.link.session.key(&SessionPart::Progress), &progress)
+    /// Reserves what the connection's next transaction adds to the user's totals.
+    fn reserve(&mut self, reservation: Reservation, shared: &mut Shared) {
+        assert_eq!(self.reservation, Reservation::default(), "one transaction is in flight");
+        self.reservation = reservation;
+        shared.accounts.of(&self.link.account).reserve(reservation);
     }
 
-    /// Removes the connection's filters from the subscriber index.
-    pub(crate) fn forget(&self, shared: &mut Shared) {
-        if let Some(Pending::Subscribe(subscribing)) = &self.pending {
-            self.forget_filters(subscribing, shared);
+    /// Returns what a connection that is gone still holds in its account. Runs for one turn.
+    pub(crate) fn clean_up(&mut self, shared: &mut Shared) {
+        if let Some(Pending::Subscribe(subscribing)) = self.pending.take() {
+            self.forget_filters(&subscribing, shared);
         }
-        for (filter, _) in self.outbound.subscriptions.iter() {
-            shared.subscribers.remove(filter, &self.link.id);
+        shared.accounts.of(&self.link.account).release(std::mem::take(&mut self.reservation));
+        while let Some(filter) = self.outbound.subscriptions.pop_filter() {
+            shared.accounts.set_filter(&self.link.account, self.link.id, &filter, false);
+            shared.work.spend(2 * ITEM_NS);
+            if shared.work.is_turn_over() {
+                return;
+            }
         }
+    }
+
+    pub(crate) fn is_cleaned_up(&self) -> bool {
+        self.outbound.subscriptions.filters().next().is_none()
     }
 }

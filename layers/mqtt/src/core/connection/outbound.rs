@@ -1,32 +1,34 @@
 //! Chooses the next message to send to a device.
 //!
-//! Messages come from three sources: the queue that the feed fills, the message log, and the retained messages. Each
-//! source is delivered in order. Retained messages are sent when the other two sources have reached the revision of the
-//! SUBSCRIBE that requested them.
+//! Messages come from four sources: the queue that the feed fills, the message log, the retained messages, and the
+//! assignments of shared subscriptions. Each source is delivered in order. Retained messages are sent when the queue
+//! and the log have reached the revision of the SUBSCRIBE that requested them.
 
 use std::collections::VecDeque;
-use std::num::{NonZeroU16, NonZeroU32};
+use std::num::NonZeroU16;
 use std::sync::Arc;
 
-use quorate_protocol::command::Range;
+use quorate_protocol::command::{Operation, Range};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::time::{Millis, Moment};
-use quorate_transport::budget::{Budget, Held};
 use rmqtt_codec::types::{Publish, QoS};
-use rmqtt_codec::v5::{Packet, PublishAck2, PublishAck2Reason, PublishProperties};
+use rmqtt_codec::v5::{Packet, PublishAck2, PublishAck2Reason};
 
+use super::delivery::{SendOutcome, packet_of, release};
 use super::link::{Link, UNSENT_BYTES_MAX, packet_bytes};
+use super::membership::Membership;
+use super::queue::{Queue, Queued};
 use super::retained::{self, Retained};
-use super::window::{Awaits, IN_FLIGHT_MAX, Window};
-use crate::codec;
-use crate::core::counts::Dropped;
-use crate::core::io::{Failure, Reply, Version};
-use crate::core::message::{Message, Properties};
+use super::window::{Awaits, IN_FLIGHT_MAX, Source, Window};
+use crate::core::account::Charge;
+use crate::core::io::{Failure, Reply};
+use crate::core::log::{Found, Search};
+use crate::core::message::Message;
 use crate::core::mirror::MqttSession;
-use crate::core::records::{Progress, Sent};
+use crate::core::records::{self, Progress, Sent, SessionPart};
 use crate::core::shared::Shared;
 use crate::core::subscriptions::{DeliveryTerms, Subscription, Subscriptions};
-use crate::core::topic;
+use crate::core::work::{ITEM_NS, LOOKUP_NS, Work};
 
 /// The delay before the session's new position in the message log is stored. If the gateway crashes, the messages
 /// acknowledged during the delay are delivered again.
@@ -35,8 +37,8 @@ const STORE_DELAY: Millis = Millis(250);
 /// The maximum size of the packets that wait for the progress to be stored.
 const HELD_BYTES_MAX: usize = 256 << 10;
 
-/// The approximate memory used by one queue entry.
-const QUEUED_BYTES: usize = 16;
+/// The maximum number of retired subscriptions that one transaction deletes.
+const RETIRED_MAX: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct Outbound {
@@ -45,10 +47,11 @@ pub(super) struct Outbound {
     own: u64,
     /// Messages from the feed that might be for this session. Each message is checked against the subscriptions when it
     /// reaches the front of the queue.
-    queue: VecDeque<Arc<Message>>,
-    queue_bytes: usize,
-    queue_held: Held,
-    window: Window,
+    pub(super) queue: Queue,
+    pub(super) window: Window,
+    membership: Membership,
+    /// The time at which to store the progress next.
+    pub(super) store_at: Option<Moment>,
     /// The state for reading the message log, or `None` if the session ends with its connection.
     log: Option<Box<Reader>>,
 }
@@ -58,7 +61,8 @@ pub(super) struct Outbound {
 struct Reader {
     /// All messages up to this number have been sent, or are not for this session.
     scanned: u64,
-    /// Whether all messages currently in the log have been sent, or are not for this session.
+    search: Search,
+    /// Whether the search has reached the end of the log. The inbox then reports the session's next message.
     is_drained: bool,
     /// The number of upcoming messages that get the DUP flag, because an earlier connection may have sent them. Only
     /// messages numbered up to `dups_through` get the flag.
@@ -68,8 +72,6 @@ struct Reader {
     /// SUBSCRIBEs up to revision `retained_through`.
     subscribed_at: Revision,
     retained_through: Revision,
-    /// The time at which to store the progress next.
-    store_at: Option<Moment>,
     /// The packets that cannot be sent until the progress is stored. The first is a QoS 2 PUBLISH or a PUBREL, and all
     /// later packets wait behind it.
     held: VecDeque<Packet>,
@@ -78,50 +80,36 @@ struct Reader {
     storing: Option<(u64, usize)>,
 }
 
-/// The result of trying to send the next message from one source.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum SendOutcome {
-    Done,
-    /// The source has a message that cannot be sent yet.
-    Blocked,
-    /// The source has no message to send before the pending retained messages, or no message at all.
-    Empty,
-}
-
 impl Outbound {
     pub(super) fn new(link: &Link, receive_max: Option<NonZeroU16>, shared: &Shared) -> Self {
-        let budget = shared
-            .retained_budgets
-            .get(link.who.account(), || Budget::new(retained::USER_BYTES_MAX));
+        let account = &shared.accounts.all[&link.account];
         Self {
             subscriptions: Subscriptions::default(),
-            retained: Retained::new(budget),
+            retained: Retained::new(account.retained_memory.clone()),
             own: link.own,
-            queue: VecDeque::new(),
-            queue_bytes: 0,
-            queue_held: shared.mirror.memory().hold(0),
+            queue: Queue::new(Charge::new(shared.mirror.memory(), &account.memory)),
             window: Window::new(receive_max),
+            membership: Membership::default(),
+            store_at: None,
             log: None,
         }
     }
 
-    /// Resumes a stored session, using the session's state at `generation`, the revision of the CONNECT. Returns the
-    /// packets to send.
-    pub(super) fn resume(
-        &mut self,
-        session: &MqttSession,
-        generation: Revision,
-        shared: &Shared,
-    ) -> Vec<Packet> {
+    /// Resumes a stored session, using the session's state at `generation`, the revision of the CONNECT.
+    pub(super) fn resume(&mut self, session: &MqttSession, generation: Revision, shared: &Shared) {
+        shared.work.spend(session.subscriptions.len() as u64 * 2 * LOOKUP_NS);
         let Progress { position, retained_through, sent, .. } =
             session.progress.clone().unwrap_or_default();
         self.subscriptions = session.subscriptions.clone();
-        for (filter, subscription) in session.subscriptions.iter() {
-            if subscription.sends_retained && subscription.made_at > retained_through {
+        let retired = session.subscriptions.retired().map(|it| (it, Some(it.1.made_at)));
+        for ((filter, it), until) in
+            retired.chain(session.subscriptions.iter().map(|it| (it, None)))
+        {
+            if it.sends_retained && it.made_at > retained_through {
                 self.retained.push(
                     filter.clone(),
-                    *subscription,
-                    generation,
+                    *it,
+                    (generation, until),
                     shared.mirror.prefix(),
                 );
             }
@@ -134,7 +122,11 @@ impl Outbound {
             retained_through,
             ..Reader::default()
         }));
-        self.window.resume(&sent).into_iter().map(release).collect()
+        self.window.resume(&sent, &session.unconfirmed);
+        self.membership.resume(shared.mirror.log.last());
+        if self.subscriptions.retired().next().is_some() {
+            self.store_soon(shared);
+        }
     }
 
     pub(super) fn is_stored(&self) -> bool {
@@ -142,11 +134,7 @@ impl Outbound {
     }
 
     pub(super) fn queued_bytes(&self) -> usize {
-        self.queue_bytes + self.log.as_ref().map_or(0, |log| log.held_bytes)
-    }
-
-    pub(super) fn store_at(&self) -> Option<Moment> {
-        self.log.as_ref()?.store_at
+        self.queue.bytes() + self.log.as_ref().map_or(0, |log| log.held_bytes)
     }
 
     pub(super) fn retry_at(&self) -> Option<Moment> {
@@ -155,28 +143,55 @@ impl Outbound {
 
     pub(super) fn subscribe(&mut self, filter: Arc<str>, subscription: Subscription, prefix: &str) {
         if subscription.sends_retained {
-            self.retained.push(filter.clone(), subscription, subscription.made_at, prefix);
+            self.retained.push(filter.clone(), subscription, (subscription.made_at, None), prefix);
         }
         if let Some(log) = &mut self.log {
             log.subscribed_at = subscription.made_at;
+            log.search = Search::default();
         }
         self.subscriptions.insert(filter, subscription);
     }
 
+    /// Returns the subscription that must be retired if this filter stops selecting messages from the log.
+    pub(super) fn retirement_of(&self, filter: &str) -> Option<Subscription> {
+        let log = self.log.as_ref().filter(|_| self.subscriptions.has_filter(filter))?;
+        let old = self.subscriptions.get(filter).filter(|old| old.uses_log())?;
+        let sends_retained = old.sends_retained && old.made_at > log.retained_through;
+        Some(Subscription { continues: Some(old.since()), sends_retained, ..*old })
+    }
+
+    /// Ends a subscription at revision `at`. The session still gets the logged messages up to that revision.
+    pub(super) fn unsubscribe(&mut self, filter: &Arc<str>, at: Revision, shared: &Shared) {
+        if let Some(retired) = self.retirement_of(filter) {
+            self.subscriptions
+                .insert_retired(filter.clone(), Subscription { made_at: at, ..retired });
+            self.store_soon(shared);
+            if let Some(log) = &mut self.log {
+                log.subscribed_at = at;
+            }
+        }
+        self.subscriptions.remove(filter);
+    }
+
     /// Queues a message from the feed. While a SUBSCRIBE is in flight, every offered message is queued, because it is
     /// not yet known which messages the new subscriptions cover.
-    pub(super) fn offer(&mut self, message: &Arc<Message>, is_subscribing: bool) {
-        if self.is_stored() && !is_subscribing && self.terms_from_feed(message).is_none() {
-            return;
+    pub(super) fn offer(&mut self, entry: Queued, is_subscribing: bool, work: &Work) {
+        let is_certain = self.is_stored() && !is_subscribing;
+        if !is_certain || self.terms_from_feed(&entry, work).is_some() {
+            self.queue.push(entry);
         }
-        self.queue_bytes += message.content.bytes();
-        self.queue.push_back(message.clone());
-        let _ = self.queue_held.grow_to(self.queue.len() * QUEUED_BYTES);
     }
 
     pub(super) fn offer_logged(&mut self, number: u64) {
-        if let Some(log) = self.log.as_mut().filter(|log| log.is_drained) {
+        if let Some(log) = self.log.as_mut().filter(|log| log.is_drained && log.scanned < number) {
             log.scanned = number - 1;
+            log.is_drained = false;
+        }
+    }
+
+    /// Handles the loss of offers. The session's position must not pass the logged messages among them.
+    pub(super) fn miss_offers(&mut self) {
+        if let Some(log) = &mut self.log {
             log.is_drained = false;
         }
     }
@@ -187,22 +202,29 @@ impl Outbound {
 
     /// Returns the delivery options for a message from the feed, or `None` if the message is not for this session or is
     /// delivered through the log.
-    fn terms_from_feed(&self, message: &Message) -> Option<DeliveryTerms> {
-        let terms = self.subscriptions.terms(message, self.own)?;
+    fn terms_from_feed(&self, entry: &Queued, work: &Work) -> Option<DeliveryTerms> {
+        let message = &entry.charged.message;
+        if let Some(group) = &entry.group {
+            return self.subscriptions.shared_terms(message, group);
+        }
+        let terms = self.subscriptions.terms(message, self.own, work)?;
         (!self.is_stored() || terms.qos == QoS::AtMostOnce).then_some(terms)
+    }
+
+    /// Returns whether the feed can bring this session messages that the broker is not allowed to drop.
+    pub(super) fn relies_on_feed(&self) -> bool {
+        !self.is_stored() && self.subscriptions.iter().any(|(_, it)| it.qos != QoS::AtMostOnce)
     }
 
     /// Returns whether the queue is non-empty and holds only QoS 0 messages, which the broker is allowed to drop.
     pub(super) fn waits_with_qos_0(&self) -> bool {
-        let may_be_lost = |message: &Arc<Message>| {
-            self.terms_from_feed(message).is_none_or(|it| it.qos == QoS::AtMostOnce)
-        };
-        !self.queue.is_empty() && self.queue.iter().all(may_be_lost)
+        let has_qos_0 = |it: &Queued| it.charged.message.content.meta.qos == QoS::AtMostOnce;
+        self.queue.front().is_some() && (!self.relies_on_feed() || self.queue.iter().all(has_qos_0))
     }
 
     /// Discards all pending output, because the socket is closed.
-    pub(super) fn discard(&mut self) {
-        self.clear_queue();
+    pub(super) fn discard(&mut self, work: &Work) {
+        self.queue.clear(work);
         self.retained.discard();
         if let Some(log) = &mut self.log {
             log.held = VecDeque::new();
@@ -210,34 +232,35 @@ impl Outbound {
         }
     }
 
-    /// Empties the queue, and returns the number of dropped messages.
-    pub(super) fn clear_queue(&mut self) -> usize {
-        self.queue_bytes = 0;
-        self.queue_held.release();
-        std::mem::take(&mut self.queue).len()
-    }
-
-    /// Sends as many messages as the window and the socket allow.
+    /// Sends as many messages as the window, the socket and the turn allow.
     pub(super) fn pump(&mut self, link: &mut Link, shared: &mut Shared) {
         self.retained.retry_at = None;
         let has_log_work = self.log.as_ref().is_some_and(|log| !log.is_drained);
-        let has_work = has_log_work || !self.queue.is_empty() || self.retained.barrier().is_some();
+        let has_retained = self.retained.barrier().is_some() || self.window.has_unconfirmed();
+        let is_member = self.subscriptions.shared_filters().len() > 0;
+        let has_work = has_log_work || has_retained || is_member || self.queue.front().is_some();
         if !has_work || link.rights(shared).is_none() {
             return;
         }
         while link.is_open() && link.unsent_bytes() < UNSENT_BYTES_MAX && self.has_room_to_hold() {
+            shared.work.spend(2 * LOOKUP_NS);
             let barrier = self.retained.barrier();
             let from_feed = self.step_feed(barrier, link, shared);
             let from_log = self.step_log(barrier, link, shared);
-            let step = match (from_feed, from_log, barrier) {
-                (SendOutcome::Done, _, _) | (_, SendOutcome::Done, _) => SendOutcome::Done,
+            let retained = match (from_feed, from_log, barrier) {
                 (SendOutcome::Empty, SendOutcome::Empty, Some(barrier)) => {
                     self.step_retained(barrier, link, shared)
                 }
+                (_, _, None) => self.step_unconfirmed(link, shared),
                 _ => SendOutcome::Blocked,
             };
-            if step != SendOutcome::Done {
+            let assigned =
+                if is_member { self.step_assigned(link, shared) } else { SendOutcome::Empty };
+            if ![from_feed, from_log, retained, assigned].contains(&SendOutcome::Done) {
                 return;
+            }
+            if shared.work.is_turn_over() {
+                return link.wake(shared);
             }
         }
     }
@@ -254,23 +277,18 @@ impl Outbound {
         link: &mut Link,
         shared: &mut Shared,
     ) -> SendOutcome {
-        let Some(message) = self.queue.front().filter(|it| is_before(it, barrier)).cloned() else {
-            return SendOutcome::Empty;
-        };
-        if let Some(terms) = self.terms_from_feed(&message) {
-            if terms.qos != QoS::AtMostOnce && !self.window.has_room() {
+        let is_due = |it: &&Queued| is_before(&it.charged.message, barrier);
+        let Some(entry) = self.queue.front().filter(is_due) else { return SendOutcome::Empty };
+        if let Some(terms) = self.terms_from_feed(entry, &shared.work) {
+            if terms.qos != QoS::AtMostOnce && !self.window.can_send(Source::Other) {
                 return SendOutcome::Blocked;
             }
-            if let Some(publish) = packet_of(&message, terms, link, shared) {
-                self.send(publish, None, link, shared);
+            let message = (&entry.charged.message, Some(&entry.charged));
+            if let Some(publish) = packet_of(message, terms, link, shared) {
+                self.send(publish, Source::Other, link, shared);
             }
         }
-        self.queue.pop_front();
-        self.queue_bytes -= message.content.bytes();
-        if self.queue.is_empty() {
-            self.queue_held.release();
-            self.queue.shrink_to(64);
-        }
+        self.queue.pop();
         SendOutcome::Done
     }
 
@@ -280,13 +298,20 @@ impl Outbound {
         link: &mut Link,
         shared: &mut Shared,
     ) -> SendOutcome {
-        let Some(log) = self.log.as_mut().filter(|log| !log.is_drained) else {
-            return SendOutcome::Empty;
-        };
+        // Retained messages must not overtake a logged message whose offer is still in the inbox.
+        let must_search = |log: &&mut Box<Reader>| !log.is_drained || barrier.is_some();
+        let Some(log) = self.log.as_mut().filter(must_search) else { return SendOutcome::Empty };
         let resumed = self.window.first_resumed();
-        let next = shared.mirror.log.next_for(&self.subscriptions, self.own, log.scanned);
-        let Some(number) = next.into_iter().chain(resumed.map(|(number, _)| number)).min() else {
-            log.is_drained = true;
+        let reader = (&self.subscriptions, self.own);
+        let next = match log.search.next(&shared.mirror.log, reader, log.scanned, &shared.work) {
+            Found::Message(number) => Some(number),
+            Found::Nothing => None,
+            Found::Unfinished => return SendOutcome::Done,
+        };
+        let next = next.into_iter().chain(resumed.map(|(number, _)| number)).min();
+        log.is_drained = next.is_none();
+        let Some(number) = next else {
+            log.scanned = log.scanned.max(shared.mirror.log.last());
             return SendOutcome::Empty;
         };
         log.scanned = number - 1;
@@ -294,33 +319,27 @@ impl Outbound {
         if message.as_ref().is_some_and(|message| !is_before(message, barrier)) {
             return SendOutcome::Empty;
         }
-        if !self.window.has_room() || !self.window.is_id_free(number) {
+        if !self.window.can_send(Source::Log(number)) {
             return SendOutcome::Blocked;
         }
         log.scanned = number;
         let resumed = resumed.filter(|(first, _)| *first == number).map(|(_, sent)| sent);
         let publish = message.and_then(|message| {
-            let terms = self
-                .subscriptions
-                .terms(&message, self.own)
-                .filter(|it| it.qos != QoS::AtMostOnce)?;
+            let terms = self.subscriptions.terms(&message, self.own, &shared.work);
+            let mut terms = terms.filter(|it| it.qos != QoS::AtMostOnce)?;
             match resumed {
-                Some(Sent { is_received: true, .. }) => None,
-                Some(_) => packet_of(
-                    &message,
-                    DeliveryTerms { qos: QoS::ExactlyOnce, ..terms },
-                    link,
-                    shared,
-                ),
-                None => packet_of(&message, terms, link, shared),
+                Some(Sent { is_received: true, .. }) => return None,
+                Some(_) => terms.qos = QoS::ExactlyOnce,
+                None => {}
             }
+            packet_of((&message, None), terms, link, shared)
         });
         match (publish, resumed) {
             (Some(mut publish), _) => {
                 let may_have_been_sent = log.dups_left > 0 && number <= log.dups_through;
                 publish.dup = resumed.is_some() || may_have_been_sent;
                 log.dups_left = log.dups_left.saturating_sub(1);
-                self.send(publish, Some(number), link, shared);
+                self.send(publish, Source::Log(number), link, shared);
             }
             // An earlier connection may have delivered this QoS 2 message, so send a PUBREL for its id. Otherwise the
             // device would treat the next message with that id as a duplicate.
@@ -339,14 +358,9 @@ impl Outbound {
         link: &mut Link,
         shared: &mut Shared,
     ) -> SendOutcome {
-        let mirror = &shared.mirror;
-        let is_due = if self.is_stored() {
-            mirror.is_routed_through(barrier)
-        } else {
-            mirror.revision() >= barrier
-        };
-        if !is_due {
-            shared.awaiting_feed.insert(link.id);
+        let is_routed = !self.is_stored() || shared.mirror.is_routed_through(barrier);
+        if !is_routed || shared.offered_through(&link.account) < barrier {
+            link.wait(shared);
             return SendOutcome::Blocked;
         }
         if self.retained.is_exhausted() {
@@ -355,36 +369,64 @@ impl Outbound {
             return SendOutcome::Done;
         }
         let Some((message, subscription)) = self.retained.front() else {
-            self.retained.read(link.id, shared);
-            return SendOutcome::Blocked;
+            return self.retained.read(link, shared);
         };
         // Wait for the mirror to reach the message. After a compaction, a retained message can be newer than the
         // mirror, and the known permissions might then be outdated.
         if message.place.revision > shared.mirror.revision() {
-            shared.awaiting_feed.insert(link.id);
+            link.wait(shared);
             return SendOutcome::Blocked;
         }
         let qos = subscription.qos.min(message.content.meta.qos);
-        if qos != QoS::AtMostOnce && !self.window.has_room() {
+        let fingerprint = retained::fingerprint(message);
+        let source = Source::Retained(fingerprint);
+        if qos != QoS::AtMostOnce && !self.window.can_send(source) {
             return SendOutcome::Blocked;
         }
         let terms = DeliveryTerms { qos, retain: true, ids: subscription.id.into_iter().collect() };
-        if let Some(publish) = packet_of(message, terms, link, shared) {
-            self.send(publish, None, link, shared);
+        if let Some(mut publish) = packet_of((message, None), terms, link, shared) {
+            publish.dup = qos == QoS::ExactlyOnce && self.window.is_unconfirmed(fingerprint);
+            self.send(publish, source, link, shared);
         }
         self.retained.pop();
         SendOutcome::Done
     }
 
-    fn send(
-        &mut self,
-        mut publish: Publish,
-        number: Option<u64>,
-        link: &mut Link,
-        shared: &mut Shared,
-    ) {
+    /// Releases the id of a retained QoS 2 message from an earlier connection, if the message could not be sent again
+    /// because its topic has changed. The device may still hold the id.
+    fn step_unconfirmed(&mut self, link: &mut Link, shared: &mut Shared) -> SendOutcome {
+        if !self.window.can_send(Source::Other) {
+            return SendOutcome::Blocked;
+        }
+        let Some(id) = self.window.release_unconfirmed() else { return SendOutcome::Empty };
+        self.send_after_storing(release(id), link, shared);
+        SendOutcome::Done
+    }
+
+    fn step_assigned(&mut self, link: &mut Link, shared: &mut Shared) -> SendOutcome {
+        shared.work.spend(4 * LOOKUP_NS);
+        let outcome = match self.membership.next(&self.subscriptions, &self.window, link, shared) {
+            Ok((publish, source)) => {
+                self.send(publish, source, link, shared);
+                SendOutcome::Done
+            }
+            Err(outcome) => outcome,
+        };
+        self.schedule_deletions(shared);
+        outcome
+    }
+
+    fn schedule_deletions(&mut self, shared: &Shared) {
+        if self.membership.is_urgent() {
+            self.store_at = Some(shared.clock.now);
+        } else if self.membership.has_finished() {
+            self.store_at.get_or_insert(shared.clock.now + STORE_DELAY);
+        }
+    }
+
+    fn send(&mut self, mut publish: Publish, source: Source, link: &mut Link, shared: &mut Shared) {
         let qos = publish.qos;
-        publish.packet_id = (qos != QoS::AtMostOnce).then(|| self.window.send(number, qos));
+        publish.packet_id = (qos != QoS::AtMostOnce).then(|| self.window.send(source, qos));
         let packet = Packet::Publish(Box::new(publish));
         let is_behind_others = self.log.as_ref().is_some_and(|log| !log.held.is_empty());
         if qos == QoS::ExactlyOnce || is_behind_others {
@@ -399,12 +441,12 @@ impl Outbound {
         let Some(log) = &mut self.log else { return link.send(packet, shared) };
         log.held_bytes += packet_bytes(&packet);
         log.held.push_back(packet);
-        log.store_at = Some(shared.clock.now);
+        self.store_at = Some(shared.clock.now);
     }
 
     fn store_soon(&mut self, shared: &Shared) {
-        if let Some(log) = &mut self.log {
-            log.store_at.get_or_insert(shared.clock.now + STORE_DELAY);
+        if self.is_stored() {
+            self.store_at.get_or_insert(shared.clock.now + STORE_DELAY);
         }
     }
 
@@ -426,8 +468,11 @@ impl Outbound {
                 self.send_after_storing(release(id), link, shared);
             }
             Some(_) => {
-                self.window.advance(id, Awaits::Nothing);
-                self.store_soon(shared);
+                match self.window.advance(id, Awaits::Nothing) {
+                    Source::Assignment(id) => self.membership.finish(id),
+                    _ => self.store_soon(shared),
+                }
+                self.schedule_deletions(shared);
             }
             None if wants_release => {
                 let reason_code = PublishAck2Reason::PacketIdNotFound;
@@ -444,27 +489,85 @@ impl Outbound {
         }
     }
 
-    /// Returns the progress for the next transaction to store. The caller must add the ids of inbound QoS 2 messages.
-    pub(super) fn begin_storing(&mut self, shared: &Shared) -> Progress {
-        let log = self.log.as_mut().expect("only a stored session has a progress");
-        let scanned =
-            if log.is_drained { log.scanned.max(shared.mirror.log.last()) } else { log.scanned };
-        let position = self.window.first_open().map_or(scanned, |first| first - 1);
-        if self.retained.barrier().is_none() && !self.window.has_own() {
+    /// Adds the operations that delete the finished assignments. They must be part of the next transaction.
+    pub(super) fn delete_finished(&mut self, operations: &mut Vec<Operation>) {
+        let finished = self.membership.begin_deleting().iter();
+        operations.extend(finished.map(|id| records::delete(Range::Key(id.key()))));
+    }
+
+    /// Adds the operations that store the progress, with `received` as the ids of inbound QoS 2 messages. They must be
+    /// part of the next transaction.
+    pub(super) fn store_progress(
+        &mut self,
+        received: Vec<NonZeroU16>,
+        operations: &mut Vec<Operation>,
+        link: &Link,
+        shared: &mut Shared,
+    ) {
+        self.store_at = None;
+        let Some(log) = &mut self.log else { return };
+        let has_all_offers = shared.accounts.of(&link.account).oldest_offer().is_none();
+        if log.is_drained && has_all_offers {
+            log.scanned = log.scanned.max(shared.mirror.log.last());
+        }
+        let position = self.window.first_open().map_or(log.scanned, |first| first - 1);
+        if self.retained.barrier().is_none() && !self.window.has_retained() {
             log.retained_through = log.subscribed_at;
         }
-        log.store_at = None;
         log.storing = Some((position, log.held.len()));
         let sent = self.window.sent(position);
-        Progress { position, retained_through: log.retained_through, sent, received: Vec::new() }
+        let progress =
+            Progress { position, retained_through: log.retained_through, sent, received };
+        operations.push(records::put(link.session.key(&SessionPart::Progress), &progress));
+        let unconfirmed = self.window.unconfirmed();
+        if !unconfirmed.is_empty() {
+            operations
+                .push(records::put(link.session.key(&SessionPart::Unconfirmed), &unconfirmed));
+        }
+        self.delete_retired(position, operations, link, shared);
+    }
+
+    /// Deletes the retired subscriptions whose messages all lie at or before `position`.
+    fn delete_retired(
+        &mut self,
+        position: u64,
+        operations: &mut Vec<Operation>,
+        link: &Link,
+        shared: &mut Shared,
+    ) {
+        let mirror = &shared.mirror;
+        let retained_through = self.log.as_ref().map_or(Revision(0), |log| log.retained_through);
+        let next = mirror.log.after(position).map(|(_, message)| message.place.revision);
+        let finished = self.subscriptions.retired().filter(|(_, it)| {
+            shared.work.spend(LOOKUP_NS / 8);
+            let has_retained = it.sends_retained && it.made_at > retained_through;
+            let has_logged = next.is_some_and(|next| next <= it.made_at);
+            mirror.is_routed_through(it.made_at) && !has_logged && !has_retained
+        });
+        let finished = finished.map(|(filter, it)| (filter.clone(), it.since()));
+        for (filter, since) in finished.take(RETIRED_MAX).collect::<Vec<_>>() {
+            shared.work.spend(2 * ITEM_NS);
+            let key = link.session.key(&SessionPart::Retired(since, &filter));
+            operations.push(records::delete(Range::Key(key)));
+            self.subscriptions.remove_retired(&filter, since);
+            let is_used = self.subscriptions.has_filter(&filter);
+            shared.accounts.set_filter(&link.account, link.id, &filter, is_used);
+        }
+        // If a message is in flight, its acknowledgement causes the next attempt.
+        let is_in_flight = self.window.first_open().is_some() || self.window.has_retained();
+        if self.subscriptions.retired().next().is_some() && !is_in_flight {
+            self.store_soon(shared);
+        }
     }
 
     /// Handles the end of a transaction, which may have stored the progress.
     pub(super) fn stored(&mut self, is_committed: bool, link: &mut Link, shared: &mut Shared) {
+        self.membership.end_deleting(is_committed);
+        self.schedule_deletions(shared);
         let Some(log) = &mut self.log else { return };
         let Some((position, count)) = log.storing.take() else { return };
         if !is_committed {
-            log.store_at = Some(shared.clock.now);
+            self.store_at = Some(shared.clock.now);
             return;
         }
         self.window.stored(position);
@@ -477,57 +580,4 @@ impl Outbound {
 
 fn is_before(message: &Message, barrier: Option<Revision>) -> bool {
     barrier.is_none_or(|barrier| message.place.revision <= barrier)
-}
-
-fn release(id: NonZeroU16) -> Packet {
-    Packet::PublishRelease(PublishAck2 { packet_id: id, ..PublishAck2::default() })
-}
-
-/// Builds the PUBLISH for a message, without a packet id. Returns `None` if the user has no permission to read the
-/// message, or if the message has expired or is too large.
-fn packet_of(
-    message: &Arc<Message>,
-    terms: DeliveryTerms,
-    link: &Link,
-    shared: &mut Shared,
-) -> Option<Publish> {
-    let content = &message.content;
-    let key = || Range::Key(topic::key(shared.mirror.prefix(), &content.topic));
-    if !link.is_allowed(|rights| rights.may_read(&key())) {
-        return None;
-    }
-    let seconds_left = message.seconds_left(shared.clock.time);
-    if seconds_left == Some(0) {
-        shared.counts.note_dropped(Dropped::Expired, 1);
-        return None;
-    }
-    let properties = (link.version == Version::V5).then(|| {
-        let Properties { is_utf8, content_type, response_topic, correlation, user, .. } =
-            content.meta.properties.clone();
-        PublishProperties {
-            topic_alias: None,
-            correlation_data: correlation,
-            message_expiry_interval: seconds_left.and_then(NonZeroU32::new),
-            content_type,
-            user_properties: user,
-            is_utf8_payload: is_utf8,
-            response_topic,
-            subscription_ids: terms.ids,
-        }
-    });
-    let publish = Publish {
-        dup: false,
-        retain: terms.retain,
-        qos: terms.qos,
-        topic: content.topic.clone(),
-        packet_id: None,
-        payload: message.shared_payload(),
-        properties,
-    };
-    if link.packet_bytes_max.is_some_and(|max| codec::publish_bytes(&publish) > max.get() as usize)
-    {
-        shared.counts.note_dropped(Dropped::TooLarge, 1);
-        return None;
-    }
-    Some(publish)
 }

@@ -10,13 +10,24 @@ use rmqtt_codec::v5::{
 };
 
 use super::inbound::QueuedPacket;
-use super::{Connection, Pending};
+use super::{Connection, Pending, RECEIVE_MAX};
+use crate::core::account::Reservation;
 use crate::core::counts::Dropped;
 use crate::core::io::{Effect, Failure, Version};
 use crate::core::shared::Shared;
+use crate::core::topic;
+use crate::core::work::ITEM_NS;
 
 /// The maximum number of packets in one transaction.
 const BATCH_MAX: usize = 1_024;
+
+/// The maximum weight of the messages and subscriptions that one user has written at a gateway, and that the broker has
+/// not processed yet. The feed and the router handle them in order, so this bounds how long a user can make others wait.
+const USER_WEIGHT_MAX: usize = 1 << 20;
+const ADMINISTRATOR_WEIGHT_MAX: usize = 8 << 20;
+
+/// The maximum number of unreleased QoS 2 messages from an MQTT 3 device, which cannot be told [`RECEIVE_MAX`].
+const V3_RECEIVE_MAX: usize = 2_048;
 
 /// A batch of packets from the front of the queue, and the results that take effect once it is committed.
 #[derive(Debug, Default)]
@@ -30,22 +41,57 @@ pub(super) struct Batch {
 }
 
 impl Connection {
+    /// Returns the weight of the messages that the user may publish now. Any positive amount allows one message.
+    pub(super) fn weight_allowed(&self, shared: &mut Shared) -> usize {
+        let delivered = shared.delivered_through();
+        let account = shared.accounts.of(&self.link.account);
+        account.settle_messages(delivered);
+        let max =
+            if self.link.who.is_limited() { USER_WEIGHT_MAX } else { ADMINISTRATOR_WEIGHT_MAX };
+        max.saturating_sub(account.reserved.weight)
+    }
+
+    /// Returns whether a packet would be one unreleased QoS 2 message too many.
+    fn exceeds_receive_max(&self, packet: &QueuedPacket, batch: &Batch) -> bool {
+        let QueuedPacket::Publish(content, Some(id)) = packet else { return false };
+        let received = batch.received.as_ref().unwrap_or(&self.inbound.received);
+        let max = match self.link.version {
+            Version::V3 => V3_RECEIVE_MAX,
+            Version::V5 => RECEIVE_MAX.get().into(),
+        };
+        content.meta.qos == QoS::ExactlyOnce && received.len() >= max && !received.contains(id)
+    }
+
     /// Sends the PUBLISH and PUBREL packets at the front of the queue to the store. The batch ends before a second
     /// retained message on the same topic, because a transaction can change a key only once.
     pub(super) fn publish(&mut self, shared: &mut Shared) {
         let mut batch = Batch::default();
+        let Some(first) = self.inbound.front() else { return };
+        if self.exceeds_receive_max(first, &batch) {
+            shared.counts.malformed += 1;
+            return self.fail(DisconnectReasonCode::ReceiveMaximumExceeded, shared);
+        }
+        if matches!(first, QueuedPacket::Publish(it, _) if topic::is_reserved(&it.topic)) {
+            return self.refused(&Batch { count: 1, ..batch }, Failure::Denied, shared);
+        }
+        let weight_allowed = self.weight_allowed(shared);
+        let is_single = self.inbound.singly > 0 || self.inbound.omits_event;
+        let count_max = if is_single { 1 } else { BATCH_MAX };
+        let mut weight = 0;
         let mut operations = Vec::new();
         let mut retained = BTreeSet::new();
         let received = || self.inbound.received.clone();
-        for waiting in self.inbound.iter().take(if self.inbound.singly > 0 { 1 } else { BATCH_MAX })
-        {
+        for waiting in self.inbound.iter().take(count_max) {
+            shared.work.spend(ITEM_NS);
             match waiting {
-                QueuedPacket::Publish(content, _)
-                    if content.meta.retain && !retained.insert(&content.topic) =>
-                {
-                    break;
-                }
                 QueuedPacket::Publish(content, id) => {
+                    let is_repeated = content.meta.retain && !retained.insert(&content.topic);
+                    let is_refused = topic::is_reserved(&content.topic)
+                        || self.exceeds_receive_max(waiting, &batch);
+                    let is_full = batch.count > 0 && weight >= weight_allowed;
+                    if is_repeated || is_refused || is_full {
+                        break;
+                    }
                     let qos = content.meta.qos;
                     let is_new = match id.filter(|_| qos == QoS::ExactlyOnce) {
                         Some(id) => batch.received.get_or_insert_with(received).insert(id),
@@ -53,6 +99,10 @@ impl Connection {
                     };
                     if is_new {
                         content.publish(shared.mirror.prefix(), shared.clock.time, &mut operations);
+                        if self.inbound.omits_event {
+                            operations.retain(|it| !matches!(it, Operation::Publish(_)));
+                        }
+                        weight += shared.weight_of(content);
                         batch.messages += 1;
                     }
                     batch.answers.extend(id.map(|packet_id| {
@@ -75,6 +125,7 @@ impl Connection {
             }
             batch.count += 1;
         }
+        self.reserve(Reservation { weight, ..Reservation::default() }, shared);
         self.send_batch(batch, operations, shared);
     }
 
@@ -86,11 +137,12 @@ impl Connection {
         mut operations: Vec<Operation>,
         shared: &mut Shared,
     ) {
-        let is_due = self.outbound.store_at().is_some_and(|at| at <= shared.clock.now);
-        let needs_storing = is_due || batch.received.is_some();
-        if self.outbound.is_stored() && needs_storing {
+        let is_due = self.outbound.store_at.is_some_and(|at| at <= shared.clock.now);
+        if is_due || batch.received.is_some() {
             let received = batch.received.as_ref().unwrap_or(&self.inbound.received);
-            operations.push(self.put_progress(received.iter().copied().collect(), shared));
+            let received = received.iter().copied().collect();
+            self.outbound.delete_finished(&mut operations);
+            self.outbound.store_progress(received, &mut operations, &self.link, shared);
         }
         if operations.is_empty() {
             return self.published(batch, shared);
@@ -127,16 +179,28 @@ impl Connection {
             Failure::Invalid(why) => {
                 (Dropped::Invalid, PublishAckReason::ImplementationSpecificError, Some(why))
             }
+            Failure::OverQuota => (Dropped::Quota, PublishAckReason::QuotaExceeded, None),
             _ => (Dropped::Full, PublishAckReason::QuotaExceeded, None),
         };
-        // The store is full, but MQTT 3 has no way to refuse a message. Close the connection instead, so that the
-        // device keeps the message and sends it again later.
-        if dropped == Dropped::Full && self.link.version == Version::V3 {
-            shared.counts.note_dropped(dropped, self.inbound.clear());
-            return self.close(None, shared);
-        }
+        let may_fit_later = matches!(dropped, Dropped::Full | Dropped::Quota);
         match self.inbound.front() {
             _ if batch.count > 1 => self.inbound.singly = batch.count,
+            // A full store accepts the delete of a retained message, but not the empty event that comes with it.
+            Some(QueuedPacket::Publish(content, _))
+                if dropped == Dropped::Full
+                    && content.is_removal()
+                    && !self.inbound.omits_event =>
+            {
+                self.inbound.omits_event = true;
+            }
+            // MQTT 3 has no way to refuse a message. Close the connection instead, so that the device keeps the message
+            // and sends it again later.
+            Some(QueuedPacket::Publish(_, Some(_)))
+                if may_fit_later && self.link.version == Version::V3 =>
+            {
+                shared.counts.note_dropped(dropped, self.inbound.clear());
+                self.close(None, shared);
+            }
             Some(QueuedPacket::Publish(content, id)) if batch.count == 1 => {
                 shared.counts.note_dropped(dropped, 1);
                 let reason_string = text.map(Into::into);

@@ -3,25 +3,30 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use quorate_protocol::access::Rights;
 use quorate_protocol::command::{Get, GetResult, Range};
 use quorate_protocol::ids::Revision;
-use quorate_protocol::record::Key;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_transport::budget::Budget;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::core::io::{Caller, ConnectionId, Failure, Reply, Request};
+use super::delivery::SendOutcome;
+use super::link::Link;
+use crate::core::io::{Caller, Failure, Reply, Request};
 use crate::core::message::{Content, Message, Meta, Place};
 use crate::core::shared::Shared;
 use crate::core::subscriptions::{Subscription, Subscriptions};
 use crate::core::topic;
+use crate::core::work::ITEM_NS;
 
 /// The approximate size of a page.
 const PAGE_BYTES: u32 = 32 << 10;
 
-/// The maximum number of pages that a gateway reads at once, and the maximum memory for one user's pages. At either
-/// limit, a connection waits.
+/// The maximum number of pages that a gateway reads at once, in total and for one user, and the maximum memory for one
+/// user's pages. At any of these limits, a connection waits.
 const READS_MAX: usize = 64;
-pub(super) const USER_BYTES_MAX: usize = 16 << 20;
+const USER_READS_MAX: usize = 16;
+const USER_BYTES_MAX: usize = 16 << 20;
 const WAIT: Millis = Millis(5);
 
 /// The job of sending the retained messages for one subscription.
@@ -33,6 +38,8 @@ struct Job {
     place: Revision,
     /// The revision to read at. This is `place`, or `None` for the newest revision if `place` has been compacted.
     at: Option<Revision>,
+    /// The end of a retired subscription. Values that were written later are not sent.
+    until: Option<Revision>,
     /// The keys that have not been read yet.
     rest: Option<Range>,
 }
@@ -43,7 +50,8 @@ pub(super) struct Retained {
     bytes: usize,
     /// The messages of the first job that have been read but not sent.
     page: VecDeque<Arc<Message>>,
-    is_reading: bool,
+    /// The keys of the read in flight.
+    reading: Option<Range>,
     pub(super) retry_at: Option<Moment>,
     budget: Arc<Budget>,
 }
@@ -54,7 +62,7 @@ impl Retained {
             jobs: VecDeque::new(),
             bytes: 0,
             page: VecDeque::new(),
-            is_reading: false,
+            reading: None,
             retry_at: None,
             budget,
         }
@@ -64,12 +72,12 @@ impl Retained {
         &mut self,
         filter: Arc<str>,
         subscription: Subscription,
-        place: Revision,
+        (place, until): (Revision, Option<Revision>),
         prefix: &str,
     ) {
         self.bytes += Subscriptions::bytes_of(&filter);
         let rest = Some(topic::keys(prefix, &filter));
-        self.jobs.push_back(Job { filter, subscription, place, at: Some(place), rest });
+        self.jobs.push_back(Job { filter, subscription, place, at: Some(place), until, rest });
     }
 
     /// Returns the approximate memory used by the jobs.
@@ -103,26 +111,32 @@ impl Retained {
         self.bytes -= Subscriptions::bytes_of(&job.filter);
     }
 
-    /// Asks for the next page of the first job.
-    pub(super) fn read(&mut self, connection: ConnectionId, shared: &mut Shared) {
-        let Some(Job { rest: Some(rest), at, .. }) = self.jobs.front().filter(|_| !self.is_reading)
-        else {
-            return;
+    /// Asks for the next page of the first job. Only keys that the user may read are requested, so that a filter such
+    /// as `+/state` does not scan the topics of all other users.
+    pub(super) fn read(&mut self, link: &Link, shared: &mut Shared) -> SendOutcome {
+        let job = self.jobs.front_mut().filter(|_| self.reading.is_none());
+        let Some((job, rights)) = job.zip(link.known_rights()) else { return SendOutcome::Blocked };
+        let Some(keys) = job.rest.as_ref().and_then(|rest| first_readable(rest, rights)) else {
+            job.rest = None;
+            return SendOutcome::Done;
         };
-        if shared.reads >= READS_MAX || self.budget.held() >= USER_BYTES_MAX {
+        let has_too_many_reads =
+            shared.reads.get(&link.account) >= USER_READS_MAX || shared.reads.total() >= READS_MAX;
+        if has_too_many_reads || self.budget.held() >= USER_BYTES_MAX {
             self.retry_at = Some(shared.clock.now + WAIT);
-            return;
+            return SendOutcome::Blocked;
         }
-        let get = Get { at: *at, bytes_max: Some(PAGE_BYTES), ..Get::of(rest.clone()) };
-        self.is_reading = true;
-        shared.reads += 1;
-        shared.call(Caller::Retained(connection), Request::Read(get));
+        let get = Get { at: job.at, bytes_max: Some(PAGE_BYTES), ..Get::of(keys.clone()) };
+        self.reading = Some(keys);
+        shared.work.spend(10 * ITEM_NS);
+        shared.reads.count(link.account.clone(), true);
+        shared.call(Caller::Retained(link.account.clone(), link.id), Request::Read(get));
+        SendOutcome::Blocked
     }
 
     /// Handles the result of a page read. After a failure, the page is requested again.
     pub(super) fn take_page(&mut self, outcome: Result<Reply, Failure>, prefix: &str) {
-        self.is_reading = false;
-        let Some(job) = self.jobs.front_mut() else { return };
+        let Some((keys, job)) = self.reading.take().zip(self.jobs.front_mut()) else { return };
         let GetResult { items, next, .. } = match outcome {
             Ok(Reply::Page(page)) => page,
             // Read at the current revision instead. The device later receives the older changes from the feed too, but
@@ -132,8 +146,11 @@ impl Retained {
             Err(Failure::Invalid(_)) => return job.rest = None,
             Ok(_) | Err(_) => return,
         };
-        job.rest = job.rest.take().zip(next).map(|(rest, next)| from(&rest, next));
-        for item in items.into_iter().filter(|item| !item.value.is_empty()) {
+        let rest = job.rest.take().zip(next.or_else(|| keys.end()));
+        let rest = rest.filter(|(rest, next)| rest.contains(next));
+        job.rest = rest.map(|(rest, next)| rest.remaining(next, false));
+        let is_covered = |modified| job.until.is_none_or(|until| modified <= until);
+        for item in items.into_iter().filter(|it| !it.value.is_empty() && is_covered(it.modified)) {
             let Some(name) =
                 topic::of_key(prefix, &item.key).filter(|it| topic::matches(&job.filter, it))
             else {
@@ -158,10 +175,19 @@ impl Retained {
     }
 }
 
-/// Returns the part of `range` that starts at `first`.
-fn from(range: &Range, first: Key) -> Range {
-    match range {
-        Range::Key(_) => Range::Key(first),
-        Range::Span(_, end) => Range::Span(first, end.clone()),
+/// Returns the first part of `range` that one grant allows reading.
+fn first_readable(range: &Range, rights: &Rights) -> Option<Range> {
+    let Rights::Granted(grants) = rights else { return Some(range.clone()) };
+    let readable = grants.iter().filter(|it| it.read && it.keys.overlaps(range));
+    let keys = &readable.min_by_key(|it| it.keys.first())?.keys;
+    if keys.covers(range) {
+        return Some(range.clone());
     }
+    let end = keys.end().into_iter().chain(range.end()).min();
+    Some(Range::Span(keys.first().max(range.first()).clone(), end))
+}
+
+/// Returns a hash that distinguishes a retained message from all others, and from other values of its topic.
+pub(super) fn fingerprint(message: &Message) -> u64 {
+    xxh3_64_with_seed(message.content.topic.as_bytes(), message.place.revision.0)
 }

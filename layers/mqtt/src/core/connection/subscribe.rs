@@ -7,154 +7,330 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_protocol::command::Range;
+use quorate_protocol::command::{Operation, Range};
 use quorate_protocol::ids::Revision;
-use quorate_transport::budget::Budget;
 use rmqtt_codec::types::QoS;
 use rmqtt_codec::v5::{
     Packet, RetainHandling, SubscribeAck, SubscribeAckReason as Reason, SubscriptionOptions,
     UnsubscribeAck, UnsubscribeAckReason,
 };
 
+use super::connect::Room;
 use super::inbound::QueuedPacket;
-use super::{Connection, Pending};
+use super::{Attempt, Connection, Pending};
+use crate::core::account::Reservation;
+use crate::core::filter_index::Shape;
 use crate::core::io::{Caller, Request};
-use crate::core::records::{self, SessionPart};
+use crate::core::records::{self, End, SessionPart};
 use crate::core::shared::Shared;
-use crate::core::subscriptions::{Shape, Subscription, Subscriptions, shape_of};
+use crate::core::subscriptions::{Subscription, Subscriptions};
 use crate::core::topic;
+use crate::core::work::{ITEM_NS, TEXT_BYTE_NS};
+
+/// The maximum number of filters of one packet that one transaction handles.
+const CHUNK_MAX: usize = 256;
 
 /// The maximum number of subscriptions of a stored session. The limit lets one transaction remove them all.
 const STORED_MAX: usize = 4_000;
 
 /// The maximum memory for one session's subscriptions, including their pending reads of retained messages. The limit
-/// allows about 18,000 short subscriptions. `USER_BYTES_MAX` is the limit for all of one user's sessions on a gateway,
-/// unless the user is exempt from limits.
+/// allows about 18,000 short subscriptions.
 const SESSION_BYTES_MAX: usize = 16 << 20;
-const USER_BYTES_MAX: usize = 64 << 20;
 
-/// The maximum number of distinct [shapes](Shape) among the filters of a session.
-const SHAPES_MAX: usize = 32;
+/// The maximum number of distinct [shapes](Shape) among a user's filters, and the maximum number of levels of a filter
+/// with a `+`. Together they bound the time that a user's filters add to the matching of one message.
+const SHAPES_MAX: usize = 64;
+const LEVELS_MAX: usize = 24;
 
-#[derive(Debug)]
+/// The maximum number of groups of shared subscriptions, and the number at which a limited user cannot create more.
+const GROUPS_MAX: usize = 1_024;
+const USER_GROUPS_MAX: usize = 64;
+
+#[derive(Debug, Default)]
 pub(super) struct Subscribing {
-    ack: SubscribeAck,
+    statuses: Vec<Reason>,
     granted: BTreeMap<Arc<str>, Subscription>,
 }
 
 #[derive(Debug)]
 pub(super) struct Unsubscribing {
-    ack: UnsubscribeAck,
     removed: BTreeSet<Arc<str>>,
 }
 
+/// The totals of a session and its user, including the filters of a SUBSCRIBE that have been granted so far.
+#[derive(Debug)]
+struct Totals {
+    /// The session's subscriptions, without and with the retired ones.
+    current: usize,
+    all: usize,
+    memory_bytes: usize,
+    shapes: BTreeSet<Shape>,
+    groups: usize,
+    /// The user's groups. They are counted when that is first necessary.
+    user_groups: Option<usize>,
+    reservation: Reservation,
+}
+
+/// The reason why a filter is not granted now.
+#[derive(Debug)]
+enum Obstacle {
+    Refused(Reason),
+    /// The filter is refused because of the limit that the text names.
+    Limit(String),
+    /// The answer depends on transactions that the mirror does not show yet.
+    Undecided,
+}
+
 impl Connection {
-    /// Starts processing the SUBSCRIBE at the front of the queue.
-    pub(super) fn subscribe(&mut self, shared: &mut Shared) {
-        let Some(QueuedPacket::Subscribe(subscribe)) = self.inbound.front() else { return };
-        let subscribe = subscribe.clone();
-        let ack = SubscribeAck {
-            packet_id: subscribe.packet_id,
-            properties: Vec::new(),
-            reason_string: None,
-            status: Vec::new(),
+    /// Starts processing the next filters of the SUBSCRIBE at the front of the queue.
+    pub(super) fn subscribe(&mut self, shared: &mut Shared) -> Attempt {
+        let Some(QueuedPacket::Subscribe(packet)) = self.inbound.front() else {
+            return Attempt::Waiting;
         };
-        let mut subscribing = Subscribing { ack, granted: BTreeMap::new() };
-        let mut count = self.outbound.subscriptions.len();
-        let mut bytes = self.subscription_bytes();
-        let mut shapes: BTreeSet<Shape> = self.outbound.subscriptions.shapes().cloned().collect();
-        for (filter, options) in &subscribe.topic_filters {
-            let new_shape =
-                Some(shape_of(filter)).filter(|it| !it.is_empty() && !shapes.contains(it));
-            let has_shape_too_many = new_shape.is_some() && shapes.len() >= SHAPES_MAX;
-            let is_new = self.outbound.subscriptions.get(filter).is_none();
-            // Until the filter's retained messages have been read, the pending read counts as much memory as a
-            // subscription.
-            let more_bytes = Subscriptions::bytes_of(filter) * (1 + usize::from(is_new));
-            let keys = topic::keys(shared.mirror.prefix(), filter);
-            let status = if filter.starts_with("$share/") {
-                Reason::SharedSubscriptionNotSupported
-            } else if !self
-                .link
-                .is_allowed(|it| it.any(|grant| grant.read && grant.keys.overlaps(&keys)))
-            {
-                Reason::NotAuthorized
-            } else if has_shape_too_many
-                || !self.has_room_for(count + usize::from(is_new), bytes + more_bytes, shared)
-            {
-                Reason::QuotaExceeded
-            } else {
-                shapes.extend(new_shape);
-                count += usize::from(is_new);
-                bytes += more_bytes;
-                let subscription =
-                    Subscription { id: subscribe.id, ..self.subscription_of(filter, *options) };
-                subscribing.granted.insert(Arc::from(&**filter), subscription);
-                [Reason::GrantedQos0, Reason::GrantedQos1, Reason::GrantedQos2]
-                    [usize::from(options.qos.value())]
+        let id = packet.id;
+        let filters = packet.topic_filters.iter().skip(self.inbound.subscribed.len());
+        let filters: Vec<_> = filters.take(CHUNK_MAX).cloned().collect();
+        let mut totals = self.totals(shared);
+        let mut subscribing = Subscribing::default();
+        let mut limit = None;
+        for (filter, options) in filters {
+            shared.work.spend(4 * ITEM_NS + filter.len() as u64 * TEXT_BYTE_NS);
+            let subscription = Subscription { id, ..self.subscription_of(&filter, options) };
+            let status = match self.admit(&filter, &subscription, &mut totals, shared) {
+                Ok(()) => {
+                    subscribing.granted.insert(Arc::from(&*filter), subscription);
+                    [Reason::GrantedQos0, Reason::GrantedQos1, Reason::GrantedQos2]
+                        [usize::from(subscription.qos.value())]
+                }
+                Err(Obstacle::Refused(reason)) => reason,
+                Err(Obstacle::Limit(why)) => {
+                    limit = Some(why);
+                    Reason::QuotaExceeded
+                }
+                Err(Obstacle::Undecided) if subscribing.statuses.is_empty() => {
+                    self.link.wait(shared);
+                    return Attempt::Waiting;
+                }
+                Err(Obstacle::Undecided) => break,
             };
-            subscribing.ack.status.push(status);
+            subscribing.statuses.push(status);
+        }
+        if let Some(why) = limit {
+            self.link.audit(&format!("refused a subscription, because {why}"), shared);
         }
         if subscribing.granted.is_empty() {
-            return self.finish(1, [Packet::SubscribeAck(subscribing.ack)], shared);
+            self.subscribed(subscribing, Some(Revision(0)), shared);
+            return Attempt::Begun;
         }
-        for filter in subscribing.granted.keys() {
-            shared.subscribers.insert(filter, self.link.id);
+        for filter in subscribing.granted.keys().filter(|it| !topic::is_shared(it)) {
+            shared.accounts.set_filter(&self.link.account, self.link.id, filter, true);
         }
-        if !self.outbound.is_stored() {
+        let operations = self.put_subscriptions(&subscribing);
+        if operations.is_empty() {
             self.pending = Some(Pending::Subscribe(subscribing));
-            return shared.call(Caller::Connection(self.link.id), Request::Revision);
+            shared.call(Caller::Connection(self.link.id), Request::Revision);
+        } else {
+            self.terms.was_member |= subscribing.granted.keys().any(|it| topic::is_shared(it));
+            let needs_room = totals.reservation.usage.bytes > 0;
+            let weight = weight_of(subscribing.granted.keys());
+            self.reserve(Reservation { weight, ..totals.reservation }, shared);
+            self.change(Pending::Subscribe(subscribing), operations, needs_room, shared);
         }
-        let put = |(filter, it): (&Arc<str>, _)| {
-            records::put(self.link.session.key(&SessionPart::Subscription(filter)), it)
-        };
-        let operations = subscribing.granted.iter().map(put).collect();
-        let needs_room = count > self.outbound.subscriptions.len();
-        self.change(Pending::Subscribe(subscribing), operations, needs_room, shared);
+        Attempt::Begun
     }
 
-    fn subscription_bytes(&self) -> usize {
-        self.outbound.subscriptions.bytes() + self.outbound.retained.bytes()
+    fn totals(&self, shared: &mut Shared) -> Totals {
+        let subscriptions = &self.outbound.subscriptions;
+        let account = shared.accounts.of(&self.link.account);
+        account.settle(shared.mirror.revision());
+        let stored = shared.mirror.totals_of(&self.link.session);
+        let stored_shapes = stored.into_iter().flat_map(|it| it.shapes.items());
+        Totals {
+            current: subscriptions.len() - subscriptions.retired().count(),
+            all: subscriptions.len(),
+            memory_bytes: subscriptions.bytes() + self.outbound.retained.bytes(),
+            shapes: account.shapes.items().chain(stored_shapes).copied().collect(),
+            groups: shared.mirror.groups.len(),
+            user_groups: None,
+            reservation: Reservation::default(),
+        }
     }
 
-    /// Returns whether the limits allow the session to have `count` subscriptions that use `bytes` in total. If so,
-    /// reserves that memory in the user's budget.
-    fn has_room_for(&mut self, count: usize, bytes: usize, shared: &Shared) -> bool {
+    /// Checks the permissions and the limits for one filter, and adds the filter to `totals`.
+    fn admit(
+        &mut self,
+        filter: &str,
+        subscription: &Subscription,
+        totals: &mut Totals,
+        shared: &mut Shared,
+    ) -> Result<(), Obstacle> {
+        let selecting = self.check_permission(filter, shared).map_err(Obstacle::Refused)?;
+        let is_shared = topic::is_shared(filter);
+        let is_new = self.outbound.subscriptions.get(filter).is_none();
+        let retires =
+            subscription.continues.is_none() && self.outbound.retirement_of(filter).is_some();
+        let current = totals.current + usize::from(is_new);
+        let all = totals.all + usize::from(is_new || retires);
+        let user_max = self.terms.limits.subscriptions.map(|max| max as usize);
+        if let Some(max) =
+            user_max.filter(|max| all > totals.all && (current > *max || all > 2 * max))
+        {
+            return Err(Obstacle::Limit(format!(
+                "the session has reached its limit of {max}; see `quorate device limit`"
+            )));
+        }
+        let bytes = Subscriptions::bytes_of(filter);
+        // Until the filter's retained messages have been read, the pending read counts as much memory as a
+        // subscription.
+        let memory_bytes = totals.memory_bytes + bytes * (1 + usize::from(is_new));
+        if !self.has_memory_for(all, memory_bytes, shared) {
+            return Err(Obstacle::Limit("the session or its user has too many".to_owned()));
+        }
+        let shape = Shape::of(selecting).filter(|_| is_new);
+        if shape.is_some() && selecting.split('/').count() > LEVELS_MAX {
+            return Err(Obstacle::Limit(format!(
+                "a filter with + has at most {LEVELS_MAX} levels"
+            )));
+        }
+        let new_shape = shape.filter(|it| !is_shared && !totals.shapes.contains(it));
+        if new_shape.is_some() && totals.shapes.len() >= SHAPES_MAX {
+            return Err(Obstacle::Limit(format!(
+                "the user's filters already place + in {SHAPES_MAX} different ways"
+            )));
+        }
+        let is_new_group = is_shared && shared.mirror.groups.get(filter).is_none();
+        if is_new_group {
+            self.check_new_group(totals, shared)?;
+        }
+        let mut reservation = totals.reservation;
+        if is_new && (is_shared || self.outbound.is_stored()) {
+            reservation.usage.bytes += bytes;
+            match self.room_for(reservation.usage, shared) {
+                Room::Available => {}
+                Room::Reserved => return Err(Obstacle::Undecided),
+                Room::Exceeded(why) => return Err(Obstacle::Limit(why)),
+            }
+            // The account counts a shape as soon as it is granted, but a group only when the mirror shows it.
+            if is_new_group && shared.accounts.of(&self.link.account).reserved.groups > 0 {
+                return Err(Obstacle::Undecided);
+            }
+            reservation.groups += usize::from(is_new_group);
+        }
+        totals.current = current;
+        totals.all = all;
+        totals.memory_bytes = memory_bytes;
+        totals.shapes.extend(new_shape);
+        totals.reservation = reservation;
+        Ok(())
+    }
+
+    /// Checks whether the user may subscribe to a filter. Returns the part of the filter that selects topics.
+    fn check_permission<'a>(&self, filter: &'a str, shared: &Shared) -> Result<&'a str, Reason> {
+        let prefix = shared.mirror.prefix();
+        if !topic::is_shared(filter) {
+            let keys = topic::keys(prefix, filter);
+            let is_allowed =
+                self.link.is_allowed(|it| it.any(|to| to.read && to.keys.overlaps(&keys)));
+            return if is_allowed { Ok(filter) } else { Err(Reason::NotAuthorized) };
+        }
+        // A router of release 1.0 would assign no messages to the group.
+        if !self.terms.is_upgraded {
+            return Err(Reason::SharedSubscriptionNotSupported);
+        }
+        let inner = topic::shared_filter(filter).ok_or(Reason::TopicFilterInvalid)?;
+        // A member takes messages away from the others, so it must be allowed to read all of the group's topics.
+        let first = topic::key(prefix, topic::literal_prefix(inner));
+        let keys =
+            if topic::has_wildcard(inner) { Range::prefix(&first) } else { Range::Key(first) };
+        if self.link.is_allowed(|it| it.may_read(&keys)) {
+            Ok(inner)
+        } else {
+            Err(Reason::NotAuthorized)
+        }
+    }
+
+    fn check_new_group(&self, totals: &mut Totals, shared: &Shared) -> Result<(), Obstacle> {
+        let added = totals.reservation.groups;
+        if totals.groups + added >= GROUPS_MAX {
+            return Err(Obstacle::Limit(format!(
+                "the broker already has {GROUPS_MAX} shared groups"
+            )));
+        }
+        let count = || shared.mirror.groups.count_of_user(&self.link.session, &shared.work);
+        let of_user = *totals.user_groups.get_or_insert_with(count) + added;
+        if self.link.who.is_limited() && of_user >= USER_GROUPS_MAX {
+            return Err(Obstacle::Limit(format!("the user is in {USER_GROUPS_MAX} shared groups")));
+        }
+        Ok(())
+    }
+
+    /// Returns whether the session may have `count` subscriptions that use `bytes` in total. If so, reserves that
+    /// memory in the user's budget.
+    fn has_memory_for(&mut self, count: usize, bytes: usize, shared: &mut Shared) -> bool {
         let has_too_many = self.outbound.is_stored() && count > STORED_MAX;
         if bytes > SESSION_BYTES_MAX || has_too_many {
             return false;
         }
-        let who = &self.link.who;
-        let budget = || {
-            shared.subscription_budgets.get(who.account(), || Budget::new(USER_BYTES_MAX)).hold(0)
-        };
-        !who.is_limited() || self.terms.share.get_or_insert_with(budget).grow_to(bytes)
+        let budget = || shared.accounts.of(&self.link.account).subscription_memory.hold(0);
+        !self.link.who.is_limited() || self.terms.share.get_or_insert_with(budget).grow_to(bytes)
+    }
+
+    /// Returns the operations that store the granted subscriptions. A session that ends with its connection stores
+    /// only its shared subscriptions.
+    fn put_subscriptions(&self, subscribing: &Subscribing) -> Vec<Operation> {
+        let session = &self.link.session;
+        let is_stored = self.outbound.is_stored();
+        let mut operations = Vec::new();
+        for (filter, subscription) in &subscribing.granted {
+            if subscription.continues.is_none() {
+                operations.extend(self.put_retired(filter));
+            }
+            if is_stored || topic::is_shared(filter) {
+                let key = session.key(&SessionPart::Subscription(filter));
+                operations.push(records::put(key, subscription));
+            }
+        }
+        // If this gateway dies, the record makes the router remove the member.
+        let needs_record = !is_stored && self.terms.will.is_none() && !operations.is_empty();
+        if let Some(record) = self.terms.record(true, End::NotYet).filter(|_| needs_record) {
+            operations.insert(0, records::put(session.key(&SessionPart::Record), &record));
+        }
+        operations
+    }
+
+    /// Returns the operation that retires a subscription, if the log may hold messages for it. The operation must
+    /// precede the change of the subscription: a feed can stop between the two, and the messages would look unneeded.
+    fn put_retired(&self, filter: &str) -> Option<Operation> {
+        let retired = self.outbound.retirement_of(filter)?;
+        let key = self.link.session.key(&SessionPart::Retired(retired.since(), filter));
+        Some(records::put(key, &retired))
     }
 
     fn subscription_of(&self, filter: &str, options: SubscriptionOptions) -> Subscription {
         let SubscriptionOptions { qos, no_local, retain_as_published, retain_handling } = options;
+        let is_shared = topic::is_shared(filter);
+        let qos = if is_shared { qos.min(QoS::AtLeastOnce) } else { qos };
         let old = self.outbound.subscriptions.get(filter);
-        // A stored session gets QoS 0 messages from the feed, and other messages from the log. If the new QoS changes
-        // the source, the subscription starts at the current revision instead of continuing the old subscription.
-        let has_same_source = |old: &&Subscription| {
-            !self.outbound.is_stored() || (old.qos == QoS::AtMostOnce) == (qos == QoS::AtMostOnce)
-        };
+        // The messages that wait for a stored session keep their QoS. A new QoS therefore starts a new subscription,
+        // and the old one is retired.
+        let is_continued = |old: &&Subscription| !self.outbound.is_stored() || old.qos == qos;
         Subscription {
             qos,
             no_local,
             retain_as_published,
             id: None,
             sends_retained: match retain_handling {
+                _ if is_shared => false,
                 RetainHandling::AtSubscribe => true,
                 RetainHandling::AtSubscribeNew => old.is_none(),
                 RetainHandling::NoAtSubscribe => false,
             },
-            continues: old.filter(has_same_source).map(Subscription::since),
+            continues: old.filter(is_continued).map(Subscription::since),
             made_at: Revision(0),
         }
     }
 
-    /// Completes a SUBSCRIBE. The subscriptions start at revision `at`, which is `None` if the store is full.
+    /// Completes a part of a SUBSCRIBE. The subscriptions start at revision `at`, which is `None` if the store is full.
     pub(super) fn subscribed(
         &mut self,
         mut subscribing: Subscribing,
@@ -163,63 +339,99 @@ impl Connection {
     ) {
         if let Some(made_at) = at {
             for (filter, subscription) in subscribing.granted {
-                self.outbound.subscribe(
-                    filter,
-                    Subscription { made_at, ..subscription },
-                    shared.mirror.prefix(),
-                );
+                if subscription.continues.is_none() {
+                    self.outbound.unsubscribe(&filter, made_at, shared);
+                }
+                let subscription = Subscription { made_at, ..subscription };
+                self.outbound.subscribe(filter, subscription, shared.mirror.prefix());
             }
         } else {
             self.forget_filters(&subscribing, shared);
-            subscribing.ack.status.fill(Reason::QuotaExceeded);
+            subscribing.statuses.fill(Reason::QuotaExceeded);
         }
-        self.finish(1, [Packet::SubscribeAck(subscribing.ack)], shared);
+        self.inbound.subscribed.append(&mut subscribing.statuses);
+        if let Some(QueuedPacket::Subscribe(packet)) = self.inbound.front()
+            && packet.topic_filters.len() == self.inbound.subscribed.len()
+        {
+            let ack = SubscribeAck {
+                packet_id: packet.packet_id,
+                properties: Vec::new(),
+                reason_string: None,
+                status: std::mem::take(&mut self.inbound.subscribed),
+            };
+            self.finish(1, [Packet::SubscribeAck(ack)], shared);
+        }
     }
 
     /// Takes the new filters of a failed SUBSCRIBE out of the index.
     pub(super) fn forget_filters(&self, subscribing: &Subscribing, shared: &mut Shared) {
-        for filter in
-            subscribing.granted.keys().filter(|it| self.outbound.subscriptions.get(it).is_none())
-        {
-            shared.subscribers.remove(filter, &self.link.id);
+        self.unindex(subscribing.granted.keys(), shared);
+    }
+
+    /// Takes filters out of the index, unless a subscription uses them.
+    fn unindex<'a>(&self, filters: impl Iterator<Item = &'a Arc<str>>, shared: &mut Shared) {
+        for filter in filters.filter(|it| !self.outbound.subscriptions.has_filter(it)) {
+            shared.accounts.set_filter(&self.link.account, self.link.id, filter, false);
         }
     }
 
-    /// Starts processing the UNSUBSCRIBE at the front of the queue.
+    /// Starts processing the next filters of the UNSUBSCRIBE at the front of the queue.
     pub(super) fn unsubscribe(&mut self, shared: &mut Shared) {
-        let Some(QueuedPacket::Unsubscribe(unsubscribe)) = self.inbound.front() else { return };
-        let mut removed = BTreeSet::new();
-        let status = unsubscribe.topic_filters.iter().map(|filter| {
-            match self.outbound.subscriptions.get(filter).is_some()
-                && removed.insert(Arc::from(&**filter))
-            {
+        let Some(QueuedPacket::Unsubscribe(packet)) = self.inbound.front() else { return };
+        let mut removed = BTreeSet::<Arc<str>>::new();
+        let mut statuses = Vec::new();
+        for filter in
+            packet.topic_filters.iter().skip(self.inbound.unsubscribed.len()).take(CHUNK_MAX)
+        {
+            shared.work.spend(4 * ITEM_NS + filter.len() as u64 * TEXT_BYTE_NS);
+            let exists = self.outbound.subscriptions.get(filter).is_some();
+            statuses.push(match exists && removed.insert(Arc::from(&**filter)) {
                 true => UnsubscribeAckReason::Success,
                 false => UnsubscribeAckReason::NoSubscriptionExisted,
-            }
-        });
-        let status = status.collect();
-        let ack = UnsubscribeAck {
-            packet_id: unsubscribe.packet_id,
-            properties: Vec::new(),
-            reason_string: None,
-            status,
-        };
-        let unsubscribing = Unsubscribing { ack, removed };
-        if !self.outbound.is_stored() || unsubscribing.removed.is_empty() {
-            return self.unsubscribed(unsubscribing, shared);
+            });
         }
-        let key = |filter: &Arc<str>| {
-            Range::Key(self.link.session.key(&SessionPart::Subscription(filter)))
-        };
-        let operations = unsubscribing.removed.iter().map(key).map(records::delete).collect();
+        self.inbound.unsubscribed.append(&mut statuses);
+        let mut operations = Vec::new();
+        if removed.iter().any(|filter| topic::is_shared(filter)) {
+            self.outbound.delete_finished(&mut operations);
+        }
+        for filter in removed.iter().filter(|it| self.outbound.is_stored() || topic::is_shared(it))
+        {
+            operations.extend(self.put_retired(filter));
+            let key = self.link.session.key(&SessionPart::Subscription(filter));
+            operations.push(records::delete(Range::Key(key)));
+        }
+        let unsubscribing = Unsubscribing { removed };
+        if operations.is_empty() {
+            return self.unsubscribed(&unsubscribing, Revision(0), shared);
+        }
+        let weight = weight_of(unsubscribing.removed.iter());
+        self.reserve(Reservation { weight, ..Reservation::default() }, shared);
         self.change(Pending::Unsubscribe(unsubscribing), operations, false, shared);
     }
 
-    pub(super) fn unsubscribed(&mut self, unsubscribing: Unsubscribing, shared: &mut Shared) {
-        for filter in &unsubscribing.removed {
-            self.outbound.subscriptions.remove(filter);
-            shared.subscribers.remove(filter, &self.link.id);
+    /// Completes a part of an UNSUBSCRIBE, which the store has applied at revision `at`.
+    pub(super) fn unsubscribed(&mut self, done: &Unsubscribing, at: Revision, shared: &mut Shared) {
+        for filter in &done.removed {
+            self.outbound.unsubscribe(filter, at, shared);
         }
-        self.finish(1, [Packet::UnsubscribeAck(unsubscribing.ack)], shared);
+        self.unindex(done.removed.iter(), shared);
+        if let Some(QueuedPacket::Unsubscribe(packet)) = self.inbound.front()
+            && packet.topic_filters.len() == self.inbound.unsubscribed.len()
+        {
+            let ack = UnsubscribeAck {
+                packet_id: packet.packet_id,
+                properties: Vec::new(),
+                reason_string: None,
+                status: std::mem::take(&mut self.inbound.unsubscribed),
+            };
+            self.finish(1, [Packet::UnsubscribeAck(ack)], shared);
+        }
     }
+}
+
+/// Returns the weight of a transaction that changes these filters. Each filter can change two keys, and every gateway
+/// must apply them.
+fn weight_of<'a>(filters: impl Iterator<Item = &'a Arc<str>>) -> usize {
+    filters.map(|filter| 2 * Subscriptions::bytes_of(filter)).sum()
 }

@@ -1,14 +1,15 @@
 //! The unacknowledged messages to a device, and their packet ids.
 //!
 //! The packet id of a logged message is derived from its number in the log, so every gateway sends the message with the
-//! same id. All other messages of a stored session use a separate range of ids.
+//! same id. All other messages of a stored session use a separate range of ids. Within that range, the id of an
+//! assigned message is derived from the number of its assignment.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroU16;
 
 use rmqtt_codec::types::QoS;
 
-use crate::core::records::Sent;
+use crate::core::records::{AssignmentId, Sent, Unconfirmed};
 
 /// The maximum number of messages that wait for a device's acknowledgement. The device may request a lower limit.
 pub(super) const IN_FLIGHT_MAX: usize = 128;
@@ -28,11 +29,22 @@ pub(super) enum Awaits {
     Nothing,
 }
 
+/// The origin of a message to a device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Source {
+    /// The message has this number in the log.
+    Log(u64),
+    Assignment(AssignmentId),
+    /// A retained message with this [fingerprint](Unconfirmed).
+    Retained(u64),
+    /// A message from the feed, or one that is no longer known.
+    Other,
+}
+
 #[derive(Clone, Copy, Debug)]
 struct Flight {
     id: NonZeroU16,
-    /// The message's number in the log, or `None` if the message is not from the log.
-    number: Option<u64>,
+    source: Source,
     qos: QoS,
     awaits: Awaits,
 }
@@ -46,6 +58,8 @@ pub(super) struct Window {
     /// The logged QoS 2 messages whose delivery an earlier connection did not complete, and that this connection has
     /// not resumed yet.
     resumed: BTreeMap<u64, Sent>,
+    /// The retained QoS 2 messages for which an earlier connection got no PUBREC, and that have not been sent again.
+    unconfirmed: Vec<Unconfirmed>,
     /// The first packet id for messages that are not from the log.
     first_own_id: u16,
     last_own_id: u16,
@@ -62,6 +76,7 @@ impl Window {
             unacknowledged_max: receive_max
                 .map_or(IN_FLIGHT_MAX, |max| IN_FLIGHT_MAX.min(max.get().into())),
             resumed: BTreeMap::new(),
+            unconfirmed: Vec::new(),
             first_own_id: 1,
             last_own_id: u16::MAX,
             first_unstored: None,
@@ -69,22 +84,42 @@ impl Window {
         }
     }
 
-    /// Sets up the window for a stored session. Returns the packet ids of the incomplete retained messages. The caller
-    /// must send a PUBREL for each id, because retained messages cannot be resent.
-    pub(super) fn resume(&mut self, sent: &[Sent]) -> Vec<NonZeroU16> {
+    /// Sets up the window for a stored session.
+    pub(super) fn resume(&mut self, sent: &[Sent], unconfirmed: &[Unconfirmed]) {
         self.first_own_id = LOGGED_IDS + 1;
         self.resumed = sent.iter().filter_map(|it| Some((it.number?, *it))).collect();
-        let retained: Vec<_> =
-            sent.iter().filter(|it| it.number.is_none()).map(|it| it.id).collect();
-        for id in &retained {
-            self.push(Flight {
-                id: *id,
-                number: None,
-                qos: QoS::ExactlyOnce,
-                awaits: Awaits::Complete,
-            });
+        self.unconfirmed = unconfirmed.to_vec();
+        for retained in sent.iter().filter(|it| it.number.is_none()) {
+            if unconfirmed.iter().all(|it| it.id != retained.id) {
+                self.push_released(retained.id);
+            }
         }
-        retained
+    }
+
+    /// Returns the ids that wait for a PUBCOMP. A resumed session starts with a PUBREL for each of them.
+    pub(super) fn released(&self) -> impl Iterator<Item = NonZeroU16> {
+        self.flights.iter().filter(|it| it.awaits == Awaits::Complete).map(|it| it.id)
+    }
+
+    /// Returns whether an earlier connection may have sent this retained message, and got no PUBREC for it.
+    pub(super) fn is_unconfirmed(&self, fingerprint: u64) -> bool {
+        self.unconfirmed.iter().any(|it| it.fingerprint == fingerprint)
+    }
+
+    pub(super) fn has_unconfirmed(&self) -> bool {
+        !self.unconfirmed.is_empty()
+    }
+
+    /// Gives up an unconfirmed message that is no longer retained. The caller must send a PUBREL for the returned id.
+    pub(super) fn release_unconfirmed(&mut self) -> Option<NonZeroU16> {
+        let Unconfirmed { id, .. } = self.unconfirmed.pop()?;
+        self.push_released(id);
+        Some(id)
+    }
+
+    fn push_released(&mut self, id: NonZeroU16) {
+        let awaits = Awaits::Complete;
+        self.push(Flight { id, source: Source::Other, qos: QoS::ExactlyOnce, awaits });
     }
 
     /// Returns the first message that an earlier connection left incomplete.
@@ -92,49 +127,63 @@ impl Window {
         self.resumed.first_key_value().map(|(number, sent)| (*number, *sent))
     }
 
-    pub(super) fn has_room(&self) -> bool {
-        self.unacknowledged < self.unacknowledged_max && self.flights.len() < FLIGHTS_MAX
-    }
-
-    /// Returns whether the packet id for message `number` is available. An id is reused only after the stored position
-    /// has passed the previous message with that id.
-    pub(super) fn is_id_free(&self, number: u64) -> bool {
-        self.first_unstored.is_none_or(|first| number - first < LOGGED_IDS.into())
+    /// Returns whether the window has room for a message, and the message's packet id is available. The id of a logged
+    /// message is reused only after the stored position has passed the previous message with that id.
+    pub(super) fn can_send(&self, source: Source) -> bool {
+        let has_room =
+            self.unacknowledged < self.unacknowledged_max && self.flights.len() < FLIGHTS_MAX;
+        has_room
+            && match source {
+                Source::Log(number) => {
+                    self.first_unstored.is_none_or(|first| number - first < LOGGED_IDS.into())
+                }
+                Source::Assignment(id) => !self.is_in_use(assigned_id(id)),
+                Source::Retained(_) | Source::Other => true,
+            }
     }
 
     /// Notes that a message is sent, and returns its id.
-    pub(super) fn send(&mut self, number: Option<u64>, qos: QoS) -> NonZeroU16 {
+    pub(super) fn send(&mut self, source: Source, qos: QoS) -> NonZeroU16 {
         let awaits = if qos == QoS::ExactlyOnce { Awaits::Received } else { Awaits::Ack };
-        self.open(number, qos, awaits)
+        self.open(source, qos, awaits)
     }
 
     /// Records that a PUBREL is sent for a message from an earlier connection, and returns the message's packet id.
     pub(super) fn release(&mut self, number: u64) -> NonZeroU16 {
-        self.open(Some(number), QoS::ExactlyOnce, Awaits::Complete)
+        self.open(Source::Log(number), QoS::ExactlyOnce, Awaits::Complete)
     }
 
-    fn open(&mut self, number: Option<u64>, qos: QoS, awaits: Awaits) -> NonZeroU16 {
-        let id = match number {
-            Some(number) => {
+    fn open(&mut self, source: Source, qos: QoS, awaits: Awaits) -> NonZeroU16 {
+        let is_same = |it: &Unconfirmed| source == Source::Retained(it.fingerprint);
+        let earlier = self.unconfirmed.iter().position(is_same).filter(|_| qos == QoS::ExactlyOnce);
+        let id = match (source, earlier) {
+            (Source::Log(number), _) => {
                 self.resumed.remove(&number);
                 self.first_unstored.get_or_insert(number);
                 self.last_sent = number;
                 (number.wrapping_sub(1) % u64::from(LOGGED_IDS)) as u16 + 1
             }
-            None => self.next_own_id(),
+            (Source::Assignment(id), _) => assigned_id(id),
+            (_, Some(at)) => self.unconfirmed.remove(at).id.get(),
+            (_, None) => self.next_own_id(),
         };
         let id = NonZeroU16::new(id).expect("both ranges begin above zero");
-        self.push(Flight { id, number, qos, awaits });
+        self.push(Flight { id, source, qos, awaits });
         id
     }
 
     fn next_own_id(&mut self) -> u16 {
         loop {
             self.last_own_id = self.last_own_id.checked_add(1).unwrap_or(self.first_own_id);
-            if self.flights.iter().all(|flight| flight.id.get() != self.last_own_id) {
+            if !self.is_in_use(self.last_own_id) {
                 return self.last_own_id;
             }
         }
+    }
+
+    fn is_in_use(&self, id: u16) -> bool {
+        self.flights.iter().any(|flight| flight.id.get() == id)
+            || self.unconfirmed.iter().any(|it| it.id.get() == id)
     }
 
     fn push(&mut self, flight: Flight) {
@@ -146,35 +195,44 @@ impl Window {
     /// earlier connection that has not been resent yet.
     pub(super) fn awaits(&self, id: NonZeroU16) -> Option<Awaits> {
         let sent = self.flights.iter().find(|flight| flight.id == id).map(|flight| flight.awaits);
-        sent.or_else(|| self.resumed.values().any(|it| it.id == id).then_some(Awaits::Nothing))
+        let is_earlier = || {
+            self.resumed.values().any(|it| it.id == id)
+                || self.unconfirmed.iter().any(|it| it.id == id)
+        };
+        sent.or_else(|| is_earlier().then_some(Awaits::Nothing))
     }
 
-    /// Sets the packet that the in-flight message with this id waits for next.
-    pub(super) fn advance(&mut self, id: NonZeroU16, awaits: Awaits) {
+    /// Sets the packet that the in-flight message with this id waits for next. Returns the message's source.
+    pub(super) fn advance(&mut self, id: NonZeroU16, awaits: Awaits) -> Source {
         let flight = self.flights.iter_mut().find(|flight| flight.id == id);
-        flight.expect("the caller has looked").awaits = awaits;
+        let flight = flight.expect("the caller has looked");
+        flight.awaits = awaits;
+        let source = flight.source;
         if awaits == Awaits::Nothing {
             self.unacknowledged -= 1;
             while self.flights.pop_front_if(|first| first.awaits == Awaits::Nothing).is_some() {}
         }
+        source
+    }
+
+    fn open_flights(&self) -> impl Iterator<Item = &Flight> {
+        self.flights.iter().filter(|flight| flight.awaits != Awaits::Nothing)
     }
 
     /// Returns the first unacknowledged logged message. The stored position must not pass it.
     pub(super) fn first_open(&self) -> Option<u64> {
-        let open = self.flights.iter().filter(|flight| flight.awaits != Awaits::Nothing);
-        open.filter_map(|flight| flight.number).next()
+        self.open_flights().find_map(Flight::number)
     }
 
-    /// Whether a message that is not from the log waits for its acknowledgement.
-    pub(super) fn has_own(&self) -> bool {
-        self.flights
-            .iter()
-            .any(|flight| flight.number.is_none() && flight.awaits != Awaits::Nothing)
+    /// Returns whether a retained message of a stored session waits for its acknowledgement.
+    pub(super) fn has_retained(&self) -> bool {
+        let is_retained = |it: &Flight| matches!(it.source, Source::Retained(_) | Source::Other);
+        self.has_unconfirmed() || self.open_flights().any(is_retained)
     }
 
     /// Returns the QoS 2 messages that a stored session at `position` must remember.
     pub(super) fn sent(&self, position: u64) -> Vec<Sent> {
-        let is_needed = |flight: &&Flight| match flight.number {
+        let is_needed = |flight: &&Flight| match flight.number() {
             Some(number) => number > position,
             None => flight.awaits != Awaits::Nothing,
         };
@@ -182,10 +240,23 @@ impl Window {
             self.flights.iter().filter(|flight| flight.qos == QoS::ExactlyOnce).filter(is_needed);
         let sent = flights.map(|it| Sent {
             id: it.id,
-            number: it.number,
+            number: it.number(),
             is_received: it.awaits != Awaits::Received,
         });
-        sent.chain(self.resumed.values().copied()).collect()
+        let unconfirmed =
+            self.unconfirmed.iter().map(|it| Sent { id: it.id, number: None, is_received: false });
+        sent.chain(self.resumed.values().copied()).chain(unconfirmed).collect()
+    }
+
+    /// Returns the retained QoS 2 messages that have no PUBREC yet.
+    pub(super) fn unconfirmed(&self) -> Vec<Unconfirmed> {
+        let sent = self.flights.iter().filter_map(|flight| match (flight.source, flight.awaits) {
+            (Source::Retained(fingerprint), Awaits::Received) => {
+                Some(Unconfirmed { id: flight.id, fingerprint })
+            }
+            _ => None,
+        });
+        sent.chain(self.unconfirmed.iter().copied()).collect()
     }
 
     /// Records that `position` has been stored.
@@ -194,4 +265,15 @@ impl Window {
             self.first_unstored = (self.last_sent > position).then_some(position + 1);
         }
     }
+}
+
+impl Flight {
+    /// Returns the message's number in the log, unless the message has another source.
+    fn number(&self) -> Option<u64> {
+        if let Source::Log(number) = self.source { Some(number) } else { None }
+    }
+}
+
+fn assigned_id(id: AssignmentId) -> u16 {
+    LOGGED_IDS + 1 + (id.number % u64::from(u16::MAX - LOGGED_IDS)) as u16
 }

@@ -4,7 +4,9 @@ use quorate_protocol::command::KeyChange;
 use quorate_protocol::exact;
 use rmqtt_codec::v5::Packet;
 
-use crate::core::records::{Head, ParsedKey, Progress, Sent, SessionPart, SessionRecord};
+use crate::core::records::{
+    Assignment, Head, ParsedKey, Progress, Sent, SessionPart, SessionRecord,
+};
 
 pub(super) fn packet(packet: &Packet) -> String {
     let ack = |name, id, code: u8, reason: String| match code {
@@ -55,6 +57,11 @@ pub(super) fn change(change: &KeyChange) -> Option<String> {
         Some(ParsedKey::Prefix) => return None,
         Some(ParsedKey::Router) => ("router".to_owned(), None),
         Some(ParsedKey::Logged(number)) => (format!("log {number}"), None),
+        Some(ParsedKey::Assigned(id)) => {
+            let assignment = bytes.and_then(exact::decode::<Assignment>);
+            let member = assignment.map(|it| format!(" to {}", it.member.client_id()));
+            (format!("assignment {} of {}", id.number, id.message), member)
+        }
         Some(ParsedKey::Session(id, part)) => {
             let id = format!("{id:?}");
             let id = id.trim_start_matches('/');
@@ -62,6 +69,9 @@ pub(super) fn change(change: &KeyChange) -> Option<String> {
                 SessionPart::Online => (format!("online {id}"), None),
                 SessionPart::Record => (format!("record {id}"), bytes.and_then(record)),
                 SessionPart::Progress => (format!("progress {id}"), bytes.and_then(progress)),
+                SessionPart::Lost => (format!("lost {id}"), None),
+                SessionPart::Retired(_, filter) => (format!("retired {id} {filter}"), None),
+                SessionPart::Unconfirmed => (format!("unconfirmed {id}"), None),
                 SessionPart::Subscription(filter) => (format!("subscription {id} {filter}"), None),
             }
         }

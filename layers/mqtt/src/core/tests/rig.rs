@@ -17,16 +17,21 @@ use rmqtt_codec::v5::Packet;
 
 use super::print;
 use crate::core::{
-    Broker, Call, Caller, Clock, ConnectionId, Counts, Effect, Failure, Input, LogLimits, Mirror,
+    Broker, Call, Caller, Clock, ConnectionId, Counts, Effect, Failure, Input, Limits, Mirror,
     Reply, Request, records,
 };
 
 pub(super) const PREFIX: &str = "mqtt/";
 
+pub(super) const LIMITS: Limits =
+    Limits { log_bytes_max: 1 << 30, log_keep: Millis(1 << 30), user_bytes_max: 1 << 30 };
+
 #[derive(Default)]
 pub(super) struct Rig {
     pub(super) store: Store,
     pub(super) is_full: bool,
+    /// The number of pages of retained messages that have been read.
+    pub(super) reads: usize,
     now_ms: u64,
     pub(super) gateways: BTreeMap<String, Gateway>,
     /// The most recent lease of each gateway.
@@ -74,8 +79,7 @@ impl Rig {
         let page = self.get(Get::system(records::all_keys())).unwrap();
         let mirror = Mirror::load(PREFIX.to_owned(), &page.items, self.store.revision());
         let position = WatchPosition { revision: mirror.revision(), changes: 0 };
-        let limits = LogLimits { bytes_max: 1 << 30, keep: Millis(1 << 30) };
-        let broker = Broker::new(NodeId(1), lease, mirror, limits, Counts::default());
+        let broker = Broker::new(NodeId(1), lease, mirror, LIMITS, Counts::default());
         let gateway = Gateway { broker, position, held: BTreeSet::new(), calls: Vec::new() };
         self.gateways.insert(name.to_owned(), gateway);
         self.leases.insert(name.to_owned(), lease);
@@ -110,24 +114,27 @@ impl Rig {
 
     /// Runs until nothing is left to do.
     pub(super) fn settle(&mut self) {
-        for _ in 0..1_000 {
-            let mut steps = 0;
-            for name in self.gateways.keys().cloned().collect::<Vec<_>>() {
-                steps += self.advance(&name) + self.answer_calls(&name) + self.feed(&name);
-            }
-            if steps == 0 {
+        for _ in 0..100_000 {
+            if self.step() == 0 {
                 return;
             }
         }
         panic!("the brokers do not come to rest");
     }
 
-    /// Advances a gateway's broker. Returns the number of effects.
+    /// Runs one step of each broker, with its calls and its feed. Returns zero if nothing happened.
+    pub(super) fn step(&mut self) -> usize {
+        let names: Vec<_> = self.gateways.keys().cloned().collect();
+        names.iter().map(|it| self.advance(it) + self.answer_calls(it) + self.feed(it)).sum()
+    }
+
+    /// Advances a gateway's broker. Returns the number of effects, plus one if the broker has more work.
     fn advance(&mut self, name: &str) -> usize {
         let clock = self.clock();
         let gateway = self.gateways.get_mut(name).unwrap();
         let effects = gateway.broker.advance(clock);
-        let count = effects.len();
+        let has_work = gateway.broker.next_timer().is_some_and(|at| at <= clock.now);
+        let count = effects.len() + usize::from(has_work);
         for effect in effects {
             let (id, text) = match effect {
                 Effect::Call(Call { caller, request }) => {
@@ -135,6 +142,10 @@ impl Rig {
                     continue;
                 }
                 Effect::Resume(_) => continue,
+                Effect::Audit(_, text) => {
+                    self.output.push(format!("{name}: {text}"));
+                    continue;
+                }
                 Effect::Send(id, packet) => (id, print::packet(&packet)),
                 Effect::Close(id) => (id, "closed".to_owned()),
                 Effect::Abort(id) => (id, "aborted".to_owned()),
@@ -153,7 +164,7 @@ impl Rig {
         let Gateway { calls, held, .. } = self.gateways.get_mut(name).unwrap();
         let kind = |caller: &Option<Caller>| match caller {
             Some(Caller::Router | Caller::Offline { .. }) => Held::Router,
-            Some(Caller::Retained(_)) => Held::Reads,
+            Some(Caller::Retained(..)) => Held::Reads,
             _ => Held::Calls,
         };
         let due: Vec<_> = calls.extract_if(.., |(it, _)| !held.contains(&kind(it))).collect();
@@ -177,8 +188,8 @@ impl Rig {
     /// Feeds the new changes to a gateway. Returns 1 if there were any.
     fn feed(&mut self, name: &str) -> usize {
         let gateway = self.gateways.get_mut(name).unwrap();
-        if gateway.held.contains(&Held::Feed) || gateway.position.revision == self.store.revision()
-        {
+        let is_held = gateway.held.contains(&Held::Feed) || gateway.broker.has_changes();
+        if is_held || gateway.position.revision == self.store.revision() {
             return 0;
         }
         let watched = (&Range::prefix(&PREFIX.into()), WatchScope::Layers);
@@ -207,7 +218,10 @@ impl Rig {
         let (who, command) = match request {
             Request::Change { who, txn, needs_room } => (who, Command::Layer { txn, needs_room }),
             Request::Revision => return Ok(Reply::Done { revision, succeeded: true }),
-            Request::Read(get) => return self.get(get).map(Reply::Page),
+            Request::Read(get) => {
+                self.reads += 1;
+                return self.get(get).map(Reply::Page);
+            }
             Request::Rights(users) => {
                 let rights = users.iter().map(|who| self.store.rights(who)).collect();
                 return Ok(Reply::Rights(RightsReply { revision, rights }));
@@ -225,6 +239,7 @@ impl Rig {
                 Answer::Txn(it) => {
                     Ok(Reply::Done { revision: it.revision, succeeded: it.succeeded })
                 }
+                Answer::Failed(CommandError::Limit(_)) => Err(Failure::OverQuota),
                 _ => Err(Failure::Unavailable),
             },
             other => panic!("an entry without a token was answered with {other:?}"),

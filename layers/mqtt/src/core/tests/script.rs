@@ -18,9 +18,9 @@ use rmqtt_codec::v5::{
     Subscribe, SubscriptionOptions, Unsubscribe,
 };
 
-use super::rig::{Device, Held, PREFIX, Rig};
+use super::rig::{Device, Held, LIMITS, PREFIX, Rig};
 use crate::core::records::{self, Head};
-use crate::core::{ConnectionId, Dropped, Failure, Hello, Input, LogLimits, UserLimits, Version};
+use crate::core::{ConnectionId, Dropped, Failure, Hello, Input, Limits, UserLimits, Version};
 
 const PASSWORD: Option<Password> =
     Some(Password { salt: ClusterId(1), hash: PasswordHash([0; 32]) });
@@ -54,17 +54,19 @@ impl Runner for Rig {
 }
 
 impl Rig {
-    /// `connect NAME GATEWAY [id=] [user=] [v3=] [expiry=] [clean=] [window=] [will=TOPIC [delay=]]`. The will message
-    /// always has the retain flag.
+    /// `connect NAME GATEWAY [id=] [user=] [v3=] [expiry=] [clean=] [window=] [will=TOPIC [delay=] [times=]]
+    /// [packet_max=] [connections=] [sessions=] [subscriptions=] [before_upgrade=]`. The will message always has the
+    /// retain flag.
     fn connect(&mut self, args: &mut Args<'_>) -> ScriptResult<()> {
         let name: String = args.take()?;
         let gateway: String = args.take()?;
         let will_delay_interval_sec = args.key("delay")?;
+        let times = args.key("times")?.unwrap_or(1);
         let last_will = args.text("will").map(|topic| LastWill {
             qos: QoS::AtLeastOnce,
             retain: true,
             topic: topic.into(),
-            message: format!("{name} is gone").into(),
+            message: format!("{name} is gone").repeat(times).into(),
             will_delay_interval_sec,
             correlation_data: None,
             message_expiry_interval: None,
@@ -78,6 +80,7 @@ impl Rig {
             clean_start: args.flag("clean"),
             session_expiry_interval_secs: args.key("expiry")?.unwrap_or(0),
             receive_max: args.key("window")?,
+            max_packet_size: args.key("packet_max")?,
             last_will,
             ..Connect::default()
         };
@@ -87,8 +90,13 @@ impl Rig {
         });
         let version = if args.flag("v3") { Version::V3 } else { Version::V5 };
         let address = ([127, 0, 0, 1], 1).into();
-        let limits = UserLimits::default();
-        let hello = Hello { who, address, version, connect, limits, is_upgraded: true };
+        let limits = UserLimits {
+            connections: args.key("connections")?,
+            sessions: args.key("sessions")?,
+            subscriptions: args.key("subscriptions")?,
+        };
+        let is_upgraded = !args.flag("before_upgrade");
+        let hello = Hello { who, address, version, connect, limits, is_upgraded };
         let id = ConnectionId(self.devices.len() as u64);
         self.give(&gateway, Input::Connected(id, Box::new(hello)));
         self.devices.push(Device { name, gateway, is_stalled: false });
@@ -185,9 +193,12 @@ impl Rig {
                 }
             }
             ("limits", Some(_)) => {
-                let bytes_max = args.key("bytes")?.unwrap_or(1 << 30);
-                let keep = Millis(args.key("keep")?.unwrap_or(1 << 30));
-                self.give(&name, Input::Limits(LogLimits { bytes_max, keep }));
+                let limits = Limits {
+                    log_bytes_max: args.key("bytes")?.unwrap_or(LIMITS.log_bytes_max),
+                    log_keep: args.key("keep")?.map_or(LIMITS.log_keep, Millis),
+                    user_bytes_max: args.key("user_bytes")?.unwrap_or(LIMITS.user_bytes_max),
+                };
+                self.give(&name, Input::Limits(limits));
             }
             // Pretend that this many messages for other sessions have passed through the log.
             ("skip_numbers", Some(gateway)) => {
@@ -245,6 +256,15 @@ impl Rig {
             "disallow" => {
                 let role = args.take_as(user_name)?;
                 Command::Access(vec![AccessChange::Disallow { role, keys: topics(args.take()?) }])
+            }
+            // `quota START BYTES`: limits the retained messages of the topics that start with `START`.
+            "quota" => {
+                self.command(Command::RaiseRules { to: 2 });
+                let prefix = format!("{PREFIX}{}", args.take::<String>()?);
+                Command::Access(vec![AccessChange::SetQuota {
+                    prefix,
+                    bytes_max: Some(args.take()?),
+                }])
             }
             "password" => {
                 let user = args.take_as(user_name)?;
