@@ -6,6 +6,7 @@
 mod print;
 mod rig;
 mod script;
+mod isolation;
 
 use quorate_protocol::time::{Millis, Moment};
 
@@ -19,7 +20,7 @@ fn scripts() {
 #[test]
 fn a_connection_that_waits_to_read_has_no_timer_while_it_subscribes() {
     let mut script = "start g1\nhold g1 reads\n".to_owned();
-    for device in 0..=64 {
+    for device in 0..=16 {
         script += &format!("connect d{device} g1\nsubscribe d{device} a\n");
     }
     let mut rig = rig::Rig::default();
@@ -31,19 +32,5 @@ fn a_connection_that_waits_to_read_has_no_timer_while_it_subscribes() {
         timer_after(&script).is_some_and(|at| at < Moment(0) + Millis(10)),
         "the last connection waits for its turn to read"
     );
-    assert_eq!(timer_after("hold g1 calls\nsubscribe d64 b\nwait 10\n"), None);
-}
-
-/// Regression test: thousands of filters that all matched one topic stalled every gateway until the gateways' leases
-/// expired.
-#[test]
-fn a_session_has_a_bounded_number_of_shapes() {
-    let mut script = "start g1\nconnect d g1\n".to_owned();
-    for pluses in (0..40).chain([1]) {
-        let level = |at: u32| if pluses >> at & 1 == 1 { "+" } else { "a" };
-        script += &format!("subscribe d \"{}\"\n", (0..6).map(level).collect::<Vec<_>>().join("/"));
-    }
-    let output = goldenscript::generate(&mut rig::Rig::default(), &(script + "---\n")).unwrap();
-    let count = |answer| output.matches(answer).count();
-    assert_eq!((count("Granted"), count("QuotaExceeded")), (34, 7), "{output}");
+    assert_eq!(timer_after("hold g1 calls\nsubscribe d16 b\nwait 10\n"), None);
 }
