@@ -1,6 +1,6 @@
 //! The parameters of a run, drawn from its seed. Times are in milliseconds.
 
-use quorate_mqtt::core::{LogLimits, Version};
+use quorate_mqtt::core::{Limits, TURN_NS, Version};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::Millis;
 use rmqtt_codec::types::QoS;
@@ -26,6 +26,12 @@ pub(super) const RETAINED: [(&str, QoS); 5] = [
 ];
 
 pub(super) const FILTERS: [&str; 7] = ["#", "a/#", "b/+", "+/x", "a/r1", "+/r2", "status/+"];
+
+/// The shared subscriptions. A device uses the position in this list, plus one, as the subscription identifier.
+pub(super) const GROUPS: [&str; 3] = ["$share/g/a/#", "$share/h/a/x", "$share/g/b/+"];
+
+/// A limit that no run reaches.
+pub(super) const UNLIMITED: usize = 1 << 30;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
@@ -77,6 +83,8 @@ pub(super) struct Traits {
     pub(super) will_delay_s: u32,
     /// The MQTT Receive Maximum, or zero for no limit.
     pub(super) receive_max: u16,
+    /// Whether the device joins and leaves shared subscriptions.
+    pub(super) shares: bool,
     /// Whether the device disconnects permanently when the faults end.
     pub(super) dies: bool,
 }
@@ -98,20 +106,27 @@ pub(super) struct Plan {
     pub(super) skew_ms: u64,
     /// The padding added to payloads. Long payloads fill up socket buffers and result pages.
     pub(super) padding_bytes: usize,
-    pub(super) limits: LogLimits,
+    pub(super) limits: Limits,
+    /// The length of a broker's turn. Short turns interrupt every long operation.
+    pub(super) turn_ns: u64,
 }
 
 impl Plan {
     pub(super) fn new(rng: &mut SeededRng) -> Self {
         let faults = Fault::ALL.into_iter().filter(|(_, _, percent)| rng.percent(*percent));
         let faults = faults.map(|(fault, name, _)| (fault, name)).collect();
-        let limits = match rng.below(10) {
-            0 => LogLimits { bytes_max: 8 << 10, keep: Millis(1 << 30) },
-            1 => LogLimits { bytes_max: 1 << 30, keep: Millis(2_000) },
-            _ => LogLimits { bytes_max: 1 << 30, keep: Millis(1 << 30) },
+        let limits = Limits {
+            log_bytes_max: if rng.percent(25) {
+                rng.one_of(&[8 << 10, 64 << 10])
+            } else {
+                UNLIMITED
+            },
+            log_keep: Millis(if rng.percent(10) { 2_000 } else { UNLIMITED as u64 }),
+            user_bytes_max: UNLIMITED,
         };
+        let has_groups = rng.percent(50);
         Self {
-            devices: (0..rng.between(2, 5)).map(|_| Traits::new(rng)).collect(),
+            devices: (0..rng.between(2, 5)).map(|_| Traits::new(rng, has_groups)).collect(),
             faults,
             busy_ms: rng.between(3_000, 12_000),
             fault_pause_ms: rng.one_of(&[200, 600, 2_000]),
@@ -122,6 +137,7 @@ impl Plan {
             skew_ms: rng.one_of(&[0, 100, 1_500]),
             padding_bytes: rng.one_of(&[0, 0, 0, 0, 12 << 10]),
             limits,
+            turn_ns: rng.one_of(&[1, 1_000, 5_000, TURN_NS, TURN_NS]),
         }
     }
 
@@ -131,20 +147,23 @@ impl Plan {
 }
 
 impl Traits {
-    fn new(rng: &mut SeededRng) -> Self {
+    fn new(rng: &mut SeededRng, has_groups: bool) -> Self {
         let kind = rng.one_of(&[Kind::Stored, Kind::Stored, Kind::Passing, Kind::Fickle]);
         let is_v5 = kind == Kind::Fickle || rng.percent(60);
         let reliable = [QoS::AtLeastOnce, QoS::ExactlyOnce];
         // A `Fickle` device does not use QoS 2 for its status. It could reuse a packet id that its session still holds,
         // which would lose the message.
         let status_qos = if kind == Kind::Fickle { reliable[0] } else { rng.one_of(&reliable) };
+        let qos = if rng.percent(10) { QoS::AtMostOnce } else { rng.one_of(&reliable) };
         Self {
             kind,
             version: if is_v5 { Version::V5 } else { Version::V3 },
-            qos: if rng.percent(10) { QoS::AtMostOnce } else { rng.one_of(&reliable) },
+            qos,
             status_qos: rng.percent(80).then_some(status_qos),
             will_delay_s: if is_v5 { rng.one_of(&[0, 0, 1, 4]) } else { 0 },
             receive_max: if is_v5 { rng.one_of(&[0, 1, 3]) } else { 0 },
+            // The checkers recognize a shared message by its subscription identifier, which needs MQTT 5.
+            shares: has_groups && is_v5 && qos != QoS::AtMostOnce,
             dies: kind != Kind::Stored && rng.percent(40),
         }
     }

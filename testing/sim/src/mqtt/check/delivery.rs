@@ -1,6 +1,6 @@
 //! Checks that every acknowledged message is in the store, and that every message in the store reaches each subscriber.
-//! If the message log drops a message because of its size or age limit, or the router misses history, the log's head
-//! record must report the loss.
+//! If the message log drops a message because of its size or age limit, the loss must be recorded for each session that
+//! misses it. If the router misses history, the log's head record must report that.
 
 use quorate_mqtt::core::records::Head;
 
@@ -14,8 +14,15 @@ pub(super) fn acknowledged(history: &History, device: usize, name: &str) -> Verd
     Err(format!("{name} was acknowledged to d{device}, and is not in the store"))
 }
 
+pub(super) fn was_published(history: &History, name: &str, topic: &str) -> Verdict {
+    if history.indexes(name).iter().any(|index| history.commits[*index].topic == topic) {
+        return Ok(());
+    }
+    Err(format!("{name:?} was delivered on {topic}, but never published there"))
+}
+
 pub(super) fn complete(history: &History) -> Verdict {
-    for (device, seen) in history.online() {
+    for (device, seen) in history.online().filter(|(_, seen)| !seen.has_reported_loss) {
         for commit in history.commits.iter().filter(|it| it.revision > seen.user_changed) {
             let is_due = seen.sure_of(commit).any(|it| it.at < commit.revision);
             if is_due && !commit.name.is_empty() && !seen.received.contains_key(&commit.name) {

@@ -1,6 +1,6 @@
 //! The record of a run that the checkers work from.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_mqtt::core::message::Meta;
 use quorate_mqtt::core::records::{Online, ParsedKey, SessionPart};
@@ -11,7 +11,7 @@ use quorate_protocol::ids::Revision;
 use quorate_protocol::time::Timestamp;
 use rmqtt_codec::types::QoS;
 
-use crate::mqtt::plan::{Fault, PREFIX, Plan, Traits};
+use crate::mqtt::plan::{Fault, GROUPS, PREFIX, Plan, Traits, UNLIMITED};
 
 pub(crate) struct History {
     /// All messages, in the order of the store.
@@ -25,6 +25,7 @@ pub(crate) struct History {
     pub(crate) devices: Vec<Seen>,
     /// The connections, by socket id.
     pub(crate) connections: BTreeMap<u64, Connection>,
+    pub(super) groups: [Group; GROUPS.len()],
     pub(super) skew_ms: u64,
     pub(super) may_be_full: bool,
     pub(super) may_cut: bool,
@@ -59,6 +60,8 @@ pub(crate) struct Seen {
     /// The lowest index in `commits` that the next newly delivered message is allowed to have. The first element is for
     /// QoS 0, and the second for QoS 1 and 2.
     pub(super) next_index: [usize; 2],
+    /// Whether the broker admits that this device may have lost messages. Set at the end of the run.
+    pub(super) has_reported_loss: bool,
     /// The socket of the device's last CONNECT that the store has applied.
     pub(super) newest: Option<u64>,
 }
@@ -81,6 +84,29 @@ pub(crate) struct Connection {
     pub(crate) has_said_goodbye: bool,
 }
 
+/// The checkers' record of one group.
+#[derive(Default)]
+pub(super) struct Group {
+    pub(super) members: BTreeSet<usize>,
+    /// The group has had a member since this revision.
+    pub(super) since: Revision,
+    /// The number of times that members have received each message.
+    pub(super) received: BTreeMap<String, usize>,
+}
+
+impl Group {
+    fn set_member(&mut self, device: usize, is_member: bool, revision: Revision) {
+        if self.members.is_empty() {
+            self.since = revision;
+        }
+        if is_member {
+            self.members.insert(device)
+        } else {
+            self.members.remove(&device)
+        };
+    }
+}
+
 impl History {
     pub(super) fn new(plan: &Plan) -> Self {
         let seen = |traits: &Traits| Seen {
@@ -94,6 +120,7 @@ impl History {
             received: BTreeMap::new(),
             last_values: BTreeMap::new(),
             next_index: [0; 2],
+            has_reported_loss: false,
             newest: None,
         };
         Self {
@@ -103,18 +130,24 @@ impl History {
             authors: BTreeMap::new(),
             devices: plan.devices.iter().map(seen).collect(),
             connections: BTreeMap::new(),
+            groups: Default::default(),
             skew_ms: plan.skew_ms,
             may_be_full: plan.has(Fault::FillStore),
-            may_cut: plan.limits.bytes_max.min(plan.limits.keep.0) < 1 << 30,
+            may_cut: plan.limits.log_bytes_max.min(plan.limits.log_keep.0 as usize) < UNLIMITED,
             may_shrink: plan.has(Fault::Shrink),
         }
     }
 
     /// Records a change in the store. Returns the message's name if the change is a named message.
     pub(super) fn note_change(&mut self, change: &KeyChange, by_lease: bool) -> Option<String> {
-        if let Some(ParsedKey::Session(id, SessionPart::Online)) = ParsedKey::of(&change.key) {
+        if let Some(ParsedKey::Session(id, part)) = ParsedKey::of(&change.key) {
             let device = id.client_id()[1..].parse().expect("a client id is a letter and a number");
-            self.note_online(device, change, by_lease);
+            if part == SessionPart::Online {
+                self.note_online(device, change, by_lease);
+            }
+            if let Some(at) = GROUPS.iter().position(|it| part == SessionPart::Subscription(it)) {
+                self.groups[at].set_member(device, change.item.is_some(), change.revision);
+            }
         }
         let topic = topic::of_key(PREFIX, &change.key)?.to_owned();
         let name = change.item.as_ref().map(|it| name_of(it.value.as_bytes())).unwrap_or_default();

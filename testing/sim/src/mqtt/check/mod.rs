@@ -4,7 +4,7 @@
 //! Each non-empty payload starts with a message name that is unique in the run.
 //!
 //! * `history`: the record of the run.
-//! * `delivery`, `order`, `once`, `retained`, `wills`, `permissions`, `rest`: one guarantee each.
+//! * `delivery`, `order`, `once`, `retained`, `wills`, `permissions`, `groups`, `rest`: one guarantee each.
 
 mod history;
 mod delivery;
@@ -13,16 +13,19 @@ mod once;
 mod retained;
 mod wills;
 mod permissions;
+mod groups;
 mod rest;
 
 use quorate_mqtt::core::Mirror;
+use quorate_mqtt::core::records::SessionId;
 use quorate_protocol::command::KeyChange;
 use rmqtt_codec::types::Publish;
 
 pub(super) use self::history::{History, Subscribed, name_of, will_name};
-use super::cluster::Cluster;
+use super::cluster::{Cluster, user};
 use super::plan::{PREFIX, Plan};
 use crate::check::Violation;
+use crate::figures::Figures;
 
 /// The result of a check. `Err` describes the violation.
 type Verdict = Result<(), String>;
@@ -62,6 +65,12 @@ impl Checks {
     pub(super) fn delivered(&mut self, device: usize, publish: &Publish) {
         let name = name_of(&publish.payload);
         self.judge("rights", permissions::delivered(&self.history, device, &name, &publish.topic));
+        self.judge("delivery", delivery::was_published(&self.history, &name, &publish.topic));
+        if let Some(id) = publish.properties.as_ref().and_then(|it| it.subscription_ids.first()) {
+            let group = id.get() as usize - 1;
+            let verdict = groups::delivered(&mut self.history, group, &name, publish.qos);
+            return self.judge("groups", verdict);
+        }
         if !publish.retain && !name.is_empty() {
             self.judge("once", once::delivered(&self.history, device, &name, publish.qos));
             let verdict = order::delivered(&mut self.history, device, &name, publish.qos);
@@ -71,20 +80,28 @@ impl Checks {
         self.history.devices[device].last_values.insert(publish.topic.to_string(), name);
     }
 
-    /// Checks the final state, long after the faults and all publishing have stopped. Returns whether the broker
-    /// reports that it has lost messages.
-    pub(super) fn at_rest(&mut self, cluster: &Cluster) -> bool {
+    /// Checks the final state, long after the faults and all publishing have stopped.
+    pub(super) fn at_rest(&mut self, cluster: &Cluster, figures: &mut Figures) {
         let items = cluster.records();
         let state = Mirror::load(PREFIX.to_owned(), &items, cluster.store.revision());
         let head = state.head().copied().unwrap_or_default();
-        let admits_loss = head.cut > 0 || head.gaps > 0;
+        for (device, seen) in self.history.devices.iter_mut().enumerate() {
+            let user = user(device);
+            let session = state.session(&SessionId::new(Some(&user), user.as_str()));
+            seen.has_reported_loss = head.gaps > 0 || session.is_some_and(|it| it.lost.is_some());
+        }
         self.judge("delivery", delivery::loss_has_a_cause(&self.history, &head));
-        if !admits_loss {
-            self.judge("delivery", delivery::complete(&self.history));
-            self.judge("retained", retained::current(&self.history));
+        self.judge("delivery", delivery::complete(&self.history));
+        self.judge("retained", retained::current(&self.history));
+        if head.cut > 0 || head.gaps > 0 {
+            figures.count("run with a reported loss");
+        } else {
+            match groups::complete(&self.history) {
+                Ok(due) => (0..due).for_each(|_| figures.count("message due for a group")),
+                Err(what) => self.judge("groups", Err(what)),
+            }
         }
         self.judge("wills", wills::complete(&self.history));
         self.judge("rest", rest::nothing_is_left(&self.history, &state));
-        admits_loss
     }
 }

@@ -4,7 +4,7 @@ use super::Verdict;
 use super::history::History;
 
 pub(super) fn current(history: &History) -> Verdict {
-    for (device, seen) in history.online() {
+    for (device, seen) in history.online().filter(|(_, seen)| !seen.has_reported_loss) {
         for (topic, index) in &history.retained {
             let commit = &history.commits[*index];
             // A subscriber is not notified of a removal that preceded its subscription.

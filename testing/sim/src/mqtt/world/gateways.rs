@@ -62,7 +62,8 @@ impl World {
         let mirror = Mirror::load(PREFIX.to_owned(), &self.cluster.records(), revision);
         let position = WatchPosition { revision: mirror.revision(), changes: 0 };
         let node = NodeId(gateway as u32 + 1);
-        let broker = Broker::new(node, lease, mirror, self.plan.limits, Counts::default());
+        let broker = Broker::new(node, lease, mirror, self.plan.limits, Counts::default())
+            .with_turn(self.plan.turn_ns);
         let begin_ms = BEGIN_MS - self.plan.skew_ms + self.rng.between(0, 2 * self.plan.skew_ms);
         let run = Run { gateway, lease };
         self.log(|| format!("g{gateway} starts with lease {lease} at {revision}"));
@@ -134,7 +135,7 @@ impl World {
                 Effect::Send(id, packet) => self.write_to_device(id.0, Some(packet)),
                 Effect::Close(id) => self.write_to_device(id.0, None),
                 Effect::Abort(id) => self.break_socket(id.0),
-                Effect::Resume(_) => {}
+                Effect::Resume(_) | Effect::Audit(..) => {}
             }
         }
     }
@@ -179,6 +180,9 @@ impl World {
     }
 
     pub(super) fn poll(&mut self, run: Run) {
+        if self.running(run).is_some_and(|it| it.broker.has_changes()) {
+            return self.after(2, Event::Poll(run));
+        }
         let is_cut = self.plan.cuts_revisions && self.rng.percent(50);
         let bytes_max = if is_cut { self.rng.one_of(&[1, 100, 400]) } else { usize::MAX };
         let Some(position) = self.running(run).map(|it| it.position) else { return };

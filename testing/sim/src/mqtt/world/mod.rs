@@ -180,9 +180,7 @@ impl World {
         let alive = self.devices.iter().filter(|device| !device.traits.dies);
         let open_work = alive.filter_map(Device::open_work).next();
         self.checks.judge("rest", open_work.map_or(Ok(()), Err));
-        if self.checks.at_rest(&self.cluster) {
-            self.figures.count("run with a reported loss");
-        }
+        self.checks.at_rest(&self.cluster, &mut self.figures);
         let gauges = || self.gateways.iter().filter_map(Gateway::gauges);
         let connections: usize = gauges().map(|it| it.connections).sum();
         let verdict = if self.cluster.store.revision() != settled {
