@@ -115,7 +115,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "Queued MQTT messages were dropped before devices received them."
-          action: "`quorate device list` shows which devices may have lost messages. Raise the setting mqtt_log_bytes or mqtt_log_keep."
+          action: "`quorate device list` shows which devices may have lost messages. Remove unused sessions with `quorate device forget`, or raise the setting mqtt_log_bytes or mqtt_log_keep."
       - alert: QuorateMqttGap
         expr: max(delta(quorate_mqtt_gaps_total[15m])) > 0
         labels: { severity: critical }
