@@ -2,8 +2,7 @@
 
 use std::path::Path;
 
-use quorate_harness::{Detached, is_installed, quorate, stderr, stdout};
-use regex::Regex;
+use quorate_harness::{Detached, is_installed, pids, quorate, stderr, stdout};
 
 /// Each command in the examples, with its expected output.
 pub(crate) fn examples(text: &str) -> Vec<(String, String)> {
@@ -56,23 +55,36 @@ fn the_tutorial_works_as_written() {
     run_page(include_str!("../../../docs/getting-started/tutorial.md"));
 }
 
+/// Returns the current HTTP address of one of the cluster's machines.
+fn http_address(cluster: &Detached) -> String {
+    let of_process = |pid| {
+        let arguments = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
+        arguments.split('\0').skip_while(|it| *it != "--http").nth(1).map(str::to_owned)
+    };
+    pids(cluster.dir()).into_iter().find_map(of_process).expect("no machine has an HTTP port")
+}
+
 #[test]
 fn the_tour_of_the_readme_works_as_written() {
     if !["curl", "python3"].into_iter().all(is_installed) {
         return;
     }
-    let (cluster, said) = Detached::start_and_listen(&["--temporary"]);
-    // The test harness occupies the default ports, so `up` has chosen another HTTP port, and serves no etcd API.
-    let http = Regex::new(r"http://(127\.0\.0\.1:\d+)/v1/").unwrap();
-    let http = &http.captures(&said).unwrap_or_else(|| panic!("no HTTP API in: {said}"))[1];
-    let text = include_str!("../../../README.md").replace("127.0.0.1:4780", http);
-    let mut examples = examples(&text);
+    let cluster = Detached::start(&["--temporary"]);
+    // The clusters of other tests compete for the default HTTP port, and a machine can get another one when it restarts.
+    // This cluster also serves no etcd API, because the test harness occupies the default ports.
+    let with_address = |text: &str| match text.contains("127.0.0.1:4780") {
+        true => text.replace("127.0.0.1:4780", &http_address(&cluster)),
+        false => text.to_owned(),
+    };
+    let text = include_str!("../../../README.md");
+    let mut examples = examples(text);
     examples.retain(|(command, _)| !command.starts_with("etcdctl"));
     assert!(examples.len() > 6);
     for (command, printed) in examples {
-        assert_prints(&cluster, &command, &printed);
+        assert_prints(&cluster, &with_address(&command), &printed);
     }
     let python = text.split("```python\n").nth(1).unwrap().split("```").next().unwrap();
+    let python = with_address(python);
     std::fs::write(cluster.dir().join("example.py"), python).unwrap();
     assert_prints(&cluster, "python3 example.py", "red");
 }
