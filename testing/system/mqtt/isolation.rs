@@ -17,6 +17,9 @@ async fn a_device_cannot_fill_the_store_with_retained_messages_sessions_or_queue
     let mut device = cluster.connect(greedy(persistent("idle"))).await;
     device.subscribe("greedy/queued", QoS::AtLeastOnce).await;
     device.disconnect().await;
+    wait_until("the gateway has the setting", || {
+        lines(&cluster.run_ok(&["status", "--json"]))[0]["mqtt"]["log_bytes_max"] == 4 << 20
+    });
 
     let mut device = cluster.connect(greedy(clean("source"))).await;
     let payload = vec![0; 1 << 20];
