@@ -35,6 +35,9 @@ pub(crate) struct Eviction {
     stage: Stage,
     /// The size that the ranked messages must not exceed in the end.
     target_bytes: usize,
+    /// The last number that the eviction considers: that of the head. The feed can stop within a router's transaction,
+    /// and a message whose assignments have not arrived yet would look unneeded.
+    newest: u64,
     /// Messages published at or before this time are too old.
     too_old: Timestamp,
     /// The size of the messages seen so far for each first topic level.
@@ -119,13 +122,15 @@ impl Eviction {
     /// does not reach its limit again immediately.
     pub(crate) fn new(shared: &Shared) -> Self {
         let limits = shared.limits;
+        let newest = shared.mirror.head().map_or(0, |head| head.last);
         let is_too_large = shared.mirror.log_size().1 > limits.log_bytes_max;
         Self {
             stage: match is_too_large {
-                true => Stage::FindAges(shared.mirror.log.last() + 1),
+                true => Stage::FindAges(newest + 1),
                 false => Stage::ChooseOld(0),
             },
             target_bytes: limits.log_bytes_max / 16 * 15,
+            newest,
             too_old: Timestamp(shared.clock.time.0.saturating_sub(limits.log_keep.0)),
             levels: BTreeMap::new(),
             unranked: BinaryHeap::new(),
@@ -222,7 +227,7 @@ impl Eviction {
 
     fn choose_old(&mut self, after: u64, shared: &Shared) -> Stage {
         match shared.mirror.log.after(after) {
-            Some((number, message)) if message.time <= self.too_old => {
+            Some((number, message)) if message.time <= self.too_old && number <= self.newest => {
                 self.outcome.messages.insert(number, false);
                 Stage::ChooseOld(number)
             }

@@ -2,12 +2,13 @@
 
 use std::num::NonZeroU16;
 
-use quorate_protocol::command::{Command, Operation, Put, Range, Txn};
+use quorate_protocol::command::{Command, Operation, Put, Range, Txn, WatchPosition, WatchScope};
+use quorate_protocol::ids::Revision;
 use rmqtt_codec::types::QoS;
 use rmqtt_codec::v5::{Subscribe, SubscriptionOptions};
 
 use super::rig::Rig;
-use crate::core::{ConnectionId, Request};
+use crate::core::{ConnectionId, Input, Request};
 
 /// Runs script commands, and returns their output.
 fn run(rig: &mut Rig, commands: &str) -> String {
@@ -206,4 +207,24 @@ fn the_wills_of_one_user_neither_flood_the_router_nor_delay_those_of_others() {
     let before_neighbour = output.split_once("other is gone").unwrap().0;
     assert!(before_neighbour.matches("put mqtt/bad").count() < 20);
     assert_eq!(output.matches("put mqtt/bad").count(), 100);
+}
+
+#[test]
+fn an_eviction_waits_for_the_assignments_of_a_message() {
+    let mut rig = Rig::default();
+    run(&mut rig, "start g1\nconnect m g1\nsubscribe m \"$share/g/a\" qos=1\nlimits g1 bytes=100");
+    run(&mut rig, "hold g1 router\nput \"mqtt/a\" 1\nhold g1 feed");
+    let after = WatchPosition { revision: rig.store.revision(), changes: 0 };
+    run(&mut rig, "release g1 router");
+    // The feed delivers the logged message, and stops before its assignment.
+    let watched = (&Range::all(), WatchScope::Layers);
+    let (mut changes, _) = rig.store.changes_after(after, watched, usize::MAX).unwrap();
+    changes.truncate(1);
+    rig.give(
+        "g1",
+        Input::Changes { changes, through: after.revision, access_changed: Revision(0) },
+    );
+    rig.step();
+    let output = run(&mut rig, "release g1 feed");
+    assert!(output.contains("lost m") && output.contains("cut=1"), "{output}");
 }
