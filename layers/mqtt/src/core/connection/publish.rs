@@ -186,7 +186,9 @@ impl Connection {
         match self.inbound.front() {
             _ if batch.count > 1 => self.inbound.singly = batch.count,
             // A full store accepts the delete of a retained message, but not the empty event that comes with it.
-            Some(QueuedPacket::Publish(content, _))
+            // Subscribers get a bare delete with QoS 1. It cannot replace a message of QoS 0, because later messages of
+            // QoS 0 could overtake it.
+            Some(QueuedPacket::Publish(content, Some(_)))
                 if dropped == Dropped::Full
                     && content.is_removal()
                     && !self.inbound.omits_event =>
