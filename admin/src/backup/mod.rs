@@ -15,20 +15,18 @@
 //! the lease's TTL is unknown. A backup that contains leases, quotas or attributes of users has format 2, which release
 //! 1.0 refuses to read.
 
+mod writer;
+mod reader;
+
 use std::collections::BTreeMap;
 use std::fmt;
-use std::io::{self, BufRead};
 use std::time::Duration;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_protocol::access::{AccessChange, Denial, Serial, SystemKey};
-use quorate_protocol::command::{Get, Item, Put, Range};
+use quorate_protocol::command::{Get, Item, Range};
 use quorate_protocol::ids::{LeaseId, Revision, ShardId};
-use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::{LEASES_MAX, Refused};
-use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Millis;
 use quorate_protocol::units::counted;
 use quorate_transport::boxed;
@@ -39,7 +37,10 @@ use quorate_client::Error;
 use quorate_client::router::{Leases, Listing, ReadOptions, Router};
 
 use crate::Operator;
-use crate::json::{item_json, put_from_json, take_bytes, to_json};
+use crate::json::to_json;
+
+pub use reader::{BackupReader, BadBackup};
+pub use writer::BackupWriter;
 
 /// The timeout for reading the settings. It is short because the servers may have no majority.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -131,17 +132,6 @@ pub struct Backup {
     has_all_keys: bool,
     has_users: bool,
     has_settings: bool,
-}
-
-/// Produces the lines of a backup. Call the methods in the order in which they are declared. Calling only
-/// [`keys`](Self::keys) produces an export.
-#[derive(Debug, Default)]
-pub struct BackupWriter {
-    lines: Vec<u8>,
-    keys: u64,
-    expiring: u64,
-    checksum: u32,
-    ttls: Ttls,
 }
 
 /// The time to live of each lease.
@@ -364,251 +354,6 @@ impl Backup {
     #[must_use]
     pub fn expiring(&self) -> u64 {
         self.writer.expiring()
-    }
-}
-
-#[derive(Serialize)]
-struct FirstLine {
-    quorate_backup: u32,
-    #[serde(flatten)]
-    as_of: Json,
-}
-
-#[derive(Serialize)]
-struct SystemLine<'a> {
-    system: &'a str,
-    value_base64: String,
-}
-
-#[derive(Serialize)]
-struct SettingsLine {
-    settings: BTreeMap<&'static str, String>,
-    revoked: Vec<String>,
-}
-
-#[derive(Serialize)]
-struct LastLine {
-    keys: u64,
-    crc32c: String,
-}
-
-impl BackupWriter {
-    /// Writes the first line. `has_new_records` tells whether quotas or attributes will follow.
-    pub fn begin(&mut self, as_of: &AsOf, ttls: Ttls, has_new_records: bool) {
-        let format = if ttls.is_empty() && !has_new_records { 1 } else { 2 };
-        self.ttls = ttls;
-        self.line(&to_json(FirstLine { quorate_backup: format, as_of: as_of.json() }));
-    }
-
-    /// Writes the next keys. Omits keys whose lease was not passed to [`begin`](Self::begin).
-    pub fn keys(&mut self, items: &[Item]) {
-        for item in items {
-            let mut fields = item_json(item, Some(&item.value));
-            match self.ttls.get(&item.lease) {
-                Some(ttl) => fields["ttl_ms"] = ttl.0.into(),
-                None if item.lease == LeaseId::NONE => {}
-                None => {
-                    self.expiring += 1;
-                    continue;
-                }
-            }
-            self.keys += 1;
-            self.line(&fields);
-        }
-    }
-
-    /// Writes the next system keys from [`SystemKey::all`].
-    pub fn users(&mut self, items: &[Item]) {
-        // The state machine version is specific to this cluster, so it is not backed up.
-        for item in items
-            .iter()
-            .filter(|item| SystemKey::of(&item.key) != Some(SystemKey::StateMachineVersion))
-        {
-            let path = String::from_utf8_lossy(&item.key.as_bytes()[Key::SYSTEM_PREFIX.len()..]);
-            let value_base64 = BASE64.encode(item.value.as_bytes());
-            self.line(&to_json(SystemLine { system: &path, value_base64 }));
-        }
-    }
-
-    /// Writes the settings and the revoked certificates.
-    pub fn settings(&mut self, settings: &Settings) {
-        let revoked: Vec<_> = settings.revoked.iter().map(ToString::to_string).collect();
-        // Release 1.0 cannot restore a setting that it does not know.
-        let defaults = Settings::default();
-        let is_needed = |(name, value): &(&str, String)| {
-            Settings::is_in_release_1_0(name) || defaults.get(name).as_ref() != Ok(value)
-        };
-        let settings = settings.iter().filter(is_needed).collect();
-        self.line(&to_json(SettingsLine { settings, revoked }));
-    }
-
-    /// Writes the last line.
-    pub fn end(&mut self) {
-        self.line(&to_json(LastLine { keys: self.keys, crc32c: format!("{:08x}", self.checksum) }));
-    }
-
-    /// Returns the lines written since the last call.
-    pub fn take_lines(&mut self) -> Vec<u8> {
-        std::mem::take(&mut self.lines)
-    }
-
-    /// Returns the number of keys written so far.
-    #[must_use]
-    pub fn key_count(&self) -> u64 {
-        self.keys
-    }
-
-    /// Returns the number of keys that were omitted because they have a lease.
-    #[must_use]
-    pub fn expiring(&self) -> u64 {
-        self.expiring
-    }
-
-    fn line(&mut self, fields: &Json) {
-        let line = format!("{fields}\n");
-        self.checksum = crc32c::crc32c_append(self.checksum, line.as_bytes());
-        self.lines.extend(line.into_bytes());
-    }
-}
-
-/// Reads a backup.
-#[derive(Debug)]
-pub struct BackupReader<R> {
-    from: R,
-    line: u64,
-    checksum: u32,
-    as_of: Option<AsOf>,
-    keys: u64,
-    setup: BackupSetup,
-    ttls: Ttls,
-}
-
-/// The reason why a backup cannot be used.
-#[derive(Debug, thiserror::Error)]
-pub enum BadBackup {
-    /// An I/O error.
-    #[error("cannot be read: {0}")]
-    Unreadable(#[from] io::Error),
-    /// The file is not a backup, or has a newer format.
-    #[error(
-        "is not a backup that this release can read; if a newer release created it, use that release"
-    )]
-    Foreign,
-    /// Lines were changed or lost.
-    #[error(
-        "is damaged: line {line} {why}; use another backup. If you want to edit keys, use `quorate \
-         export`, or delete the first and last lines of the backup"
-    )]
-    Damaged {
-        /// The line number, starting at 1.
-        line: u64,
-        /// The problem with the line.
-        why: &'static str,
-    },
-}
-
-impl<R: BufRead> BackupReader<R> {
-    /// Creates a reader for the backup in `from`.
-    pub fn new(from: R) -> Self {
-        let (setup, ttls) = Default::default();
-        Self { from, line: 0, checksum: 0, as_of: None, keys: 0, setup, ttls }
-    }
-
-    /// Returns the write that restores the next key, or `None` at the end of a complete backup.
-    ///
-    /// # Errors
-    /// Fails if the backup is corrupt or truncated.
-    pub fn next_key(&mut self) -> Result<Option<Put>, BadBackup> {
-        let mut text = Vec::new();
-        loop {
-            text.clear();
-            self.line += 1;
-            let line = self.line;
-            let damaged = |why| BadBackup::Damaged { line, why };
-            if self.from.read_until(b'\n', &mut text)? == 0 {
-                return Err(damaged("is missing"));
-            }
-            let fields: Json = serde_json::from_slice(&text).map_err(|_| match line {
-                1 => BadBackup::Foreign,
-                _ => damaged("is not valid JSON"),
-            })?;
-            if self.as_of.is_none() {
-                let found = AsOf::take(&fields)
-                    .filter(|_| matches!(fields["quorate_backup"].as_u64(), Some(1 | 2)));
-                self.as_of = Some(found.ok_or(BadBackup::Foreign)?);
-                self.checksum = crc32c::crc32c(&text);
-                continue;
-            }
-            if let Some(checksum) = fields["crc32c"].as_str() {
-                let is_whole = fields["keys"].as_u64() == Some(self.keys)
-                    && checksum == format!("{:08x}", self.checksum);
-                if !is_whole {
-                    return Err(damaged(
-                        "has a checksum or key count that does not match the preceding lines",
-                    ));
-                }
-                // `etcdctl snapshot save` may append empty lines and a second checksum.
-                return match self.from.fill_buf()?.starts_with(b"{") {
-                    true => Err(damaged("is the end of a backup, but another backup follows")),
-                    false => Ok(None),
-                };
-            }
-            self.checksum = crc32c::crc32c_append(self.checksum, &text);
-            if !fields["system"].is_null() || !fields["settings"].is_null() {
-                self.setup.add(&fields).ok_or_else(|| damaged("has invalid users or settings"))?;
-                continue;
-            }
-            self.keys += 1;
-            let put = put_from_json(&fields).ok_or_else(|| damaged("has no key or no value"))?;
-            let Some(lease) = fields["lease"].as_str() else { return Ok(Some(put)) };
-            let lease = lease.parse().ok().zip(fields["ttl_ms"].as_u64());
-            let (lease, ttl) = lease.ok_or_else(|| damaged("has an invalid lease"))?;
-            self.ttls.insert(lease, Millis(ttl));
-            return Ok(Some(Put { lease: Some(lease), ..put }));
-        }
-    }
-
-    /// Returns the leases of the keys read so far.
-    #[must_use]
-    pub fn ttls(&self) -> &Ttls {
-        &self.ttls
-    }
-
-    /// Returns the point in time of the backup. Valid once the first key has been read.
-    #[must_use]
-    pub fn as_of(&self) -> AsOf {
-        self.as_of.clone().unwrap_or(AsOf::Revision(Revision(0)))
-    }
-
-    /// Returns the users and settings. Call this after all keys have been read.
-    #[must_use]
-    pub fn into_setup(self) -> BackupSetup {
-        self.setup
-    }
-
-    /// Returns the number of keys read so far.
-    #[must_use]
-    pub fn keys(&self) -> u64 {
-        self.keys
-    }
-}
-
-impl BackupSetup {
-    /// Adds the contents of one backup line. Returns `None` if the line is invalid.
-    fn add(&mut self, fields: &Json) -> Option<()> {
-        if let Some(path) = fields["system"].as_str() {
-            let key = [Key::SYSTEM_PREFIX, path.as_bytes()].concat().into();
-            self.access
-                .push(AccessChange::Restore { key, value: take_bytes(fields, "value")?.into() });
-            return Some(());
-        }
-        for (name, value) in fields["settings"].as_object()? {
-            self.settings.push((name.clone(), value.as_str()?.to_owned()));
-        }
-        for serial in fields["revoked"].as_array()? {
-            self.revoked.push(serial.as_str()?.parse().ok()?);
-        }
-        Some(())
     }
 }
 
