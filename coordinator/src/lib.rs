@@ -52,7 +52,7 @@ use quorate_protocol::rpc::replica::{Append, Appended, Prepared};
 use quorate_protocol::settings::{Patterns, Settings};
 use quorate_protocol::time::{Millis, Moment};
 use quorate_protocol::view::{Directory, Members, View};
-use quorate_store::Shares;
+use quorate_store::{Shares, Store};
 
 use effect::Effect;
 use event::{EntryApplied, Event, OwnReplica, Sequence};
@@ -473,7 +473,8 @@ impl Core {
         let is_fresh = |stream: &Stream| stream.last_ack.is_some_and(|at| step.now <= at + fresh);
         let live = self.streams.peers.iter().filter(|(_, stream)| is_fresh(stream));
         let positions = live.map(|(node, stream)| (*node, stream.acked.min(self.committed)));
-        let live = Live { claim: self.claim(), positions: positions.collect() };
+        let shard = step.replica.store.and_then(Store::shard_identity);
+        let live = Live { claim: self.claim(), positions: positions.collect(), shard };
         step.effects.push(Effect::AskServer(RegistryRequest::ReportLive { live }));
     }
 
@@ -615,6 +616,12 @@ impl Core {
     #[must_use]
     pub fn me(&self) -> NodeId {
         self.me
+    }
+
+    /// The newest settings that the server has confirmed.
+    #[must_use]
+    pub fn settings(&self) -> &Settings {
+        &self.settings
     }
 
     /// The newest view this coordinator was appointed to.

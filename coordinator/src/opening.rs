@@ -6,13 +6,17 @@
 //!
 //! A new cluster gets the newest state machine version, if all members support it. In a cluster with data, only the
 //! operator raises the version, because no machine can be downgraded to an older release afterwards.
+//!
+//! If the registry belongs to a shard but the state does not, the shard has lost its state. An ordinary cluster would
+//! answer for the keys of all shards, so the coordinator turns the state into that of a suspended shard.
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::command::Command;
+use quorate_protocol::command::{Command, ShardCommand};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Index, NodeId};
 use quorate_protocol::jump;
+use quorate_protocol::shard::ShardIdentity;
 use quorate_protocol::view::{Members, View};
 use quorate_store::Store;
 
@@ -40,6 +44,7 @@ impl Opening {
         &mut self,
         replica: &OwnReplica<'_>,
         (view, barrier): (&View, EntryId),
+        shard: Option<ShardIdentity>,
         may_wait: bool,
     ) -> AfterBarrier {
         let mut commands = Vec::new();
@@ -55,6 +60,14 @@ impl Opening {
         let knows = |node| self.rules_known.get(&node).is_some_and(|known| *known >= to);
         if self.wants_raise(replica) && view.members.iter().all(knows) {
             commands.push(Command::RaiseRules { to });
+        }
+        if let Some((ShardIdentity { id, rules }, store)) = shard.zip(replica.store) {
+            if store.state_machine_version() < rules {
+                commands.push(Command::RaiseRules { to: rules });
+            }
+            if store.shard_id().is_none() {
+                commands.push(ShardCommand::Suspend { id }.into());
+            }
         }
         AfterBarrier::Order(commands)
     }

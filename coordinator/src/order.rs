@@ -145,7 +145,7 @@ impl Orderer {
                     continue;
                 }
             };
-            let QueuedChange { call, author, change: Change { token, command }, bytes, .. } =
+            let QueuedChange { call, author, change: Change { token, command, .. }, bytes, .. } =
                 waiting;
             if batch.capacity() == 0 {
                 // Reserve the space at once, because growing the buffer would copy it.
@@ -305,6 +305,14 @@ fn check_lease_share(author: &Author, store: &Store, state_bytes_max: u64) -> Re
 /// Refuses a command that needs a newer state machine version than the cluster uses, because nodes of an older release
 /// could not decode its entry.
 fn check_version(author: &Author, command: &Command, store: &Store) -> Result<(), Refused> {
+    if let Command::Shard(command) = command
+        && store.state_machine_version() < command.since_version()
+    {
+        return Err(invalid(
+            "this shard command needs state machine version 2; once every machine of this shard \
+             runs the new release, run `quorate upgrade finish` there",
+        ));
+    }
     let changes = if let Command::Access(changes) = command { &changes[..] } else { &[] };
     let of_author = author.who.name().map(Name::since_version);
     let needed =

@@ -344,7 +344,8 @@ impl Core {
         };
         if has_applied_all(self, step) && self.streams.tail == self.barrier {
             let may_wait = step.now < self.progress_at + self.settings.suspect_after_ms;
-            let next = self.opening.next(step.replica, (&self.view, self.barrier), may_wait);
+            let shard = self.settings.shard;
+            let next = self.opening.next(step.replica, (&self.view, self.barrier), shard, may_wait);
             let AfterBarrier::Order(commands) = next else { return };
             if !commands.is_empty() {
                 let batch = self.orderer.of_own(self.barrier, step.replica.time, commands);

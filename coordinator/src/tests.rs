@@ -289,7 +289,7 @@ impl Runner {
         let (call, deadline) = self.request(args)?;
         let command = requests::command(command, args)?;
         let author = Author::of(&self.caller, None);
-        let change = kv::Change { token, command };
+        let change = kv::Change { token, command, shard: None };
         Ok(self.step(Event::Change { call, author, change, deadline }))
     }
 
@@ -343,7 +343,7 @@ impl Runner {
                     }
                 }
                 let answer = LiveReply { settings: self.settings.clone(), nodes, newest };
-                let live = Live { claim, positions: Vec::new() };
+                let live = Live { claim, positions: Vec::new(), shard: None };
                 (Asked::ReportLive { live }, Answer::ReportLive(Ok(answer)))
             }
         };

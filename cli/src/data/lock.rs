@@ -8,7 +8,9 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use quorate_client::router::command::Get;
-use quorate_client::router::{BreakOutcome, Listing, LockQueue, ReadOptions, Router, is_in_queue};
+use quorate_client::router::{
+    BreakOutcome, LOCKS_PREFIX, Listing, LockQueue, ReadOptions, Router, is_in_queue,
+};
 use quorate_client::{Client, Election, Lock, Loss};
 use rustix::process::{
     Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, set_child_subreaper,
@@ -25,8 +27,7 @@ use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{CommandOutput, escaped, json_line, print_data, print_message};
 use quorate_cli_common::signals::Signals;
 
-/// Prefixes of the keys of locks and elections.
-const LOCKS: &str = "locks/";
+/// The prefix of the keys of elections.
 const ELECTIONS: &str = "elections/";
 
 /// The maximum interval between checks of whether the command has exited.
@@ -41,7 +42,7 @@ pub(crate) async fn lock(
     args: args::Lock,
 ) -> Result<Option<CommandOutput>, Failure> {
     let args::Lock { name, key, command, break_lock, lease, common, .. } = args;
-    let (prefix, name) = if key.is_some() { ("", key) } else { (LOCKS, name) };
+    let (prefix, name) = if key.is_some() { ("", key) } else { (LOCKS_PREFIX, name) };
     if args.list {
         return list(client, prefix, name.as_deref(), common.request).await.map(|()| None);
     }

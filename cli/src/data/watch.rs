@@ -52,7 +52,7 @@ async fn range_history(
     part: &ShardListing,
     request: RequestArgs,
 ) -> Result<Option<Revision>, Failure> {
-    let ShardListing { range, client, revision: newest } = part;
+    let ShardListing { range, client, revision: newest, .. } = part;
     // Revision 1 is the empty state, so there are no changes before it.
     let mut changes = Changes::new(client, range.clone(), Revision(1));
     let mut dropped = None;

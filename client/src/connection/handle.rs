@@ -7,7 +7,6 @@ use std::time::Duration;
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::Command;
 use quorate_protocol::entry::Token;
-use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClientId, ClusterId, Index, NodeId, Revision, ShardId};
 use quorate_protocol::rpc::kv::{KvClient, KvRequest, KvResponse, Level, Read};
 use quorate_protocol::seeded::SeededRng;
@@ -39,7 +38,7 @@ pub struct Connection(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    /// Only the shell steps the core. Handles read from it.
+    /// Only the shell steps the core.
     core: Arc<Mutex<Core>>,
     links: Arc<Links>,
     /// Bounded in practice, because each waiting caller has at most two orders in the channel.
@@ -74,13 +73,16 @@ impl Connection {
     /// Starts the shell task. The client id in each token ends with the number `shard`, so that a retry can be routed
     /// to the same shard as the first attempt. Shard zero means the addresses that the user gave.
     fn start(links: Links, shard: ShardId) -> Self {
-        let core = Core::new(Config {
+        let mut core = Core::new(Config {
             given: links.given().to_vec(),
             cluster: Some(links.cluster()).filter(|cluster| *cluster != ClusterId::default()),
             own_node: links.own_node().map(|node| node.address().into()),
             client: ClientId(random() << u16::BITS | u128::from(shard.0)),
             rng: SeededRng::new(random() as u64),
         });
+        if shard != ShardId(0) {
+            core.expect_shard(shard);
+        }
         let core = Arc::new(Mutex::new(core));
         let links = Arc::new(links);
         let (orders, received) = mpsc::unbounded_channel();
@@ -191,8 +193,9 @@ impl Connection {
         self.0.core.lock().revision().max(own.unwrap_or_default())
     }
 
-    pub(crate) fn newest_entry(&self) -> EntryId {
-        self.0.core.lock().newest_entry()
+    /// See [`Core::expect_shard`].
+    pub(crate) fn expect_shard(&self, shard: ShardId) {
+        self.0.core.lock().expect_shard(shard);
     }
 
     #[boxed]

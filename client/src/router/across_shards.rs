@@ -4,13 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_protocol::command::{Command, ShardCommand, Txn};
-use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{AttemptId, ShardId};
-use quorate_protocol::rpc::kv::Level;
+use quorate_protocol::rpc::kv::{Level, ShardsRead};
 use quorate_protocol::shard::ShardMap;
 use quorate_protocol::time::Millis;
 use quorate_transport::boxed;
-use quorate_transport::stub::within;
+use quorate_transport::stub::{until, within};
 use tokio::time::{Instant, sleep};
 
 use super::clusters::{Clusters, backoff};
@@ -20,8 +19,8 @@ use crate::connection::core::{Delivery, Route};
 use crate::error::Error;
 use crate::random::random;
 use crate::results::{Applied, QueryResult};
-use crate::shards::core::Shards;
-use crate::time::{deadline_after, time_left};
+use crate::shards::core::{Cut, Shards};
+use crate::time::{deadline_after, millis, time_left};
 
 /// The timeout for fetching the shard map or requesting a write pause. A request can proceed without either.
 const HINT_TIMEOUT: Duration = Duration::from_millis(250);
@@ -55,9 +54,13 @@ impl<'a> AcrossShards<'a> {
         Ok(self.own.with_connection(self.clusters.connection(shard)?))
     }
 
+    fn hint_timeout(&self) -> Duration {
+        HINT_TIMEOUT + self.own.connection.links().setup_time()
+    }
+
     #[boxed]
     async fn fetch_map(&self, from: ShardId) {
-        let deadline = self.deadline.min(deadline_after(HINT_TIMEOUT));
+        let deadline = self.deadline.min(deadline_after(self.hint_timeout()));
         if let Ok(shard) = self.shard(from)
             && let Ok(Some(status)) = shard.status(deadline).await
         {
@@ -103,13 +106,6 @@ impl Shards for AcrossShards<'_> {
         found.map_err(|error| name_shard(shard, error))
     }
 
-    async fn start_entry(&self, shard: ShardId) -> Result<EntryId, Error> {
-        match self.clusters.connection(shard)?.newest_entry() {
-            EntryId::ZERO => Ok(self.read(shard, Txn::default(), Level::Majority).await?.applied),
-            known => Ok(known),
-        }
-    }
-
     async fn abort(&self, shard: ShardId, attempt: AttemptId) {
         let finish = ShardCommand::Finish { attempt, commit: false }.into();
         if let Ok(shard) = self.shard(shard) {
@@ -120,8 +116,37 @@ impl Shards for AcrossShards<'_> {
     async fn pause(&self, shard: ShardId, time: Millis) -> bool {
         let Ok(shard) = self.shard(shard) else { return false };
         let coordinator = shard.connection.calls(Route::Coordinator);
-        let answer = coordinator.pause(within(HINT_TIMEOUT), time, shard.principal()).await;
+        let timeout = self.hint_timeout().max(time.into());
+        let answer = coordinator.pause(within(timeout), time, shard.principal()).await;
         matches!(answer, Ok(Ok(true)))
+    }
+
+    async fn round_trip(&self, shard: ShardId) -> Millis {
+        let began = Instant::now();
+        match self.read(shard, Txn::default(), Level::Majority).await {
+            Ok(_) => millis(began.elapsed()),
+            Err(_) => Millis(0),
+        }
+    }
+
+    async fn delegate(&self, shard: ShardId, txn: &Txn) -> Option<(QueryResult, Cut)> {
+        // A machine is already close to the shards.
+        if self.own.connection.links().is_machine() {
+            return None;
+        }
+        let shard = self.shard(shard).ok()?;
+        let coordinator = shard.connection.calls(Route::Coordinator);
+        // Release 1.0 would close the connection. With state machine version 2, no machine runs that release.
+        let status = coordinator.shard(until(self.deadline), None).await.ok()?.ok()??;
+        if status.recovery.rules < 2 {
+            return None;
+        }
+        let read = coordinator.read_shards(until(self.deadline), txn.clone(), shard.principal());
+        let ShardsRead { result, applied, by, agreement, cut } = *read.await.ok()?.ok()?;
+        if cut.iter().any(|(_, shard, _)| !self.map().shards.contains_key(shard)) {
+            self.clusters.merge(&status);
+        }
+        Some((QueryResult { result, applied, by, heard_ms_ago: None, agreement }, Cut(cut)))
     }
 
     async fn back_off(&self, round: u32, why: &str) -> Result<(), Error> {

@@ -62,13 +62,20 @@ impl Clusters {
     /// Records the status of the shard at the user's addresses.
     pub(super) fn learn(&self, status: &ShardStatus) {
         self.merge(status);
-        self.local.get_or_init(|| status.id);
+        self.own.expect_shard(*self.local.get_or_init(|| status.id));
     }
 
     pub(super) fn merge(&self, status: &ShardStatus) {
         let KnownMap { map, asked, others } = &mut *self.known.lock();
         asked.get_or_insert((Instant::now(), status.id));
-        if status.map.version != map.version {
+        // A suspended first shard updates addresses without making a new version.
+        let has_newer_addresses = status.id == ShardId::FIRST
+            && status.map.version == map.version
+            && status.map.shards != map.shards;
+        if has_newer_addresses {
+            Arc::make_mut(map).shards.clone_from(&status.map.shards);
+        }
+        if has_newer_addresses || status.map.version != map.version {
             Arc::make_mut(map).merge(&status.map);
             others.retain(|shard, (site, _)| map.shards.get(shard) == Some(site));
         }

@@ -196,6 +196,20 @@ impl Router {
         Ok(self.read_in_shards(&txn, options, deadline).await?.0)
     }
 
+    /// Runs a read-only transaction like [`query`](Self::query), and also returns the revision of each shard.
+    pub async fn query_shards(
+        &self,
+        txn: &Txn,
+        options: ReadOptions,
+    ) -> Result<(QueryResult, Cut), Error> {
+        check_limits(txn)?;
+        let deadline = deadline_after(options.timeout);
+        if !self.is_sharded() && self.fetch_status(deadline).await?.is_none() {
+            return Err(Error::Failed(ShardError::NotSharded.into()));
+        }
+        self.read_in_shards(txn, options, deadline).await
+    }
+
     /// Runs one [`Get`]. Returns the `Get`'s result separately from the rest of the [`QueryResult`].
     pub async fn get(
         &self,

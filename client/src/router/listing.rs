@@ -213,6 +213,8 @@ impl Listing {
 #[derive(Clone, Debug)]
 pub struct ShardListing {
     pub range: Range,
+    /// The owner. An unsharded cluster counts as the first shard.
+    pub shard: ShardId,
     /// A router for that shard only.
     pub client: Router,
     /// That shard's revision.
@@ -233,10 +235,16 @@ impl ShardListing {
         listing.next().await?;
         let Some(cut) = listing.cut() else {
             let revision = listing.first().expect("a page was read").result.revision;
-            return Ok(vec![Self { range, client: router.pinned(), revision }]);
+            return Ok(vec![Self {
+                range,
+                shard: ShardId::FIRST,
+                client: router.pinned(),
+                revision,
+            }]);
         };
-        let part =
-            |(range, shard, revision)| Ok(Self { range, client: router.shard(shard)?, revision });
+        let part = |(range, shard, revision)| {
+            Ok(Self { range, shard, client: router.shard(shard)?, revision })
+        };
         cut.0.iter().cloned().map(part).collect()
     }
 

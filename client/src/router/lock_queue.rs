@@ -26,6 +26,9 @@ use super::options::{ChangeOptions, ReadOptions};
 use crate::error::Error;
 use crate::time::DEFAULT_TIMEOUT;
 
+/// The prefix under which the command line and the HTTP API keep their locks.
+pub const LOCKS_PREFIX: &str = "locks/";
+
 /// The interval at which a process that waits for a lock calls the coordinator.
 const ROUTE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 

@@ -72,7 +72,7 @@ impl Shard {
         if level == Level::Majority && route != Route::Coordinator {
             level = Level::Nearby;
         }
-        let read = Read { txn, level, at_least };
+        let read = Read { txn, level, at_least, shard: None };
         let _slot = match self.connection.is_local(&read) {
             true => None,
             false => self.user_slot(deadline).await?,

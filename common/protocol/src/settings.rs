@@ -20,6 +20,7 @@ use self::table::{Kind, Row};
 use crate::access::Serial;
 use crate::entry::FRAME_BODY_BYTES_MAX;
 use crate::list;
+use crate::shard::ShardIdentity;
 use crate::since::wire_version;
 use crate::time::Millis;
 
@@ -45,6 +46,9 @@ macro_rules! settings {
             /// their user records.
             #[serde(deserialize_with = "list::at_most::<_, _, REVOKED_MAX>")]
             pub revoked: Vec<Serial>,
+            /// Set by the coordinator once the cluster is a shard, and never cleared.
+            #[serde(with = "crate::since::Since::<22>")]
+            pub shard: Option<ShardIdentity>,
             $(
                 $(#[doc = $meaning])+
                 $(#[serde($($wire)+)])?
@@ -54,7 +58,7 @@ macro_rules! settings {
 
         impl Default for Settings {
             fn default() -> Self {
-                Self { version: 1, revoked: Vec::new(), $($field: $default,)+ }
+                Self { version: 1, revoked: Vec::new(), shard: None, $($field: $default,)+ }
             }
         }
 

@@ -9,7 +9,7 @@ use std::fmt;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::entry_id::EntryId;
-use crate::ids::{ClusterId, Revision, ShardId};
+use crate::ids::{ClusterId, LeaseId, Revision, ShardId};
 use crate::list;
 use crate::range::Range;
 use crate::range_map::RangeMap;
@@ -21,11 +21,14 @@ pub const SHARDS_MAX: usize = 256;
 /// The maximum number of addresses per shard.
 pub const ADDRESSES_MAX: usize = 16;
 
-/// Returns whether every shard has its own independent copy of this key. That applies to system keys, and to the key in
-/// which Kubernetes records its compactions.
+/// The key in which Kubernetes records its compactions.
+pub const COMPACTION_KEY: &str = "compact_rev_key";
+
+/// Returns whether every shard has its own independent copy of this key. That applies to system keys, and to
+/// [`COMPACTION_KEY`].
 #[must_use]
 pub fn is_of_each_shard(key: &Key) -> bool {
-    key.is_system() || key.as_bytes() == b"compact_rev_key"
+    key.is_system() || key.as_bytes() == COMPACTION_KEY.as_bytes()
 }
 
 /// Returns whether every shard has its own independent copy of this range, so that the shard map does not apply to it.
@@ -35,6 +38,24 @@ pub fn is_in_no_map(range: &Range) -> bool {
         Range::Key(key) => is_of_each_shard(key),
         Range::Span(first, _) => first.is_system(),
     }
+}
+
+/// If `key` is an entry in the queue of a lock, returns the prefix that all entries of that queue share. An entry's
+/// last path segment is the id of its own lease. A lock works only while one shard owns the whole prefix.
+#[must_use]
+pub fn lock_queue_of(key: &Key, lease: LeaseId) -> Option<&[u8]> {
+    let bytes = key.as_bytes();
+    let (prefix, id) = bytes.split_at(bytes.iter().rposition(|byte| *byte == b'/')? + 1);
+    let id = u64::from_str_radix(std::str::from_utf8(id).ok()?, 16).ok()?;
+    (lease != LeaseId::NONE && id == lease.0).then_some(prefix)
+}
+
+/// The facts about a shard that its registry keeps, so that they survive the loss of the shard's state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardIdentity {
+    pub id: ShardId,
+    /// The shard's state machine version, which is at least 2.
+    pub rules: u32,
 }
 
 /// The list of shards, and the last known owner of each range of keys.
@@ -84,6 +105,18 @@ impl ShardMap {
     #[must_use]
     pub fn shard_of(&self, key: &Key) -> ShardId {
         self.owners.get(key).shard
+    }
+
+    /// Returns the cluster id of a shard.
+    #[must_use]
+    pub fn cluster_of(&self, shard: ShardId) -> Option<ClusterId> {
+        self.shards.get(&shard).map(|site| site.cluster)
+    }
+
+    /// Returns whether a shard was removed. A shard with a number above `last` may simply be newer than this map.
+    #[must_use]
+    pub fn has_removed(&self, shard: ShardId) -> bool {
+        shard <= self.last && !self.shards.contains_key(&shard)
     }
 
     /// Splits a range at the points where its owner changes.

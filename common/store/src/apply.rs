@@ -10,7 +10,6 @@ use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Epoch, Index, LeaseId, Revision};
 use quorate_protocol::jump::{self, REVISION_GAP};
 use quorate_protocol::record::Key;
-use quorate_protocol::time::Timestamp;
 
 use crate::changes::Origin;
 use crate::execution::{Execution, Request};
@@ -39,6 +38,9 @@ impl Store {
         }
         let origin = Origin { time, user: author.who.name().cloned() };
         let request = Request { entry_id, token, origin, who: author.who };
+        if let Err(error) = self.before_command(&request.who, &command) {
+            return Some(self.record_answer(request, Answer::Failed(error)));
+        }
         let answer = match command {
             Command::Txn(txn) | Command::Layer { txn, .. } => match self.before_txn(&txn) {
                 Ok(()) => {
@@ -91,7 +93,7 @@ impl Store {
                 Err(error) => Answer::Failed(error),
             },
             Command::RaiseRules { to } => self.raise_state_machine_version(to, &request.origin),
-            Command::Barrier(barrier) => self.open_epoch(entry_id, time, &barrier),
+            Command::Barrier(barrier) => self.open_epoch(entry_id, &request.origin, &barrier),
         };
         self.charge_entry(cost_before);
         Some(self.record_answer(request, answer))
@@ -171,11 +173,12 @@ impl Store {
     /// Applies a barrier. After `abandon-data` or `rebuild`, the barrier starts a new history at a higher revision.
     /// Writes might have been lost, and their revisions must not be reused, because an old login or watch would confuse
     /// the new revisions with the lost ones.
-    fn open_epoch(&mut self, entry_id: EntryId, time: Timestamp, barrier: &Barrier) -> Answer {
+    fn open_epoch(&mut self, entry_id: EntryId, origin: &Origin, barrier: &Barrier) -> Answer {
+        let time = origin.time;
         let skipped = entry_id.epoch.0.saturating_sub(self.applied.epoch.0);
         let is_new_history =
             barrier.view.incarnation > self.incarnation || skipped >= Epoch::SKIPPED_BY_REBUILD;
-        self.on_new_epoch(entry_id, is_new_history);
+        self.on_new_epoch(entry_id, origin, is_new_history);
         if is_new_history {
             self.incarnation = self.incarnation.max(barrier.view.incarnation);
             // Derive a minimum revision from the number of recoveries, because the surviving state might be empty and

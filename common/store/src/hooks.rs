@@ -8,16 +8,27 @@
 
 use std::sync::Arc;
 
-use quorate_protocol::command::{CommandError, Txn};
+use quorate_protocol::access::Principal;
+use quorate_protocol::command::{Command, CommandError, Txn};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{AttemptId, Index, LeaseId};
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::shard_recovery::Decision;
 
 use crate::Store;
+use crate::changes::Origin;
 use crate::part::Prepared;
 
 impl Store {
+    /// Called before each command. A shard that has lost its whole state accepts almost none.
+    pub(crate) fn before_command(
+        &self,
+        who: &Principal,
+        command: &Command,
+    ) -> Result<(), CommandError> {
+        self.admits_without_map(who, command)
+    }
+
     /// Called before a transaction runs. In a shard, fails unless the shard owns all of the transaction's keys and none
     /// of them is locked.
     pub(crate) fn before_txn(&self, txn: &Txn) -> Result<(), CommandError> {
@@ -55,9 +66,11 @@ impl Store {
     }
 
     /// Called when an epoch starts. A shard suspends itself if the epoch starts a new history.
-    pub(crate) fn on_new_epoch(&mut self, barrier: EntryId, is_new_history: bool) {
-        if let Some(shard) = &mut self.shard {
-            shard.open_epoch(barrier, is_new_history);
+    pub(crate) fn on_new_epoch(&mut self, barrier: EntryId, origin: &Origin, is_new_history: bool) {
+        let Some(shard) = &mut self.shard else { return };
+        shard.open_epoch();
+        if is_new_history {
+            self.suspend(barrier, origin);
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::access::Name;
-use quorate_protocol::command::{Answer, CommandError, LEASES_OF_USER_MAX};
+use quorate_protocol::command::{Answer, CommandError, LEASES_OF_USER_MAX, Range};
 use quorate_protocol::ids::{Index, LeaseId};
 use quorate_protocol::record::Key;
 use quorate_protocol::time::Millis;
@@ -30,11 +30,13 @@ pub struct Lease {
     pub keys: BTreeSet<Key>,
 }
 
-/// All leases. `owned` indexes the leases that have an owner, and never contains an empty set.
+/// All leases. `owned` indexes the leases that have an owner, and never contains an empty set. `by_key` indexes the
+/// leases that have a key.
 #[derive(Debug, Default)]
 pub(crate) struct Leases {
     all: BTreeMap<LeaseId, Lease>,
     owned: BTreeMap<Name, Owned>,
+    by_key: BTreeSet<(Key, LeaseId)>,
     bytes: usize,
 }
 
@@ -79,6 +81,7 @@ impl Leases {
             owned.ids.insert(id);
             owned.bytes += lease.bytes();
         }
+        self.by_key.extend(lease.key.clone().map(|key| (key, id)));
         self.bytes += lease.bytes();
         self.all.insert(id, lease);
     }
@@ -86,6 +89,9 @@ impl Leases {
     pub(crate) fn remove(&mut self, id: LeaseId) {
         let Some(lease) = self.all.remove(&id) else { return };
         self.bytes -= lease.bytes();
+        if let Some(key) = &lease.key {
+            self.by_key.remove(&(key.clone(), id));
+        }
         let Some(owner) = &lease.owner else { return };
         let owned = self.owned.get_mut(owner).expect("each owner has a set");
         owned.ids.remove(&id);
@@ -101,6 +107,15 @@ impl Leases {
 
     pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = (LeaseId, &Lease)> {
         self.all.iter().map(|(id, lease)| (*id, lease))
+    }
+
+    /// Returns the leases whose [`key`](Lease::key) is in a range, in the order of these keys.
+    pub(crate) fn located_in<'a>(
+        &'a self,
+        range: &'a Range,
+    ) -> impl Iterator<Item = (&'a Key, LeaseId)> {
+        let from_first = self.by_key.range((range.first().clone(), LeaseId::NONE)..);
+        from_first.take_while(|(key, _)| range.contains(key)).map(|(key, id)| (key, *id))
     }
 
     pub(crate) fn owned_by(

@@ -129,6 +129,7 @@ use leases::Leases;
 use record::{ChangeSeq, Record};
 use records::Records;
 use sessions::Sessions;
+pub use shard::LOCK_HOLDERS_OF_RANGE_MAX;
 use shard::Shard;
 use snapshot::Snapshot;
 

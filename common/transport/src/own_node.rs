@@ -13,15 +13,17 @@ use std::time::Duration;
 
 use parking_lot::{RwLock, RwLockReadGuard};
 use postcard::ser_flavors::Size;
+use quorate_protocol::access::Principal;
+use quorate_protocol::command::Txn;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{NodeId, Revision, ShardId};
-use quorate_protocol::rpc::kv::{KvRequest, KvResponse, NodeStatus};
+use quorate_protocol::rpc::kv::{KvRequest, KvResponse, NodeStatus, Refused};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::view::{Directory, View};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
-use crate::budget::Budget;
+use crate::budget::{Budget, Held};
 use crate::connection_limit::QUEUED_ANSWER_BYTES_MAX;
 use crate::dial::ConnectError;
 use crate::link::CallError;
@@ -44,7 +46,26 @@ struct Shared {
     standing: watch::Sender<Standing>,
     revision: AtomicU64,
     status_hooks: RwLock<Vec<StatusHook>>,
+    /// `None` unless a layer serves reads of several shards.
+    shard_reads: RwLock<Option<mpsc::Sender<ShardsReadCall>>>,
     progress: ThreadProgress,
+}
+
+/// A client's call of `read_shards`, which the node passes to the layer that can reach the other shards.
+#[derive(Debug)]
+pub struct ShardsReadCall {
+    pub txn: Txn,
+    pub who: Principal,
+    pub responder: Responder<KvResponse>,
+    /// The call's share of its user's memory budget.
+    pub share: Option<Held>,
+}
+
+impl ShardsReadCall {
+    /// Makes the client read the shards itself.
+    pub fn decline(self, why: &str) {
+        self.responder.send(KvResponse::ReadShards(Err(Refused::Invalid { why: why.to_owned() })));
+    }
 }
 
 type Inbox = Box<dyn Fn(FromGateway) + Send + Sync>;
@@ -86,6 +107,7 @@ impl OwnNode {
             standing: watch::Sender::default(),
             revision: AtomicU64::new(0),
             status_hooks: RwLock::default(),
+            shard_reads: RwLock::default(),
             progress,
         }))
     }
@@ -129,6 +151,25 @@ impl OwnNode {
     pub fn run_status_hooks(&self, status: &mut NodeStatus) {
         for hook in self.0.status_hooks.read().iter() {
             hook(status);
+        }
+    }
+
+    /// Returns the calls of `read_shards` that arrive from now on. Calls beyond `waiting_max` are declined.
+    #[must_use]
+    pub fn serve_shard_reads(&self, waiting_max: usize) -> mpsc::Receiver<ShardsReadCall> {
+        let (sender, calls) = mpsc::channel(waiting_max);
+        *self.0.shard_reads.write() = Some(sender);
+        calls
+    }
+
+    /// The node calls this for each call of `read_shards`.
+    pub fn read_shards(&self, call: ShardsReadCall) {
+        let declined = match &*self.0.shard_reads.read() {
+            Some(sender) => sender.try_send(call).err().map(mpsc::error::TrySendError::into_inner),
+            None => Some(call),
+        };
+        if let Some(call) = declined {
+            call.decline("this process cannot read other shards now");
         }
     }
 

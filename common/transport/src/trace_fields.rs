@@ -45,6 +45,7 @@ impl Traced for KvRequest {
             Self::Rights { .. } => "store.rights",
             Self::Settings {} => "store.settings",
             Self::Shard { .. } => "shard.status",
+            Self::ReadShards { .. } => "shard.read",
             Self::Pause { .. } => "shard.pause",
             Self::Steward { .. } => "shard.steward",
         }

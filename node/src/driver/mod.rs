@@ -31,6 +31,7 @@ mod observers;
 mod gate;
 mod hooks;
 mod shard;
+mod lock_turns;
 mod copies;
 mod checkpoints;
 mod rest;
@@ -401,7 +402,8 @@ impl Driver {
     #[must_use]
     pub fn caught_up_store(&self) -> Option<&Store> {
         let serves = self.coordinator.as_ref().is_some_and(Coordinator::is_serving);
-        self.store.as_ref().filter(|_| serves || self.node.staleness(self.now).is_some())
+        let store = self.store.as_ref().filter(|it| !it.awaits_map() && !self.lacks_shard_state());
+        store.filter(|_| serves || self.node.staleness(self.now).is_some())
     }
 
     /// Flips a bit of a value in memory, for simulations. Returns `false` if the key does not exist.

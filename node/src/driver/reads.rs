@@ -9,7 +9,7 @@ use quorate_protocol::time::{Millis, Moment};
 
 use super::{CallId, CallPurpose, Driver, Output, QueuedEvent, Response};
 use crate::core::event::Event;
-use crate::reader::{Answers, BEHIND_AFTER_SUSPECTS, Reader};
+use crate::reader::{Answers, BEHIND_AFTER_SUSPECTS, Reader, other_shard};
 
 impl Answers for Vec<Output> {
     fn answer(&mut self, call: CallId, response: KvResponse) {
@@ -36,7 +36,7 @@ impl Driver {
     }
 
     pub(super) fn reader(&mut self) -> Reader<'_> {
-        let age = self.node.staleness(self.now);
+        let age = self.node.staleness(self.now).filter(|_| !self.lacks_shard_state());
         let serves = self.coordinator.as_ref().is_some_and(Coordinator::is_serving);
         Reader {
             now: self.now,
@@ -59,10 +59,13 @@ impl Driver {
                 self.ask_coordinator();
             }
             // These reads wait in the coordinator's core, which has its own limit.
-            (_, redirect) => match read.validation_error().or(redirect) {
-                Some(refused) => self.reader().refuse_read(call, refused),
-                None => self.query(call, Query::Read(who, read.txn), deadline),
-            },
+            (_, redirect) => {
+                let refused = read.validation_error().or(redirect);
+                match refused.or_else(|| other_shard(self.store.as_ref(), read.shard)) {
+                    Some(refused) => self.reader().refuse_read(call, refused),
+                    None => self.query(call, Query::Read(who, read.txn), deadline),
+                }
+            }
         }
     }
 

@@ -90,16 +90,18 @@ impl Driver {
             KvRequest::Watch { watch, .. } => {
                 return self.reader().watch(call, author.who, watch, deadline);
             }
-            KvRequest::Change { change, .. } => match self.redirect() {
-                Some(refused) => KvResponse::Change(ChangeReply::Refused(refused)),
-                None => {
-                    let event = CoordinatorEvent::Change { call, author, change, deadline };
-                    if let Some(event) = self.write_gate.pass(event) {
-                        self.work.push_back(QueuedEvent::Coordinator(event));
+            KvRequest::Change { change, .. } => {
+                match self.redirect().or_else(|| self.before_change(&author, &change)) {
+                    Some(refused) => KvResponse::Change(ChangeReply::Refused(refused)),
+                    None => {
+                        let event = CoordinatorEvent::Change { call, author, change, deadline };
+                        if let Some(event) = self.write_gate.pass(event) {
+                            self.work.push_back(QueuedEvent::Coordinator(event));
+                        }
+                        return;
                     }
-                    return;
                 }
-            },
+            }
             KvRequest::KeepAlive { lease, key, renew, .. } => match self.redirect() {
                 Some(refused) => KvResponse::KeepAlive(KeepAliveReply::Refused(refused)),
                 None => {
@@ -119,10 +121,10 @@ impl Driver {
                 KvResponse::Quotas(self.reader().quotas(&author.who, &keys))
             }
             KvRequest::Rights { of } => KvResponse::Rights(self.reader().rights(&author.who, &of)),
-            KvRequest::Shard { .. } => KvResponse::Shard(self.reader().shard(&author.who)),
-            KvRequest::Pause { time, .. } => {
-                KvResponse::Pause(self.pause_writes(&author.who, time))
-            }
+            KvRequest::Shard { .. } => KvResponse::Shard(self.shard_status(&author.who)),
+            // The shell passes a client's call to the shards layer.
+            KvRequest::ReadShards { .. } => KvResponse::ReadShards(Err(Refused::Behind)),
+            KvRequest::Pause { time, .. } => KvResponse::Pause(self.pause_writes(&author, time)),
             KvRequest::Steward { query } => {
                 return self.on_recovery_query(call, &author.who, query);
             }

@@ -1,16 +1,19 @@
-//! The work of a shard's coordinator outside the log: it answers the shard recovery task, and pauses writes for readers
-//! of several shards.
+//! The work of a shard's coordinator outside the log: it screens changes, answers the shard recovery task, and pauses
+//! writes for readers of several shards.
 //!
 //! The rest of the driver calls this module only as [`hooks`](super::hooks) describes.
 
-use quorate_protocol::access::Principal;
+use quorate_protocol::access::{Author, Principal, Via};
 use quorate_protocol::command::{Command, ShardCommand};
-use quorate_protocol::rpc::kv::{KvResponse, Refused};
-use quorate_protocol::rpc::shard_recovery::{StewardQuery, StewardReply};
+use quorate_protocol::ids::ShardId;
+use quorate_protocol::rpc::kv::{Change, KvResponse, Refused};
+use quorate_protocol::rpc::shard_recovery::{ShardStatus, StewardQuery, StewardReply};
 use quorate_protocol::time::{Millis, Moment};
-use quorate_store::Store;
+use quorate_store::{Action, LOCK_HOLDERS_OF_RANGE_MAX, Store};
 
+use super::lock_turns::LockTurns;
 use super::{CallId, Driver, QueuedEvent, Response};
+use crate::reader::other_shard;
 
 /// The maximum time that the shard recovery task's call waits for a change. The task notices old prepared transactions
 /// only when the call returns.
@@ -19,7 +22,11 @@ const RECOVERY_POLL_WAIT: Millis = Millis(250);
 /// The approximate size of a slice, as a multiple of [`part_bytes`](super::InitialState::part_bytes).
 const PARTS_OF_SLICE: u64 = 4;
 
+/// The longest pause that a client can ask for.
 const PAUSE_MAX: Millis = Millis(200);
+
+/// The longest pause that a machine can ask for. A machine derives it from the round-trip time between the shards.
+const MACHINE_PAUSE_MAX: Millis = Millis(2_000);
 
 /// After a pause, writes run for this multiple of the pause's duration before the next pause can start.
 const RUN_FACTOR: u64 = 9;
@@ -31,17 +38,92 @@ pub(super) struct ShardWaits {
     /// The start and end of the current pause.
     pause: Option<(Moment, Moment)>,
     next_pause_at: Moment,
+    /// The shards that the recovery task cannot reach.
+    unreachable: Vec<ShardId>,
+    pub(super) lock_turns: LockTurns,
 }
 
 impl Driver {
+    /// Checks whether a change may be ordered now. These checks are not part of the state machine, because they depend
+    /// on the registry, the network and the time.
+    pub(super) fn admit_in_shard(
+        &mut self,
+        author: &Author,
+        change: &Change,
+    ) -> Result<(), Refused> {
+        let command = if let Command::Shard(it) = &change.command { Some(&**it) } else { None };
+        let Some((store, coordinator)) = self.store.as_ref().zip(self.coordinator.as_ref()) else {
+            return Ok(());
+        };
+        let makes_shard = matches!(command, Some(ShardCommand::Sync { .. }));
+        if let Some(refused) = other_shard(Some(store), change.shard.filter(|_| !makes_shard)) {
+            return Err(refused);
+        }
+        let Some(id) = store.shard_id() else { return Ok(()) };
+        let user = author.who.account();
+        let waits = &mut self.shard;
+        match command {
+            // No range may change hands before the registry knows that this cluster is a shard. If the state were then
+            // lost, the cluster would restart as the owner of all keys.
+            Some(
+                ShardCommand::Reserve(_) | ShardCommand::Give(_) | ShardCommand::Resume { .. },
+            ) if store.shard_identity().is_some() && coordinator.settings().shard.is_none() => {
+                return Err(Refused::NotServing);
+            }
+            // The transaction's locks could not be released until the link is back.
+            Some(ShardCommand::Prepare { attempt, .. })
+                if waits.unreachable.contains(&attempt.home) =>
+            {
+                return Err(Refused::NoLink { from: id, to: attempt.home });
+            }
+            Some(ShardCommand::Prepare { .. })
+                if user.as_ref().is_some_and(|it| waits.lock_turns.must_wait(self.now, it)) =>
+            {
+                return Err(Refused::Busy);
+            }
+            _ => {}
+        }
+        let Some(txn) = change.command.txn().filter(|txn| !txn.is_read()) else { return Ok(()) };
+        let holders = store.lock_holders(txn).take(LOCK_HOLDERS_OF_RANGE_MAX);
+        let owners = holders.filter_map(|attempt| Some((attempt, store.owner_of_part(attempt)?)));
+        let others: Vec<_> = owners.filter(|(_, owner)| Some(*owner) != user.as_ref()).collect();
+        if !others.is_empty() && store.authorize_command(author, &change.command).is_ok() {
+            for (attempt, owner) in others {
+                let age = self.waiting.prepared.age(self.now, attempt);
+                waits.lock_turns.note_blocked(self.now, owner, age);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the status of the shard. The coordinator adds what only it knows.
+    pub(super) fn shard_status(
+        &mut self,
+        who: &Principal,
+    ) -> Result<Option<Box<ShardStatus>>, Refused> {
+        let mut status = self.reader().shard(who)?;
+        if let Some((status, (_, store))) = status.as_mut().zip(self.serving(who).ok()) {
+            status.stalls.unreachable.clone_from(&self.shard.unreachable);
+            if store.authorize(who, Action::Administer).is_ok() {
+                status.stalls.blocking_users = self.shard.lock_turns.blocking_users();
+            }
+        }
+        Ok(status)
+    }
+
     /// Returns the number of waiting calls from the shard recovery task.
     pub(super) fn waiting_recovery_calls(&self) -> usize {
         usize::from(self.shard.recovery_call.is_some())
     }
 
     pub(super) fn on_recovery_query(&mut self, call: CallId, who: &Principal, query: StewardQuery) {
+        let is_from_operator = |store: &Store| {
+            matches!(query, StewardQuery::Held(_))
+                && store.is_suspended()
+                && store.authorize(who, Action::Administer).is_ok()
+        };
         let store = match self.serving(who) {
-            Ok((_, store)) if *who == Principal::Machine => store,
+            Ok((_, store)) if *who == Principal::Machine || is_from_operator(store) => store,
             Ok(_) => {
                 return self.answer_recovery_task(
                     call,
@@ -55,6 +137,17 @@ impl Driver {
                 StewardReply::Next(store.next_step(self.part_bytes as u64 * PARTS_OF_SLICE))
             }
             StewardQuery::Users { after } => StewardReply::Users(store.copy_users(after)),
+            StewardQuery::Held(range) => match store.held_keys(range) {
+                Ok(page) => StewardReply::Held(page),
+                Err(error) => {
+                    let why = error.to_string();
+                    return self.answer_recovery_task(call, Err(Refused::Invalid { why }));
+                }
+            },
+            StewardQuery::Unreachable(shards) => {
+                self.shard.unreachable = shards;
+                return self.answer_recovery_task(call, Ok(StewardReply::Done));
+            }
             StewardQuery::Chores { seen } => {
                 if let Some((earlier, ..)) =
                     self.shard.recovery_call.replace((call, seen, self.now))
@@ -84,12 +177,14 @@ impl Driver {
         }
     }
 
-    pub(super) fn pause_writes(&mut self, who: &Principal, time: Millis) -> Result<bool, Refused> {
-        let is_shard = self.serving(who)?.1.shard_id().is_some();
+    pub(super) fn pause_writes(&mut self, author: &Author, time: Millis) -> Result<bool, Refused> {
+        let is_shard = self.serving(&author.who)?.1.shard_id().is_some();
+        let is_machine = author.who == Principal::Machine || author.via == Via::Gateway;
+        let time = time.min(if is_machine { MACHINE_PAUSE_MAX } else { PAUSE_MAX });
         match &mut self.shard.pause {
             Some((_, until)) if time.0 == 0 => *until = self.now,
             None if is_shard && time.0 > 0 && self.now >= self.shard.next_pause_at => {
-                self.shard.pause = Some((self.now, self.now + time.min(PAUSE_MAX)));
+                self.shard.pause = Some((self.now, self.now + time));
                 self.write_gate.close(waits_during_pause);
             }
             _ => {}

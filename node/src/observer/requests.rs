@@ -71,6 +71,7 @@ impl Driver {
             }
             KvRequest::Rights { of } => KvResponse::Rights(self.reader().rights(&author.who, &of)),
             KvRequest::Shard { .. } => KvResponse::Shard(self.reader().shard(&author.who)),
+            KvRequest::ReadShards { .. } => KvResponse::ReadShards(Err(Refused::Behind)),
             KvRequest::Steward { .. } => KvResponse::Steward(Err(Refused::NotServing)),
             KvRequest::Settings {} => KvResponse::Settings(Box::new(self.settings().clone())),
             KvRequest::Coordinator {} => KvResponse::Coordinator(self.coordinator_info()),

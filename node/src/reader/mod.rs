@@ -4,13 +4,15 @@
 //!
 //! * `reads`: weak reads, and reads that the coordinator confirms.
 //! * `watches`: calls that wait for changes.
+//! * `prepared`: the age of a shard's prepared transactions.
 
 mod reads;
 mod watches;
+mod prepared;
 
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{CommandError, Range};
-use quorate_protocol::ids::{NodeId, Revision};
+use quorate_protocol::ids::{NodeId, Revision, ShardId};
 use quorate_protocol::rpc::kv::{
     Cursors, KvResponse, NodeStatus, Principals, QUOTA_PAGE_MAX, QuotaPage, Refused, RightsReply,
 };
@@ -33,6 +35,7 @@ pub(crate) struct WaitingCalls {
     pub(crate) reads: reads::Reads,
     pub(crate) watches: watches::Watches,
     pub(crate) shares: Shares,
+    pub(crate) prepared: prepared::PreparedTimes,
 }
 
 /// The destination of responses, which is a driver's list of outputs.
@@ -62,14 +65,22 @@ impl<'a> Reader<'a> {
     /// Wakes reads and watches after the state has applied more entries or was replaced. Reads may then need another
     /// [`ask`](Self::ask).
     pub(crate) fn state_changed(&mut self) {
+        self.note_prepared();
         self.wake_reads();
         self.wake_watchers();
     }
 
     /// Ends the calls that have timed out.
     pub(crate) fn tick(&mut self) {
+        self.note_prepared();
         self.expire_reads();
         self.expire_watches();
+    }
+
+    fn note_prepared(&mut self) {
+        if let Some(store) = self.store {
+            self.waiting.prepared.update(self.now, store, self.age);
+        }
     }
 
     /// Returns the state, if it authorizes `who` to perform `action`.
@@ -102,7 +113,11 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn shard(&self, who: &Principal) -> Result<Option<Box<ShardStatus>>, Refused> {
-        Ok(self.store_for(who, Action::Inquire)?.shard_status().map(Box::new))
+        let store = self.store_for(who, Action::Inquire)?;
+        let Some(mut status) = store.shard_status() else { return Ok(None) };
+        let names_users = store.authorize(who, Action::Administer).is_ok();
+        status.stalls.overdue = self.waiting.prepared.overdue(self.now, store, names_users);
+        Ok(Some(Box::new(status)))
     }
 
     pub(crate) fn revision_at(
@@ -112,6 +127,12 @@ impl<'a> Reader<'a> {
     ) -> Result<Result<Revision, CommandError>, Refused> {
         Ok(self.store_for(who, Action::Inquire)?.revision_at(time))
     }
+}
+
+/// Returns the refusal for a request that is meant for a shard, if the state is not that shard's.
+pub(crate) fn other_shard(store: Option<&Store>, meant: Option<ShardId>) -> Option<Refused> {
+    let (store, meant) = store.zip(meant)?;
+    (store.shard_id() != Some(meant)).then_some(Refused::NotShard(meant))
 }
 
 /// Returns the fields of a node's status that describe the state. `bytes_max` is the state's size limit.
@@ -126,6 +147,7 @@ pub(crate) fn status_of(store: Option<&Store>, settings: &Settings, bytes_max: u
         access_is_on: store.is_some_and(Store::access_is_on),
         rules: store.map_or(0, Store::state_machine_version),
         shard: store.and_then(Store::shard_id),
+        is_suspended: store.is_some_and(Store::is_suspended),
         state_bytes_max: bytes_max,
         history_bytes_max: settings.history_bytes_max(bytes_max, live_bytes),
         pid: std::process::id(),

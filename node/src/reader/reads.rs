@@ -17,7 +17,7 @@ use quorate_protocol::rpc::replica::Confirmed;
 use quorate_protocol::time::Moment;
 use quorate_store::{Action, Store};
 
-use super::Reader;
+use super::{Reader, other_shard};
 use crate::core::event::CallId;
 
 /// The maximum number of waiting reads. Further reads are refused with `Busy`.
@@ -107,10 +107,15 @@ impl Reader<'_> {
     fn answer_read(&mut self, waiting: &WaitingRead, agreement: Agreement) {
         let WaitingRead { call, who, read, .. } = waiting;
         let Some(store) = self.store else { return self.refuse_read(*call, Refused::Damaged) };
+        if let Some(refused) = other_shard(Some(store), read.shard) {
+            return self.refuse_read(*call, refused);
+        }
         let reply = match self.waiting.shares.read(store, who, (&read.txn, read.level), self.now) {
             Ok(answer) => {
                 let age = if read.level == Level::Weak { self.age } else { None };
-                let heard_ms_ago = age.map(|age| age.0);
+                let prepared = &self.waiting.prepared;
+                let heard_ms_ago =
+                    age.map(|age| age.max(prepared.staleness(self.now, store, &read.txn)).0);
                 let applied = store.applied();
                 let by = self.me;
                 ReadReply::Served { answer, applied, by, heard_ms_ago, agreement }

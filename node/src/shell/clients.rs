@@ -18,6 +18,7 @@ use quorate_protocol::settings::Settings;
 use quorate_protocol::view::{Directory, View};
 use quorate_store::{Action, Store};
 use quorate_transport::budget::{Budget, Held, PerKey};
+use quorate_transport::own_node::ShardsReadCall;
 use quorate_transport::{KnownCluster, OwnNode, Responder, audit};
 
 use super::Config;
@@ -170,6 +171,7 @@ impl Clients {
                 | KvRequest::Leases { .. }
                 | KvRequest::Cursors { .. }
                 | KvRequest::Quotas { .. }
+                | KvRequest::ReadShards { .. }
         );
         let (has_room, bytes) = caller.room_and_bytes();
         if is_long && !has_room {
@@ -197,6 +199,14 @@ impl Clients {
                 return None;
             }
         }
+        let caller = match (request, caller) {
+            (KvRequest::ReadShards { txn, .. }, Caller::Client(responder)) => {
+                let who = author.who.clone();
+                self.own.read_shards(ShardsReadCall { txn: txn.clone(), who, responder, share });
+                return None;
+            }
+            (_, caller) => caller,
+        };
         Some(ClientCall {
             caller,
             asked,
@@ -271,7 +281,10 @@ impl Clients {
 fn makes_shard(request: &KvRequest) -> bool {
     let KvRequest::Change { change, .. } = request else { return false };
     let Command::Shard(command) = &change.command else { return false };
-    matches!(**command, ShardCommand::Add { .. } | ShardCommand::Sync { .. })
+    matches!(
+        **command,
+        ShardCommand::Add { .. } | ShardCommand::Sync { .. } | ShardCommand::Suspend { .. }
+    )
 }
 
 fn may_see_metrics(host: &impl Host, who: &Principal) -> bool {

@@ -13,12 +13,17 @@ impl Core {
     /// Handles the active coordinator's report of the live nodes and their floors. A deposed coordinator also gets a
     /// response, and learns from the newest epoch in it that it was replaced.
     pub(super) fn report_live(&mut self, live: Live) -> Result<LiveReply, RegistryError> {
-        let Live { claim, positions } = live;
+        let Live { claim, positions, shard } = live;
         self.check_epoch(claim.epoch)?;
         if self.state.directory.contains_key(&claim.coordinator) {
             self.last_contact.insert(claim.coordinator, self.now);
         }
         if self.state.is_incumbent(claim) {
+            if shard.is_some() && shard != self.state.settings.shard {
+                let settings = &mut self.change().settings;
+                settings.shard = shard;
+                settings.version += 1;
+            }
             let members = self.state.members();
             for (node, floor) in positions {
                 let Some(known) = self.state.directory.get_mut(&node) else { continue };

@@ -307,7 +307,9 @@ impl Runner {
             "activate" => RegistryRequest::Activate { view: claim(args)? },
             "live" => {
                 let claim = claim(args)?;
-                RegistryRequest::ReportLive { live: Live { claim, positions: positions(args)? } }
+                RegistryRequest::ReportLive {
+                    live: Live { claim, positions: positions(args)?, shard: None },
+                }
             }
             "settings" => RegistryRequest::Settings {},
             "set" => RegistryRequest::Set {

@@ -335,7 +335,12 @@ impl Client {
             _ => Level::Majority,
         };
         let continues = level == Level::Weak && rng.percent(50);
-        Read { txn, level, at_least: if continues { self.revision } else { Revision(0) } }
+        Read {
+            txn,
+            level,
+            at_least: if continues { self.revision } else { Revision(0) },
+            shard: None,
+        }
     }
 
     fn random_command(

@@ -2,7 +2,7 @@
 
 use quorate_protocol::command::Answer;
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{Index, NodeId, Revision};
+use quorate_protocol::ids::{Index, NodeId, Revision, ShardId};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
@@ -45,7 +45,8 @@ pub(super) struct Shared {
     pub(super) rng: SeededRng,
     /// The latest index known to be committed. New tokens use it as their start index.
     pub(super) committed: Option<Index>,
-    pub(super) newest_entry: EntryId,
+    /// The shard that reads and changes are meant for, once the cluster is known to be one.
+    pub(super) shard: Option<ShardId>,
     pub(super) revision: Revision,
 }
 
@@ -57,7 +58,7 @@ impl Shared {
             tokens,
             rng,
             committed: None,
-            newest_entry: EntryId::ZERO,
+            shard: None,
             revision: Revision(0),
         }
     }
@@ -68,7 +69,6 @@ impl Shared {
 
     pub(super) fn note_answer(&mut self, entry_id: EntryId, answer: &Answer) {
         self.note_committed(entry_id.index);
-        self.newest_entry = self.newest_entry.max(entry_id);
         if let Answer::Txn(result) = answer {
             self.revision = self.revision.max(result.revision);
         }

@@ -28,8 +28,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{ClientId, ClusterId, NodeId, Revision};
+use quorate_protocol::ids::{ClientId, ClusterId, NodeId, Revision, ShardId};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
 
@@ -100,8 +99,10 @@ impl Core {
         let mut generation = self.shared.discovery.generation();
         match event {
             Event::Begin { id, request, deadline } => {
-                let pending =
-                    Pending { task: Task::new(request, now), waiting: WaitState::new(deadline) };
+                let pending = Pending {
+                    task: Task::new(request, now, self.shared.shard),
+                    waiting: WaitState::new(deadline),
+                };
                 let earlier = self.requests.insert(id, pending);
                 assert!(earlier.is_none(), "each request has its own id");
                 self.drive(now, id, Input::Wake, effects);
@@ -157,10 +158,9 @@ impl Core {
         self.shared.discovery.has_only_nodes()
     }
 
-    /// Returns the newest entry seen in any response.
-    #[must_use]
-    pub fn newest_entry(&self) -> EntryId {
-        self.shared.newest_entry
+    /// Addresses all further reads and changes to this shard. A cluster that has lost its state then refuses them.
+    pub fn expect_shard(&mut self, shard: ShardId) {
+        self.shared.shard = Some(shard);
     }
 
     /// Returns the newest revision seen in any response.

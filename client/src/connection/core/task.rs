@@ -7,9 +7,9 @@
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Answer, Command, CommandError};
 use quorate_protocol::entry::Token;
-use quorate_protocol::ids::NodeId;
+use quorate_protocol::ids::{NodeId, ShardId};
 use quorate_protocol::rpc::kv::{
-    AGE_UNKNOWN, Change, ChangeReply, KvRequest, KvResponse, ReadReply,
+    AGE_UNKNOWN, Change, ChangeReply, KvRequest, KvResponse, Read, ReadReply,
 };
 use quorate_protocol::time::{Millis, Moment};
 
@@ -36,7 +36,7 @@ pub(super) enum Task {
 }
 
 impl Task {
-    pub(super) fn new(request: Request, now: Moment) -> Self {
+    pub(super) fn new(request: Request, now: Moment, shard: Option<ShardId>) -> Self {
         match request {
             Request::Change { command, user, delivery } => Self::Change(ChangeTask {
                 command,
@@ -47,7 +47,7 @@ impl Task {
             }),
             Request::Token => Self::Token(TokenTask::default()),
             Request::Read { read, user, route, waits_for_locks } => Self::Read(ReadTask {
-                request: KvRequest::Read { read, user },
+                request: KvRequest::Read { read: Read { shard, ..read }, user },
                 route,
                 waits_for_locks,
                 exchange: None,
@@ -172,7 +172,7 @@ impl ChangeTask {
     }
 
     fn send(&mut self, token: Token, cx: &mut Context<'_>) -> TaskResult {
-        let change = Change { token, command: self.command.clone() };
+        let change = Change { token, command: self.command.clone(), shard: cx.shared.shard };
         let request = KvRequest::Change { change, user: self.user.clone() };
         self.stage = ChangeStage::Sending(token, ToCoordinator::new(request));
         self.handle(Input::Wake, cx)

@@ -169,7 +169,11 @@ impl ToCoordinator {
                 cx.waiting.follows = None;
                 self.pause(cx)
             }
-            Refused::NotServing | Refused::Busy | Refused::Damaged | Refused::CutOff => {
+            Refused::NotServing
+            | Refused::Busy
+            | Refused::Damaged
+            | Refused::CutOff
+            | Refused::NotShard(_) => {
                 cx.shared.discovery.doubt(&target);
                 self.pause(cx)
             }

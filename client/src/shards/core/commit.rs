@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use futures::future::join_all;
 use quorate_protocol::command::{Answer, Attempt, Command, ShardCommand, Txn, TxnResult};
 use quorate_protocol::ids::ShardId;
+use quorate_protocol::rpc::kv::Level;
 
 use super::retry::Retries;
 use super::split::{Owners, Split, join};
@@ -40,13 +41,15 @@ pub async fn change(shards: &impl Shards, command: &Command) -> Result<Applied, 
     }
 }
 
-/// Makes one attempt at a two-phase commit. The result has the revision of the deciding shard.
+/// Makes one attempt at a two-phase commit. See [`complete`] for the revision of the result.
 async fn attempt(shards: &impl Shards, txn: &Txn, split: &Split) -> Result<Applied, Error> {
     let first =
         |parts: &mut dyn Iterator<Item = (&ShardId, &Txn)>| parts.next().map(|(shard, _)| *shard);
     let writing = first(&mut split.parts.iter().filter(|(_, part)| !part.is_read()));
     let home = writing.or(first(&mut split.parts.iter())).expect("it spans shards");
-    let attempt = Attempt { id: shards.new_attempt(), home, born: shards.start_entry(home).await? };
+    // Lock nothing before the deciding shard has answered. If it is down, the locks would remain until it is back.
+    let born = shards.read(home, Txn::default(), Level::Majority).await?.applied;
+    let attempt = Attempt { id: shards.new_attempt(), home, born };
     let others: Vec<_> = split.parts.keys().copied().filter(|shard| *shard != home).collect();
     let prepare = |shard: &ShardId| {
         let command = ShardCommand::Prepare { attempt, txn: split.parts[shard].clone() };
@@ -90,10 +93,14 @@ fn has_succeeded((_, answer, _): &Applied) -> bool {
 }
 
 /// Adds the results of the participants to the answer of the deciding shard.
+///
+/// The result has the lowest revision of all these shards. A watch that starts after that revision can therefore repeat
+/// changes, but it misses none, whichever of the shards it watches.
 pub(crate) fn complete(txn: &Txn, commit: &SentCommit, applied: Applied) -> Applied {
     match applied {
         (entry_id, Answer::Txn(result), by) if result.succeeded => {
-            let revision = result.revision;
+            let revision =
+                commit.results.values().fold(result.revision, |it, part| it.min(part.revision));
             let mut parts = commit.results.clone();
             parts.insert(commit.decider, result);
             let results = join(txn, &commit.places, parts).unwrap_or_default();

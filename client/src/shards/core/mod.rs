@@ -16,7 +16,6 @@ mod watch;
 use std::sync::Arc;
 
 use quorate_protocol::command::{Command, CommandError, Range, ShardError, Txn};
-use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{AttemptId, Revision, ShardId};
 use quorate_protocol::range_map::RangeMap;
 use quorate_protocol::rpc::kv::Level;
@@ -29,8 +28,7 @@ use crate::results::QueryResult;
 pub use crate::results::Applied;
 pub use commit::change;
 pub(crate) use commit::complete;
-pub(crate) use read::cut_of_ranges;
-pub use read::{cut, read};
+pub use read::{cut, cut_of_ranges, read};
 pub use retry::Retries;
 pub use watch::{Interrupted, Poll, Watcher};
 
@@ -50,12 +48,18 @@ pub trait Shards {
     /// Sends a command with one new token. A failure result is returned as [`Error::Failed`].
     async fn change(&self, shard: ShardId, command: Command) -> Result<Applied, Error>;
     async fn read(&self, shard: ShardId, txn: Txn, level: Level) -> Result<QueryResult, Error>;
-    /// Returns an entry that the shard has committed, as the start index of an attempt. A newer entry is better.
-    async fn start_entry(&self, shard: ShardId) -> Result<EntryId, Error>;
     /// Aborts a participant if that can be done quickly, even after the request's deadline.
     async fn abort(&self, shard: ShardId, attempt: AttemptId);
     /// Asks a shard to pause writes. Returns whether the shard did so.
     async fn pause(&self, shard: ShardId, time: Millis) -> bool;
+    /// Measures the duration of a majority read at a shard.
+    async fn round_trip(&self, _shard: ShardId) -> Millis {
+        Millis(0)
+    }
+    /// Asks a shard's coordinator to run a read of several shards. Returns `None` if it did not.
+    async fn delegate(&self, _shard: ShardId, _txn: &Txn) -> Option<(QueryResult, Cut)> {
+        None
+    }
     /// Waits for a random time that grows with `round`. Fails with the reason `why` if the request's deadline has
     /// passed.
     async fn back_off(&self, round: u32, why: &str) -> Result<(), Error>;

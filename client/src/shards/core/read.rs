@@ -1,6 +1,9 @@
 //! Routes reads to shards. A read that spans shards takes two rounds. The first reads from each shard. When all have
 //! responded, the second asks each shard whether the keys have changed since. If none have, all values existed together
 //! at some moment between the two rounds.
+//!
+//! The further away the client is, the more likely the keys are to change between its rounds. After a conflict, the
+//! client therefore hands the read to the coordinator of one of the shards, which runs this same code.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,8 +27,12 @@ const TRIES_BEFORE_PAUSE: u32 = 2;
 /// a range under a heavy transaction load is never free of locks.
 const LOCKS_BEFORE_PAUSE: u32 = 6;
 
-/// The maximum length of a write pause. The pause ends earlier if the read succeeds.
-const PAUSE: Millis = Millis(200);
+/// The minimum length of the write pause that a read asks for. The pause ends earlier if the read succeeds.
+const PAUSE_MIN: Millis = Millis(200);
+
+/// The length of a pause in round trips: one to ask for it, three for prepared transactions to finish, two for the
+/// rounds, and some slack.
+const PAUSE_ROUND_TRIPS: u64 = 8;
 
 /// Runs a read-only transaction. A weak read of several shards may see each shard at a different moment.
 ///
@@ -55,7 +62,8 @@ pub async fn cut(
 }
 
 /// Builds a read that returns no keys, only a consistent cut of these ranges.
-pub(crate) fn cut_of_ranges(ranges: impl IntoIterator<Item = Range>) -> Txn {
+#[must_use]
+pub fn cut_of_ranges(ranges: impl IntoIterator<Item = Range>) -> Txn {
     let ranges: BTreeSet<_> = ranges.into_iter().collect();
     let compares = ranges.into_iter().map(|range| Compare::unchanged(range, ANY)).collect();
     Txn { compares, ..Txn::default() }
@@ -73,6 +81,7 @@ async fn read_until_quiet(
     let mut retries = Retries::default();
     let mut changed = 0;
     let mut locked = 0;
+    let mut pause_time = None;
     loop {
         let map = shards.map();
         let owners = Owners { map: &map, local: shards.local() };
@@ -108,10 +117,21 @@ async fn read_until_quiet(
             }
         };
         changed += 1;
+        if changed == 1 && level != Level::Weak {
+            // Prefer another shard, because the client's own addresses may be those of an observer.
+            let other = asked.iter().find(|shard| **shard != shards.local()).unwrap_or(&asked[0]);
+            if let Some(found) = shards.delegate(*other, txn).await {
+                return Ok(found);
+            }
+        }
         let mut round = 0;
         if changed >= TRIES_BEFORE_PAUSE {
+            let time = match pause_time {
+                Some(time) => time,
+                None => *pause_time.insert(needed_pause(shards, &asked).await),
+            };
             *paused = asked;
-            if !pause(shards, paused, PAUSE).await {
+            if !pause(shards, paused, time).await {
                 // Let the paused shards resume. Pausing only some shards does not help the read, and each shard allows
                 // only a limited amount of pause time.
                 pause(shards, &std::mem::take(paused), Millis(0)).await;
@@ -126,6 +146,12 @@ async fn read_until_quiet(
 /// writers.
 fn reads_one_key(txn: &Txn) -> bool {
     matches!(cut_of(txn, ShardId::FIRST, ANY).0[..], [(Range::Key(_), ..)])
+}
+
+/// Returns how long these shards must pause for a read to succeed. Each shard applies its own upper limit.
+async fn needed_pause(shards: &impl Shards, all: &[ShardId]) -> Millis {
+    let round_trips = join_all(all.iter().map(|shard| shards.round_trip(*shard))).await;
+    round_trips.into_iter().fold(PAUSE_MIN, |time, it| time.max(it.times(PAUSE_ROUND_TRIPS)))
 }
 
 /// Asks the shards to pause writes. Returns whether all of them did.
@@ -154,7 +180,7 @@ async fn read_all(
 }
 
 /// Reads from the shards, then checks that nothing has changed. Returns `None` if something changed between the two
-/// rounds. The result has the highest revision among the shards.
+/// rounds. The result has the lowest revision among the shards, so that a watch after it misses nothing.
 async fn read_twice(
     shards: &impl Shards,
     txn: &Txn,
@@ -191,9 +217,9 @@ async fn read_twice(
         return Ok(None);
     }
     cut.0.sort_by(|one, other| one.0.first().cmp(other.0.first()));
-    let newest = found.values().max_by_key(|it| it.result.revision).expect("it spans shards");
+    let lowest = found.values().min_by_key(|it| it.result.revision).expect("it spans shards");
     let heard_ms_ago = found.values().filter_map(|it| it.heard_ms_ago).max();
-    let mut joined = QueryResult { heard_ms_ago, ..newest.clone() };
+    let mut joined = QueryResult { heard_ms_ago, ..lowest.clone() };
     let parts = found.into_iter().map(|(shard, it)| (shard, it.result)).collect();
     joined.result.results = join(txn, &split.places, parts)?;
     Ok(Some((cut, joined)))

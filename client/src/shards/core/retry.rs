@@ -2,6 +2,7 @@
 
 use quorate_protocol::command::{CommandError, ShardError};
 use quorate_protocol::ids::ShardId;
+use quorate_protocol::rpc::kv::Refused;
 use quorate_protocol::shard::Moved;
 
 use super::Shards;
@@ -23,6 +24,9 @@ impl Retries {
     /// Returns the same error if a retry would be useless or unsafe. Fails with `Unavailable` if the deadline has
     /// passed.
     pub async fn after(&mut self, shards: &impl Shards, error: Error) -> Result<(), Error> {
+        if let Error::Refused(refused @ Refused::NoLink { .. }) = &error {
+            return shards.back_off(u32::MAX, &refused.to_string()).await;
+        }
         let Error::Failed(failure) = &error else { return Err(error) };
         let ask = match failure {
             CommandError::Moved(moved) if follow(shards, moved).await => return Ok(()),

@@ -9,7 +9,7 @@ use super::answer::Item;
 use super::txn::Txn;
 use crate::access::Name;
 use crate::entry_id::EntryId;
-use crate::ids::{AttemptId, LeaseId, Revision, ShardId};
+use crate::ids::{AttemptId, Epoch, LeaseId, Revision, ShardId};
 use crate::list;
 use crate::range::Range;
 use crate::record::{Key, Value};
@@ -95,13 +95,24 @@ pub enum ShardCommand {
         ranges: Vec<Range>,
     },
     /// Sent by the first shard's recovery task to every other shard. An empty cluster that applies it becomes the shard
-    /// `you`.
+    /// `you`. The other shards also send it to a first shard that has lost data.
     Sync { you: ShardId, map: ShardMap, users: Option<UserCopy> },
     /// Sent by an operator to a shard that has lost data: the shard now owns these ranges, and accepts requests again.
     Resume {
         #[serde(deserialize_with = "list::at_most::<_, _, RANGES_MAX>")]
         owned: Vec<Range>,
     },
+
+    // The remaining commands need state machine version 2.
+    /// Makes the state that of the suspended shard `id`. A coordinator orders this command if its registry belongs to a
+    /// shard but its state does not. A recovery task sends it to its own shard if that shard was replaced.
+    Suspend { id: ShardId },
+    /// Sent by an operator before `Resume`: the slices of shard `from` up to this number must never be accepted. At the
+    /// shard `from` itself, the command makes later slices use higher numbers.
+    Fence { from: ShardId, number: u64 },
+    /// Sent by a shard recovery task to the first shard: the machines of `shard` have changed in this epoch. An operator
+    /// sends it to the other shards when the first shard has moved to a new cluster.
+    Relocate { shard: ShardId, site: Site, epoch: Epoch },
 }
 
 /// The next slice of a move.
@@ -172,11 +183,22 @@ impl ShardCommand {
                 true
             }
             Self::Reserve(_) | Self::Give(_) | Self::Take(_) | Self::Drop { .. } => true,
+            Self::Suspend { .. } => true,
+            Self::Fence { .. } | Self::Relocate { .. } => false,
             Self::Prepare { .. }
             | Self::Commit { .. }
             | Self::Order { .. }
             | Self::Cancel { .. } => false,
             Self::Add { .. } | Self::Retire | Self::Remove { .. } | Self::Resume { .. } => false,
+        }
+    }
+
+    /// Returns the first state machine version that has this command.
+    #[must_use]
+    pub fn since_version(&self) -> u32 {
+        match self {
+            Self::Suspend { .. } | Self::Fence { .. } | Self::Relocate { .. } => 2,
+            _ => 1,
         }
     }
 
@@ -216,7 +238,8 @@ impl ShardCommand {
             Self::Give(_) => "shard.give",
             Self::Take(_) => "shard.take",
             Self::Drop { .. } => "shard.drop",
-            Self::Claim { .. } | Self::Sync { .. } => "shard.map",
+            Self::Claim { .. } | Self::Sync { .. } | Self::Relocate { .. } => "shard.map",
+            Self::Suspend { .. } | Self::Fence { .. } => "shard.admin",
             Self::Order { .. } | Self::Cancel { .. } | Self::Add { .. } => "shard.admin",
             Self::Retire | Self::Remove { .. } | Self::Resume { .. } => "shard.admin",
         }

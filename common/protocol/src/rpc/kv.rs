@@ -1,32 +1,35 @@
 //! Calls from clients to nodes.
 
 mod lists;
+mod status;
 
 use serde::{Deserialize, Serialize};
 
 pub use self::lists::{
     Cursors, PRINCIPALS_MAX, Principals, QUOTA_PAGE_MAX, QuotaPage, RightsReply,
 };
-use crate::access::{Denial, Principal, Serial};
+pub use self::status::{
+    CursorCounts, DeviceCounts, NodeStatus, OBSERVERS_MAX, ObserverReport, Role, Servers,
+    StateMemory,
+};
+use crate::access::{Denial, Principal};
 use crate::command::{
-    Answer, Command, CommandError, CursorInfo, KeyChange, RANGES_MAX, Range, Txn, WatchPosition,
+    Answer, Command, CommandError, KeyChange, RANGES_MAX, Range, Txn, TxnResult, WatchPosition,
     WatchScope,
 };
 use crate::entry::Token;
-use crate::entry_id::{EntryId, Promise};
-use crate::ids::{
-    ClusterId, DiskId, Fingerprint, Incarnation, Index, LeaseId, NodeId, Revision, ShardId,
-};
+use crate::entry_id::EntryId;
+use crate::ids::{Fingerprint, Index, LeaseId, NodeId, Revision, ShardId};
 use crate::list;
 use crate::metrics::Metrics;
 use crate::record::Key;
-use crate::rpc::registry::{CoordinatorInfo, SERVERS_MAX};
+use crate::rpc::registry::CoordinatorInfo;
 use crate::rpc::shard_recovery::{ShardStatus, StewardQuery, StewardReply};
-use crate::settings::{REVOKED_MAX, Settings};
+use crate::settings::Settings;
 use crate::shard::Tenure;
 use crate::since::Since;
 use crate::time::{Millis, Timestamp};
-use crate::view::{Directory, Members, NODES_MAX, View};
+use crate::view::{Directory, Members, NODES_MAX};
 
 /// The calls that nodes answer for clients.
 ///
@@ -80,6 +83,9 @@ pub trait Kv {
     /// Returns the usage of the first [`QUOTA_PAGE_MAX`] quotas that overlap `keys`, on any node. For administrators
     /// only. Since protocol version 22.
     async fn quotas(keys: Range, user: Option<Principal>) -> Result<QuotaPage, Refused>;
+    /// Runs a linearizable read of several shards for the caller, who may be too far away to find a moment without
+    /// writes. After a refusal, the caller reads the shards itself. Since protocol version 22.
+    async fn read_shards(txn: Txn, user: Option<Principal>) -> Result<Box<ShardsRead>, Refused>;
 }
 
 /// The consistency of a read.
@@ -103,13 +109,16 @@ pub struct Read {
     pub level: Level,
     /// The revision that the node must have applied before it answers; zero for any.
     pub at_least: Revision,
+    /// The shard that the read is meant for, if the client knows that the cluster is a shard.
+    #[serde(with = "Since::<22>")]
+    pub shard: Option<ShardId>,
 }
 
 impl Read {
     /// A linearizable read.
     #[must_use]
     pub fn majority(txn: Txn) -> Self {
-        Self { txn, level: Level::Majority, at_least: Revision(0) }
+        Self { txn, level: Level::Majority, at_least: Revision(0), shard: None }
     }
 
     /// A read of one node's current state.
@@ -146,6 +155,18 @@ pub enum ReadReply {
     Refused(Refused),
 }
 
+/// The result of a read of several shards. The fields other than `cut` are those of [`ReadReply::Served`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShardsRead {
+    pub result: TxnResult,
+    pub applied: EntryId,
+    pub by: NodeId,
+    pub agreement: Agreement,
+    /// The shard and the revision at which each range was read.
+    #[serde(deserialize_with = "list::at_most::<_, _, RANGES_MAX>")]
+    pub cut: Vec<(Range, ShardId, Revision)>,
+}
+
 /// The age that an observer reports for a weak read if it has started from its checkpoint and has not caught up yet.
 pub const AGE_UNKNOWN: Millis = Millis(u64::MAX);
 
@@ -166,6 +187,9 @@ pub struct Agreement {
 pub struct Change {
     pub token: Token,
     pub command: Command,
+    /// The shard that the change is meant for, if the client knows that the cluster is a shard.
+    #[serde(with = "Since::<22>")]
+    pub shard: Option<ShardId>,
 }
 
 /// The answer to a change.
@@ -272,6 +296,7 @@ impl KvRequest {
             | Self::Leases { user, .. }
             | Self::Cursors { user }
             | Self::Quotas { user, .. }
+            | Self::ReadShards { user, .. }
             | Self::Shard { user }
             | Self::Pause { user, .. }
             | Self::Metrics { user } => user.take(),
@@ -298,6 +323,7 @@ impl KvRequest {
         match self {
             Self::Read { read, .. } => read.txn.overhead(),
             Self::Change { change, .. } => change.command.overhead(),
+            Self::ReadShards { txn, .. } => txn.overhead(),
             _ => 0,
         }
     }
@@ -314,6 +340,7 @@ impl KvRequest {
             Self::RevisionAt { .. } => KvResponse::RevisionAt(Err(why)),
             Self::Cursors { .. } => KvResponse::Cursors(Err(why)),
             Self::Quotas { .. } => KvResponse::Quotas(Err(why)),
+            Self::ReadShards { .. } => KvResponse::ReadShards(Err(why)),
             Self::Rights { .. } => KvResponse::Rights(Err(why)),
             Self::Shard { .. } => KvResponse::Shard(Err(why)),
             Self::Pause { .. } => KvResponse::Pause(Err(why)),
@@ -339,6 +366,7 @@ impl KvResponse {
             | Self::RevisionAt(Err(why))
             | Self::Cursors(Err(why))
             | Self::Quotas(Err(why))
+            | Self::ReadShards(Err(why))
             | Self::Rights(Err(why))
             | Self::Shard(Err(why))
             | Self::Pause(Err(why))
@@ -412,6 +440,12 @@ pub enum Refused {
     /// A value is longer than `value_bytes_max`, or does not match `value_pattern`; retrying does not help.
     #[error("{why}")]
     InvalidValue { why: String, is_too_large: bool },
+    /// The request is meant for a shard, but this node's state is not that shard's. Try again.
+    #[error("this cluster should be {0}, but has not joined yet or has lost its data")]
+    NotShard(ShardId),
+    /// This shard prepares no transaction whose deciding shard it cannot reach. Start a new attempt.
+    #[error("{from} cannot reach {to}, which decides this transaction; see `quorate status`")]
+    NoLink { from: ShardId, to: ShardId },
 }
 
 impl Refused {
@@ -428,199 +462,4 @@ fn list_holders(holders: &[(NodeId, Option<Fingerprint>)]) -> String {
         None => format!("{node} reported no fingerprint"),
     });
     texts.collect::<Vec<_>>().join(", ")
-}
-
-/// A node's role.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Role {
-    /// The node has not registered yet.
-    #[default]
-    Joining,
-    /// The node is registered, but does not count towards any quorum.
-    Learner,
-    /// The node counts towards quorums.
-    Member,
-    /// The node was appointed coordinator, but is not active yet.
-    TakingOver,
-    /// The node is the active coordinator.
-    Coordinator,
-    /// The process is an observer: it follows a node and has no vote.
-    Observer,
-}
-
-/// A node's status.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeStatus {
-    /// The node's cluster, once the node is registered.
-    pub cluster: Option<ClusterId>,
-    /// The node's id, once the node is registered.
-    pub node: Option<NodeId>,
-    /// The id of the node's data directory.
-    pub disk_id: DiskId,
-    /// The incarnation of the node's data.
-    pub incarnation: Incarnation,
-    pub role: Role,
-    /// The newest active view that the node knows.
-    pub view: Option<View>,
-    pub promised: Promise,
-    /// The last entry in the node's durable log.
-    pub position: EntryId,
-    pub applied: EntryId,
-    pub revision: Revision,
-    /// The last entry in a checkpoint on disk.
-    pub durable_applied: EntryId,
-    /// Whether the node lost data that it had acknowledged.
-    pub lost_data: bool,
-    /// Whether the node's state is being replaced because it is missing or differs from the majority's.
-    pub needs_copy: bool,
-    #[serde(deserialize_with = "list::at_most::<_, _, NODES_MAX>")]
-    pub suspects: Vec<NodeId>,
-    /// The number of keys in the node's state.
-    pub keys: u64,
-    /// The approximate memory use of the node's state.
-    pub state_bytes: u64,
-    /// The part of `state_bytes` that keys and leases use. The history is excluded because it can be dropped to free
-    /// space. Sessions are excluded because they have their own limit.
-    pub live_bytes: u64,
-    /// A breakdown of the state's memory use.
-    pub memory: StateMemory,
-    /// Whether access control is on in the node's state.
-    pub access_is_on: bool,
-    /// The state machine version of the node's state. Zero if the node has no state.
-    pub rules: u32,
-    /// The newest state machine version that the node's program supports.
-    pub rules_known: u32,
-    /// The size limit of the state. Writes are refused while `live_bytes` exceeds it.
-    pub state_bytes_max: u64,
-    /// The size of the node's log.
-    pub log_bytes: u64,
-    pub pid: u32,
-    /// The number of seconds until the node's certificate expires, if it has one.
-    pub certificate_valid_s: Option<u64>,
-    /// The serial of the node's certificate.
-    pub certificate: Option<Serial>,
-    /// The revoked certificates that the node knows of.
-    #[serde(deserialize_with = "list::at_most::<_, _, REVOKED_MAX>")]
-    pub revoked: Vec<Serial>,
-    /// The port of the node's etcd API, if it serves one.
-    pub etcd_port: Option<u16>,
-    /// The port of the node's MQTT gateway, if it has one.
-    pub mqtt_port: Option<u16>,
-    /// The device counts of the node's gateway. `None` until the first device connects to the cluster, and while the gateway is
-    /// unavailable.
-    pub devices: Option<DeviceCounts>,
-    pub cursors: CursorCounts,
-    /// The size limit of the node's history.
-    pub history_bytes_max: u64,
-    /// Whether the node is out of contact with an active coordinator, so that its state may be stale.
-    pub is_behind: bool,
-    /// The version of the node's program, such as `1.0.0`.
-    pub version: String,
-    /// The observers that follow this node, or did so recently. An observer lists itself here.
-    #[serde(deserialize_with = "list::at_most::<_, _, OBSERVERS_MAX>")]
-    pub observers: Vec<ObserverReport>,
-    /// The shard id, if the cluster is a shard.
-    pub shard: Option<ShardId>,
-    /// The servers in the node's configuration, for an operator who has only the address of a node.
-    #[serde(with = "Since::<22>")]
-    pub servers: Servers,
-}
-
-/// Addresses of servers.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Servers(
-    #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")] pub Vec<String>,
-);
-
-/// The maximum number of observers whose reports one node keeps.
-pub const OBSERVERS_MAX: usize = 256;
-
-/// The status that an observer reports about itself.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ObserverReport {
-    pub observer: NodeId,
-    /// The address at which the observer accepts clients.
-    pub address: String,
-    /// The node that the observer follows, or is trying to follow.
-    pub source: Option<NodeId>,
-    pub revision: Revision,
-    /// An upper bound on the age of the observer's state, if known.
-    pub age: Option<Millis>,
-    /// The newest state machine version that the observer's program supports.
-    pub rules_known: u32,
-    /// The reason why the observer is not following a node. `None` while it is following one.
-    pub problem: Option<String>,
-    /// The age of this report.
-    pub heard_ago: Millis,
-}
-
-/// The status of a device gateway. It contains only counts and no names, because status requests need no login.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DeviceCounts {
-    /// The number of connections to this gateway.
-    pub online: u64,
-    /// The number of sessions on all gateways, whether online or not.
-    pub sessions: u64,
-    pub log_messages: u64,
-    pub log_bytes: u64,
-    pub log_bytes_max: u64,
-    /// The number of messages that the message log has dropped because of its size limit or their age.
-    pub cut: u64,
-}
-
-/// The numbers of cursors in a state, at most one second old. Names are omitted because listing them requires a login.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CursorCounts {
-    pub all: u32,
-    /// The number of cursors that retain more than half of the history size limit, but have not lost changes yet.
-    pub far_behind: u32,
-    /// The number of cursors that have lost changes.
-    pub lost: u32,
-}
-
-impl CursorCounts {
-    #[must_use]
-    pub fn of(cursors: &[CursorInfo], history_bytes_max: u64) -> Self {
-        let mut counts = Self::default();
-        for cursor in cursors {
-            counts.all += 1;
-            counts.far_behind += u32::from(cursor.is_far_behind(history_bytes_max));
-            counts.lost += u32::from(cursor.lost_through.is_some());
-        }
-        counts
-    }
-}
-
-/// The approximate memory use of each part of a state, in bytes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StateMemory {
-    /// The size of the keys, including users and roles.
-    pub keys: u64,
-    pub history: u64,
-    /// The size of the sessions, including the results that are kept for retries.
-    pub sessions: u64,
-    pub leases: u64,
-}
-
-impl StateMemory {
-    /// Each part with its name.
-    #[must_use]
-    pub fn parts(self) -> [(&'static str, u64); 4] {
-        let Self { keys, history, sessions, leases } = self;
-        [("keys", keys), ("history", history), ("sessions", sessions), ("leases", leases)]
-    }
-}
-
-impl NodeStatus {
-    /// Returns the number of days until the node's certificate expires.
-    #[must_use]
-    pub fn certificate_days(&self) -> Option<u64> {
-        Some(self.certificate_valid_s? / (24 * 3_600))
-    }
-
-    /// Whether the state is full, so that this node would refuse writes as coordinator.
-    #[must_use]
-    pub fn is_full(&self) -> bool {
-        self.live_bytes > self.state_bytes_max
-    }
 }

@@ -5,11 +5,19 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::{ATTEMPTS_MAX, Attempt, Plan, RANGES_MAX, ShardError, Slice, UserCopy};
+use crate::access::Name;
+use crate::command::{
+    ATTEMPTS_MAX, Attempt, GetResult, Plan, RANGES_MAX, ShardError, Slice, UserCopy,
+};
 use crate::ids::{AttemptId, Revision, ShardId};
 use crate::list;
 use crate::range::Range;
-use crate::shard::{SHARDS_MAX, ShardMap};
+use crate::shard::{SHARDS_MAX, ShardMap, Tenure};
+use crate::since::Since;
+use crate::time::Millis;
+
+/// The maximum number of entries in each list of lock holders.
+pub const LOCK_HOLDERS_MAX: usize = 64;
 
 /// The status of a shard, according to one node's state.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,10 +45,66 @@ pub struct ShardStatus {
     /// Whether the shard has lost data. If so, it serves no keys until an operator resumes it.
     pub is_suspended: bool,
     pub is_retired: bool,
+    #[serde(with = "Since::<22>")]
+    pub recovery: RecoveryStatus,
+    #[serde(with = "Since::<22>")]
+    pub stalls: Stalls,
 }
 
-/// A query from the shard recovery task to its own node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+impl ShardStatus {
+    /// Returns whether the shard has lost its whole state, and has not received the map and the users again.
+    #[must_use]
+    pub fn awaits_map(&self) -> bool {
+        self.is_suspended && self.map.shards.is_empty()
+    }
+}
+
+/// The part of a shard's state that decides how shards continue after data loss.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoveryStatus {
+    /// The shard's state machine version. Zero if the node runs release 1.0.
+    pub rules: u32,
+    /// For a suspended shard, the ranges of which it holds a copy, and since when it owned each of them.
+    #[serde(deserialize_with = "list::at_most::<_, _, RANGES_MAX>")]
+    pub copies: Vec<(Range, Tenure)>,
+    /// The number of the last slice that the shard has sent.
+    pub last_slice: u64,
+    /// For each source, the number up to which the shard ignores its slices.
+    #[serde(deserialize_with = "list::at_most::<_, _, RANGES_MAX>")]
+    pub taken: Vec<(ShardId, u64)>,
+    /// For each source, the number of the slice that the shard expects.
+    #[serde(deserialize_with = "list::at_most::<_, _, RANGES_MAX>")]
+    pub reserved: Vec<(ShardId, u64)>,
+}
+
+/// The conditions that hold up cross-shard transactions or writers, as the answering node has observed them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stalls {
+    /// The shards that this shard cannot reach. Only the coordinator knows them.
+    #[serde(deserialize_with = "list::at_most::<_, _, SHARDS_MAX>")]
+    pub unreachable: Vec<ShardId>,
+    /// The prepared transactions that should have been finished by now.
+    #[serde(deserialize_with = "list::at_most::<_, _, LOCK_HOLDERS_MAX>")]
+    pub overdue: Vec<OverdueLocks>,
+    /// The users whose locks have recently held up the writes of other users for a long time. Only the coordinator
+    /// knows them, and only an administrator is told.
+    #[serde(deserialize_with = "list::at_most::<_, _, LOCK_HOLDERS_MAX>")]
+    pub blocking_users: Vec<Name>,
+}
+
+/// One user's prepared transactions that have been waiting for one deciding shard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OverdueLocks {
+    pub home: ShardId,
+    /// `None` without access control, or if the caller is not an administrator.
+    pub user: Option<Name>,
+    pub transactions: u32,
+    /// The age of the oldest of these transactions.
+    pub age: Millis,
+}
+
+/// A query to the coordinator of a shard. All but `Held` come from the shard recovery task of the same process.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StewardQuery {
     /// Requests the pending work. The node waits briefly if [`Chores::version`] still equals `seen`.
     Chores {
@@ -51,6 +115,10 @@ pub enum StewardQuery {
     Users {
         after: Option<Revision>,
     },
+    /// Reports the shards that the task cannot reach.
+    Unreachable(#[serde(deserialize_with = "list::at_most::<_, _, SHARDS_MAX>")] Vec<ShardId>),
+    /// Sent by an operator: requests one page of the keys that the shard holds in a range, even if it is suspended.
+    Held(Range),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,6 +126,8 @@ pub enum StewardReply {
     Chores(Box<Chores>),
     Next(NextStep),
     Users(UserCopy),
+    Done,
+    Held(GetResult),
 }
 
 /// The pending work of a shard recovery task.

@@ -16,7 +16,6 @@ use quorate_protocol::ids::{AttemptId, Index, LeaseId, ShardId};
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::shard_recovery::Decision;
 
-use super::locks::Count;
 use super::ownership::needs;
 use super::{Digest, Outcome, Shard};
 use crate::Store;
@@ -32,14 +31,14 @@ impl Shard {
         self.remove_part(part.attempt.id);
         let digest = Digest::of(&part);
         self.digest.add(digest);
-        self.locks.count(&part.locks, &part.leases, Count::Up);
+        self.locks.take(&part);
         self.parts.insert(part.attempt.id, (part, digest));
     }
 
     pub(crate) fn remove_part(&mut self, attempt: AttemptId) {
         if let Some((part, digest)) = self.parts.remove(&attempt) {
             self.digest.remove(digest);
-            self.locks.count(&part.locks, &part.leases, Count::Down);
+            self.locks.release(&part);
         }
     }
 
@@ -234,8 +233,21 @@ impl Store {
         self.shard.as_ref().map_or(0, |shard| shard.locks.of_lease(lease))
     }
 
+    /// Returns each prepared transaction with its owner, in the order of their ids.
+    pub fn prepared(&self) -> impl Iterator<Item = (&Attempt, Option<&Name>)> {
+        let parts = self.shard.iter().flat_map(|shard| shard.parts.values());
+        parts.map(|(part, _)| (&part.attempt, part.owner.as_ref()))
+    }
+
+    /// Returns a hash that changes whenever [`prepared`](Self::prepared) does.
+    #[must_use]
+    pub fn shard_hash(&self) -> u128 {
+        self.shard.as_deref().map_or(0, Shard::hash)
+    }
+
     /// Returns the user who owns the prepared transaction of this attempt, if it has an owner.
-    pub(crate) fn owner_of_part(&self, attempt: AttemptId) -> Option<&Name> {
+    #[must_use]
+    pub fn owner_of_part(&self, attempt: AttemptId) -> Option<&Name> {
         self.shard.as_ref()?.parts.get(&attempt)?.0.owner.as_ref()
     }
 }

@@ -1,18 +1,21 @@
 //! The shard map and the users, which the first shard maintains and the other shards copy. This module also handles
-//! shards that are added, are removed, or lose data.
+//! shards that are added or removed.
+//!
+//! A suspended first shard may have lost changes to the map and the users, so it takes any newer copy from the other
+//! shards. It makes no new version of either, because that would hide the newer copies.
 
 use std::collections::BTreeMap;
 
 use quorate_protocol::access::SystemKey;
 use quorate_protocol::command::{Answer, CommandError, Range, ShardAnswer, ShardError, UserCopy};
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{LeaseId, Revision, ShardId};
-use quorate_protocol::jump::REVISION_GAP;
+use quorate_protocol::ids::{Epoch, Revision, ShardId};
 use quorate_protocol::range_map::RangeMap;
 use quorate_protocol::record::Key;
 use quorate_protocol::shard::{Owner, SHARDS_MAX, ShardMap, Site, Tenure, TenureEnd};
 
 use super::Shard;
+use super::recovery::version_after;
 use crate::Store;
 use crate::changes::Origin;
 
@@ -35,9 +38,58 @@ impl Shard {
         let mut map = self.head.map.clone();
         edit(&mut map);
         if map != self.head.map {
-            self.edit(|head| head.map = ShardMap { version: at, ..map });
+            let version = version_after(map.version, at);
+            self.edit(|head| head.map = ShardMap { version, ..map });
         }
         Ok(())
+    }
+
+    /// Updates the addresses of a shard that is in the map.
+    pub(super) fn relocate(
+        &mut self,
+        shard: ShardId,
+        site: Site,
+        epoch: Epoch,
+        at: EntryId,
+    ) -> Result<Answer, CommandError> {
+        if self.head.id != ShardId::FIRST {
+            return self.follow_first(shard, site);
+        }
+        if self.head.map.cluster_of(shard) != Some(site.cluster) {
+            return Err(ShardError::NoShard(shard).into());
+        }
+        // Ignore the late report of a deposed coordinator.
+        if self.site_epochs.get(&shard).is_some_and(|known| epoch < *known) {
+            return Ok(Answer::Done);
+        }
+        let mut epochs = self.site_epochs.clone();
+        epochs.retain(|shard, _| self.head.map.shards.contains_key(shard));
+        epochs.insert(shard, epoch);
+        self.set_site_epochs(epochs);
+        match self.head.is_suspended {
+            true => self.note_addresses(shard, site),
+            false => self.edit_map(at, |map| drop(map.shards.insert(shard, site)))?,
+        }
+        Ok(Answer::Done)
+    }
+
+    /// Updates a shard's addresses at a suspended first shard, which must be able to reach all shards to be resumed.
+    fn note_addresses(&mut self, shard: ShardId, site: Site) {
+        self.edit(|head| head.map.shards.insert(shard, site));
+    }
+
+    /// Points another shard's copy of the map to the new machines of the first shard.
+    fn follow_first(&mut self, shard: ShardId, site: Site) -> Result<Answer, CommandError> {
+        if shard != ShardId::FIRST {
+            return Err(ShardError::NotFirst.into());
+        }
+        if self.head.map.shards.get(&shard) != Some(&site) {
+            self.edit(|head| {
+                head.map.shards.insert(shard, site);
+                head.map.version = version_after(head.map.version, EntryId::ZERO);
+            });
+        }
+        Ok(Answer::Done)
     }
 
     pub(super) fn claim(
@@ -88,12 +140,27 @@ impl Shard {
 }
 
 impl Store {
+    /// Fails if this is a suspended first shard, which must not change the map or the users.
+    pub(super) fn is_authoritative(&self) -> Result<(), CommandError> {
+        let is_first = self.shard_id() == Some(ShardId::FIRST);
+        match is_first && self.is_suspended() && self.has_version_2() {
+            true => Err(ShardError::Suspended(ShardId::FIRST).into()),
+            false => Ok(()),
+        }
+    }
+
+    pub(super) fn shard_to_edit_map(&mut self) -> Result<&mut Shard, CommandError> {
+        self.is_authoritative()?;
+        self.shard_mut()
+    }
+
     pub(super) fn add_shard(
         &mut self,
         own: Site,
         new: Site,
         at: EntryId,
     ) -> Result<Answer, CommandError> {
+        let is_authoritative = self.is_authoritative();
         let shard = self.shard.get_or_insert_with(|| {
             let mut shard = Box::<Shard>::default();
             shard.edit(|head| {
@@ -113,6 +180,11 @@ impl Store {
                 ShardError::Invalid(format!("there can be {SHARDS_MAX} shards at most")).into()
             );
         }
+        if let Err(error) = is_authoritative {
+            known.ok_or(error)?;
+            shard.note_addresses(id, new);
+            return Ok(Answer::Shard(ShardAnswer::Added(id)));
+        }
         shard.edit_map(at, |map| {
             map.last = map.last.max(id);
             map.shards.insert(id, new);
@@ -121,7 +193,7 @@ impl Store {
     }
 
     /// Returns whether this store could become a shard: it has no keys, leases, cursors or users.
-    fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         let is_data =
             |(key, _): (&Key, _)| SystemKey::of(key) != Some(SystemKey::StateMachineVersion);
         self.leases.iter().len() == 0 && !self.records.range(&Range::all()).any(is_data)
@@ -135,20 +207,28 @@ impl Store {
         at: EntryId,
         origin: &Origin,
     ) -> Result<Answer, CommandError> {
-        let first = |map: &ShardMap| map.shards.get(&ShardId::FIRST).map(|site| site.cluster);
+        // A shard must not have a map without the users, or its access control would be off by mistake.
         let has_all_users = users.as_ref().is_some_and(|users| users.after.is_none());
+        let needs_all_users = ShardAnswer::Synced { map: EntryId::ZERO, users_at: Revision(0) };
+        let was_shard =
+            you == ShardId::FIRST || map.owners.iter().any(|(_, owner)| owner.shard == you);
+        if self.shard.is_none() && was_shard && self.has_version_2() {
+            // This cluster has lost its state and its registry.
+            self.suspend_as(you, at, origin)?;
+        }
+        let is_same_system = |shard: &Shard| {
+            let first = shard.head.map.cluster_of(ShardId::FIRST);
+            shard.head.id == you && first.is_none_or(|_| first == map.cluster_of(ShardId::FIRST))
+        };
         match &self.shard {
-            _ if you == ShardId::FIRST => return Err(ShardError::NoShard(you).into()),
-            Some(shard) if shard.head.id == you && first(&shard.head.map) == first(&map) => {}
-            None if self.is_empty() && has_all_users => self.join(you, &map, at),
-            // Do not join without the users, or this shard would have access control off by mistake.
-            None if self.is_empty() => {
-                return Ok(Answer::Shard(ShardAnswer::Synced {
-                    map: EntryId::ZERO,
-                    users_at: Revision(0),
-                }));
+            _ if you == ShardId::FIRST && self.is_authoritative().is_ok() => {
+                return Err(ShardError::NoShard(you).into());
             }
-            _ => return Err(ShardError::NotEmpty.into()),
+            Some(shard) if !is_same_system(shard) => return Err(ShardError::NotEmpty.into()),
+            Some(shard) if has_all_users || !shard.head.awaits_map() => {}
+            None if !self.is_empty() => return Err(ShardError::NotEmpty.into()),
+            None if has_all_users => self.join(you, was_shard, at),
+            _ => return Ok(Answer::Shard(needs_all_users)),
         }
         let ours = self.shard()?.head.users_at;
         let users = users.filter(|it| it.at > ours && it.after.is_none_or(|after| after <= ours));
@@ -176,76 +256,14 @@ impl Store {
 
     /// Turns this store into a shard that owns nothing. Advances the revision so that existing watchers learn of the
     /// change.
-    fn join(&mut self, id: ShardId, map: &ShardMap, at: EntryId) {
+    fn join(&mut self, id: ShardId, has_lost_data: bool, at: EntryId) {
         self.revision = self.revision.next();
         self.owners_changed = self.revision;
         let tenures = RangeMap::of(Tenure { changed: self.revision, ..Tenure::default() });
         let shard = self.shard.get_or_insert_default();
         shard.edit(|head| (head.id, head.tenures) = (id, tenures));
-        // If the map assigns keys to this shard, it existed before and has lost all its data.
-        shard.open_epoch(at, map.owners.iter().any(|(_, owner)| owner.shard == id));
-    }
-
-    /// Makes this shard own exactly these ranges, and deletes the keys of all other ranges.
-    pub(super) fn resume(
-        &mut self,
-        owned: &[Range],
-        at: EntryId,
-        origin: &Origin,
-    ) -> Result<Answer, CommandError> {
-        let head = &self.shard()?.head;
-        // A shard that never owned a range is allowed to take over the ranges of a permanently lost shard.
-        let is_new = head.tenures.iter().all(|(_, tenure)| tenure.end == TenureEnd::Unknown);
-        if !head.is_suspended && !is_new {
-            return Ok(Answer::Done);
+        if has_lost_data {
+            shard.mark_suspended(at);
         }
-        // Our claims must be newer than those of any previous owner.
-        let claimed =
-            head.map.owners.iter().map(|(_, owner)| owner.revision).max().unwrap_or_default();
-        // A lost owner kept creating revisions after its last claim. Skip past those revisions, because they might have
-        // been used as fencing tokens.
-        let gap = if is_new || claimed > self.revision { REVISION_GAP } else { 0 };
-        let least = Revision(claimed.0.saturating_add(gap));
-        self.revision = self.revision.max(least.min(crate::SKIPPED_REVISION_MAX));
-        let revision = self.revision.next();
-        // Reset all tenures, so that no watch can continue across this revision.
-        let lost =
-            Tenure { after: revision, from: revision, end: TenureEnd::Unknown, changed: revision };
-        let mut tenures = RangeMap::of(lost);
-        let open = Tenure { end: TenureEnd::Open, ..lost };
-        owned.iter().for_each(|range| tenures.set(range, &open));
-        for (range, _) in tenures.iter().filter(|(_, tenure)| !tenure.is_open()) {
-            self.remove_range(&range, origin);
-        }
-        let is_lost = |key: &Key| !tenures.get(key).is_open();
-        let lost = self
-            .leases
-            .iter()
-            .filter(|(_, it)| it.keys.is_empty() && it.key.as_ref().is_some_and(is_lost));
-        for lease in lost.map(|(id, _)| id).collect::<Vec<LeaseId>>() {
-            self.leases.remove(lease);
-        }
-        self.revision = revision;
-        self.owners_changed = revision;
-        // Mark the users as changed, because the other shards might have user changes that the first shard has lost.
-        self.access_changed = revision;
-        let shard = self.shard_mut()?;
-        // Prepared transactions for keys that have since moved away were finished long ago.
-        let stale = shard.parts.values().filter(|(part, _)| !part.is_within(&tenures));
-        for attempt in stale.map(|(part, _)| part.attempt.id).collect::<Vec<_>>() {
-            shard.remove_part(attempt);
-        }
-        shard.edit(|head| {
-            head.tenures = tenures;
-            head.is_suspended = false;
-            head.order = None;
-            head.wanted = None;
-            if head.id == ShardId::FIRST {
-                // Raise the map's version, because the other shards might have a newer map that this shard has lost.
-                // They claim their ranges again when they receive this map.
-                head.map.version = at;
-            }
-        });
-        Ok(Answer::Done)
     }
 }

@@ -8,13 +8,15 @@
 //! * `ownership`: decides which requests a shard may answer.
 //! * `commit`: cross-shard transactions.
 //! * `moves`: range moves in slices, at the source and at the target.
-//! * `map`: the shard map, the users, and operator commands.
+//! * `recovery`: suspends a shard that has lost data, and resumes it.
+//! * `map`: the shard map, the users, and the addition and removal of shards.
 //! * `reports`: status reports for clients and the shard recovery task.
 
 mod locks;
 mod ownership;
 mod commit;
 mod moves;
+mod recovery;
 mod map;
 mod reports;
 
@@ -33,6 +35,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use crate::Store;
 use crate::execution::{Execution, Request};
 use crate::part::Prepared;
+pub use locks::LOCK_HOLDERS_OF_RANGE_MAX;
 use locks::Locks;
 
 /// The part of a shard's state that rarely changes.
@@ -75,7 +78,12 @@ pub enum Piece {
     Outgoing(Arc<Slice>),
     Part(Arc<Prepared>),
     Decision(Decision),
+    /// Since state machine version 2.
+    SiteEpochs(SiteEpochs),
 }
+
+/// For each shard, the epoch in which it last reported its addresses.
+type SiteEpochs = BTreeMap<ShardId, Epoch>;
 
 /// The sum of the hashes and the total size of a set of pieces.
 #[derive(Clone, Copy, Debug, Default)]
@@ -104,7 +112,7 @@ impl Digest {
     }
 }
 
-/// The state of a shard. `digest` covers `head`, `outgoing`, `parts` and `decisions`. `locks` is derived from `parts`.
+/// The state of a shard. `digest` covers all fields above it. `locks` is derived from `parts`.
 #[derive(Debug, Default)]
 pub(crate) struct Shard {
     head: Arc<Head>,
@@ -112,6 +120,7 @@ pub(crate) struct Shard {
     outgoing: Option<(Arc<Slice>, Digest)>,
     parts: BTreeMap<AttemptId, (Arc<Prepared>, Digest)>,
     decisions: BTreeMap<AttemptId, (Decision, Digest)>,
+    site_epochs: SiteEpochs,
     digest: Digest,
     locks: Locks,
     /// Increases when the shard recovery task has new work. The value differs from node to node.
@@ -142,6 +151,15 @@ impl Shard {
         self.version += 1;
     }
 
+    /// An empty table is not part of the digest, so that a state of version 1 keeps its fingerprint.
+    fn set_site_epochs(&mut self, epochs: SiteEpochs) {
+        let digest =
+            |it: &SiteEpochs| if it.is_empty() { Digest::default() } else { Digest::of(it) };
+        self.digest.add(digest(&epochs));
+        self.digest.remove(digest(&self.site_epochs));
+        self.site_epochs = epochs;
+    }
+
     /// Returns the shard state's contribution to the fingerprint.
     pub(crate) fn hash(&self) -> u128 {
         self.digest.hash
@@ -159,7 +177,9 @@ impl Shard {
         let outgoing = self.outgoing.iter().map(|(slice, _)| Piece::Outgoing(Arc::clone(slice)));
         let parts = self.parts.values().map(|(part, _)| Piece::Part(Arc::clone(part)));
         let decisions = self.decisions.values().map(|(it, _)| Piece::Decision(it.clone()));
-        [head].into_iter().chain(outgoing).chain(parts).chain(decisions).collect()
+        let epochs = Some(self.site_epochs.clone()).filter(|it| !it.is_empty());
+        let epochs = epochs.map(Piece::SiteEpochs);
+        [head].into_iter().chain(outgoing).chain(parts).chain(decisions).chain(epochs).collect()
     }
 
     /// Restores one piece from a snapshot.
@@ -169,28 +189,15 @@ impl Shard {
             Piece::Outgoing(slice) => self.set_outgoing(Some(slice)),
             Piece::Part(part) => self.keep_part(part),
             Piece::Decision(decision) => self.decide(decision),
+            Piece::SiteEpochs(epochs) => self.set_site_epochs(epochs),
         }
     }
 
-    /// Handles the start of an epoch. If the epoch starts a new history, the shard is suspended. It might have lost
-    /// ranges, prepared transactions or decisions that other shards rely on.
-    pub(crate) fn open_epoch(&mut self, barrier: EntryId, is_new_history: bool) {
-        self.edit(|head| {
-            // These leases are no longer about to expire, because the next coordinator resets every lease to its full
-            // time to live.
-            head.wanted_leases.clear();
-            if is_new_history {
-                head.is_suspended = true;
-                head.horizon = barrier;
-                head.number = head.number.max(numbers_after(barrier.epoch));
-            }
-        });
+    /// Handles the start of an epoch. No lease is about to expire any more, because the next coordinator resets every
+    /// lease to its full time to live.
+    pub(crate) fn open_epoch(&mut self) {
+        self.edit(|head| head.wanted_leases.clear());
     }
-}
-
-/// Returns a slice number higher than any that an older history may have used.
-fn numbers_after(epoch: Epoch) -> u64 {
-    epoch.0.min(u64::from(u32::MAX - 1)) << 32
 }
 
 /// The outcome of a shard command: an immediate result, or a transaction to run.
@@ -225,12 +232,21 @@ impl Store {
             ShardCommand::Drop { number } => self.shard_mut().map(|it| it.drop_slice(number)),
             ShardCommand::Add { own, new } => self.add_shard(own, new, at),
             ShardCommand::Retire => self.shard_mut().and_then(Shard::retire),
-            ShardCommand::Remove { shard } => self.shard_mut().and_then(|it| it.remove(shard, at)),
+            ShardCommand::Remove { shard } => {
+                self.shard_to_edit_map().and_then(|it| it.remove(shard, at))
+            }
             ShardCommand::Claim { shard, revision, ranges } => {
-                self.shard_mut().and_then(|it| it.claim(shard, revision, &ranges, at))
+                self.shard_to_edit_map().and_then(|it| it.claim(shard, revision, &ranges, at))
             }
             ShardCommand::Sync { you, map, users } => self.sync(you, map, users, at, origin),
             ShardCommand::Resume { owned } => self.resume(&owned, at, origin),
+            ShardCommand::Suspend { id } => self.suspend_as(id, at, origin),
+            ShardCommand::Fence { from, number } => {
+                self.shard_mut().map(|it| it.fence(from, number))
+            }
+            ShardCommand::Relocate { shard, site, epoch } => {
+                self.shard_mut().and_then(|it| it.relocate(shard, site, epoch, at))
+            }
         };
         Outcome::Answer(request, answer.unwrap_or_else(Answer::Failed))
     }
@@ -241,6 +257,11 @@ impl Store {
 
     fn shard_mut(&mut self) -> Result<&mut Shard, CommandError> {
         self.shard.as_deref_mut().ok_or(ShardError::NotSharded.into())
+    }
+
+    /// Returns whether the commands that version 2 of the state machine has changed use their new behaviour.
+    fn has_version_2(&self) -> bool {
+        self.state_machine_version() >= 2
     }
 
     /// Returns the id of this shard, or `None` if the cluster was never sharded.

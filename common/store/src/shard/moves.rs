@@ -14,7 +14,7 @@ use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{LeaseId, Revision, ShardId};
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::shard_recovery::NextStep;
-use quorate_protocol::shard::{Tenure, TenureEnd, is_of_each_shard};
+use quorate_protocol::shard::{Tenure, TenureEnd, is_of_each_shard, lock_queue_of};
 
 use super::{Head, Reservation, Shard};
 use crate::changes::Origin;
@@ -33,6 +33,9 @@ const SLACK_BYTES: u64 = 1 << 20;
 
 /// The size charged for a lease in a slice, excluding its key.
 const LEASE_BYTES: u64 = 300;
+
+/// The number of keys of each lease that are searched for entries of lock queues. The lease of a lock has one key.
+const LEASE_KEYS_CHECKED: usize = 64;
 
 /// The maximum stored length of the reason why a move was abandoned.
 const FAILURE_CHARS_MAX: usize = 500;
@@ -126,7 +129,12 @@ impl Store {
         owned.retain(|(_, is_open)| *is_open);
         for (range, _) in &owned {
             self.check_cursors(range)?;
-            self.leases_in(range)?;
+            // An order can cover millions of keys, so checking all leases is cheaper than finding those of the range.
+            self.moving_leases(range, self.leases.iter().map(|(id, _)| id))?;
+        }
+        if self.has_version_2() {
+            let ends = [Some(range.first().clone()), range.end()];
+            ends.iter().flatten().try_for_each(|end| self.check_lock_queues(end))?;
         }
         let order = order.filter(|_| !owned.is_empty());
         self.shard_mut()?.edit(|head| (head.order, head.failure) = (order, None));
@@ -141,12 +149,48 @@ impl Store {
         }
     }
 
-    /// Returns the leases that move with a range. Fails if a lease has keys both inside and outside the range, or must
-    /// stay in this shard.
+    /// Fails if a new shard boundary at `key` would divide the queue of a lock that is in use.
+    fn check_lock_queues(&self, key: &Key) -> Result<(), CommandError> {
+        let (run, _) =
+            (self.shard()?.head.tenures.runs(&Range::all(), Tenure::is_open).into_iter())
+                .find(|(run, _)| run.contains(key))
+                .expect("the runs cover all keys");
+        if run.first() == key {
+            return Ok(());
+        }
+        let is_divided =
+            |queue: &&[u8]| key.len() > queue.len() && key.as_bytes().starts_with(queue);
+        for (id, lease) in self.leases.iter() {
+            let keys = lease.keys.iter().take(LEASE_KEYS_CHECKED);
+            if let Some(queue) = keys.filter_map(|key| lock_queue_of(key, id)).find(is_divided) {
+                return Err(invalid(&format!(
+                    "the range ends inside the queue of a lock; move all keys with the prefix '{}' \
+                     together",
+                    Key::from(queue)
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the leases that move with a slice. The cost does not depend on the leases of other slices.
     fn leases_in(&self, range: &Range) -> Result<Vec<(LeaseId, &Lease)>, CommandError> {
+        let attached = self.moving(range).map(|(_, record)| record.lease);
+        let located = self.leases.located_in(range).map(|(_, id)| id);
+        self.moving_leases(range, attached.chain(located).collect::<BTreeSet<_>>())
+    }
+
+    /// Returns those of the `candidates` that move with a range. Fails if a lease has keys both inside and outside the
+    /// range, or must stay in this shard.
+    fn moving_leases(
+        &self,
+        range: &Range,
+        candidates: impl IntoIterator<Item = LeaseId>,
+    ) -> Result<Vec<(LeaseId, &Lease)>, CommandError> {
         let moves = |key: &Key| range.contains(key) && !is_of_each_shard(key);
         let mut found = Vec::new();
-        for (id, lease) in self.leases.iter() {
+        for id in candidates {
+            let Some(lease) = self.leases.get(id) else { continue };
             self.spend(cost::NEXT_CHANGE);
             let is_touched =
                 lease.key.iter().chain(lease.keys.range::<Key, _>(range.bounds())).any(moves);
@@ -210,22 +254,22 @@ impl Store {
     }
 
     /// Returns the end of the first slice of a range, or `None` if the slice covers the whole range. A slice boundary
-    /// never separates a lease from its keys.
+    /// never separates a lease from its keys, or the entries of a lock's queue from each other.
     fn end_of_slice(&self, range: &Range, slice_bytes: u64) -> Option<Key> {
-        let named = self.leases.iter().filter_map(|(id, lease)| Some((lease.key.as_ref()?, id)));
-        let named: BTreeSet<_> = named.filter(|(key, _)| range.contains(key)).collect();
-        let named = named.into_iter().map(|(key, lease)| (key, (lease, LEASE_BYTES)));
+        let named = self.leases.located_in(range).map(|(key, lease)| (key, (lease, LEASE_BYTES)));
         let stored = self
             .moving(range)
             .map(|(key, record)| (key, (record.lease, bytes_of(key, record) as u64)));
         let mut bytes = 0;
         let mut reach = None::<&Key>;
+        let mut queue = None::<&[u8]>;
         for (key, (lease, size)) in merge(named, stored, Ordering::Less) {
-            // A lock's queue consists of adjacent leased keys, which should stay in one shard.
-            let enough = if lease == LeaseId::NONE { slice_bytes } else { 4 * slice_bytes };
-            if let Some(last) = reach.filter(|last| bytes + size > enough && key > *last) {
+            queue = queue.filter(|prefix| key.as_bytes().starts_with(prefix));
+            let may_end = queue.is_none() && bytes + size > slice_bytes;
+            if let Some(last) = reach.filter(|last| may_end && key > *last) {
                 return Some(separator(last, key));
             }
+            queue = queue.or(lock_queue_of(key, lease));
             if bytes > SLICE_BYTES_MAX {
                 return None;
             }
@@ -301,6 +345,44 @@ impl Store {
             leases,
         })));
         Ok(Answer::Done)
+    }
+
+    /// Puts the outgoing slice back into the state of a suspended shard, as a copy that is older than the target's.
+    pub(super) fn take_back_slice(&mut self, at: EntryId, origin: &Origin) {
+        let Some(shard) = &mut self.shard else { return };
+        let Some((slice, _)) = shard.outgoing.clone() else { return };
+        shard.set_outgoing(None);
+        let Slice { range, revision, items, leases, .. } = Arc::unwrap_or_clone(slice);
+        if range.is_empty() {
+            return;
+        }
+        let changed = self.revision.next();
+        let tenure = Tenure { after: revision, from: revision, end: TenureEnd::Open, changed };
+        shard.edit(|head| head.tenures.set(&range, &tenure));
+        self.insert_slice(items, leases, at, origin);
+    }
+
+    /// Adds keys and their leases to the state, in a new revision.
+    fn insert_slice(
+        &mut self,
+        items: impl IntoIterator<Item = Item>,
+        leases: Vec<MovedLease>,
+        at: EntryId,
+        origin: &Origin,
+    ) {
+        for MovedLease { id, ttl, owner, key } in leases {
+            self.leases.adopt(
+                id,
+                Lease { granted_at: at.index, ttl, owner, key: Some(key), keys: BTreeSet::new() },
+            );
+        }
+        for item in items {
+            let key = item.key.clone();
+            let record = Record::of_item(item, self.changes.next_seq());
+            self.move_record(key, Some(Arc::new(record)), origin);
+        }
+        self.revision = self.revision.next();
+        self.owners_changed = self.revision;
     }
 
     /// Removes the keys of a range from the state, as part of the next revision.
@@ -398,18 +480,12 @@ impl Store {
             return Ok(Answer::Done);
         }
         self.revision = self.revision.max(after);
-        for MovedLease { id, ttl, owner, key } in leases {
-            self.leases.adopt(
-                id,
-                Lease { granted_at: at.index, ttl, owner, key: Some(key), keys: BTreeSet::new() },
-            );
+        // A suspended shard can still hold an older copy of the range.
+        let may_hold_copy = self.is_suspended() && self.has_version_2();
+        if may_hold_copy && !self.remove_range(&range, origin).is_empty() {
+            self.revision = self.revision.next();
         }
-        for (key, item) in items {
-            let record = Record::of_item(item, self.changes.next_seq());
-            self.move_record(key, Some(Arc::new(record)), origin);
-        }
-        self.revision = self.revision.next();
-        self.owners_changed = self.revision;
+        self.insert_slice(items.into_values(), leases, at, origin);
         let revision = self.revision;
         let oldest = self.oldest();
         self.shard_mut()?.edit(|head| {
@@ -417,7 +493,10 @@ impl Store {
                 &range,
                 &Tenure { after, from: revision, end: TenureEnd::Open, changed: revision },
             );
-            head.join_tenures(oldest);
+            // Merging would make old copies look as new as their neighbours.
+            if !may_hold_copy {
+                head.join_tenures(oldest);
+            }
         });
         Ok(Answer::Done)
     }

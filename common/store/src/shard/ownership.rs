@@ -2,7 +2,7 @@
 //! a prepared transaction.
 
 use quorate_protocol::command::{CommandError, Range, ShardError, Txn};
-use quorate_protocol::ids::{Index, LeaseId, Revision, ShardId};
+use quorate_protocol::ids::{AttemptId, Index, LeaseId, Revision, ShardId};
 use quorate_protocol::record::Key;
 use quorate_protocol::shard::{Moved, Tenure, TenureEnd, is_in_no_map};
 
@@ -13,7 +13,7 @@ use crate::part::Mode;
 impl Shard {
     /// Fails unless this shard owns the whole range. Returns the revision since which it has owned the range.
     pub(super) fn owns(&self, range: &Range) -> Result<Revision, CommandError> {
-        if is_in_no_map(range) {
+        if is_in_no_map(range) && !self.head.awaits_map() {
             return Ok(Revision(0));
         }
         if self.head.is_suspended {
@@ -104,6 +104,14 @@ impl Store {
         self.shard.as_ref().map_or(Ok(()), |shard| shard.owns_all(txn))
     }
 
+    /// Returns the prepared transactions whose locks conflict with a transaction. An attempt can appear several times.
+    pub fn lock_holders<'a>(&'a self, txn: &'a Txn) -> impl Iterator<Item = AttemptId> + 'a {
+        let shard = self.shard.as_deref().filter(|shard| !shard.parts.is_empty());
+        shard.into_iter().flat_map(move |shard| {
+            needs(txn).flat_map(move |(range, mode)| shard.locks.some_holders(&range, mode))
+        })
+    }
+
     /// Fails unless this shard owns the key that a lease call specifies.
     ///
     /// # Errors
@@ -122,7 +130,7 @@ impl Store {
     /// Fails unless this store is allowed to change users. In a sharded cluster, only the first shard changes users.
     pub(crate) fn keeps_users(&self) -> Result<(), CommandError> {
         match self.shard_id() {
-            None | Some(ShardId::FIRST) => Ok(()),
+            None | Some(ShardId::FIRST) => self.is_authoritative(),
             Some(_) => Err(ShardError::NotFirst.into()),
         }
     }

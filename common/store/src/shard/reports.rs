@@ -7,7 +7,7 @@ use quorate_protocol::command::{Range, UserCopy};
 use quorate_protocol::ids::{Revision, ShardId};
 use quorate_protocol::jump::REVISION_GAP;
 use quorate_protocol::record::Key;
-use quorate_protocol::rpc::shard_recovery::{Chores, ShardStatus};
+use quorate_protocol::rpc::shard_recovery::{Chores, RecoveryStatus, ShardStatus, Stalls};
 use quorate_protocol::shard::Tenure;
 
 use super::Head;
@@ -15,6 +15,21 @@ use super::map::is_copied;
 use crate::Store;
 
 impl Head {
+    fn recovery_status(&self, rules: u32) -> RecoveryStatus {
+        let mut copies = Vec::new();
+        if self.is_suspended {
+            let held = self.tenures.iter().filter(|(_, tenure)| tenure.is_open());
+            copies.extend(held.map(|(range, tenure)| (range, *tenure)));
+        }
+        RecoveryStatus {
+            rules,
+            copies,
+            last_slice: self.number,
+            taken: self.taken.iter().map(|(source, number)| (*source, *number)).collect(),
+            reserved: self.reserved.iter().map(|(source, it)| (*source, it.number)).collect(),
+        }
+    }
+
     /// Returns whether this shard must send a claim to the first shard. A claim can be needed even if the map already
     /// shows the correct owner. If a range has moved away and back, clients might still have hints for the intermediate
     /// owner, and only a newer claim replaces those hints.
@@ -50,7 +65,7 @@ impl Store {
             revision: self.revision,
             map: head.map.clone(),
             owned: owned.filter(|(_, is_open)| *is_open).map(|(range, _)| range).collect(),
-            users_at: if head.id == ShardId::FIRST { self.access_changed } else { head.users_at },
+            users_at: self.users_copied_at().unwrap_or(self.access_changed),
             order: head.order.clone(),
             failure: head.failure.clone(),
             outgoing: shard.outgoing.as_ref().map(|(slice, _)| (slice.range.clone(), slice.to)),
@@ -58,7 +73,17 @@ impl Store {
             decisions: shard.decisions.len() as u32,
             is_suspended: head.is_suspended,
             is_retired: head.is_retired,
+            recovery: head.recovery_status(self.state_machine_version()),
+            // The node fills this in.
+            stalls: Stalls::default(),
         })
+    }
+
+    /// Returns the first shard's revision as of which this shard's users are current. Returns `None` if the users here
+    /// are the original.
+    fn users_copied_at(&self) -> Option<Revision> {
+        let head = &self.shard.as_ref()?.head;
+        (head.id != ShardId::FIRST || self.is_authoritative().is_err()).then_some(head.users_at)
     }
 
     /// Returns a number that changes when the shard recovery task has new work to do immediately.
@@ -84,6 +109,9 @@ impl Store {
     #[must_use]
     pub fn copy_users(&self, after: Option<Revision>) -> UserCopy {
         let all = SystemKey::all();
+        let copied_at = self.users_copied_at();
+        // Our history does not show when the users of a copy changed at the first shard.
+        let after = after.filter(|_| copied_at.is_none());
         let changed = after.and_then(|after| self.keys_changed_after(after));
         let after = after.filter(|_| changed.is_some());
         let keys: BTreeSet<&Key> = match changed {
@@ -95,7 +123,7 @@ impl Store {
         };
         let records =
             keys.into_iter().filter(|key| is_copied(key)).map(|key| (key.clone(), value(key)));
-        UserCopy { after, at: self.revision, records: records.collect() }
+        UserCopy { after, at: copied_at.unwrap_or(self.revision), records: records.collect() }
     }
 }
 

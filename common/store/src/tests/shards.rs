@@ -10,9 +10,12 @@
 //! plan [bytes=], reserve, give, take [number=], drop     the steps of the source's last plan, each run at its shard
 //! claim                                 reports this shard's ranges to the first shard
 //! retire, remove-shard SHARD, resume KEYS…
+//! suspend, fence SOURCE NUMBER          a coordinator's command for a lost state; an operator's before `resume`
+//! relocate SHARD ADDRESS EPOCH          reports a shard's new address
+//! remind                                sends this shard's map and users to the first shard
 //! wipe                                  deletes all data of the shard
 //! peek KEYS                             a weak read
-//! shard, tenures KEYS                   prints the shard's status, or the tenures of these keys
+//! shard, sites, tenures KEYS            prints the shard's status, the addresses in its map, or the tenures of these keys
 //! ```
 
 use std::collections::BTreeMap;
@@ -20,11 +23,12 @@ use std::sync::Arc;
 
 use goldenscript::{Command as Line, Context};
 use quorate_golden_scripts::{Args, ScriptResult, print};
-use quorate_protocol::command::{Attempt, Get, Operation, Plan, ShardCommand, Slice, Txn};
+use quorate_protocol::command::{Attempt, Command, Get, Operation, Plan, ShardCommand, Slice, Txn};
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{AttemptId, ClusterId, ShardId};
+use quorate_protocol::ids::{AttemptId, ClusterId, Epoch, LeaseId, ShardId};
 use quorate_protocol::rpc::shard_recovery::NextStep;
 use quorate_protocol::shard::{Site, Tenure};
+use quorate_protocol::time::Millis;
 
 use super::script::{self, range};
 use crate::{Loading, Store};
@@ -118,6 +122,14 @@ impl Runner {
                     ShardCommand::Claim { shard: me, revision, ranges },
                 )));
             }
+            "suspend" => ShardCommand::Suspend { id: me },
+            "fence" => ShardCommand::Fence { from: args.take()?, number: args.take()? },
+            "relocate" => {
+                let shard = args.take()?;
+                let site = Site { addresses: vec![args.take()?], ..site(shard) };
+                ShardCommand::Relocate { shard, site, epoch: Epoch(args.take()?) }
+            }
+            "remind" => return self.remind(me).map(Some),
             "retire" => ShardCommand::Retire,
             "remove-shard" => ShardCommand::Remove { shard: args.take()? },
             "resume" => ShardCommand::Resume {
@@ -140,6 +152,13 @@ impl Runner {
         let sync = ShardCommand::Sync { you, map, users: Some(first.copy_users(after)) };
         self.last_sync.get_or_insert(sync.clone());
         Ok((you, sync))
+    }
+
+    fn remind(&mut self, me: ShardId) -> ScriptResult<(ShardId, ShardCommand)> {
+        let store = &self.at(me).store;
+        let map = store.shard_status().ok_or("it is no shard")?.map;
+        let you = ShardId::FIRST;
+        Ok((you, ShardCommand::Sync { you, map, users: Some(store.copy_users(None)) }))
     }
 
     fn plan(&mut self, me: ShardId, bytes: u64) -> String {
@@ -197,6 +216,11 @@ impl goldenscript::Runner for Runner {
             ("plan", _) => self.plan(me, args.key("bytes")?.unwrap_or(1 << 20)),
             ("wipe", _) => self.shards.remove(&me).map(|_| String::new()).ok_or("no such store")?,
             ("shard", _) => show_shard(&self.at(me).store),
+            ("sites", _) => {
+                let map = self.at(me).store.shard_status().ok_or("it is no shard")?.map;
+                let show = |(shard, site): (_, Site)| format!("{shard}: {:?}\n", site.addresses);
+                map.shards.into_iter().map(show).collect()
+            }
             ("peek", _) => {
                 let get = Get::of(range(args.word().ok_or("no keys")?));
                 format!(
@@ -216,4 +240,23 @@ impl goldenscript::Runner for Runner {
         args.finish()?;
         Ok(output)
     }
+}
+
+#[test]
+fn the_cost_of_a_slice_does_not_depend_on_the_leases_of_other_keys() {
+    let cost_with = |other_leases: u64| {
+        let mut first = script::Runner::default();
+        first.apply(ShardCommand::Add { own: site(ShardId::FIRST), new: site(ShardId(2)) }.into());
+        first.apply(Command::Txn(Txn::put("a", "moves")));
+        for lease in 1..=other_leases {
+            let key = Some(format!("z{lease}").into());
+            first.apply(Command::Grant { lease: LeaseId(lease), ttl: Millis(9_000), key });
+        }
+        first.apply(ShardCommand::Order { range: range("..m"), to: ShardId(2) }.into());
+        let before = first.store.cost();
+        let NextStep::Give(plan) = first.store.next_step(1 << 20) else { panic!("no slice") };
+        assert!(first.apply(ShardCommand::Give(plan).into()).contains("done"));
+        first.store.cost() - before
+    };
+    assert_eq!(cost_with(1_000), cost_with(1));
 }

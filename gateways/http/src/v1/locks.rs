@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use quorate_client::router::command::{Get, Operation, Put, Range, Txn};
-use quorate_client::router::{Leases, LockQueue, Router, held_condition};
+use quorate_client::router::{LOCKS_PREFIX, Leases, LockQueue, Router, held_condition};
 use quorate_client::{DEFAULT_TIMEOUT, Error, ErrorKind, Key, LeaseId, Revision};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -16,9 +16,6 @@ use super::parameters::LeaseName;
 use crate::caller::Caller;
 use crate::input::{NoParameters, Query, Time, path_rest};
 use crate::problem::{Code, Problem};
-
-/// The prefix of all locks, as on the command line.
-const LOCKS: &[u8] = b"locks/";
 
 /// Each contender reads the whole queue, so its values must be short.
 const VALUE_BYTES_MAX: usize = 1_024;
@@ -180,7 +177,7 @@ pub(super) async fn unlock(
 }
 
 fn queue_name(uri: &Uri) -> Vec<u8> {
-    [LOCKS, &path_rest(uri).unwrap_or_default()].concat()
+    [LOCKS_PREFIX.as_bytes(), &path_rest(uri).unwrap_or_default()].concat()
 }
 
 fn key_in_queue(name: &[u8], lease: LeaseId) -> Key {

@@ -2,9 +2,14 @@
 //!
 //! The submodules are:
 //! * [`core`]: all of the logic. It has no clock or socket of its own, so the simulator runs the real code.
+//! * [`resume`]: decides which ranges a shard owns after it has lost data. Also pure.
+//! * `reads`: runs reads of several shards for distant clients.
 //! * `task`: runs the core while the node in this process coordinates a shard.
 
 pub mod core;
+pub mod resume;
+#[cfg(feature = "layer")]
+mod reads;
 #[cfg(feature = "layer")]
 mod task;
 

@@ -1,26 +1,34 @@
 //! Runs the shard recovery task while the node of this process coordinates a shard.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::time::Duration;
 
+use quorate_admin::shards::{current_status, site_of};
 use quorate_client::router::{ChangeOptions, Router};
 use quorate_client::{ConnectError, Error};
 use quorate_machine::{Assembly, Layer};
 use quorate_protocol::command::{Answer, ShardCommand};
-use quorate_protocol::ids::ShardId;
+use quorate_protocol::ids::{Epoch, NodeId, ShardId};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
 use quorate_protocol::rpc::shard_recovery::{ShardStatus, StewardQuery, StewardReply};
+use quorate_protocol::shard::Site;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_transport::OwnNode;
 use quorate_transport::own_node::{OwnLink, Standing};
 use tokio::time::Instant;
 
 use super::core::{self, Host};
-use super::mismatch;
+use super::{mismatch, reads};
 
 /// The timeout of a command. The timeout is long enough to outlast a failover.
 const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The timeout of a probe. A shard that merely fails over answers in time.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The maximum time for which the shard's own addresses are cached, if its nodes do not change.
+const SITE_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// The minimum interval between two log messages.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
@@ -38,9 +46,11 @@ impl Layer for Recovery {
         assembly.allow_shards();
         let connect = assembly.connector();
         let node = assembly.node.clone();
-        assembly
-            .process
-            .spawn("shard-recovery", move || async move { match run(connect, node).await? {} })
+        assembly.process.spawn("shard-recovery", move || async move {
+            let (never, _) =
+                tokio::try_join!(run(&connect, node.clone()), reads::serve(&connect, &node))?;
+            match never {}
+        })
     }
 }
 
@@ -61,6 +71,7 @@ async fn run(
             shards: Router::new(connect()?.connection().clone()),
             began: Instant::now(),
             logged_at: Cell::new(None),
+            site: RefCell::new(None),
         };
         tokio::select! {
             never = core::run(&host) => match never {},
@@ -76,6 +87,22 @@ struct OwnShard {
     shards: Router,
     began: Instant,
     logged_at: Cell<Option<Instant>>,
+    site: RefCell<Option<CachedSite>>,
+}
+
+struct CachedSite {
+    site: Site,
+    /// The epoch and the node ids at the time of the request.
+    of: (Epoch, Vec<NodeId>),
+    at: Instant,
+}
+
+impl OwnShard {
+    /// Reports a routing error as unavailability, because only a response from the target shard proves that a command
+    /// failed.
+    fn shard(&self, shard: ShardId) -> Result<Router, Error> {
+        self.shards.shard(shard).map_err(|error| Error::Unavailable { why: error.to_string() })
+    }
 }
 
 impl Host for OwnShard {
@@ -88,13 +115,27 @@ impl Host for OwnShard {
     }
 
     async fn send(&self, to: ShardId, command: ShardCommand) -> Result<Answer, Error> {
-        // Report a routing error as unavailability, because only a response from the target shard proves that the
-        // command failed.
-        let shard = self.shards.shard(to);
-        let shard = shard.map_err(|error| Error::Unavailable { why: error.to_string() })?;
         let options = ChangeOptions::default().timeout(TIMEOUT);
-        let (_, answer, _) = shard.command(command.into(), options).await?;
+        let (_, answer, _) = self.shard(to)?.command(command.into(), options).await?;
         Ok(answer)
+    }
+
+    async fn probe(&self, shard: ShardId) -> Result<Option<ShardStatus>, Error> {
+        current_status(&self.shard(shard)?, PROBE_TIMEOUT).await
+    }
+
+    async fn own_site(&self) -> Option<(Site, Epoch)> {
+        let now = self.node.node().with_standing(|it| {
+            Some((it.view.as_ref()?.epoch, it.nodes.keys().copied().collect::<Vec<_>>()))
+        })?;
+        let epoch = now.0;
+        let is_valid = |it: &&CachedSite| it.of == now && it.at.elapsed() < SITE_AGE_MAX;
+        if let Some(cached) = self.site.borrow().as_ref().filter(is_valid) {
+            return Some((cached.site.clone(), epoch));
+        }
+        let site = site_of(&self.shards, PROBE_TIMEOUT).await.ok()?;
+        self.site.replace(Some(CachedSite { site: site.clone(), of: now, at: Instant::now() }));
+        Some((site, epoch))
     }
 
     fn note_status(&self, status: &ShardStatus) {

@@ -115,6 +115,7 @@ fn registry_requests(seeds: &Seeds) {
             RegistryRequest::Activate { view: claim },
             RegistryRequest::ReportLive {
                 live: Live {
+                    shard: None,
                     claim,
                     positions: vec![(NodeId(1), entry_id(7)), (NodeId(2), entry_id(6))],
                 },
@@ -171,7 +172,7 @@ pub(crate) fn requests(seeds: &Seeds) {
 }
 
 fn kv_requests(seeds: &Seeds) {
-    let read = Read { txn: Txn::get("k"), level: Level::Nearby, at_least: Revision(3) };
+    let read = Read { txn: Txn::get("k"), level: Level::Nearby, at_least: Revision(3), shard: None };
     let after = WatchPosition { revision: Revision(3), changes: 1 };
     let watch = Watch {
         range: Range::prefix(&Key::from("k")),
@@ -203,7 +204,7 @@ fn source_requests(seeds: &Seeds) {
     let follow = Follow { observer, after: Store::new().position(), bytes_max: 65_536 };
     let author = Author { who: user(), via: Via::Gateway };
     let Entry { token, command, .. } = entry(8);
-    let change = Change { token: token.expect("it has one"), command };
+    let change = Change { token: token.expect("it has one"), command, shard: None };
     let forwarded = Box::new(KvRequest::Change { change, user: None });
     request(
         seeds,

@@ -12,7 +12,6 @@ use quorate_client::router::{Level, QueryResult};
 use quorate_client::shards::core::{Applied, Shards};
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Command, ShardCommand, ShardError, Txn};
-use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{AttemptId, ShardId};
 use quorate_protocol::rpc::kv::Read;
 use quorate_protocol::shard::ShardMap;
@@ -162,14 +161,6 @@ impl Shards for Route<'_> {
         match self.caller.connection(shard).run(request, None, self.deadline).await? {
             Outcome::Read(found) => Ok(found),
             other => unreachable!("a read ends with {other:?}"),
-        }
-    }
-
-    async fn start_entry(&self, shard: ShardId) -> Result<EntryId, Error> {
-        self.caller.find(shard)?;
-        match self.caller.connection(shard).newest_entry() {
-            EntryId::ZERO => Ok(self.read(shard, Txn::default(), Level::Majority).await?.applied),
-            known => Ok(known),
         }
     }
 

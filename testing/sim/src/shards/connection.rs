@@ -15,7 +15,6 @@ use quorate_client::connection::core::{
 use quorate_client::router::{Agreement, Level, Refused};
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Command, ShardCommand};
-use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClientId, ClusterId, NodeId, ShardId};
 use quorate_protocol::rpc::kv::{Change, ChangeReply, KvRequest, KvResponse, Read, ReadReply};
 use quorate_protocol::rpc::registry::CoordinatorInfo;
@@ -78,10 +77,6 @@ impl Connection {
             calls: RefCell::default(),
             timer_at: Cell::new(None),
         })
-    }
-
-    pub(super) fn newest_entry(&self) -> EntryId {
-        self.core.borrow().newest_entry()
     }
 
     /// Runs a request to completion. `change` identifies the application's change that the request belongs to.
@@ -213,7 +208,7 @@ async fn serve(
     change: Option<ChangeId>,
 ) -> KvResponse {
     match request {
-        KvRequest::Change { change: Change { token, command }, .. } => {
+        KvRequest::Change { change: Change { token, command, .. }, .. } => {
             let request = world::Request { who, token: Some(token), command, change };
             KvResponse::Change(serve_change(world, shard, request).await)
         }

@@ -12,6 +12,7 @@ use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Answer, Command, ShardCommand};
 use quorate_protocol::ids::{Epoch, ShardId};
 use quorate_protocol::rpc::shard_recovery::{ShardStatus, StewardQuery, StewardReply};
+use quorate_protocol::shard::Site;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_shards::recovery::core::{self as recovery, Host};
 
@@ -100,6 +101,7 @@ impl Host for Coordinator {
             StewardQuery::Users { after } => {
                 Some(StewardReply::Users(cluster.store.copy_users(after)))
             }
+            StewardQuery::Unreachable(_) | StewardQuery::Held(_) => Some(StewardReply::Done),
         });
         let reply = reply.filter(|_| self.is_coordinator() && world.serves(shard));
         // The recovery task's thread may hang, and then act on stale information.
@@ -113,6 +115,14 @@ impl Host for Coordinator {
         let deadline = world.now() + world.plan.timeout;
         let (_, answer, _) = self.caller.send(to, (command.into(), None), deadline).await?;
         Ok(answer)
+    }
+
+    async fn probe(&self, shard: ShardId) -> Result<Option<ShardStatus>, Error> {
+        Ok(self.caller.world.at(shard, |cluster| cluster.store.shard_status()))
+    }
+
+    async fn own_site(&self) -> Option<(Site, Epoch)> {
+        None
     }
 
     fn note_status(&self, status: &ShardStatus) {

@@ -2,6 +2,12 @@
 //!
 //! The task keeps no durable state, because the shard's state determines the work to do. Every command is safe to
 //! repeat, even for the task of a coordinator that was replaced long ago.
+//!
+//! * `host`: the calls and the clock that the task needs.
+//! * `probe`: the regular contact with the other shards.
+
+mod host;
+mod probe;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -24,6 +30,7 @@ use quorate_protocol::shard::ShardMap;
 use quorate_protocol::time::{Millis, Moment};
 
 use super::mismatch;
+pub use host::Host;
 
 /// The time for which a transaction can stay prepared at this participant before the task asks the deciding shard for
 /// its outcome.
@@ -42,23 +49,8 @@ const GIVE_TRIES: u32 = 20;
 /// Each shard receives the map at least this often, in case it has lost data.
 const SYNC_INTERVAL: Millis = Millis(30_000);
 
-/// The calls and the clock that the task needs.
-#[expect(
-    async_fn_in_trait,
-    reason = "callers know the concrete type, and so whether its futures are Send"
-)]
-pub trait Host {
-    /// Queries the local node, which is the coordinator.
-    async fn ask(&self, query: StewardQuery) -> Result<StewardReply, Error>;
-    /// Sends a command with a machine's permissions. A failure result is returned as [`Error::Failed`].
-    async fn send(&self, to: ShardId, command: ShardCommand) -> Result<Answer, Error>;
-    /// Reports this shard's latest status, whose map has the addresses of the other shards.
-    fn note_status(&self, status: &ShardStatus);
-    /// Reports that a job has failed and will be retried.
-    fn note_failure(&self, job: &'static str, error: &Error);
-    async fn sleep(&self, time: Millis);
-    fn now(&self) -> Moment;
-}
+/// The interval between two probes. The task probes one shard at a time, in turn.
+const PROBE_INTERVAL: Millis = Millis(2_000);
 
 /// Identifies a job. At most one instance of each job runs at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,6 +61,9 @@ enum JobId {
     Move,
     Claim,
     Sync(ShardId),
+    Probe(ShardId),
+    Relocate,
+    ReportUnreachable,
 }
 
 enum Job {
@@ -79,6 +74,11 @@ enum Job {
     Move(ShardMap),
     Claim(ShardCommand),
     Sync(ShardId, ShardMap, Option<Revision>),
+    /// Probes another shard. The status is that of our own shard.
+    Probe(ShardId, Box<ShardStatus>),
+    /// Updates the first shard's own addresses in its map.
+    Relocate(Box<ShardStatus>),
+    ReportUnreachable(BTreeSet<ShardId>),
 }
 
 /// The result of a job.
@@ -86,6 +86,10 @@ enum JobResult {
     Nothing,
     Finished(AttemptId),
     Synced(ShardId, EntryId, Revision),
+    /// A shard has answered a probe, and has these versions of the map and of the users.
+    Reached(ShardId, EntryId, Revision),
+    Unreachable(ShardId),
+    Reported(BTreeSet<ShardId>),
 }
 
 #[derive(Default)]
@@ -97,6 +101,12 @@ struct Planner {
     parts: BTreeMap<AttemptId, Moment>,
     /// The versions of the map and of the users that each shard has, and the time at which the shard confirmed them.
     synced: BTreeMap<ShardId, (EntryId, Revision, Moment)>,
+    /// The shards whose last probe failed.
+    unreachable: BTreeSet<ShardId>,
+    /// The value of `unreachable` that the node knows.
+    reported: Option<BTreeSet<ShardId>>,
+    next_probe_at: Moment,
+    probes: usize,
 }
 
 /// Runs the shard recovery task for a shard until the future is dropped.
@@ -139,19 +149,68 @@ impl Planner {
             JobResult::Synced(shard, map, users_at) => {
                 self.synced.insert(shard, (map, users_at, now));
             }
+            JobResult::Reached(shard, map, users_at) => {
+                self.unreachable.remove(&shard);
+                // A shard that has lost data has less than it once confirmed.
+                if let Some(known) = self.synced.get_mut(&shard) {
+                    *known = (known.0.min(map), known.1.min(users_at), known.2);
+                }
+            }
+            JobResult::Unreachable(shard) => drop(self.unreachable.insert(shard)),
+            JobResult::Reported(shards) => self.reported = Some(shards),
         }
+    }
+
+    /// Returns the shards to probe now: those that seem to be unreachable, and the next one in turn. The shard's own id
+    /// stands for a check of its addresses.
+    fn due_for_probe(
+        &mut self,
+        status: &ShardStatus,
+        parts: &[Attempt],
+        now: Moment,
+    ) -> BTreeSet<ShardId> {
+        let is_other =
+            |shard: &ShardId| *shard != status.id && status.map.shards.contains_key(shard);
+        self.unreachable.retain(is_other);
+        let mut due = self.unreachable.clone();
+        if now < self.next_probe_at {
+            return due;
+        }
+        self.next_probe_at = now + PROBE_INTERVAL;
+        self.probes += 1;
+        let is_old =
+            |part: &&Attempt| self.parts.get(&part.id).is_some_and(|at| now >= *at + RESOLVE_AFTER);
+        due.extend(parts.iter().filter(is_old).map(|part| part.home).filter(is_other));
+        let others: Vec<_> = status.map.shards.keys().copied().filter(is_other).collect();
+        due.extend(others.get(self.probes % others.len().max(1)));
+        // Always include the first shard, which keeps our addresses and depends on us if it loses its data.
+        due.insert(ShardId::FIRST);
+        due
     }
 
     /// Returns the jobs to start.
     fn plan(&mut self, recovery_work: Chores, now: Moment) -> Vec<(JobId, Job)> {
         let Chores { status, must_claim, parts, decisions, .. } = recovery_work;
         let map = &status.map;
+        let probed = self.due_for_probe(&status, &parts, now);
         let mut jobs = Vec::new();
         let mut begin = |id, job: &mut dyn FnMut() -> Job| {
             if self.running.insert(id) {
                 jobs.push((id, job()));
             }
         };
+        for shard in probed {
+            let own = || Box::new(status.clone());
+            match shard == status.id {
+                true => begin(JobId::Relocate, &mut || Job::Relocate(own())),
+                false => begin(JobId::Probe(shard), &mut || Job::Probe(shard, own())),
+            }
+        }
+        if self.reported.as_ref() != Some(&self.unreachable) {
+            begin(JobId::ReportUnreachable, &mut || {
+                Job::ReportUnreachable(self.unreachable.clone())
+            });
+        }
         let mut finished = BTreeSet::new();
         for mut decision in decisions {
             if self.finished.contains(&decision.attempt) {
@@ -223,6 +282,15 @@ async fn work(host: &impl Host, me: ShardId, job: Job) -> JobResult {
         Job::Sync(shard, map, users_after) => {
             ("copy the shard map", sync(host, shard, map, users_after).await)
         }
+        Job::Probe(shard, own) => return probe(host, shard, &own).await,
+        Job::Relocate(own) => {
+            let sent = probe::report_site(host, me, &own).await;
+            ("change the shard map", sent.map(|()| JobResult::Nothing))
+        }
+        Job::ReportUnreachable(shards) => {
+            let sent = host.ask(StewardQuery::Unreachable(shards.iter().copied().collect())).await;
+            ("report unreachable shards", sent.map(|_| JobResult::Reported(shards)))
+        }
     };
     match outcome {
         Ok(done) => done,
@@ -232,6 +300,21 @@ async fn work(host: &impl Host, me: ShardId, job: Job) -> JobResult {
             JobResult::Nothing
         }
     }
+}
+
+async fn probe(host: &impl Host, shard: ShardId, own: &ShardStatus) -> JobResult {
+    let theirs = match host.probe(shard).await {
+        Ok(theirs) => theirs,
+        Err(error) => {
+            host.note_failure("reach another shard", &error);
+            return JobResult::Unreachable(shard);
+        }
+    };
+    if let Err(error) = probe::reconcile(host, own, shard, theirs.as_ref()).await {
+        host.note_failure("update the first shard", &error);
+    }
+    let theirs = theirs.unwrap_or_default();
+    JobResult::Reached(shard, theirs.map.version, theirs.users_at)
 }
 
 async fn finish(
@@ -294,9 +377,6 @@ async fn sync(
 
 /// Moves one slice after another, until nothing is left or a step fails.
 async fn move_range(host: &impl Host, me: ShardId, map: &ShardMap) -> Result<JobResult, Error> {
-    // This map can be older than a move order, so a shard that is missing from it might be new. A shard counts as
-    // removed only if the map has already assigned its number.
-    let is_removed = |shard: ShardId| shard <= map.last && !map.shards.contains_key(&shard);
     loop {
         let StewardReply::Next(next) = host.ask(StewardQuery::Plan).await? else {
             return Err(mismatch());
@@ -306,7 +386,7 @@ async fn move_range(host: &impl Host, me: ShardId, map: &ShardMap) -> Result<Job
         let own = match next {
             NextStep::Nothing => return Ok(JobResult::Nothing),
             NextStep::Impossible(number, why) => cancel(number, why.to_string()),
-            NextStep::Give(plan) if is_removed(plan.to) => {
+            NextStep::Give(plan) if map.has_removed(plan.to) => {
                 cancel(plan.number, ShardError::NoShard(plan.to).to_string())
             }
             NextStep::Give(plan) => {
@@ -325,7 +405,7 @@ async fn move_range(host: &impl Host, me: ShardId, map: &ShardMap) -> Result<Job
                 let to = slice.to;
                 let number = slice.number;
                 let is_empty = slice.range.is_empty();
-                if !is_removed(to) {
+                if !map.has_removed(to) {
                     match host.send(to, ShardCommand::Take(slice)).await {
                         Err(Error::Failed(_)) if is_empty => {}
                         sent => drop(sent?),

@@ -1,0 +1,75 @@
+//! Probes of the other shards. A probe shows whether a shard can be reached, and whether either side has fallen out of
+//! step with the other.
+
+use quorate_client::Error;
+use quorate_protocol::command::ShardCommand;
+use quorate_protocol::ids::ShardId;
+use quorate_protocol::rpc::shard_recovery::{ShardStatus, StewardQuery, StewardReply};
+use quorate_protocol::shard::Site;
+
+use super::host::Host;
+use crate::recovery::mismatch;
+
+/// Acts on the status of the shard `other`, which is `None` if that cluster does not know that it is a shard.
+pub(super) async fn reconcile(
+    host: &impl Host,
+    own: &ShardStatus,
+    other: ShardId,
+    theirs: Option<&ShardStatus>,
+) -> Result<(), Error> {
+    if own.is_retired {
+        return Ok(());
+    }
+    if theirs.is_some_and(|theirs| is_replaced(own, theirs)) {
+        // These machines were declared permanently lost, and another shard now serves their keys.
+        if !own.is_suspended && own.recovery.rules >= 2 {
+            host.send(own.id, ShardCommand::Suspend { id: own.id }).await?;
+        }
+        return Ok(());
+    }
+    if other != ShardId::FIRST {
+        return Ok(());
+    }
+    let lacks_copy = |first: &ShardStatus| {
+        let is_behind = first.map.version < own.map.version || first.users_at < own.users_at;
+        first.is_suspended && first.recovery.rules >= 2 && is_behind
+    };
+    match theirs {
+        Some(first) if !lacks_copy(first) => report_site(host, own.id, first).await,
+        _ => {
+            let StewardReply::Users(users) = host.ask(StewardQuery::Users { after: None }).await?
+            else {
+                return Err(mismatch());
+            };
+            let copy = ShardCommand::Sync { you: other, map: own.map.clone(), users: Some(users) };
+            host.send(other, copy).await.map(drop)
+        }
+    }
+}
+
+/// Returns whether the other shard's map no longer has this cluster as a shard.
+fn is_replaced(own: &ShardStatus, theirs: &ShardStatus) -> bool {
+    let has_other_cluster = theirs.map.cluster_of(own.id).is_some_and(|cluster| {
+        theirs.map.version > own.map.version && Some(cluster) != own.map.cluster_of(own.id)
+    });
+    theirs.map.has_removed(own.id) || has_other_cluster
+}
+
+/// Tells the first shard about this shard's machines, if its map lists others.
+pub(super) async fn report_site(
+    host: &impl Host,
+    shard: ShardId,
+    first: &ShardStatus,
+) -> Result<(), Error> {
+    let Some(mapped) = first.map.shards.get(&shard).filter(|_| first.recovery.rules >= 2) else {
+        return Ok(());
+    };
+    let is_same = |site: &Site| {
+        let is_mapped = |address| mapped.addresses.contains(address);
+        site.addresses.len() == mapped.addresses.len() && site.addresses.iter().all(is_mapped)
+    };
+    if let Some((site, epoch)) = host.own_site().await.filter(|(site, _)| !is_same(site)) {
+        host.send(ShardId::FIRST, ShardCommand::Relocate { shard, site, epoch }).await?;
+    }
+    Ok(())
+}
