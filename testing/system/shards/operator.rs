@@ -26,12 +26,12 @@ fn spawn(cluster: &Cluster, line: &str) -> Child {
     cluster.command(&words(line)).envs([TIMEOUT]).spawn().unwrap()
 }
 
-fn run(cluster: &Cluster, line: &str) -> Output {
+pub(crate) fn run(cluster: &Cluster, line: &str) -> Output {
     spawn(cluster, line).wait_with_output().unwrap()
 }
 
 #[track_caller]
-fn expect(output: &Output, code: i32, text: &str) {
+pub(crate) fn expect(output: &Output, code: i32, text: &str) {
     let said = stderr(output);
     assert!(output.status.code() == Some(code) && said.contains(text), "{}: {said}", output.status);
 }
@@ -44,12 +44,12 @@ fn json(cluster: &Cluster, line: &str) -> Json {
 }
 
 /// One field of each shard of the list.
-fn column(cluster: &Cluster, field: &str) -> Json {
+pub(crate) fn column(cluster: &Cluster, field: &str) -> Json {
     let list = json(cluster, "shard list");
     list["shards"].as_array().unwrap().iter().map(|shard| shard[field].clone()).collect()
 }
 
-fn addresses(cluster: &Cluster, shard: u32) -> String {
+pub(crate) fn addresses(cluster: &Cluster, shard: u32) -> String {
     cluster.fleet(shard).addresses.join(",")
 }
 
@@ -57,7 +57,7 @@ fn add(cluster: &Cluster, shard: u32) -> Output {
     run(cluster, &format!("shard add {}", addresses(cluster, shard)))
 }
 
-fn fill(cluster: &Cluster, prefix: &str, keys: u32, value_bytes: usize) {
+pub(crate) fn fill(cluster: &Cluster, prefix: &str, keys: u32, value_bytes: usize) {
     let put = |number| {
         let key = format!("{prefix}{number:03}");
         Operation::Put(Put::of(key.into(), vec![b'v'; value_bytes].into()))
@@ -161,7 +161,7 @@ fn a_move_that_waits_can_be_interrupted_cancelled_and_repeated() {
 }
 
 /// Abandons a shard's data through the admin API, because `abandon-data` rejects a shard that is available.
-fn begin_new_history(cluster: &Cluster, shard: u32) {
+pub(crate) fn begin_new_history(cluster: &Cluster, shard: u32) {
     let command = AdminCommand::AbandonData { incarnation: Incarnation(0) };
     let operator = Operator::new(cluster.operator.shard(shard).router());
     cluster.block_on(operator.admin(command, quorate_harness::TIMEOUT)).unwrap();
@@ -218,7 +218,7 @@ fn a_first_shard_that_has_forgotten_other_shards_does_not_take_their_keys() {
     begin_new_history(&cluster, 1);
     wait_until("it is suspended", || column(&cluster, "state")[0] == "suspended");
 
-    expect(&run(&cluster, "shard resume 1 --yes"), 0, "shard 4 was missing from the shard map");
+    expect(&run(&cluster, "shard resume 1 --yes"), 0, "shard 4 keeps c/*");
     assert_eq!(column(&cluster, "id"), json!([1, 2, 4]));
     assert_eq!(cluster.run_ok(&["read", "c/1"]), "new\n");
 }

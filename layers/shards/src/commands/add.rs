@@ -1,26 +1,37 @@
 //! `shard add`: adds an empty cluster to the shard map. The first shard then sends it the map and the users.
+//!
+//! With `--replaces 1`, the cluster becomes the first shard instead, and the other shards send it the map and the users.
 
-use std::time::Duration;
+use std::fmt::Write as _;
+use std::time::{Duration, Instant};
 
-use quorate_admin::{Access, Operator};
+use quorate_admin::health::Health;
+use quorate_admin::shards::site_of;
+use quorate_admin::{Access, NodeReport, Operator};
 use quorate_client::router::command::{Answer, ShardAnswer, ShardCommand, USERS_MAX};
 use quorate_client::router::{Credentials, ReadOptions, Router, ShardId};
+use quorate_protocol::ids::Epoch;
 use quorate_protocol::rpc::kv::NodeStatus;
 use quorate_protocol::rpc::registry::AdminCommand;
-use quorate_protocol::shard::{ADDRESSES_MAX, Site};
 use quorate_protocol::units::counted;
 use quorate_transport::boxed;
 use serde::Serialize;
 
-use super::shards::{Report, Shard, Shards};
+use super::shards::{POLL_INTERVAL, Report, Shard, Shards};
 use quorate_cli_common::address::server_address;
 use quorate_cli_common::connect::{ClusterTarget, STATUS_TIMEOUT};
 use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::CommandOutput;
+use quorate_cli_common::output::{CommandOutput, confirm, print_message};
 
 const UNREACHABLE: &str = "start the new shard with `quorate serve` and its own --cluster list. \
     If you connect through a tunnel, also forward one of the new shard's ports. With TLS, its \
     certificates must come from this cluster's certificate authority";
+
+const FIRST_LOST: &str = "if shard 1 is permanently lost, see `quorate shard add --replaces 1` in \
+    docs/runbooks/shard-lost.md";
+
+/// The time within which every shard probes the first shard, even if its previous probe is still waiting for an answer.
+const FIRST_CONTACT_TIME: Duration = Duration::from_secs(15);
 
 /// The maximum size of the state of an empty cluster. An empty cluster can hold one record, for the state machine
 /// version. Two records would exceed this size.
@@ -72,16 +83,12 @@ pub async fn enter(
     addresses: &[String],
     timeout: Duration,
 ) -> Result<Entered, Failure> {
-    let addresses = addresses.iter().map(|it| server_address(it)).collect::<Result<Vec<_>, _>>()?;
     let shards = Shards::open(target, timeout).await?;
-    let first = shards.first().report().await?;
-    let own = site(&shards.first().client).await?;
-    // The new cluster has no users yet, so it would refuse a login.
-    let credentials = Credentials { login: None, ..target.credentials.clone() };
-    let other = ClusterTarget { credentials, ..ClusterTarget::plain(addresses, UNREACHABLE) };
-    let client =
-        other.connect(timeout).await.map_err(|it| it.hint_if(Code::Refused, UNREACHABLE))?;
-    let new = site(&client).await?;
+    let first =
+        shards.first().report().await.map_err(|it| it.hint_if(Code::Unavailable, FIRST_LOST))?;
+    let own = site_of(&shards.first().client, STATUS_TIMEOUT).await?;
+    let (addresses, client) = connect_new(target, addresses, timeout).await?;
+    let new = site_of(&client, STATUS_TIMEOUT).await?;
     let known = shards.map.shards.iter().find(|(_, site)| site.cluster == new.cluster);
     match known {
         Some((id, site)) if sorted(site.addresses.clone()) == new.addresses => {
@@ -100,7 +107,7 @@ pub async fn enter(
         None => {}
     }
     let id = shards.map.last.max(ShardId::FIRST).next();
-    let candidate = Shard::new(id, &other.addresses, client.pinned(), timeout);
+    let candidate = Shard::new(id, &addresses, client.pinned(), timeout);
     let node = coordinator_status(&candidate).await?;
     check_empty(&node)?;
     if node.rules < first.node.rules {
@@ -117,11 +124,10 @@ pub async fn enter(
              {USERS_MAX} records and 15 MiB"
         )));
     }
-    // Copy the list of revoked certificates to the new shard. Each registry has its own list, and a shard trusts every
-    // machine that is not on its list.
-    for serial in first.node.revoked {
-        Operator::new(&client).admin(AdminCommand::Revoke { serial }, timeout).await?;
+    for shard in [shards.first(), &candidate] {
+        wait_for_all_nodes(shard, timeout).await?;
     }
+    copy_revoked(&first.node, &client, timeout).await?;
     let Answer::Shard(ShardAnswer::Added(id)) =
         shards.first().send(ShardCommand::Add { own, new }).await?
     else {
@@ -158,17 +164,113 @@ fn check_empty(node: &NodeStatus) -> Result<(), Failure> {
     ))
 }
 
-/// Returns a cluster's addresses according to its own registry. The address that the operator typed, such as
-/// `localhost`, might be useless to other machines.
-async fn site(client: &Router) -> Result<Site, Failure> {
-    let (_, server) = Operator::new(client).status(STATUS_TIMEOUT).await.server?;
-    let seats = server.servers.iter().map(|seat| seat.address.clone());
-    let public = server.nodes.values().filter_map(|node| node.public_address.clone());
-    let mut addresses: Vec<_> = seats.chain([server.address.clone()]).chain(public).collect();
-    addresses.retain(|address| !address.is_empty());
-    let mut addresses = sorted(addresses);
-    addresses.truncate(ADDRESSES_MAX);
-    Ok(Site { cluster: server.cluster, addresses })
+/// Waits until every node of a cluster has all entries that are committed now. Any one of them may be the only survivor
+/// of a disaster, and must then know which shards exist.
+async fn wait_for_all_nodes(shard: &Shard, timeout: Duration) -> Result<(), Failure> {
+    let deadline = Instant::now() + timeout;
+    let committed = shard.report().await?.node.applied;
+    loop {
+        let nodes = Health::take(&shard.client, STATUS_TIMEOUT).await.found.nodes;
+        let lacks = |it: &&NodeReport| !it.status.as_ref().is_ok_and(|it| it.position >= committed);
+        let Some(behind) = nodes.iter().filter(|it| it.node.is_some()).find(lacks) else {
+            return Ok(());
+        };
+        if Instant::now() >= deadline {
+            return Err(Failure::unavailable(format!(
+                "the node at {} of {} is down or behind, and every node must learn of a new shard; \
+                 start it, or remove it with `quorate machine remove`",
+                behind.address, shard.id
+            )));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Connects to a cluster that is not a shard yet. It has no users, so it would refuse a login.
+async fn connect_new(
+    target: &ClusterTarget,
+    addresses: &[String],
+    timeout: Duration,
+) -> Result<(Vec<String>, Router), Failure> {
+    let addresses = addresses.iter().map(|it| server_address(it)).collect::<Result<Vec<_>, _>>()?;
+    let credentials = Credentials { login: None, ..target.credentials.clone() };
+    let other = ClusterTarget { credentials, ..ClusterTarget::plain(addresses, UNREACHABLE) };
+    let client =
+        other.connect(timeout).await.map_err(|it| it.hint_if(Code::Refused, UNREACHABLE))?;
+    Ok((other.addresses, client))
+}
+
+/// Copies revoked certificates to a new shard. Each registry has its own list, and a shard trusts every machine that is
+/// not on its list.
+async fn copy_revoked(from: &NodeStatus, to: &Router, timeout: Duration) -> Result<(), Failure> {
+    for serial in from.revoked.iter().copied() {
+        Operator::new(to).admin(AdminCommand::Revoke { serial }, timeout).await?;
+    }
+    Ok(())
+}
+
+/// Points all other shards to a cluster that takes the place of the first shard.
+pub(super) async fn replace_first(
+    target: &ClusterTarget,
+    addresses: &[String],
+    gone: ShardId,
+    yes: bool,
+    timeout: Duration,
+) -> Result<CommandOutput, Failure> {
+    if gone != ShardId::FIRST {
+        return Err(Failure::usage(format!(
+            "only the first shard is replaced this way; add the cluster without --replaces, and \
+             then run `quorate shard resume NEW --replaces {}`",
+            gone.0
+        )));
+    }
+    let hint = "set --server to the addresses of a shard other than the first";
+    let shards = Shards::open(target, timeout).await.map_err(|it| it.hint(hint))?;
+    shards.expect_sharded().map_err(|it| it.hint(hint))?;
+    let (addresses, client) = connect_new(target, addresses, timeout).await?;
+    let site = site_of(&client, STATUS_TIMEOUT).await?;
+    let candidate = Shard::new(ShardId::FIRST, &addresses, client.pinned(), timeout);
+    let survey = shards.survey_once().await;
+    let others = || survey.reports.values().filter(|it| it.status.id != ShardId::FIRST);
+    let is_known = |it: &Report| it.status.map.cluster_of(ShardId::FIRST) == Some(site.cluster);
+    if !others().any(is_known) {
+        if survey.reports.contains_key(&ShardId::FIRST) {
+            return Err(Failure::refused("shard 1 is still running, so it cannot be replaced"));
+        }
+        let node = coordinator_status(&candidate).await?;
+        check_empty(&node)?;
+        if node.rules < 2 {
+            return Err(Failure::refused("that cluster has state machine version 1")
+                .hint("upgrade it, and run `quorate upgrade finish` there"));
+        }
+        print_message(
+            "That cluster will become shard 1, with the shard map and the users of the other \
+             shards. The keys of the old shard 1 are LOST, unless a backup contains them. Its \
+             machines must never run again.",
+        );
+        confirm(yes, "Continue?")?;
+    }
+    for report in others() {
+        copy_revoked(&report.node, &client, timeout).await?;
+        let relocate =
+            ShardCommand::Relocate { shard: ShardId::FIRST, site: site.clone(), epoch: Epoch(0) };
+        shards.get(report.status.id)?.send(relocate).await?;
+    }
+    let deadline = Instant::now() + timeout.max(FIRST_CONTACT_TIME);
+    while !coordinator_status(&candidate).await.is_ok_and(|it| it.shard.is_some()) {
+        if Instant::now() >= deadline {
+            let why = "no other shard has contacted the new shard 1 yet; check that their machines \
+                can reach its machines, and repeat this command";
+            return Err(Failure::new(Code::Unknown, why));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    let mut note =
+        "shard 1 is now at the new addresses; continue with `quorate shard resume 1`".to_owned();
+    for silent in survey.silent.keys().filter(|id| **id != ShardId::FIRST) {
+        let _ = write!(note, "\n{silent} did not answer; repeat this command if it comes back");
+    }
+    Ok(CommandOutput::done(note, AddedJson { shard: ShardId::FIRST.0, added: false }))
 }
 
 fn sorted(mut addresses: Vec<String>) -> Vec<String> {
@@ -198,5 +300,10 @@ async fn wait_joined(
         ));
     }
     shards.wait_for_map(|map| map.shards.contains_key(&id)).await;
+    for shard in [shards.first(), shards.get(id)?] {
+        wait_for_all_nodes(shard, timeout)
+            .await
+            .map_err(|it| it.hint(format!("{id} was added")))?;
+    }
     Ok(())
 }

@@ -1,5 +1,7 @@
 //! Arguments of `quorate shard`.
 
+use std::path::PathBuf;
+
 use clap::{Args, Subcommand, ValueEnum};
 use quorate_client::router::ShardId;
 
@@ -27,6 +29,13 @@ pub enum ShardCommand {
         /// The addresses of the shard's machines, as in its --cluster list
         #[arg(value_name = "ADDR,...", value_delimiter = ',', required = true)]
         addresses: Vec<String>,
+        /// With 1: make the cluster the first shard, because that shard is permanently lost or has
+        /// moved. Set --server to another shard. For any other lost shard, see `shard resume`
+        #[arg(long, value_name = "1", value_parser = parse_id)]
+        replaces: Option<ShardId>,
+        /// Do not ask for confirmation
+        #[arg(long, requires = "replaces")]
+        yes: bool,
     },
     /// Move a range of keys to a shard, without downtime
     ///
@@ -77,19 +86,24 @@ pub enum ShardCommand {
     /// Make a shard available again after it has lost data
     ///
     /// After `abandon-data` or `rebuild`, a shard may have lost the record of a move, so it refuses
-    /// all requests for keys. This command assigns it the ranges that no other shard owns. All
-    /// other shards must be available.
+    /// all requests for keys. This command assigns it the ranges that no other shard owns or has a
+    /// newer copy of. It shows what the shard will lose and delete, and saves the deleted keys to a
+    /// file. All other shards must answer, except those in --replaces.
     #[command(
-        after_help = "Examples:\n  quorate shard resume 2\n  quorate shard resume 4 --replaces 2"
+        after_help = "Examples:\n  quorate shard resume 2\n  quorate shard resume 4 --replaces 2\n  quorate shard resume 4 --replaces 2,3"
     )]
     Resume {
         /// The number of the shard
         #[arg(value_parser = parse_id)]
         shard: ShardId,
-        /// A shard that is permanently lost, with all its disks. It is removed from the shard map,
-        /// and its keys are lost
-        #[arg(long, value_name = "SHARD", value_parser = parse_id)]
-        replaces: Option<ShardId>,
+        /// The shards that are permanently lost, with all their disks. They are removed from the
+        /// shard map, and their keys are lost
+        #[arg(long, value_name = "SHARD,...", value_parser = parse_id, value_delimiter = ',')]
+        replaces: Vec<ShardId>,
+        /// The file for the keys that the shard deletes, if there are any [default:
+        /// quorate-shard-N-dropped-TIME.jsonl]
+        #[arg(long, value_name = "FILE")]
+        save: Option<PathBuf>,
         /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,

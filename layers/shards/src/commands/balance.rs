@@ -233,7 +233,8 @@ impl Search {
             let common = last.as_bytes().iter().zip(key).take_while(|(a, b)| a == b).count();
             let end = Key::from(&key[..=common]);
             let rank = |end: &Key, size| (end.len(), weight(size, self.by).abs_diff(self.wanted));
-            if self.best.as_ref().is_none_or(|best| rank(&end, self.seen) < rank(&best.0, best.1)) {
+            let is_better = |best: &(Key, Size)| rank(&end, self.seen) < rank(&best.0, best.1);
+            if ranges::divided_lock(&end).is_none() && self.best.as_ref().is_none_or(is_better) {
                 self.best = Some((end, self.seen));
             }
         }

@@ -21,13 +21,13 @@ mod measure;
 mod shards;
 mod ranges;
 
-use quorate_client::router::ShardId;
 use quorate_transport::boxed;
 
 use quorate_cli_common::args::{Format, OperatorArgs};
 use quorate_cli_common::connect::ClusterTarget;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{CommandOutput, print_data, print_message};
+use resume::Resume;
 use shards::Shards;
 
 pub use add::{Entered, enter};
@@ -45,7 +45,12 @@ pub async fn run(
     let output: CommandOutput = match command {
         ShardCommand::List => list::list(&open().await?).await?,
         ShardCommand::Of { key } => list::of(&open().await?, &key.into()).await?,
-        ShardCommand::Add { addresses } => add::add(&target, &addresses, args.timeout).await?,
+        ShardCommand::Add { addresses, replaces: None, .. } => {
+            add::add(&target, &addresses, args.timeout).await?
+        }
+        ShardCommand::Add { addresses, replaces: Some(gone), yes } => {
+            add::replace_first(&target, &addresses, gone, yes, args.timeout).await?
+        }
         ShardCommand::Move { shard, keys } => {
             let range = ranges::parse(keys)?;
             moves::move_command(&open().await?, &range, shard).await?
@@ -55,11 +60,9 @@ pub async fn run(
             balance::balance(&open().await?, by, yes, format).await?
         }
         ShardCommand::Remove { shard, into } => remove::remove(&open().await?, shard, into).await?,
-        ShardCommand::Resume { shard, replaces, yes } => {
-            if shard == ShardId::FIRST {
-                resume::recall_shards(&open().await?).await?;
-            }
-            resume::resume(&open().await?, shard, replaces, yes).await?
+        ShardCommand::Resume { shard, replaces, save, yes } => {
+            let timeout = args.timeout;
+            Resume { target: &target, timeout, id: shard, gone: replaces }.run(save, yes).await?
         }
     };
     if let Some(data) = output.for_command(format) {

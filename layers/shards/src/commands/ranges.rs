@@ -2,6 +2,7 @@
 
 use quorate_admin::json::{BytesField, to_json};
 use quorate_client::Key;
+use quorate_client::router::LOCKS_PREFIX;
 use quorate_client::router::command::Range;
 use quorate_protocol::range_map::RangeMap;
 use serde::Serialize;
@@ -19,10 +20,24 @@ pub(super) fn parse(keys: MovedKeys) -> Result<Range, Failure> {
         Some(prefix) => Range::prefix(&prefix.into()),
         None => Range::Span(keys.from.unwrap_or_default().into(), keys.to.map(Key::from)),
     };
-    match range.is_empty() {
-        true => Err(Failure::usage("the range is empty; --from must sort before --to")),
-        false => Ok(range),
+    if range.is_empty() {
+        return Err(Failure::usage("the range is empty; --from must sort before --to"));
     }
+    let ends = [Some(range.first().clone()), range.end()];
+    match ends.iter().flatten().find_map(divided_lock) {
+        Some(lock) => Err(Failure::usage(format!(
+            "the range ends inside the queue of a lock; move all keys with the prefix '{lock}' together"
+        ))),
+        None => Ok(range),
+    }
+}
+
+/// Returns the prefix of the named lock whose queue a shard boundary at `key` would divide, whether or not the lock is
+/// in use. The shards themselves protect the queues that are in use, under any prefix.
+pub(super) fn divided_lock(key: &Key) -> Option<Key> {
+    let rest = key.as_bytes().strip_prefix(LOCKS_PREFIX.as_bytes())?;
+    let end = LOCKS_PREFIX.len() + rest.iter().position(|byte| *byte == b'/')? + 1;
+    (end < key.len()).then(|| key.as_bytes()[..end].into())
 }
 
 /// The parts of `range` that are in one of `others`.
@@ -123,5 +138,7 @@ mod tests {
         assert_eq!(parse([Some(""), None, None]), None);
         assert_eq!(parse([None, Some("b"), Some("a")]), None);
         assert_eq!(parse([None, None, Some("")]), None);
+        assert_eq!(parse([Some("locks/a/"), None, None]), Some(span("locks/a/", "locks/a0")));
+        assert_eq!(parse([None, Some("locks/a/8"), None]), None);
     }
 }

@@ -1,125 +1,302 @@
-//! `shard resume`: makes a shard that has lost data the owner of all ranges that no other shard owns.
-//!
-//! The shard's own state cannot be trusted to show what it owns: the shard may have forgotten that it gave a range
-//! away, or received one.
+//! `shard resume`: makes a shard that has lost data available again. [`recovery::resume`](crate::recovery::resume)
+//! decides which ranges it gets.
 
 use std::fmt::Write as _;
-use std::time::Instant;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
+use quorate_admin::backup::AsOf;
+use quorate_admin::json::item_json;
 use quorate_admin::restore::jump_past;
-use quorate_client::router::ShardId;
+use quorate_client::Error;
 use quorate_client::router::command::{Range, ShardCommand};
-use quorate_protocol::ids::ClusterId;
-use quorate_protocol::shard::Site;
+use quorate_client::router::{Level, ShardId};
+use quorate_protocol::rpc::shard_recovery::{ShardStatus, StewardQuery, StewardReply};
+use quorate_protocol::shard::is_of_each_shard;
+use quorate_transport::stub::within;
 use serde::Serialize;
 use serde_json::Value as Json;
 
-use super::shards::{POLL_INTERVAL, Report, ShardReports, Shards};
+use super::shards::{POLL_INTERVAL, Shard, Shards};
 use super::{ranges, remove};
-use quorate_cli_common::exit::Failure;
+use crate::recovery::resume::{self, Obstacle, Plan, Statuses, Step};
+use quorate_cli_common::connect::ClusterTarget;
+use quorate_cli_common::data::backup_file::BackupFile;
+use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{CommandOutput, Terminal, confirm, print_message};
 
-/// The ranges that a shard would own after resuming.
-#[derive(Debug, PartialEq, Eq)]
-struct Plan {
-    owned: Vec<Range>,
-    /// The ranges that the shard owns according to its own state.
-    had: Vec<Range>,
-    is_suspended: bool,
+/// The minimum time to wait for the shards to exchange the map and the users, which they do every few seconds.
+const SETTLE_TIME: Duration = Duration::from_secs(10);
+
+pub(super) struct Resume<'a> {
+    pub(super) target: &'a ClusterTarget,
+    pub(super) timeout: Duration,
+    pub(super) id: ShardId,
+    /// The shards that are permanently lost.
+    pub(super) gone: Vec<ShardId>,
 }
 
 #[derive(Serialize)]
 struct ResumedJson {
     shard: u32,
     ranges: Json,
+    lost: Json,
+    /// The file with the keys that the shard has deleted.
+    saved: Option<PathBuf>,
 }
 
-pub(super) async fn resume(
-    shards: &Shards,
-    id: ShardId,
-    gone: Option<ShardId>,
-    yes: bool,
-) -> Result<CommandOutput, Failure> {
-    let shard = shards.get(id)?;
-    if let Some(gone) = gone {
-        shards.get(gone)?;
-        if gone == id || gone == ShardId::FIRST {
+impl Resume<'_> {
+    pub(super) async fn run(
+        &self,
+        save: Option<PathBuf>,
+        yes: bool,
+    ) -> Result<CommandOutput, Failure> {
+        let id = self.id;
+        if self.gone.contains(&id) {
             return Err(Failure::usage(
-                "--replaces must specify a different shard, and cannot be the first shard",
+                "--replaces must specify other shards than the resumed one",
             ));
         }
+        if self.gone.contains(&ShardId::FIRST) {
+            return Err(Failure::usage(
+                "the first shard is replaced with `quorate shard add ADDRESSES --replaces 1`",
+            ));
+        }
+        let (shards, statuses, shown) = self.wait_for_plan().await?;
+        let own = &statuses[&id];
+        let json = |saved| ResumedJson {
+            shard: id.0,
+            ranges: ranges::json_all(&shown.owned),
+            lost: ranges::json_all(&shown.lost),
+            saved,
+        };
+        let is_needed = own.is_suspended || shown.owned != own.owned;
+        if !is_needed && self.gone.is_empty() {
+            let note = format!("{id} is available; there is nothing to resume");
+            return Ok(CommandOutput::done(note, json(None)));
+        }
+        self.check(&statuses, is_needed)?;
+        print_message(&describe(&shown, id, &self.gone));
+        confirm(yes, "Continue?")?;
+        let plan = self.fence(&shards).await?;
+        if (&plan.owned, &plan.dropped) != (&shown.owned, &shown.dropped) {
+            return Err(keys_have_moved());
+        }
+        let shard = shards.get(id)?;
+        let saved = self.save_dropped(shard, own, &plan, save).await?;
+        // One survey can miss keys that move between the answers of two shards. Two equal surveys cannot.
+        if self.fence(&shards).await? != plan {
+            return Err(keys_have_moved());
+        }
+        if is_needed {
+            // A previous owner of these keys may have used any revision that a shard knows of.
+            let claimed = shards.map.owners.iter().map(|(_, owner)| owner.revision);
+            let used = claimed.chain(statuses.values().map(|it| it.revision)).max();
+            jump_past(&shard.client, used.unwrap_or_default(), self.timeout, &Terminal).await?;
+            shard.send(ShardCommand::Resume { owned: plan.owned.clone() }).await?;
+            if shard.report().await?.status.owned != plan.owned {
+                return Err(needs_new_shard(id));
+            }
+        }
+        for gone in &self.gone {
+            remove::take_out(&shards, *gone).await?;
+        }
+        let mut note = format!("{id} now owns {}", ranges::show_all(&plan.owned));
+        let waiting = statuses.values().filter(|it| it.is_suspended && it.id != id);
+        let waiting: Vec<_> = waiting.map(|it| it.id).collect();
+        for other in &waiting {
+            let _ = write!(
+                note,
+                "\n{other} is still suspended; run `quorate shard resume {}`",
+                other.0
+            );
+        }
+        // A suspended first shard does not update the map.
+        if !waiting.contains(&ShardId::FIRST) {
+            let shards = Shards::open(self.target, self.timeout).await.unwrap_or(shards);
+            let is_ours = |(_, owner): &(Range, ShardId)| *owner == id;
+            shards
+                .wait_for_map(|map| plan.owned.iter().all(|it| map.split(it).iter().all(is_ours)))
+                .await;
+        }
+        Ok(CommandOutput::done(note, json(saved)))
     }
-    let plan = make_plan(shards, id, gone).await?;
-    let json = ResumedJson { shard: id.0, ranges: ranges::json_all(&plan.owned) };
-    let is_needed = plan.is_suspended || plan.owned != plan.had;
-    if !is_needed && gone.is_none() {
-        return Ok(CommandOutput::done(
-            format!("{id} is available; there is nothing to resume"),
-            json,
-        ));
-    }
-    if is_needed && !plan.is_suspended && !plan.had.is_empty() {
-        return Err(needs_new_shard(id));
-    }
-    print_message(&plan.describe(id, gone));
-    confirm(yes, "Continue?")?;
-    // Survey the shards again and compare the plans. This also detects keys that moved during the first survey, after
-    // one shard responded and before another did.
-    if make_plan(shards, id, gone).await? != plan {
-        return Err(Failure::refused(
-            "keys have moved in the meantime, so nothing was changed; try again",
-        ));
-    }
-    if is_needed {
-        // Raise the shard's revision above every revision recorded in the map, because the previous owner of these keys
-        // may have used any of them.
-        let claimed = shards.map.owners.iter().map(|(_, owner)| owner.revision).max();
-        jump_past(&shard.client, claimed.unwrap_or_default(), shards.timeout, &Terminal).await?;
-        shard.send(ShardCommand::Resume { owned: plan.owned.clone() }).await?;
-        if shard.report().await?.status.owned != plan.owned {
-            return Err(needs_new_shard(id));
+
+    fn check(&self, statuses: &Statuses, is_needed: bool) -> Result<(), Failure> {
+        let own = &statuses[&self.id];
+        if is_needed && !own.is_suspended && !own.owned.is_empty() {
+            return Err(needs_new_shard(self.id));
+        }
+        // The ranges of lost shards go to the lowest suspended shard, unless a new shard takes them.
+        let lowest = statuses.values().find(|it| it.is_suspended).map(|it| it.id);
+        let comes_first =
+            |it: &ShardId| *it != self.id && (own.is_suspended || *it == ShardId::FIRST);
+        match lowest.filter(comes_first) {
+            Some(lowest) if !self.gone.is_empty() => Err(Failure::refused(format!(
+                "{lowest} is suspended too; first run `quorate shard resume {}` with this --replaces",
+                lowest.0
+            ))),
+            _ => Ok(()),
         }
     }
-    if let Some(gone) = gone {
-        remove::take_out(shards, gone).await?;
+
+    /// Returns the status of each shard that is not gone.
+    async fn survey(&self, shards: &Shards) -> Result<Statuses, Failure> {
+        shards.get(self.id)?;
+        let mut survey = shards.survey_without(&self.gone).await;
+        for gone in &self.gone {
+            shards.get(*gone)?;
+            if survey.silent.remove(gone).is_none() {
+                return Err(Failure::refused(format!(
+                    "{gone} is still running; resume it, or remove it with `quorate shard remove {}`",
+                    gone.0
+                )));
+            }
+        }
+        survey.expect(self.id)?;
+        survey.expect_all().map_err(|it| {
+            it.hint(
+                "all other shards must report which ranges they own; if one is permanently lost, \
+                 see docs/runbooks/shard-lost.md",
+            )
+        })?;
+        let mut statuses = Statuses::new();
+        for (id, mut report) in survey.reports {
+            report.confirm(self.timeout).await?;
+            statuses.insert(id, report.status);
+        }
+        Ok(statuses)
     }
-    let is_ours = |(_, owner): &(Range, ShardId)| *owner == id;
-    shards.wait_for_map(|map| plan.owned.iter().all(|it| map.split(it).iter().all(is_ours))).await;
-    Ok(CommandOutput::done(format!("{id} now owns {}", ranges::show_all(&plan.owned)), json))
+
+    /// Waits until nothing stands in the way of a plan. Changes nothing.
+    async fn wait_for_plan(&self) -> Result<(Shards, Statuses, Plan), Failure> {
+        let deadline = Instant::now() + self.timeout.max(SETTLE_TIME);
+        loop {
+            // Read the map each time, because a first shard that has lost data learns of more shards.
+            let failure = match Shards::open(self.target, self.timeout).await {
+                Ok(shards) => {
+                    let statuses = self.survey(&shards).await?;
+                    match resume::preview(self.id, &self.gone, &statuses) {
+                        Ok(plan) => return Ok((shards, statuses, plan)),
+                        Err(obstacle) => explain(obstacle),
+                    }
+                }
+                Err(failure) if failure.is(Code::Unavailable) => failure,
+                Err(failure) => return Err(failure),
+            };
+            if Instant::now() >= deadline {
+                return Err(failure);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Fences off the slices that may still be in the network, and returns the plan after that.
+    async fn fence(&self, shards: &Shards) -> Result<Plan, Failure> {
+        let mut statuses = self.survey(shards).await?;
+        loop {
+            match resume::next_step(self.id, &self.gone, &statuses) {
+                Step::Ready(plan) => return Ok(plan),
+                Step::Wait(obstacle) => return Err(explain(obstacle)),
+                Step::Send(to, fence) => {
+                    let shard = shards.get(to)?;
+                    shard.send(fence).await?;
+                    statuses.insert(to, shard.report().await?.status);
+                }
+            }
+        }
+    }
+
+    /// Writes all keys that the shard is about to delete to a file. Returns the file's name if there are any.
+    async fn save_dropped(
+        &self,
+        shard: &Shard,
+        own: &ShardStatus,
+        plan: &Plan,
+        path: Option<PathBuf>,
+    ) -> Result<Option<PathBuf>, Failure> {
+        if own.recovery.rules == 0 && !plan.dropped.is_empty() {
+            return Err(Failure::refused(format!(
+                "{} runs release 1.0, which cannot save the keys that it would delete; upgrade its \
+                 machines first",
+                shard.id
+            )));
+        }
+        if !own.is_suspended || own.recovery.rules == 0 {
+            return Ok(None);
+        }
+        let time = jiff::Timestamp::now().strftime("%Y%m%dT%H%M%SZ");
+        let name = || format!("quorate-shard-{}-dropped-{time}.jsonl", shard.id.0).into();
+        let path = path.unwrap_or_else(name);
+        let has_saved = self.save(shard, own, plan, &path).await.map_err(|it| {
+            it.hint("the shard is unchanged; to save its keys elsewhere, use --save FILE")
+        })?;
+        Ok(has_saved.then_some(path))
+    }
+
+    async fn save(
+        &self,
+        shard: &Shard,
+        own: &ShardStatus,
+        plan: &Plan,
+        path: &Path,
+    ) -> Result<bool, Failure> {
+        let mut file = None;
+        let mut keys = 0;
+        let mut left = ranges::without(&Range::all(), &plan.owned);
+        left.reverse();
+        while let Some(range) = left.pop() {
+            let query = StewardQuery::Held(range.clone());
+            let reply =
+                shard.client.calls(Level::Majority).steward(within(self.timeout), query).await;
+            let StewardReply::Held(page) = reply.map_err(Error::from)?.map_err(Error::Refused)?
+            else {
+                return Err(Failure::unavailable("the response does not match the request"));
+            };
+            left.extend(page.next.map(|next| range.remaining(next, false)));
+            let mut lines = String::new();
+            for item in page.items.iter().filter(|item| !is_of_each_shard(&item.key)) {
+                keys += 1;
+                let _ = writeln!(lines, "{}", item_json(item, Some(&item.value)));
+            }
+            if !lines.is_empty() {
+                let file = match &mut file {
+                    Some(file) => file,
+                    None => file.insert(BackupFile::create(path, false)?),
+                };
+                file.write(lines.as_bytes(), keys)?;
+            }
+        }
+        let Some(file) = file else { return Ok(false) };
+        print_message(&format!("saving the keys that {} deletes to {}", shard.id, path.display()));
+        file.finish(keys, &AsOf::Revision(own.revision), 0)?;
+        Ok(true)
+    }
 }
 
-/// Repairs the first shard's map after data loss, by adding the shards that are missing from it but known to another
-/// shard. Otherwise the first shard would take over their ranges, and reuse their numbers.
-pub(super) async fn recall_shards(shards: &Shards) -> Result<(), Failure> {
-    shards.expect_sharded()?;
-    let first = shards.first();
-    let own = first.report().await?.status;
-    if !own.is_suspended {
-        return Ok(());
+fn explain(obstacle: Obstacle) -> Failure {
+    const REPOINT: &str =
+        "`quorate shard add ADDRESSES --replaces 1`, with the addresses of shard 1";
+    match obstacle {
+        Obstacle::NoMap(shard) => Failure::unavailable(format!(
+            "{shard} has not received the shard map and the users; check that the machines of the \
+             other shards can reach its machines"
+        )),
+        Obstacle::AheadOfFirst(shard) => Failure::unavailable(format!(
+            "shard 1 has not caught up with the shard map and the users of {shard}; check that \
+             {shard} can reach shard 1. If shard 1 has new addresses, run {REPOINT}"
+        )),
+        Obstacle::OtherFirst(shard) => Failure::refused(format!(
+            "{shard} has another cluster as its first shard; run {REPOINT}"
+        )),
+        Obstacle::Moving(shard) => Failure::refused(format!(
+            "{shard} is moving keys; wait for the move to finish, or run `quorate shard cancel`"
+        )),
     }
-    let mut survey = shards.survey().await;
-    survey.expect_all().map_err(|it| {
-        it.hint("all other shards must be available to report which ranges they own")
-    })?;
-    let maps = survey.reports.values().map(|it| &it.status.map);
-    let fullest = maps.max_by_key(|map| (map.last, map.version)).unwrap_or(&own.map);
-    for id in (own.map.last.0..fullest.last.0).map(|before| ShardId(before).next()) {
-        let known = fullest.shards.get(&id);
-        // If the shard had been removed, add a placeholder and remove it again, so that the shard's number is never
-        // reused.
-        let nowhere = || Site { cluster: ClusterId(id.0.into()), addresses: Vec::new() };
-        let new = known.cloned().unwrap_or_else(nowhere);
-        first.send(ShardCommand::Add { own: own.map.shards[&own.id].clone(), new }).await?;
-        match known {
-            Some(_) => {
-                print_message(&format!(
-                    "{id} was missing from the shard map of shard 1, and has been added again"
-                ));
-            }
-            None => drop(first.send(ShardCommand::Remove { shard: id }).await?),
-        }
-    }
-    Ok(())
+}
+
+fn keys_have_moved() -> Failure {
+    Failure::refused("keys have moved in the meantime, so the shard was not resumed; try again")
 }
 
 fn needs_new_shard(id: ShardId) -> Failure {
@@ -130,119 +307,41 @@ fn needs_new_shard(id: ShardId) -> Failure {
     ))
 }
 
-async fn make_plan(shards: &Shards, id: ShardId, gone: Option<ShardId>) -> Result<Plan, Failure> {
-    let survey = wait_quiet(shards, id, gone).await?;
-    let own = &survey.reports[&id];
-    if !own.has_joined() {
-        return Err(Failure::unavailable(format!(
-            "{id} is empty, and has not rejoined yet; shard 1 retries every 30 s, so repeat this \
-             command later"
-        )));
+/// Describes what a plan does, and what is at risk.
+fn describe(plan: &Plan, id: ShardId, gone: &[ShardId]) -> String {
+    let mut text = format!("{id} will own {}.\n", ranges::show_all(&plan.owned));
+    if !plan.lost.is_empty() {
+        let _ = writeln!(
+            text,
+            "No shard has data for {}: these keys are LOST, unless a backup contains them. Restore \
+             them afterwards with `quorate restore FILE --shard {} --missing-only`.",
+            ranges::show_all(&plan.lost),
+            id.0
+        );
     }
-    let mut taken = Vec::new();
-    for (other, report) in survey.reports.iter().filter(|(other, _)| **other != id) {
-        // If the other shard has also lost data, its report cannot be trusted, so use the map.
-        let is_sure = report.expect_ready().is_ok();
-        let mapped = shards.map.split(&Range::all()).into_iter();
-        let mapped = mapped.filter(|(_, owner)| owner == other).map(|(range, _)| range);
-        taken.extend(if is_sure { report.status.owned.clone() } else { mapped.collect() });
+    if !plan.outdated.is_empty() {
+        let _ = writeln!(
+            text,
+            "Its copy of {} is OUTDATED: these keys had moved to another shard, which has lost them.",
+            ranges::show_all(&plan.outdated)
+        );
     }
-    Ok(Plan {
-        owned: ranges::without(&Range::all(), &taken),
-        had: own.status.owned.clone(),
-        is_suspended: own.status.is_suspended,
-    })
-}
-
-/// Waits until no keys are being moved, because `Resume` would drop a slice that arrived after the survey.
-async fn wait_quiet(
-    shards: &Shards,
-    id: ShardId,
-    gone: Option<ShardId>,
-) -> Result<ShardReports, Failure> {
-    let deadline = Instant::now() + shards.timeout;
-    loop {
-        let mut survey = shards.survey().await;
-        if let Some(gone) = gone.filter(|gone| survey.silent.remove(gone).is_none()) {
-            return Err(Failure::refused(format!(
-                "{gone} is still running; remove it with `quorate shard remove {}`",
-                gone.0
-            )));
-        }
-        survey.expect(id)?;
-        survey.expect_all().map_err(|it| {
-            it.hint("all other shards must be available to report which ranges they own")
-        })?;
-        let is_moving = |report: &&Report| {
-            // A suspended shard does not carry out its order, but still delivers its outgoing slice.
-            let order = report.status.order.as_ref().filter(|_| !report.status.is_suspended);
-            let mut moves = order.into_iter().chain(&report.status.outgoing);
-            moves.any(|(range, to)| !range.is_empty() && Some(*to) != gone)
-        };
-        let Some(source) = survey.reports.values().find(is_moving).map(|it| it.status.id) else {
-            return Ok(survey);
-        };
-        if Instant::now() >= deadline {
-            return Err(Failure::refused(format!(
-                "{source} is moving keys; wait for the move to finish, or run `quorate shard \
-                 cancel`"
-            )));
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
+    for (range, keeper) in &plan.dropped {
+        let _ = writeln!(
+            text,
+            "{keeper} keeps {}, which it acquired later. {id} will save its own copy to a file, and \
+             delete it.",
+            ranges::show(range)
+        );
     }
-}
-
-impl Plan {
-    /// Describes what the plan does, and what is at risk.
-    fn describe(&self, id: ShardId, gone: Option<ShardId>) -> String {
-        let minus = |all: &[Range], others: &[Range]| -> Vec<Range> {
-            all.iter().flat_map(|range| ranges::without(range, others)).collect()
-        };
-        let empty = minus(&self.owned, &self.had);
-        let dropped = minus(&self.had, &self.owned);
-        let mut text = format!("{id} will own {}.\n", ranges::show_all(&self.owned));
-        if !empty.is_empty() {
-            let empty = ranges::show_all(&empty);
-            let _ = writeln!(
-                text,
-                "It has no data for {empty}: these keys are LOST, unless a backup contains them."
-            );
-        }
-        if !dropped.is_empty() {
-            let dropped = ranges::show_all(&dropped);
-            let _ = writeln!(
-                text,
-                "It will delete its old copy of {dropped}, which other shards now own."
-            );
-        }
-        if let Some(gone) = gone {
-            let _ = writeln!(
-                text,
-                "{gone} will be removed from the shard map, and keys that were being moved to it \
-                 are LOST. Its machines must never run again, because they would serve the same \
-                 keys."
-            );
-        }
-        text + "A cross-shard transaction may be only partly applied, if its prepared writes or \
-            its commit decision were lost. Watches of these ranges will end, and locks in them \
-            may have a second holder."
+    for gone in gone {
+        let _ = writeln!(
+            text,
+            "{gone} will be removed from the shard map, and keys that were being moved to it are \
+             LOST. Its machines must never run again, because they would serve the same keys."
+        );
     }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_question_names_what_is_lost_and_what_is_dropped() {
-        let prefixes = |all: &[&str]| all.iter().map(|it| Range::prefix(&(*it).into())).collect();
-        let plan = Plan {
-            owned: prefixes(&["a/", "b/"]),
-            had: prefixes(&["b/", "c/"]),
-            is_suspended: true,
-        };
-        let text = plan.describe(ShardId(2), None);
-        assert!(text.contains("no data for a/*: these keys are LOST"), "{text}");
-        assert!(text.contains("old copy of c/*, which"), "{text}");
-    }
+    text + "A cross-shard transaction may be only partly applied, if its prepared writes or its \
+        commit decision were lost. Watches of these ranges will end, and locks in them may have a \
+        second holder."
 }

@@ -9,8 +9,8 @@ use futures::future::join_all;
 use quorate_admin::Operator;
 use quorate_admin::health::Health;
 use quorate_client::Error;
-use quorate_client::router::command::{Answer, Range, ShardCommand, ShardError};
-use quorate_client::router::{ChangeOptions, Router, ShardId};
+use quorate_client::router::command::{Answer, Range, ShardCommand, ShardError, Txn};
+use quorate_client::router::{ChangeOptions, ReadOptions, Router, ShardId};
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::shard_recovery::ShardStatus;
@@ -67,11 +67,22 @@ impl Shards {
                 None => entry.report().await?.status,
             },
         };
+        if status.awaits_map() {
+            return Err(Failure::unavailable(format!(
+                "{} has lost its data, and is waiting for another shard to send it the shard map",
+                status.id
+            ))
+            .hint("set --server to another shard; see docs/runbooks/shard-lost.md"));
+        }
         let mut shards = Self { map: status.map, timeout, all: BTreeMap::new() };
         if status.id != ShardId::FIRST {
             shards.connect(&entry.client)?;
             if let Ok(first) = shards.first().look().await {
                 shards.map.merge(&first.status.map);
+                if first.status.map.version == shards.map.version {
+                    // A suspended first shard updates addresses without making a new version.
+                    shards.map.shards = first.status.map.shards;
+                }
             }
         }
         shards.connect(&entry.client)?;
@@ -127,9 +138,18 @@ impl Shards {
         self.collect(join_all(self.iter().map(Shard::look)).await)
     }
 
+    /// Like [`survey`](Self::survey), but asks the shards in `gone` only once.
+    pub(super) async fn survey_without(&self, gone: &[ShardId]) -> ShardReports {
+        let ask = async |shard: &Shard| match gone.contains(&shard.id) {
+            true => shard.look().await,
+            false => shard.report().await,
+        };
+        self.collect(join_all(self.iter().map(ask)).await)
+    }
+
     /// Asks each shard until it responds or the timeout expires.
     pub(super) async fn survey(&self) -> ShardReports {
-        self.collect(join_all(self.iter().map(Shard::report)).await)
+        self.survey_without(&[]).await
     }
 
     fn collect(&self, answers: Vec<Result<Report, Failure>>) -> ShardReports {
@@ -270,6 +290,17 @@ impl Report {
     /// data.
     pub(super) fn has_joined(&self) -> bool {
         self.node.shard.is_some()
+    }
+
+    /// Fetches the status again, after a majority has confirmed that the node is still the coordinator.
+    pub(super) async fn confirm(&mut self, timeout: Duration) -> Result<(), Error> {
+        if self.has_joined() {
+            self.reader.query(Txn::default(), ReadOptions::default().timeout(timeout)).await?;
+            if let Some(status) = self.reader.shard_status(timeout).await? {
+                self.status = status;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the number of bytes by which the shard's state can still grow.
