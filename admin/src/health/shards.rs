@@ -16,6 +16,7 @@ use serde_json::Value as Json;
 use super::margin::Warning;
 use super::{CHECK_NETWORK, Health};
 use crate::json::to_json;
+use crate::shards::current_status;
 use quorate_client::Error;
 use quorate_client::router::Router;
 
@@ -27,6 +28,8 @@ const NAMED_MAX: usize = 3;
 pub struct ShardsHealth {
     /// The shard that the client's addresses belong to.
     pub own: ShardId,
+    /// Whether that shard is suspended. Unlike `all`, this is known without a login and without a map.
+    is_own_suspended: bool,
     /// All shards, or the error from reading the shard map. Reading the map requires a login.
     pub all: Result<Vec<ShardHealth>, Error>,
 }
@@ -48,17 +51,23 @@ impl ShardsHealth {
     /// `None` without sending an RPC if that cluster is not a shard.
     #[boxed]
     pub async fn take(client: &Router, own: &Health, timeout: Duration) -> Option<Self> {
-        let id = own.newest_state()?.shard?;
+        let state = own.newest_state()?;
+        let id = state.shard?;
+        let health = |all| Some(Self { own: id, is_own_suspended: state.is_suspended, all });
         let setup = client.connection().links().setup_time();
         let map = match client.shard_status(timeout + setup).await {
+            Ok(Some(status)) if status.awaits_map() => {
+                let why = "this shard is waiting for a copy of the shard map".to_owned();
+                return health(Err(Error::Unavailable { why }));
+            }
             Ok(status) => status?.map,
-            Err(error) => return Some(Self { own: id, all: Err(error) }),
+            Err(error) => return health(Err(error)),
         };
         let each = map
             .shards
             .keys()
             .map(|shard| ShardHealth::take(client, *shard, &map, (id, own), timeout));
-        Some(Self { own: id, all: join_all(each).await.into_iter().collect() })
+        health(join_all(each).await.into_iter().collect())
     }
 
     /// Iterates over the shards. Yields nothing if the map could not be read.
@@ -75,6 +84,9 @@ impl ShardsHealth {
     pub fn warnings(&self) -> Vec<Warning> {
         let mut all = Vec::new();
         let mut warn = |what, remedy: &str| all.push(Warning { what, remedy: remedy.to_owned() });
+        if self.is_own_suspended && self.all.is_err() {
+            warn(suspended(self.own), &resume(self.own));
+        }
         for shard in self.iter() {
             let id = shard.id;
             let keys = shard.keys_text();
@@ -99,37 +111,77 @@ impl ShardsHealth {
                     warn(format!("{id}: {why}"), &see);
                 }
             }
-            let Some(status) = &shard.status else { continue };
-            if status.is_suspended {
-                warn(
-                    format!("{id} has lost data and is suspended, so its keys are unavailable"),
-                    "see `quorate shard resume --help` and docs/guides/shards.md",
-                );
-            }
-            for (home, count) in status.parts.iter().filter(|(home, _)| self.is_down(*home)) {
-                let what = format!(
-                    "{id} keeps keys locked for {count} waiting for {home}, which is unavailable",
-                    count = counted(count, "transaction")
-                );
-                warn(
-                    what,
+            match shard.state() {
+                "suspended" => warn(suspended(id), &resume(id)),
+                "joining" => warn(
+                    format!("{id} has not joined yet, or has lost its data, so it serves no keys"),
                     &format!(
-                        "start {home}: it is the deciding shard, so only it knows whether the \
-                         transactions committed"
+                        "check that the machines of {id} and of the other shards can reach each other"
                     ),
-                );
+                ),
+                _ => {}
             }
-            if let Some((range, to)) = shard.moving().filter(|(_, to)| self.is_down(*to)) {
-                let what = format!(
-                    "the move of {range} from {id} is waiting for {to}, which is unavailable"
-                );
-                warn(
-                    what,
-                    &format!(
-                        "start {to}: the keys that are being moved are unavailable until then"
-                    ),
-                );
+            for Warning { what, remedy } in self.stalls_of(shard) {
+                warn(what, &remedy);
             }
+        }
+        all
+    }
+
+    /// Returns what holds up a shard's transactions, moves and writers.
+    fn stalls_of(&self, shard: &ShardHealth) -> Vec<Warning> {
+        let mut all = Vec::new();
+        let mut warn = |what, remedy| all.push(Warning { what, remedy });
+        let id = shard.id;
+        let Some(status) = &shard.status else { return all };
+        for other in status.stalls.unreachable.iter().filter(|other| !self.is_down(**other)) {
+            let of_first = match [id, *other].contains(&ShardId::FIRST) {
+                true => ", and changes to users and revocations do not take effect everywhere",
+                false => "",
+            };
+            warn(
+                format!("{id} cannot reach {other}, so transactions and moves between them fail{of_first}"),
+                "check the network between their machines, and the addresses in `quorate shard list`"
+                    .to_owned(),
+            );
+        }
+        for (home, count) in status.parts.iter().filter(|(home, _)| self.is_down(*home)) {
+            let count = counted(count, "transaction");
+            warn(
+                format!(
+                    "{id} keeps keys locked for {count} waiting for {home}, which is unavailable"
+                ),
+                format!(
+                    "start {home}: it is the deciding shard, so only it knows whether the \
+                     transactions committed"
+                ),
+            );
+        }
+        for locks in status.stalls.overdue.iter().filter(|it| !self.is_down(it.home)) {
+            let count = counted(locks.transactions, "transaction");
+            let of_user = locks.user.iter().fold(String::new(), |_, user| format!(" of {user}"));
+            let (home, seconds) = (locks.home, locks.age.0 / 1_000);
+            warn(
+                format!(
+                    "{id} has kept keys locked for {seconds} s, for {count}{of_user} waiting for {home}"
+                ),
+                format!("check that the machines of {id} can reach those of {home}"),
+            );
+        }
+        for user in &status.stalls.blocking_users {
+            warn(
+                format!(
+                    "the cross-shard transactions of user {user} have held up the writes of other \
+                     users in {id}, and are being slowed down"
+                ),
+                "check the clients of that user, or revoke the user's permissions".to_owned(),
+            );
+        }
+        if let Some((range, to)) = shard.moving().filter(|(_, to)| self.is_down(*to)) {
+            warn(
+                format!("the move of {range} from {id} is waiting for {to}, which is unavailable"),
+                format!("start {to}: the keys that are being moved are unavailable until then"),
+            );
         }
         all
     }
@@ -146,6 +198,14 @@ impl ShardsHealth {
             warnings.extend(own.map(|it| Json::from(format!("{}; {}", it.what, it.remedy))));
         }
     }
+}
+
+fn suspended(shard: ShardId) -> String {
+    format!("{shard} has lost data and is suspended, so its keys are unavailable")
+}
+
+fn resume(shard: ShardId) -> String {
+    format!("run `quorate shard resume {}`, as described in docs/runbooks/shard-lost.md", shard.0)
 }
 
 #[derive(Serialize)]
@@ -193,14 +253,21 @@ impl ShardHealth {
         let status = match health.newest_state() {
             Some(_) => {
                 let setup = shard.connection().links().setup_time();
-                shard.shard_status(timeout + setup).await.ok().flatten()
+                let of_coordinator = match health.outage() {
+                    None => current_status(&shard, timeout + setup).await.ok(),
+                    Some(_) => None,
+                };
+                match of_coordinator {
+                    Some(status) => status,
+                    None => shard.shard_status(timeout + setup).await.ok().flatten(),
+                }
             }
             None => None,
         };
         let mapped = map.split(&Range::all()).into_iter().filter(|(_, owner)| *owner == id);
         let ranges = match &status {
-            Some(status) => status.owned.clone(),
-            None => mapped.map(|(range, _)| range).collect(),
+            Some(status) if !status.is_suspended => status.owned.clone(),
+            _ => mapped.map(|(range, _)| range).collect(),
         };
         Ok(Self { id, addresses: map.shards[&id].addresses.clone(), health, status, ranges })
     }
@@ -214,13 +281,22 @@ impl ShardHealth {
         }
     }
 
-    /// `serving`, `suspended`, `down`, or `unknown` if this client cannot tell.
+    /// Returns whether the shard serves its keys.
+    #[must_use]
+    pub fn is_available(&self) -> bool {
+        self.state() == "serving"
+    }
+
+    /// `serving`, `suspended`, `joining`, `down`, or `unknown` if this client cannot tell.
     #[must_use]
     pub fn state(&self) -> &'static str {
+        let node = self.health.newest_state();
         match &self.status {
             _ if self.health.is_unknown() => "unknown",
             _ if self.outage().is_some() => "down",
             Some(status) if status.is_suspended => "suspended",
+            None if node.is_some_and(|it| it.is_suspended) => "suspended",
+            None if node.is_some_and(|it| it.shard.is_none()) => "joining",
             _ => "serving",
         }
     }

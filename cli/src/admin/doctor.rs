@@ -172,10 +172,9 @@ async fn check_shards(
     if let Err(why) = &shards.all {
         let what = format!("cannot check the other shards: {why}");
         let is_refused = matches!(why, Error::Refused(_));
-        return Ok(vec![bad(
-            what,
-            if is_refused { "log in with --user root" } else { CHECK_NETWORK },
-        )]);
+        let remedy = if is_refused { "log in with --user root" } else { CHECK_NETWORK };
+        let warnings = shards.warnings().into_iter().map(|it| bad(it.what, &it.remedy));
+        return Ok(warnings.chain([bad(what, remedy)]).collect());
     }
     let mut findings = Vec::new();
     let mut revoked = Vec::new();

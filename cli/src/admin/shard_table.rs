@@ -7,7 +7,7 @@ use quorate_cli_common::output::table;
 /// Returns the summary lines about shards. They point out that the rest of the status describes only one shard.
 pub(super) fn summary(shards: &ShardsHealth) -> Vec<String> {
     let own = shards.own;
-    let serving = shards.iter().filter(|it| it.state() == "serving").count();
+    let serving = shards.iter().filter(|it| it.is_available()).count();
     let first = match &shards.all {
         Ok(all) => {
             format!("shards  {serving} of {} available; the machines below are {own}", all.len())

@@ -53,6 +53,11 @@ async fn check_ready(gateway: &Gateway) -> Result<(), String> {
                 .to_owned(),
         );
     }
+    if status.is_suspended {
+        return Err(
+            "this shard has lost data, and is unavailable until `quorate shard resume`".to_owned()
+        );
+    }
     let role = status.role;
     if !matches!(role, Role::Coordinator | Role::Member | Role::Observer) {
         return Err(format!("the node is not a member of the cluster yet: {role:?}"));
