@@ -7,7 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use quorate_protocol::command::{Item, Put, Range};
 use quorate_protocol::ids::LeaseId;
-use quorate_protocol::record::Value;
+use quorate_protocol::record::{Key, Value};
 use serde::Serialize;
 use serde_json::Value as Json;
 
@@ -62,6 +62,17 @@ impl<'a> RangeFields<'a> {
             to: to.map(|to| BytesField::new("to", to.as_bytes())),
         }
     }
+}
+
+/// Reads the fields that [`RangeFields`] has written.
+#[must_use]
+pub fn take_range(fields: &Json) -> Option<Range> {
+    let key = |name| take_bytes(fields, name).map(Key::from);
+    let prefix = || key("prefix").map(|prefix| Range::prefix(&prefix));
+    key("key")
+        .map(Range::Key)
+        .or_else(prefix)
+        .or_else(|| Some(Range::Span(key("from")?, key("to"))))
 }
 
 /// The names of all fields that [`item_json`] can write.

@@ -9,13 +9,15 @@
 //! ```
 //!
 //! A backup of several shards is a consistent snapshot across all of them. Its first line has
-//! `"revisions":{"1":R,"2":R}` instead of `revision`.
+//! `"revisions":{"1":R,"2":R}` instead of `revision`. A *partial* backup was taken while some shards were unavailable.
+//! Its first line lists their ranges in the field `missing`, and it has format 2.
 //!
 //! A key with headers has the field `headers_base64`. A key with a lease has `lease` and `ttl_ms`, and is omitted if
 //! the lease's TTL is unknown. A backup that contains leases, quotas or attributes of users has format 2, which release
 //! 1.0 refuses to read.
 
 mod writer;
+mod partial;
 mod reader;
 
 use std::collections::BTreeMap;
@@ -34,7 +36,7 @@ use serde::Serialize;
 use serde_json::Value as Json;
 
 use quorate_client::Error;
-use quorate_client::router::{Leases, Listing, ReadOptions, Router};
+use quorate_client::router::{Cut, Leases, Listing, ReadOptions, Router};
 
 use crate::Operator;
 use crate::json::to_json;
@@ -115,10 +117,18 @@ pub fn left_out(expiring: u64) -> String {
     }
 }
 
+/// Formats the ranges that a partial backup lacks.
+#[must_use]
+pub fn list_missing(ranges: &[Range]) -> String {
+    ranges.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
+}
+
 /// A backup in progress.
 #[derive(Debug)]
 pub struct Backup {
     client: Router,
+    /// The shard that supplies the users and settings, if that is not the first.
+    setup_source: Option<Router>,
     options: ReadOptions,
     listing: Listing,
     stage: BackupStage,
@@ -164,6 +174,7 @@ impl Backup {
     pub fn new(client: &Router, range: Range, at: Option<Revision>, options: ReadOptions) -> Self {
         Self {
             client: client.clone(),
+            setup_source: None,
             options,
             has_all_keys: range == Range::all(),
             listing: Listing::new(client, Get { at, ..Get::of(range) }, options),
@@ -183,6 +194,37 @@ impl Backup {
     pub fn plain(mut self) -> Self {
         self.is_plain = true;
         self
+    }
+
+    /// Reads each part of the range from this shard and at this revision.
+    #[must_use]
+    pub fn at_cut(self, cut: &Cut) -> Self {
+        Self { listing: self.listing.as_of(cut), ..self }
+    }
+
+    /// Creates a backup of the shards that are available now. It is partial if any part of `range` is unavailable.
+    pub async fn of_available_shards(
+        client: &Router,
+        range: Range,
+        options: ReadOptions,
+    ) -> Result<Self, Error> {
+        let mut backup = Self::new(client, range.clone(), None, options);
+        let Some(found) = partial::survey(client, &range, options).await? else {
+            return Ok(backup);
+        };
+        backup.writer.missing = found.missing;
+        backup.setup_source = Some(client.shard(found.setup_source)?);
+        Ok(backup.at_cut(&found.cut))
+    }
+
+    /// Returns the ranges that this backup lacks because their shards are unavailable.
+    #[must_use]
+    pub fn missing(&self) -> &[Range] {
+        &self.writer.missing
+    }
+
+    fn setup_source(&self) -> &Router {
+        self.setup_source.as_ref().unwrap_or(&self.client)
     }
 
     /// Returns the next lines, or `None` once the backup is complete.
@@ -215,7 +257,7 @@ impl Backup {
             let at = self.revision.filter(|_| self.listing.cut().is_none());
             let users = Get { at, ..Get::system(SystemKey::all()) };
             self.listing = Listing::new(
-                &self.client,
+                self.setup_source(),
                 users,
                 self.options.at_least(at.unwrap_or_default()).max_age(None),
             );
@@ -285,7 +327,7 @@ impl Backup {
             return Ok(false);
         }
         let first = Get { limit: Some(1), ..Get::system(system_keys) };
-        match self.client.get(first, self.options).await {
+        match self.setup_source().get(first, self.options).await {
             Err(Error::Refused(Refused::Denied(_))) => Ok(false),
             found => Ok(!found?.0.items.is_empty()),
         }
@@ -298,8 +340,8 @@ impl Backup {
                 self.stage = BackupStage::End;
                 self.has_users = true;
                 // Each shard has its own settings. A backup contains those of the first shard.
-                let first =
-                    self.client.shard(ShardId::FIRST).unwrap_or_else(|_| self.client.clone());
+                let source = self.setup_source();
+                let first = source.shard(ShardId::FIRST).unwrap_or_else(|_| source.clone());
                 if let Ok(settings) = Operator::new(&first).settings(SETTINGS_TIMEOUT).await {
                     self.has_settings = true;
                     self.writer.settings(&settings);
@@ -325,8 +367,9 @@ impl Backup {
     /// Returns the point in time of the backup. Valid once the first lines have been read.
     #[must_use]
     pub fn as_of(&self) -> AsOf {
-        match self.revisions.len() {
-            0 | 1 => AsOf::Revision(self.revision.unwrap_or_default()),
+        match Vec::from_iter(self.revisions.values())[..] {
+            [] => AsOf::Revision(self.revision.unwrap_or_default()),
+            [only] => AsOf::Revision(*only),
             _ => AsOf::Shards(self.revisions.clone()),
         }
     }

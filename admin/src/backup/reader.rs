@@ -3,14 +3,14 @@
 use std::io::{self, BufRead};
 
 use quorate_protocol::access::AccessChange;
-use quorate_protocol::command::Put;
+use quorate_protocol::command::{Put, Range};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::record::Key;
 use quorate_protocol::time::Millis;
 use serde_json::Value as Json;
 
 use super::{AsOf, BackupSetup, Ttls};
-use crate::json::{put_from_json, take_bytes};
+use crate::json::{put_from_json, take_bytes, take_range};
 
 /// Reads a backup.
 #[derive(Debug)]
@@ -22,6 +22,7 @@ pub struct BackupReader<R> {
     keys: u64,
     setup: BackupSetup,
     ttls: Ttls,
+    missing: Vec<Range>,
 }
 
 /// The reason why a backup cannot be used.
@@ -52,7 +53,7 @@ impl<R: BufRead> BackupReader<R> {
     /// Creates a reader for the backup in `from`.
     pub fn new(from: R) -> Self {
         let (setup, ttls) = Default::default();
-        Self { from, line: 0, checksum: 0, as_of: None, keys: 0, setup, ttls }
+        Self { from, line: 0, checksum: 0, as_of: None, keys: 0, setup, ttls, missing: Vec::new() }
     }
 
     /// Returns the write that restores the next key, or `None` at the end of a complete backup.
@@ -77,6 +78,8 @@ impl<R: BufRead> BackupReader<R> {
                 let found = AsOf::take(&fields)
                     .filter(|_| matches!(fields["quorate_backup"].as_u64(), Some(1 | 2)));
                 self.as_of = Some(found.ok_or(BadBackup::Foreign)?);
+                let missing = fields["missing"].as_array().into_iter().flatten().map(take_range);
+                self.missing = missing.collect::<Option<_>>().ok_or(BadBackup::Foreign)?;
                 self.checksum = crc32c::crc32c(&text);
                 continue;
             }
@@ -119,6 +122,12 @@ impl<R: BufRead> BackupReader<R> {
     #[must_use]
     pub fn as_of(&self) -> AsOf {
         self.as_of.clone().unwrap_or(AsOf::Revision(Revision(0)))
+    }
+
+    /// Returns the ranges that a partial backup lacks. Valid once the first key has been read.
+    #[must_use]
+    pub fn missing(&self) -> &[Range] {
+        &self.missing
     }
 
     /// Returns the users and settings. Call this after all keys have been read.

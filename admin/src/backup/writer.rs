@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use quorate_protocol::access::SystemKey;
-use quorate_protocol::command::Item;
+use quorate_protocol::command::{Item, Range};
 use quorate_protocol::ids::LeaseId;
 use quorate_protocol::record::Key;
 use quorate_protocol::settings::Settings;
@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde_json::Value as Json;
 
 use super::{AsOf, Ttls};
-use crate::json::{item_json, to_json};
+use crate::json::{RangeFields, item_json, to_json};
 
 /// Produces the lines of a backup. Call the methods in the order in which they are declared. Calling only
 /// [`keys`](Self::keys) produces an export.
@@ -24,13 +24,17 @@ pub struct BackupWriter {
     expiring: u64,
     checksum: u32,
     pub(super) ttls: Ttls,
+    /// The ranges that a partial backup lacks.
+    pub(super) missing: Vec<Range>,
 }
 
 #[derive(Serialize)]
-struct FirstLine {
+struct FirstLine<'a> {
     quorate_backup: u32,
     #[serde(flatten)]
     as_of: Json,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    missing: Vec<RangeFields<'a>>,
 }
 
 #[derive(Serialize)]
@@ -54,9 +58,11 @@ struct LastLine {
 impl BackupWriter {
     /// Writes the first line. `has_new_records` tells whether quotas or attributes will follow.
     pub fn begin(&mut self, as_of: &AsOf, ttls: Ttls, has_new_records: bool) {
-        let format = if ttls.is_empty() && !has_new_records { 1 } else { 2 };
+        let is_readable_by_1_0 = ttls.is_empty() && !has_new_records && self.missing.is_empty();
+        let format = if is_readable_by_1_0 { 1 } else { 2 };
         self.ttls = ttls;
-        self.line(&to_json(FirstLine { quorate_backup: format, as_of: as_of.json() }));
+        let missing = self.missing.iter().map(RangeFields::of).collect();
+        self.line(&to_json(FirstLine { quorate_backup: format, as_of: as_of.json(), missing }));
     }
 
     /// Writes the next keys. Omits keys whose lease was not passed to [`begin`](Self::begin).

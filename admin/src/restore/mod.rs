@@ -13,11 +13,13 @@ use std::fs::File;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use futures::future::LocalBoxFuture;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::router::command::{
     Command, Compare, Get, Item, Operation, Put, Range, Relation, Target, Txn,
 };
-use quorate_client::router::{ChangeOptions, ReadOptions, Refused, Router};
+use quorate_client::router::{ChangeOptions, ReadOptions, Refused, Router, ShardId};
+use quorate_client::shards::core::common_keys;
 use quorate_client::{Error, Key, LeaseId, Revision, Value};
 use quorate_protocol::jump;
 use quorate_protocol::metrics::now_ms;
@@ -26,7 +28,7 @@ use quorate_protocol::time::Timestamp;
 use quorate_protocol::units::counted;
 use quorate_transport::boxed;
 
-use crate::backup::{BackupSetup, Ttls, left_out};
+use crate::backup::{BackupSetup, Ttls, left_out, list_missing};
 use crate::{AdminError, ErrorKind, Operator, Progress, shards};
 use setup::Setup;
 
@@ -86,6 +88,12 @@ pub struct Restore<'a> {
     pub timeout: Duration,
     /// The range of keys to restore from the file.
     pub range: Range,
+    /// Restricts the restore to the keys of one shard.
+    pub shard: Option<RestoredShard>,
+    /// Whether a partial backup is acceptable even if it lacks keys of the restored range.
+    pub accepts_partial: bool,
+    /// Returns the settings that can no longer be changed in this cluster, with their values.
+    pub fixed_settings: FixedSettings<'a>,
     pub existing: Existing,
     /// Only report what would be written.
     pub is_dry_run: bool,
@@ -97,6 +105,24 @@ pub struct Restore<'a> {
     pub fence: Vec<Compare>,
     pub progress: &'a dyn Progress,
 }
+
+/// A shard, and the ranges that it owns.
+#[derive(Clone, Debug)]
+pub struct RestoredShard {
+    pub id: ShardId,
+    pub owned: Vec<Range>,
+}
+
+/// A setting that has become permanent, with the advice for an operator whose backup has another value.
+#[derive(Clone, Debug)]
+pub struct FixedSetting {
+    pub name: &'static str,
+    pub value: String,
+    pub advice: &'static str,
+}
+
+pub type FixedSettings<'a> =
+    fn(&'a Router, Duration) -> LocalBoxFuture<'a, Result<Vec<FixedSetting>, Error>>;
 
 /// The action to take if the cluster already has keys in the restored range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,21 +150,26 @@ impl Restore<'_> {
         self.check_empty(&self.range).await?;
         let is_new_cluster =
             self.existing != Existing::Overwrite && self.is_empty(&Range::all()).await?;
-        let (done, ttls, found) = match checked {
+        let (done, old, ttls, found) = match checked {
             RestoreSource::Backup(reader) => {
-                if is_new_cluster && !self.is_dry_run {
-                    self.skip_past_backup(reader.as_of().highest()).await?;
-                }
+                self.check_complete(reader.missing(), file)?;
                 let done = ("restored", format!(" as of {}", reader.as_of()));
-                (done, reader.ttls().clone(), reader.into_setup())
+                (done, Some(reader.as_of().highest()), reader.ttls().clone(), reader.into_setup())
             }
             RestoreSource::Plain(_, expiring) => {
-                (("imported", left_out(expiring)), Ttls::new(), BackupSetup::default())
+                (("imported", left_out(expiring)), None, Ttls::new(), BackupSetup::default())
             }
         };
-        let has_setup = !found.settings.is_empty() || !found.access.is_empty();
+        // A single shard gets its users from the other shards.
+        let has_setup =
+            self.shard.is_none() && !(found.settings.is_empty() && found.access.is_empty());
         let is_complete = is_new_cluster && self.range == Range::all();
         let wants_setup = has_setup && (self.all || is_complete);
+        let settings = if wants_setup { found.settings.clone() } else { Vec::new() };
+        self.check_fixed(&settings, "nothing was written").await?;
+        if let Some(old) = old.filter(|_| is_new_cluster && !self.is_dry_run) {
+            self.skip_past_backup(old).await?;
+        }
         let setup = (wants_setup && !self.is_dry_run)
             .then(|| Setup::new(self.client, found, self.timeout, self.progress));
         let mode = if self.existing == Existing::Keep { "--missing-only" } else { "--merge" };
@@ -165,6 +196,8 @@ impl Restore<'_> {
             .write_batches(file, self.skip, all, self.progress, write)
             .await?;
         self.report(&counts, done);
+        // Check again now, because the restored users may lock us out. But restore them in any case.
+        let still_fits = self.check_fixed(&settings, "the restored keys are unusable").await;
         match setup {
             Some(setup) => setup.finish().await.map_err(|error| {
                 error.hint(format!(
@@ -183,6 +216,60 @@ impl Restore<'_> {
             }
             None => {}
         }
+        still_fits
+    }
+
+    /// Returns the parts of `range` that belong to the restored shard, or all of it.
+    fn in_shard(&self, range: &Range) -> Vec<Range> {
+        match &self.shard {
+            Some(shard) => shard.owned.iter().filter_map(|it| common_keys(it, range)).collect(),
+            None => vec![range.clone()],
+        }
+    }
+
+    fn wants(&self, key: &Key) -> bool {
+        let owns = |shard: &RestoredShard| shard.owned.iter().any(|range| range.contains(key));
+        self.range.contains(key) && self.shard.as_ref().is_none_or(owns)
+    }
+
+    /// Fails if a partial backup lacks some of the keys to restore, unless the caller accepts that.
+    fn check_complete(&self, missing: &[Range], file: &Path) -> Result<(), AdminError> {
+        let wanted = self.in_shard(&self.range);
+        let lacking = |missing| wanted.iter().filter_map(move |it| common_keys(it, missing));
+        let lacking: Vec<_> = missing.iter().flat_map(lacking).collect();
+        if lacking.is_empty() || self.accepts_partial {
+            return Ok(());
+        }
+        Err(AdminError::refused(format!(
+            "{} is a partial backup without the keys {}, so nothing was written\nuse an older backup \
+             that has these keys, or add --partial to restore the others",
+            file.display(),
+            list_missing(&lacking)
+        )))
+    }
+
+    /// Fails if one of the backup's settings can no longer take effect.
+    async fn check_fixed(
+        &self,
+        wanted: &[(String, String)],
+        outcome: &str,
+    ) -> Result<(), AdminError> {
+        if wanted.is_empty() {
+            return Ok(());
+        }
+        let fixed = match (self.fixed_settings)(self.client, self.timeout).await {
+            // A caller who may not read them may not restore settings either.
+            Err(Error::Refused(Refused::Denied(_))) => return Ok(()),
+            fixed => fixed?,
+        };
+        for FixedSetting { name, value, advice } in fixed {
+            if let Some((_, other)) = wanted.iter().find(|it| it.0 == name && it.1 != value) {
+                return Err(AdminError::refused(format!(
+                    "the backup has the {name} '{other}', but it is permanently set to '{value}' in \
+                     this cluster, so {outcome}\n{advice}"
+                )));
+            }
+        }
         Ok(())
     }
 
@@ -198,7 +285,7 @@ impl Restore<'_> {
         let mut count = 0;
         while let Some(put) = source.next_key(file)? {
             count += 1;
-            let is_wanted = count > self.skip && self.range.contains(&put.key);
+            let is_wanted = count > self.skip && self.wants(&put.key);
             if is_wanted && let Some(patterns) = &patterns {
                 let value = put.value.unwrap_or_default();
                 check_accepted(&put.key, &value, patterns).map_err(|why| {
@@ -238,7 +325,7 @@ impl Restore<'_> {
         counts: &mut Counts,
     ) -> Result<(), AdminError> {
         let failed = |error| AdminError::from(error).hint(resume);
-        puts.retain(|put| self.range.contains(&put.key));
+        puts.retain(|put| self.wants(&put.key));
         let existing = self.read_existing(&puts).await.map_err(failed)?;
         // A key that still has its lease and value may be a held lock. Rewriting the key would break the lock.
         let stays = |put: &Put| {
@@ -295,23 +382,38 @@ impl Restore<'_> {
     }
 
     async fn is_empty(&self, range: &Range) -> Result<bool, Error> {
-        let first = Get { limit: Some(1), keys_only: true, ..Get::of(range.clone()) };
         let options = ReadOptions::default().timeout(self.timeout);
-        match self.client.query(Txn::of([Operation::Get(first)]), options).await {
-            // A user can have permission to restore one prefix without permission to read other keys.
-            Err(Error::Refused(Refused::Denied(_))) if *range != self.range => Ok(false),
-            found => Ok(found?.result.item().is_none()),
+        for part in self.in_shard(range) {
+            let first = Get { limit: Some(1), keys_only: true, ..Get::of(part) };
+            let has_key = match self.client.query(Txn::of([Operation::Get(first)]), options).await {
+                // A user can have permission to restore one prefix without permission to read other keys.
+                Err(Error::Refused(Refused::Denied(_))) if *range != self.range => true,
+                found => found?.result.item().is_some(),
+            };
+            if has_key {
+                return Ok(false);
+            }
         }
+        Ok(true)
     }
 
     /// Fails if the cluster has keys in `range`, unless the caller chose to overwrite or keep them.
     pub async fn check_empty(&self, range: &Range) -> Result<(), AdminError> {
         if self.existing == Existing::Refuse && !self.is_empty(range).await? {
+            if self.shard.is_none() {
+                // Find out whether the cluster is sharded, for the advice.
+                drop(self.client.shard_status(self.timeout).await);
+            }
             let place = if *range == Range::all() { "" } else { " in that range" };
+            let what =
+                self.shard.as_ref().map_or("this cluster".to_owned(), |it| it.id.to_string());
+            let or = match &self.shard {
+                None if self.client.is_sharded() => "add --shard N to restore only one shard",
+                _ => "use an empty cluster",
+            };
             return Err(AdminError::refused(format!(
-                "this cluster already has keys{place}, so nothing was written\nadd --merge to \
-                 overwrite keys with the same name, add --missing-only to keep them, or use an empty \
-                 cluster"
+                "{what} already has keys{place}, so nothing was written\nadd --merge to overwrite \
+                 keys with the same name, add --missing-only to keep them, or {or}"
             )));
         }
         Ok(())
@@ -328,11 +430,13 @@ impl Restore<'_> {
         Ok(())
     }
 
-    /// Advances the revision of every shard far past `old`, a revision of another cluster. A client that resumes from a
+    /// Advances the revision of every restored shard far past `old`, a revision of another cluster. A client that resumes from a
     /// revision of that cluster gets a "compacted" error and reads again.
     pub async fn skip_past(&self, old: Revision) -> Result<(), Error> {
-        for (_, shard) in shards::each(self.client, self.timeout).await? {
-            jump_past(&shard, old, self.timeout, self.progress).await?;
+        for (id, shard) in shards::each(self.client, self.timeout).await? {
+            if self.shard.as_ref().is_none_or(|it| Some(it.id) == id) {
+                jump_past(&shard, old, self.timeout, self.progress).await?;
+            }
         }
         Ok(())
     }

@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
-use quorate_admin::Operator;
+use futures::future::LocalBoxFuture;
 use quorate_admin::health::Health;
+use quorate_admin::restore::FixedSetting;
+use quorate_admin::{Operator, shards};
+use quorate_client::Error;
 use quorate_client::router::{ReadOptions, Router};
 use quorate_mqtt::devices::fixed_prefix;
 use quorate_protocol::settings::Settings;
@@ -73,24 +76,25 @@ async fn check_prefix(client: &Router, wanted: &str, timeout: Duration) -> Resul
     }
 }
 
-/// Fails if a restore has set an `mqtt_prefix` that cannot take effect, because a device connected before the restore.
-/// Only an administrator can restore settings, and can read what this check needs, so it ignores failed reads.
-pub(crate) async fn check_restored_prefix(
+/// Returns the settings that a restore can no longer change. The broker may run on any shard.
+pub(crate) fn fixed_settings(
     client: &Router,
     timeout: Duration,
-) -> Result<(), Failure> {
-    let fixed = fixed_prefix(client, ReadOptions::default().timeout(timeout)).await;
-    let Ok(Some(fixed)) = fixed else { return Ok(()) };
-    let Ok(settings) = Operator::new(client).settings(timeout).await else { return Ok(()) };
-    let wanted = settings.mqtt_prefix;
-    if wanted == fixed || wanted == Settings::default().mqtt_prefix {
-        return Ok(());
-    }
-    Err(Failure::refused(format!(
-        "the keys were restored, but MQTT devices cannot use them: their topics have the prefix \
-         '{wanted}', and a device that connected earlier has permanently set it to '{fixed}'; \
-         restore into a new cluster, and start its machines without --mqtt until then"
-    )))
+) -> LocalBoxFuture<'_, Result<Vec<FixedSetting>, Error>> {
+    const ADVICE: &str = "an MQTT device has connected to this cluster too early; restore into a \
+        new cluster, and start its machines without --mqtt until then";
+    Box::pin(async move {
+        let mut all = Vec::new();
+        for (_, shard) in shards::each(client, timeout).await? {
+            let fixed = fixed_prefix(&shard, ReadOptions::default().timeout(timeout)).await?;
+            all.extend(fixed.map(|value| FixedSetting {
+                name: "mqtt_prefix",
+                value,
+                advice: ADVICE,
+            }));
+        }
+        Ok(all)
+    })
 }
 
 /// Requires state machine version 2 for a setting added after 1.0. Such a setting changes the format of the servers'

@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 use quorate_cli_common::args::{Consistency, parse_number};
+use quorate_client::router::ShardId;
+use quorate_shards::commands::parse_id;
 
 use super::at::At;
 use super::shared::{Common, Holding, Via};
@@ -29,6 +31,9 @@ pub(crate) struct Backup {
     /// Read the data as of this revision, or as of a time such as 14:30, '10m ago' or 2030-01-31T14:30:00Z
     #[arg(long, value_name = "REVISION | TIME")]
     pub(crate) at: Option<At>,
+    /// If some shards are unavailable, back up the others. The file is then marked as partial, and the exit code is 7
+    #[arg(long, conflicts_with_all = ["keep", "checkpoint", "at", "via"])]
+    pub(crate) partial: bool,
     #[command(flatten)]
     pub(crate) consistency: Consistency,
     #[command(flatten)]
@@ -56,6 +61,12 @@ pub(crate) struct Restore {
     /// Load only the keys before this key (exclusive)
     #[arg(long, value_name = "KEY")]
     pub(crate) to: Option<String>,
+    /// Load only the keys that this shard owns, and leave the other shards, the users and the settings unchanged
+    #[arg(long, value_name = "N", value_parser = parse_id, conflicts_with_all = ["all", "FromEtcd"])]
+    pub(crate) shard: Option<ShardId>,
+    /// Accept a partial backup, although it lacks some of the keys to load
+    #[arg(long, conflicts_with = "FromEtcd")]
+    pub(crate) partial: bool,
     /// Load only the keys that do not exist in the cluster, and never overwrite a key
     #[arg(long, conflicts_with = "merge")]
     pub(crate) missing_only: bool,

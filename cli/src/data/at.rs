@@ -4,8 +4,8 @@ use jiff::Zoned;
 use quorate_cli_common::data::time::local;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::print_message;
-use quorate_client::router::command::{CommandError, Range};
-use quorate_client::router::{ReadOptions, Router, ShardListing};
+use quorate_client::router::command::{CommandError, Get, Range};
+use quorate_client::router::{Cut, ReadOptions, Router, ShardListing};
 use quorate_client::shards::core::one_revision;
 use quorate_client::{Error, Revision};
 use quorate_protocol::metrics::now_ms;
@@ -16,38 +16,98 @@ use crate::args::At;
 /// The precision with which an error reports the start of the history.
 const PRECISION_MS: u64 = 1_000;
 
-/// The revision at which to read a range; `None` for the newest.
+/// The point in the past at which to read a range.
+pub(super) enum Past {
+    /// `None` stands for the newest revision.
+    Revision(Option<Revision>),
+    /// The revision that each shard had at one time.
+    Cut(Cut),
+}
+
+/// Returns the revision at which to read a range, or `None` for the newest. Fails if the range spans shards.
 pub(super) async fn revision(
     client: &Router,
     at: Option<At>,
     range: &Range,
     options: ReadOptions,
 ) -> Result<Option<Revision>, Failure> {
-    Ok(match at {
-        None => None,
-        Some(At::Revision(revision)) => Some(Revision(revision)),
-        Some(At::Time(when)) => {
-            let ms = when.ms(&Zoned::now());
-            let ms = ms.ok_or_else(|| {
-                Failure::usage(
-                    "the time is in the future or before 1970; specify a time in the recent past",
-                )
-            })?;
-            let parts = ShardListing::all(client, range.clone(), options).await?;
-            let [owner] = &parts[..] else { return Err(one_revision(range).into()) };
-            let revision = match owner.revision_at(Timestamp(ms), options).await {
-                Err(Error::Failed(CommandError::Compacted { .. })) => {
-                    return Err(too_old(owner, Timestamp(ms), options).await);
-                }
-                found => found?,
-            };
-            if revision <= Revision(1) {
-                let time = local(Timestamp(ms));
-                print_message(&format!("warning: nothing had been written yet at {time}"));
+    match resolve(client, at, range, options).await? {
+        Past::Revision(revision) => Ok(revision),
+        Past::Cut(_) => Err(one_revision(range).into()),
+    }
+}
+
+/// Like [`revision`], but accepts a time for a range that spans shards.
+pub(super) async fn moment(
+    client: &Router,
+    at: Option<At>,
+    range: &Range,
+    options: ReadOptions,
+) -> Result<Past, Failure> {
+    let past = resolve(client, at, range, options).await?;
+    if matches!(past, Past::Cut(_)) {
+        print_message(
+            "warning: each shard is read as of that time by its own clock, so a cross-shard \
+             transaction that was running then may be included only in part",
+        );
+    }
+    Ok(past)
+}
+
+async fn resolve(
+    client: &Router,
+    at: Option<At>,
+    range: &Range,
+    options: ReadOptions,
+) -> Result<Past, Failure> {
+    let when = match at {
+        None => return Ok(Past::Revision(None)),
+        Some(At::Revision(revision)) => return Ok(Past::Revision(Some(Revision(revision)))),
+        Some(At::Time(when)) => when,
+    };
+    let time = Timestamp(when.ms(&Zoned::now()).ok_or_else(|| {
+        Failure::usage(
+            "the time is in the future or before 1970; specify a time in the recent past",
+        )
+    })?);
+    let mut cut = Vec::new();
+    for part in ShardListing::all(client, range.clone(), options).await? {
+        let revision = match part.revision_at(time, options).await {
+            Err(Error::Failed(CommandError::Compacted { .. })) => {
+                return Err(too_old(&part, time, options).await);
             }
-            Some(revision)
+            found => found?,
+        };
+        if client.is_sharded() {
+            check_not_moved(&part, revision, time, options).await?;
         }
-    })
+        cut.push((part.range, part.shard, revision));
+    }
+    let [(_, _, revision)] = cut[..] else { return Ok(Past::Cut(Cut(cut))) };
+    if revision <= Revision(1) {
+        print_message(&format!("warning: nothing had been written yet at {}", local(time)));
+    }
+    Ok(Past::Revision(Some(revision)))
+}
+
+/// Fails if a shard has received its part of the range only after `revision`.
+async fn check_not_moved(
+    part: &ShardListing,
+    revision: Revision,
+    time: Timestamp,
+    options: ReadOptions,
+) -> Result<(), Failure> {
+    let get = Get { at: Some(revision), limit: Some(0), ..Get::of(part.range.clone()) };
+    match part.client.get(get, options).await {
+        Err(Error::Failed(CommandError::Compacted { .. })) => Err(Failure::refused(format!(
+            "keys of {} have moved to {} since {}, and a key's history restarts when it moves",
+            part.range,
+            part.shard,
+            local(time)
+        ))
+        .hint("specify a later time, or use a backup")),
+        found => Ok(found.map(drop)?),
+    }
 }
 
 /// Returns the error for a time before the start of the history.

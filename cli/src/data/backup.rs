@@ -3,9 +3,10 @@
 use std::path::Path;
 use std::{fs, io};
 
-use quorate_admin::backup::{AsOf, Backup};
-use quorate_admin::json::BytesField;
-use quorate_admin::restore::{Existing, Restore, RestoreSource};
+use quorate_admin::backup::{AsOf, Backup, list_missing};
+use quorate_admin::json::{BytesField, RangeFields};
+use quorate_admin::restore::{Existing, Restore, RestoreSource, RestoredShard};
+use quorate_admin::shards;
 use quorate_cli_common::args::Format;
 use quorate_cli_common::data::backup_file::{BackupFile, open};
 use quorate_cli_common::exit::{Code, Failure};
@@ -17,10 +18,10 @@ use quorate_protocol::units::counted;
 use serde::Serialize;
 use serde_json::Value as Json;
 
-use super::at;
+use super::at::{self, Past};
 use super::keys::{fence, prefix_range, read_options};
 use super::origin::last_heard;
-use crate::admin::settings::check_restored_prefix;
+use crate::admin::settings::fixed_settings;
 use crate::args;
 
 /// A backup that uses weak reads prints a warning if its data may be older than this.
@@ -75,16 +76,26 @@ fn delete_older(directory: &Path, newest: &Path, keep: usize) -> io::Result<()> 
 }
 
 async fn write(client: &Router, args: args::Backup, is_plain: bool) -> Result<(), Failure> {
-    let args::Backup { file, force, prefix, at, consistency, common, .. } = args;
+    let args::Backup { file, force, prefix, at, partial, consistency, common, .. } = args;
+    if partial && is_plain {
+        return Err(Failure::usage(
+            "an export cannot be marked as partial; use `backup --partial`",
+        ));
+    }
     let mut to = BackupFile::create(&file, force)?;
     let options = read_options(common.request, consistency);
     let range = prefix_range(&prefix);
-    let at = at::revision(client, at, &range, options).await?;
-    let mut backup = Backup::new(client, range, at, options);
+    let mut backup = match at::moment(client, at, &range, options).await? {
+        _ if partial => Backup::of_available_shards(client, range, options).await?,
+        Past::Revision(at) => Backup::new(client, range, at, options),
+        Past::Cut(cut) => Backup::new(client, range, None, options).at_cut(&cut),
+    };
     if is_plain {
         backup = backup.plain();
     }
     let unread = |error: Error| match consistency.level {
+        _ if client.is_sharded() && !partial && !is_plain && at.is_none() => Failure::from(error)
+            .hint("if a shard is unavailable, add --partial to back up the others"),
         Level::Weak => Failure::from(error),
         _ => Failure::from(error).hint_if(
             Code::Unavailable,
@@ -119,7 +130,22 @@ async fn write(client: &Router, args: args::Backup, is_plain: bool) -> Result<()
             }
         });
     }
-    Ok(())
+    judge(backup.missing())
+}
+
+/// Fails for a partial backup, so that a script does not take it for a complete one.
+fn judge(missing: &[Range]) -> Result<(), Failure> {
+    if missing.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::new(
+        Code::Degraded,
+        format!(
+            "the backup is PARTIAL: it lacks the keys {}, whose shards were unavailable; keep the \
+             last complete backup",
+            list_missing(missing)
+        ),
+    ))
 }
 
 #[derive(Serialize)]
@@ -129,6 +155,8 @@ struct VerifiedJson<'a> {
     keys: u64,
     #[serde(flatten)]
     as_of: Json,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    missing: Vec<RangeFields<'a>>,
 }
 
 /// Checks that a backup is complete and undamaged.
@@ -145,22 +173,29 @@ pub(crate) fn verify(path: &Path, format: Format) -> Result<Code, Failure> {
     let keys = reader.keys();
     let as_of = reader.as_of();
     let file = BytesField::new("file", path.as_os_str().as_encoded_bytes());
+    let missing: Vec<_> = reader.missing().iter().map(RangeFields::of).collect();
+    let state = if missing.is_empty() { "complete" } else { "partial" };
     print_data(match format {
-        Format::Json => json_line(VerifiedJson { file, keys, as_of: as_of.json() }),
+        Format::Json => json_line(VerifiedJson { file, keys, as_of: as_of.json(), missing }),
         Format::Text => {
-            format!("complete: {keys} as of {as_of}\n", keys = counted(keys, "key"))
+            format!("{state}: {keys} as of {as_of}\n", keys = counted(keys, "key"))
         }
     })?;
+    judge(reader.missing())?;
     Ok(Code::Done)
 }
 
 pub(crate) async fn restore(client: &Router, args: &args::Restore) -> Result<(), Failure> {
     let path = args.file.as_deref().expect("clap wants a file, unless there is --from-etcd");
     let (opened, file) = open(path)?;
-    let restored = destination(client, args)?.run(&opened, file).await;
+    let mut restore = destination(client, args)?;
+    if let Some(id) = args.shard {
+        let owned = shards::owned_by(client, id, restore.timeout).await?;
+        restore.shard = Some(RestoredShard { id, owned });
+    }
+    let restored = restore.run(&opened, file).await;
     progress("");
-    restored?;
-    check_restored_prefix(client, args.common.request.timeout).await
+    Ok(restored?)
 }
 
 /// The restore that these arguments describe.
@@ -184,6 +219,9 @@ pub(super) fn destination<'a>(
         client,
         timeout: args.common.request.timeout,
         range,
+        shard: None,
+        accepts_partial: args.partial,
+        fixed_settings,
         existing,
         is_dry_run: args.dry_run,
         all: args.all,

@@ -81,10 +81,15 @@ async fn a_restore_fails_if_a_device_has_already_fixed_another_prefix() {
     old.fleet.run_ok(&["settings", "set", "mqtt_prefix", "iot/"]);
     old.fleet.run_ok(&["write", "iot/lamp", "on"]);
     let backup = old.fleet.dir().join("backup").to_str().unwrap().to_owned();
-    old.fleet.run_ok(&["backup", &backup]);
+    quorate_harness::succeeds(
+        old.fleet.command(&["user", "add", "root"]).env("QUORATE_NEW_PASSWORD", "long enough"),
+    );
+    let mut take = old.fleet.command(&["backup", &backup, "--user", "root"]);
+    quorate_harness::succeeds(take.env("QUORATE_PASSWORD", "long enough"));
     let new = Brokers::start(1);
     Client::connect(&new.addresses[0], Version::V5, clean("early")).await.disconnect().await;
     let restored = new.fleet.run(&["restore", &backup]);
     let message = quorate_harness::stderr(&restored);
     assert!(!restored.status.success() && message.contains("without --mqtt"), "{message}");
+    assert_eq!(new.fleet.run_ok(&["list", "--count"]), "0\n");
 }
