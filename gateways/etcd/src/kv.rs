@@ -9,6 +9,7 @@ use quorate_client::router::{ChangeOptions, Level, ReadOptions};
 use quorate_client::{Error, Revision};
 use quorate_gateway::Logins;
 use quorate_protocol::range_index::RangeIndex;
+use quorate_protocol::shard::COMPACTION_KEY;
 
 use crate::caller::Caller;
 use crate::convert::{self, unsigned};
@@ -82,12 +83,13 @@ pub(crate) fn read_options(serializable: bool) -> ReadOptions {
     ReadOptions::default().level(level).timeout(TIMEOUT)
 }
 
-/// Returns a transaction that reads no keys, and only tests whether revision `at` is readable.
+/// Returns a transaction that reads no keys, and only tests whether revision `at` is readable. Every shard has the
+/// key that it names.
 fn revision_only(at: Revision) -> Txn {
     Txn::of([Operation::Get(Get {
         at: Some(at),
         limit: Some(0),
-        ..Get::of(Range::Key("\0".into()))
+        ..Get::of(Range::Key(COMPACTION_KEY.into()))
     })])
 }
 

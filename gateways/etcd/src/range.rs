@@ -12,9 +12,10 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::{self, try_unfold};
 use prost::Message as _;
+use quorate_client::Error;
 use quorate_client::Revision;
 use quorate_client::router::Listing;
-use quorate_client::router::command::{Get, GetResult, Item};
+use quorate_client::router::command::{CommandError, Get, GetResult, Item, Txn};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::caller::Caller;
@@ -32,6 +33,8 @@ const PAGE_BYTES: usize = 1 << 20;
 
 /// The maximum number of keys in a sorted or filtered range, not counting the keys that the filter drops.
 const SORTED_KEYS_MAX: usize = 1 << 20;
+
+const KUBERNETES_HEALTH_KEY: &str = "/registry/health";
 
 /// The keys of a range, in the order of the response.
 struct Pages {
@@ -146,6 +149,11 @@ pub(crate) async fn range(
     caller: Arc<Caller>,
     request: pb::RangeRequest,
 ) -> Result<Framed, Status> {
+    if is_health_check_elsewhere(&caller, &request).await {
+        let (_, header) = caller.newest().await?;
+        let response = pb::RangeResponse { header: Some(header), ..Default::default() };
+        return Ok(Framed::Whole(frame(&response)));
+    }
     let mut pages = Pages::of(caller.clone(), &request).await?;
     let mut items = Vec::new();
     let mut bytes = 0;
@@ -164,6 +172,16 @@ pub(crate) async fn range(
     }
     let kvs = convert::page(items).kvs;
     Ok(Framed::Whole(frame(&pb::RangeResponse { kvs, ..pages.end(&request) })))
+}
+
+/// Returns whether this is the health check of a Kubernetes API server, at a shard that does not own its key. The API
+/// server never writes that key, and reads it from each of its etcd clusters.
+async fn is_health_check_elsewhere(caller: &Caller, request: &pb::RangeRequest) -> bool {
+    if request.key != KUBERNETES_HEALTH_KEY.as_bytes() || !request.range_end.is_empty() {
+        return false;
+    }
+    let read = caller.client.query(Txn::get(KUBERNETES_HEALTH_KEY), caller.key_options(true, None));
+    matches!(Box::pin(read).await, Err(Error::Failed(CommandError::Moved(_))))
 }
 
 /// Builds one response message in pieces. This works because concatenating encoded protobuf messages concatenates their

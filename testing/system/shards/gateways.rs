@@ -105,6 +105,15 @@ fn etcd_and_mqtt_serve_their_own_shard_and_name_the_other() {
         return quorate_harness::skip("there is no etcdctl");
     };
     assert!(put.status.success(), "{}", stderr(&put));
+    // A Kubernetes API server checks the health of each shard, and compacts it.
+    let status = etcdctl(2, "put b/k v --write-out json").unwrap();
+    let status: serde_json::Value = serde_json::from_slice(&status.stdout).unwrap();
+    for line in
+        ["get /registry/health".to_owned(), format!("compact {}", status["header"]["revision"])]
+    {
+        let output = etcdctl(2, &line).unwrap();
+        assert!(output.status.success(), "{line}: {}", stderr(&output));
+    }
     for line in ["get b/k", "put b/k v", "get --prefix b", "watch b/k"] {
         let said = stderr(&etcdctl(1, line).unwrap());
         assert!(said.contains("belongs to shard 2"), "{line}: {said}");
