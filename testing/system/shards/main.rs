@@ -14,5 +14,7 @@ mod gateways;
 mod http;
 mod overview;
 mod operator;
+mod recovery;
+mod stalls;
 mod library;
 mod tunnel;

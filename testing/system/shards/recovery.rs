@@ -1,0 +1,261 @@
+//! The procedures of `docs/runbooks/shard-lost.md`. Shard N owns the prefix `N/`.
+
+use std::process::{Command, Output};
+
+use quorate_client::Error;
+use quorate_client::router::ChangeOptions;
+use quorate_client::router::command::Txn;
+use quorate_harness::{stderr, stdout, succeeds, wait_until};
+use serde_json::{Value as Json, json};
+
+use crate::cluster::Cluster;
+use crate::commands::ok;
+use crate::operator::{addresses, column, expect, run};
+
+fn start(shards: u32, spare: u32) -> Cluster {
+    let cluster = Cluster::apart(shards + spare, 1);
+    for shard in 2..=shards {
+        cluster.join(shard);
+        cluster.move_prefix(&format!("{shard}/"), shard);
+    }
+    for shard in 1..=shards {
+        ok(&cluster, &format!("write {shard}/k old"));
+    }
+    cluster
+}
+
+/// Runs a command that knows only the addresses of one shard.
+fn run_at(cluster: &Cluster, shard: u32, line: &str) -> Output {
+    run(cluster, &format!("{line} --server {}", addresses(cluster, shard)))
+}
+
+/// Kills a shard's machine, runs a script in the directory above its data, and starts it again.
+fn restart_after(cluster: &mut Cluster, shard: u32, script: &str) {
+    cluster.fleet_mut(shard).kill(0);
+    succeeds(Command::new("sh").args(["-c", script]).current_dir(cluster.fleet(shard).dir()));
+    cluster.start_machine(shard, 0, &[]);
+}
+
+/// Loses the disk of a shard's node, but not its registry.
+fn lose_state(cluster: &mut Cluster, shard: u32) {
+    restart_after(cluster, shard, "rm -r data-0/node");
+    wait_until("the data is abandoned", || {
+        run_at(cluster, shard, "abandon-data --yes").status.success()
+    });
+}
+
+fn rebuild(cluster: &Cluster, shard: u32) {
+    wait_until("the registry is rebuilt", || {
+        run_at(cluster, shard, "rebuild --yes").status.success()
+    });
+    cluster.wait_whole(shard);
+}
+
+fn revision_of(cluster: &Cluster, key: &str) -> u64 {
+    let read: Json = serde_json::from_str(&ok(cluster, &format!("read {key} --json"))).unwrap();
+    read["revision"].as_u64().unwrap()
+}
+
+#[test]
+fn a_shard_that_has_lost_its_state_answers_for_no_key() {
+    let mut cluster = start(2, 0);
+    ok(&cluster, "backup all.jsonl");
+    ok(&cluster, "write 1/k new");
+    // Without the first shard, only its own registry can tell the second shard what it is.
+    cluster.fleet_mut(1).kill(0);
+    lose_state(&mut cluster, 2);
+    cluster.wait_whole(2);
+    for line in ["write 1/k wrong --if-absent", "read 1/k", "backup - ", "role allow app app/"] {
+        let output = run_at(&cluster, 2, &format!("{} --timeout 1s", line.trim()));
+        assert!(!matches!(output.status.code(), Some(0 | 1)), "{line}: {output:?}");
+    }
+    expect(&run_at(&cluster, 2, "status --timeout 1s"), 7, "shard 2 has lost data");
+
+    cluster.start_machine(1, 0, &[]);
+    expect(&run(&cluster, "shard resume 2 --yes"), 0, "No shard has data for 2/*");
+    expect(&run(&cluster, "restore all.jsonl"), 3, "--shard N");
+    expect(&run(&cluster, "restore all.jsonl --shard 2"), 0, "restored 1 key");
+    assert_eq!(ok(&cluster, "read 1/k") + &ok(&cluster, "read 2/k"), "new\nold\n");
+    expect(&run(&cluster, "status"), 0, "");
+}
+
+#[test]
+fn an_emptied_first_shard_gets_the_map_and_the_users_back() {
+    let mut cluster = Cluster::apart_with_tls(2, &["root", "alice"]);
+    for line in [
+        "user add root --certificate",
+        "user add alice --certificate",
+        "role allow app 1/",
+        "user grant alice app",
+    ] {
+        ok(&cluster, line);
+    }
+    cluster.join(2);
+    cluster.move_prefix("2/", 2);
+    ok(&cluster, "write 2/k kept");
+    lose_state(&mut cluster, 1);
+    expect(&run(&cluster, "shard resume 1 --yes"), 0, "shard 1 now owns ..2/, 20..");
+    assert_eq!(ok(&cluster, "read 2/k"), "kept\n");
+    let as_alice = |key| {
+        let mut write = cluster.command(&["write", key, "v"]);
+        write.env("QUORATE_TLS", cluster.certificates("alice").unwrap()).output().unwrap()
+    };
+    expect(&as_alice("1/k"), 0, "");
+    expect(&as_alice("other"), 3, "alice");
+}
+
+#[test]
+fn a_routed_request_is_refused_by_a_cluster_that_is_not_that_shard() {
+    let mut cluster = Cluster::apart(2, 1);
+    restart_after(&mut cluster, 2, "cp -a data-0 before-joining");
+    cluster.wait_whole(2);
+    cluster.join(2);
+    cluster.move_prefix("2/", 2);
+    let client = cluster.client(1);
+    cluster.block_on(client.write("2/k", "old")).unwrap();
+    cluster.fleet_mut(1).kill(0);
+    restart_after(&mut cluster, 2, "rm -r data-0 && mv before-joining data-0");
+    cluster.wait_whole(2);
+    let brief = ChangeOptions::default().timeout(std::time::Duration::from_secs(2));
+    let written = cluster.block_on(client.router().txn_with(Txn::put("2/k", "lost"), brief));
+    assert!(
+        matches!(written, Err(Error::Unavailable { .. } | Error::Unknown { .. })),
+        "{written:?}"
+    );
+
+    // A client that knows nothing of shards can still write there. Its key is saved, and does not block the recovery.
+    expect(&run_at(&cluster, 2, "write 1/stray v"), 0, "");
+    cluster.start_machine(1, 0, &[]);
+    expect(&run(&cluster, "shard resume 2 --yes --save dropped"), 0, "wrote 1 key");
+    assert!(std::fs::read_to_string(cluster.dir().join("dropped")).unwrap().contains("1/stray"));
+}
+
+#[test]
+fn resume_keeps_the_newer_copy_when_both_shards_were_rebuilt() {
+    for order in [[2, 1], [1, 2]] {
+        let mut cluster = Cluster::start(2, 1);
+        ok(&cluster, "write 2/k old");
+        restart_after(&mut cluster, 1, "cp -a data-0/node before-move");
+        cluster.wait_whole(1);
+        cluster.move_prefix("2/", 2);
+        ok(&cluster, "write 2/k new");
+        restart_after(&mut cluster, 2, "rm -r data-0/server");
+        restart_after(&mut cluster, 1, "rm -r data-0/* && mv before-move data-0/node");
+        rebuild(&cluster, 1);
+        rebuild(&cluster, 2);
+        for shard in order {
+            expect(&run(&cluster, &format!("shard resume {shard} --yes")), 0, "now owns");
+        }
+        assert_eq!(ok(&cluster, "read 2/k"), "new\n");
+        let mut files = std::fs::read_dir(cluster.dir()).unwrap().map(|it| it.unwrap().path());
+        let saved = files.find(|it| it.to_string_lossy().contains("shard-1-dropped")).unwrap();
+        assert!(std::fs::read_to_string(saved).unwrap().contains(r#""value":"old""#));
+    }
+}
+
+#[test]
+fn two_lost_shards_are_replaced_and_restored_while_the_other_is_backed_up() {
+    let mut cluster = start(3, 1);
+    ok(&cluster, "backup all.jsonl");
+    ok(&cluster, "write 1/k new");
+    cluster.fleet_mut(2).kill(0);
+    cluster.fleet_mut(3).kill(0);
+    expect(&run(&cluster, "backup part.jsonl --timeout 1s"), 5, "--partial");
+    expect(&run(&cluster, "backup part.jsonl --partial"), 7, "PARTIAL: it lacks the keys 2/");
+    let verified = cluster.run(&["verify", "part.jsonl"]);
+    expect(&verified, 7, "PARTIAL");
+    assert!(stdout(&verified).starts_with("partial: 1 key"));
+
+    expect(
+        &run(&cluster, &format!("shard add {} --timeout 2s", addresses(&cluster, 4))),
+        0,
+        "added shard 4",
+    );
+    expect(&run(&cluster, "shard resume 4 --replaces 2,3 --yes"), 0, "now owns 2/*, 3/*");
+    expect(&run(&cluster, "restore part.jsonl --shard 4"), 3, "is a partial backup");
+    ok(&cluster, "write 3/k newest");
+    expect(&run(&cluster, "restore all.jsonl --shard 4 --missing-only"), 0, "restored 1 key");
+    assert_eq!(
+        ok(&cluster, "read 1/k") + &ok(&cluster, "read 2/k") + &ok(&cluster, "read 3/k"),
+        "new\nold\nnewest\n"
+    );
+
+    // A machine of a replaced shard that starts again notices that, and stops serving.
+    cluster.start_machine(2, 0, &[]);
+    wait_until("it is suspended", || {
+        stderr(&run_at(&cluster, 2, "read 2/k --timeout 1s")).contains("has lost data")
+    });
+}
+
+#[test]
+fn the_first_shard_is_replaced() {
+    let mut cluster = start(2, 1);
+    ok(&cluster, "role allow app app/");
+    ok(&cluster, "backup all.jsonl");
+    ok(&cluster, "write 2/k new");
+    let replace = format!("shard add {} --replaces 1 --yes", addresses(&cluster, 3));
+    expect(&run_at(&cluster, 2, &replace), 3, "still running");
+    cluster.fleet_mut(1).kill(0);
+    expect(&run_at(&cluster, 2, "backup part.jsonl --partial"), 7, "PARTIAL");
+    assert!(
+        std::fs::read_to_string(cluster.dir().join("part.jsonl")).unwrap().contains("role/app")
+    );
+    expect(&run_at(&cluster, 2, &replace), 0, "quorate shard resume 1");
+    expect(&run_at(&cluster, 2, "shard resume 1 --yes"), 0, "shard 1 now owns");
+    expect(&run_at(&cluster, 2, "restore all.jsonl --shard 1"), 0, "restored 1 key");
+    expect(&run_at(&cluster, 3, "shard move 2 --prefix 1/"), 0, "1 key moved");
+    expect(&run_at(&cluster, 3, "shard move 1 --prefix 2/"), 0, "1 key moved");
+    let read = |key: &str| stdout(&run_at(&cluster, 3, &format!("read {key}")));
+    assert_eq!(read("1/k") + &read("2/k"), "old\nnew\n");
+    assert!(stdout(&run_at(&cluster, 3, "role list")).contains("app"));
+    expect(&run_at(&cluster, 3, "status"), 0, "");
+}
+
+#[test]
+fn fencing_tokens_rise_through_a_move_a_restore_and_a_replacement() {
+    let old = start(2, 0);
+    ok(&old, "backup all.jsonl");
+    let backup = old.dir().join("all.jsonl");
+    let mut cluster = Cluster::apart(3, 1);
+    cluster.join(2);
+    cluster.move_prefix("2/", 2);
+    let mut tokens = vec![revision_of(&old, "2/k")];
+    ok(&cluster, &format!("restore {}", backup.display()));
+    tokens.push(revision_of(&cluster, "2/k"));
+    for shard in [1, 2] {
+        cluster.move_prefix("2/", shard);
+        ok(&cluster, "write 2/k moved");
+        tokens.push(revision_of(&cluster, "2/k"));
+    }
+    ok(&cluster, "delete 2/k");
+    ok(&cluster, &format!("restore {} --shard 2", backup.display()));
+    tokens.push(revision_of(&cluster, "2/k"));
+    cluster.join(3);
+    cluster.fleet_mut(2).kill(0);
+    expect(&run(&cluster, "shard resume 3 --replaces 2 --yes"), 0, "now owns");
+    ok(&cluster, "write 2/k replaced");
+    tokens.push(revision_of(&cluster, "2/k"));
+    assert!(tokens.is_sorted_by(|one, next| one < next), "{tokens:?}");
+}
+
+#[test]
+fn the_map_follows_a_shard_to_new_machines() {
+    let mut cluster = start(2, 0);
+    for shard in [2, 1] {
+        let old = addresses(&cluster, shard);
+        let mut new = quorate_harness::Fleet::new(1);
+        let address = new.addresses[0].clone();
+        let list = format!("{old},{address}");
+        let serve = ["serve", "--cluster", &list, "--listen", &address, "--data", "data-0"];
+        new.start_command(0, &mut quorate_harness::quorate(new.dir(), &serve));
+        expect(&run_at(&cluster, shard, &format!("machine add {address}")), 0, "");
+        expect(&run(&cluster, &format!("machine remove {old} --server {list}")), 0, "");
+        *cluster.fleet_mut(shard) = new;
+        let other = 3 - shard;
+        wait_until("the other shard knows the new machine", || {
+            stdout(&run_at(&cluster, other, &format!("read {shard}/k --timeout 1s"))) == "old\n"
+        });
+    }
+    let expected = json!([[addresses(&cluster, 1)], [addresses(&cluster, 2)]]);
+    wait_until("the map has only the new machines", || column(&cluster, "addresses") == expected);
+}
