@@ -10,7 +10,7 @@
 //!
 //! A backup of several shards is a consistent snapshot across all of them. Its first line has
 //! `"revisions":{"1":R,"2":R}` instead of `revision`. A *partial* backup was taken while some shards were unavailable.
-//! Its first line lists their ranges in the field `missing`, and it has format 2.
+//! Its first line lists their ranges in the field `unavailable`, and it has format 2.
 //!
 //! A key with headers has the field `headers_base64`. A key with a lease has `lease` and `ttl_ms`, and is omitted if
 //! the lease's TTL is unknown. A backup that contains leases, quotas or attributes of users has format 2, which release

@@ -78,7 +78,8 @@ impl<R: BufRead> BackupReader<R> {
                 let found = AsOf::take(&fields)
                     .filter(|_| matches!(fields["quorate_backup"].as_u64(), Some(1 | 2)));
                 self.as_of = Some(found.ok_or(BadBackup::Foreign)?);
-                let missing = fields["missing"].as_array().into_iter().flatten().map(take_range);
+                let missing =
+                    fields["unavailable"].as_array().into_iter().flatten().map(take_range);
                 self.missing = missing.collect::<Option<_>>().ok_or(BadBackup::Foreign)?;
                 self.checksum = crc32c::crc32c(&text);
                 continue;

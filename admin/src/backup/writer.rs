@@ -33,7 +33,8 @@ struct FirstLine<'a> {
     quorate_backup: u32,
     #[serde(flatten)]
     as_of: Json,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    /// The name sorts after `quorate_backup`, with which a backup must start.
+    #[serde(rename = "unavailable", skip_serializing_if = "Vec::is_empty")]
     missing: Vec<RangeFields<'a>>,
 }
 

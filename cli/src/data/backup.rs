@@ -155,7 +155,7 @@ struct VerifiedJson<'a> {
     keys: u64,
     #[serde(flatten)]
     as_of: Json,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(rename = "unavailable", skip_serializing_if = "Vec::is_empty")]
     missing: Vec<RangeFields<'a>>,
 }
 

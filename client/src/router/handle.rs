@@ -204,7 +204,10 @@ impl Router {
     ) -> Result<(QueryResult, Cut), Error> {
         check_limits(txn)?;
         let deadline = deadline_after(options.timeout);
-        if !self.is_sharded() && self.fetch_status(deadline).await?.is_none() {
+        if !self.is_sharded() {
+            self.fetch_status(deadline).await?;
+        }
+        if !self.is_sharded() {
             return Err(Error::Failed(ShardError::NotSharded.into()));
         }
         self.read_in_shards(txn, options, deadline).await

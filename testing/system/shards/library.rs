@@ -26,9 +26,15 @@ fn a_repeated_transaction_returns_the_results_of_all_shards() {
         client.write("1/k", "old").await.unwrap();
         client.write("2/k", "old").await.unwrap();
         let txn = Txn::of([Txn::delete("2/k").then, Txn::put("1/k", "new").then].concat());
-        cluster.fleet(1).signal(0, Signal::STOP);
+        // Stop the deciding shard between the start of the transaction and its commit.
+        cluster.fleet(2).signal(0, Signal::STOP);
         let brief = ChangeOptions::default().timeout(Duration::from_secs(1));
-        let unknown = client.router().txn_with(txn.clone(), brief).await;
+        let (unknown, ()) = futures::join!(client.router().txn_with(txn.clone(), brief), async {
+            client.read("1/k").await.unwrap();
+            client.read("1/k").await.unwrap();
+            cluster.fleet(1).signal(0, Signal::STOP);
+            cluster.fleet(2).signal(0, Signal::CONT);
+        });
         cluster.fleet(1).signal(0, Signal::CONT);
         let Err(Error::Unknown { token, .. }) = unknown else { panic!("{unknown:?}") };
 

@@ -47,7 +47,8 @@ pub(super) async fn serve(
                 } else {
                     let router = match &shards {
                         Some(router) => router,
-                        None => shards.insert(connect()?),
+                        // The machine's own router is pinned to its shard.
+                        None => shards.insert(Router::new(connect()?.connection().clone())),
                     };
                     let reading = read(router.on_behalf_of(call.who.clone()), call);
                     counts.insert(user.clone(), of_user + 1);
