@@ -4,19 +4,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate_admin::Operator;
 use quorate_client::router::command::{Attempt, ShardCommand, Txn};
 use quorate_client::router::{ChangeOptions, EntryId, ShardId};
 use quorate_client::{Client, Error};
-use quorate_harness::{Outside, TIMEOUT, quorate, run_ok, stdout, succeeds, wait_until};
+use quorate_harness::{Outside, TIMEOUT, quorate, stderr, stdout, succeeds, wait_until};
 use quorate_protocol::ids::AttemptId;
-use quorate_protocol::rpc::registry::AdminCommand;
 use rustix::process::Signal;
 use serde_json::Value as Json;
 
 use crate::cluster::Cluster;
-use crate::commands::{fails, ok, two_shards};
-use crate::operator::{expect, run};
+use crate::commands::{ok, two_shards};
+use crate::operator::{addresses, expect, run};
 
 const BRIEF: Duration = Duration::from_millis(500);
 
@@ -101,51 +99,49 @@ fn with_users() -> Cluster {
 
 #[test]
 fn a_cut_link_between_shards_is_reported_and_locks_nothing_more() {
+    let Some(mut outside) = Outside::new() else { return };
     let mut cluster = with_users();
-    ok(&cluster, "write b/k old");
-    // Give the second shard a certificate of its own, which only the first shard revokes.
-    let own = cluster.certificates("second").unwrap();
-    run_ok(own.ancestors().nth(2).unwrap(), &["certs", "issue", "second"]);
-    cluster.fleet_mut(2).kill(0);
-    cluster.fleet_mut(2).start(0, 1, &["--tls", own.to_str().unwrap()]);
-    cluster.wait_whole(2);
     let alice = cluster.client_with(2, cluster.credentials("alice"));
     cluster.fleet(1).signal(0, Signal::STOP);
     cluster.block_on(prepare(&alice, 1, Txn::put("b/k", "new"))).unwrap();
-    cluster.fleet(2).signal(0, Signal::STOP);
+    // Restart the second shard in another network, from which only a client reaches the first shard.
+    cluster.fleet_mut(2).kill(0);
     cluster.fleet(1).signal(0, Signal::CONT);
-    let serial = cluster.credentials("second").tls.unwrap().serial().unwrap();
-    let first = Operator::new(cluster.operator.shard(1).router());
-    cluster.block_on(first.admin(AdminCommand::Revoke { serial }, TIMEOUT)).unwrap();
-    wait_until("the node knows of the revocation", || {
-        let found = cluster.block_on(first.status(BRIEF)).nodes;
-        found.iter().all(|node| node.status.as_ref().is_ok_and(|it| it.revoked.contains(&serial)))
-    });
-    cluster.fleet(2).signal(0, Signal::CONT);
-
+    outside.run(|| cluster.start_machine(2, 0, &[]));
+    let tunnel = outside.forward(&addresses(&cluster, 1));
+    let run = |args: &[&str]| {
+        let mut command = cluster.command(args);
+        command
+            .env("QUORATE_SERVER", &tunnel)
+            .env("QUORATE_TLS", cluster.certificates("root").unwrap());
+        outside.run(|| command.output().unwrap())
+    };
     wait_until("status names the link and the user", || {
-        let said = stdout(&run(&cluster, "status --timeout 2s"));
-        said.contains("shard 2 cannot reach shard 1") && said.contains("1 transaction of alice")
+        let status = run(&["status"]);
+        let said = stdout(&status);
+        let names_both = said.contains("shard 2 cannot reach shard 1")
+            && said.contains("1 transaction of alice");
+        names_both && status.status.code() == Some(7)
     });
-    assert!(stdout(&run(&cluster, "doctor --timeout 2s")).contains("shard 2 cannot reach shard 1"));
-    // The prepared write may have committed, so the old value can be as stale as the transaction is old.
-    fails(
-        &cluster,
-        &["read", "b/k", "--level", "weak", "--max-age", "2s"],
-        5,
-        "the read allows at most 2s",
-    );
-    assert_eq!(ok(&cluster, "read b/k --level weak"), "old\n");
-    assert_eq!(
-        cluster.run(&["read", "b/other", "--level", "weak", "--max-age", "2s"]).status.code(),
-        Some(1)
-    );
+    assert!(stdout(&run(&["doctor"])).contains("shard 2 cannot reach shard 1"));
+    expect(&run(&["txn", "write a/2 v", "write b/2 v", "--timeout", "2s"]), 5, "");
+    expect(&run(&["write", "b/2", "free"]), 0, "");
+}
 
-    let txn = Txn::of([Txn::put("a/2", "v").then, Txn::put("b/2", "v").then].concat());
-    let brief = ChangeOptions::default().timeout(BRIEF);
-    let refused = cluster.block_on(cluster.client(1).router().txn_with(txn, brief));
-    assert!(matches!(&refused, Err(Error::Unavailable { .. })), "{refused:?}");
-    ok(&cluster, "write b/2 free");
+#[test]
+fn a_weak_read_is_as_old_as_a_prepared_write_of_its_key() {
+    let cluster = two_shards();
+    ok(&cluster, "write b/k old");
+    cluster.fleet(1).signal(0, Signal::STOP);
+    cluster.block_on(prepare(cluster.operator.shard(2), 1, Txn::put("b/k", "new"))).unwrap();
+    let read = |line: &str| {
+        run(&cluster, &format!("read {line} --level weak --server {}", addresses(&cluster, 2)))
+    };
+    wait_until("the value counts as too old", || {
+        stderr(&read("b/k --max-age 2s")).contains("the read allows at most")
+    });
+    assert_eq!(stdout(&read("b/k")), "old\n");
+    expect(&read("b/other --max-age 2s"), 1, "");
 }
 
 #[test]
