@@ -105,7 +105,7 @@ fn freeze() {
 }
 
 /// The number of kinds that [`kinds`] distinguishes.
-const KINDS: usize = 45;
+const KINDS: usize = 48;
 
 /// Assigns a number to each kind of command. If you add a kind here, add it to the frozen log as well.
 fn kinds(command: &Command) -> Vec<usize> {
@@ -144,7 +144,10 @@ fn kinds(command: &Command) -> Vec<usize> {
         Command::Shrink { .. } => vec![19],
         Command::Layer { .. } => vec![25],
         // The first byte of the command's encoding is the index of its variant.
-        Command::Shard(command) => vec![26 + usize::from(postcard::to_stdvec(command).unwrap()[0])],
+        Command::Shard(command) => {
+            let of_version_2 = if command.since_version() > 1 { 2 } else { 0 };
+            vec![26 + of_version_2 + usize::from(postcard::to_stdvec(command).unwrap()[0])]
+        }
         Command::Access(changes) => changes.iter().map(of_change).collect(),
     }
 }
