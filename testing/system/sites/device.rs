@@ -27,12 +27,16 @@ impl Device {
         Self::spawn(fleet, name, Self::command(fleet, name, more))
     }
 
-    pub(crate) fn spawn(fleet: &Fleet, name: &str, mut command: Command) -> Self {
+    pub(crate) fn spawn(fleet: &Fleet, name: &str, command: Command) -> Self {
+        Self::reading(fleet, name, command, Stdio::piped())
+    }
+
+    pub(crate) fn reading(fleet: &Fleet, name: &str, mut command: Command, input: Stdio) -> Self {
         let dir = fleet.dir().join(name);
         let log = dir.with_extension("log");
         // Truncate the log, so that tests do not find messages from an earlier run of the process.
         std::fs::write(&log, "").unwrap();
-        Self { daemon: Daemon::started(command.stdin(Stdio::piped()), log), dir }
+        Self { daemon: Daemon::started(command.stdin(input), log), dir }
     }
 
     pub(crate) fn write(&mut self, bytes: impl AsRef<[u8]>) {

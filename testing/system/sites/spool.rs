@@ -1,7 +1,7 @@
 //! `quorate spool`, with a cluster of one machine.
 
 use std::fs;
-use std::io::{BufRead as _, BufReader};
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::ops::RangeInclusive;
 use std::process::Command;
 
@@ -107,6 +107,52 @@ fn lines_wait_through_an_outage_a_kill_and_a_signal() {
     fleet.start(0, 1, &[]);
     assert_ends(spool(&fleet, "a", &[], ""), 0, "");
     assert_eq!(published(&fleet), numbers(1..=6));
+}
+
+#[test]
+fn the_rest_of_a_line_that_a_stopped_spool_began_to_read_is_not_published() {
+    let fleet = Fleet::founded(1);
+    // The pipe outlives the spools, like the FIFO of a service.
+    let (output, mut sensor) = std::io::pipe().unwrap();
+    let start = || {
+        let command = Device::command(&fleet, "a", &[]);
+        Device::reading(&fleet, "a", command, output.try_clone().unwrap().into())
+    };
+    let mut device = start();
+    sensor.write_all(b"99.5\n10").unwrap();
+    device.wait_for(1, 0);
+    device.signal(Signal::TERM);
+    assert_eq!(device.exit_code(), 0);
+
+    let mut device = start();
+    sensor.write_all(b"1.5\n102.5\n").unwrap();
+    wait_until("the next line is published", || published(&fleet).ends_with("102.5\n"));
+    assert_eq!(published(&fleet), "99.5\n102.5\n");
+    device.wait_for_log("dropped the first line");
+    device.kill();
+
+    // No line is dropped after a stop between two lines, or from another input.
+    let mut device = start();
+    sensor.write_all(b"103.5\n10").unwrap();
+    device.wait_for(3, 0);
+    device.kill();
+    assert_ends(spool(&fleet, "a", &[], "105.5\n"), 0, "");
+    assert_eq!(published(&fleet), "99.5\n102.5\n103.5\n105.5\n");
+}
+
+#[test]
+fn a_flipped_byte_in_a_published_line_loses_no_waiting_line() {
+    let mut fleet = Fleet::founded(1);
+    assert_ends(spool(&fleet, "a", &[], "1\n2\n"), 0, "");
+    fleet.kill(0);
+    assert_ends(spool(&fleet, "a", &["--wait", "50ms"], "3\n4\n"), 5, "next start: 2");
+    let segment = fleet.dir().join(format!("a/{:020}.lines", 1));
+    let mut bytes = fs::read(&segment).unwrap();
+    bytes[40] ^= 1;
+    fs::write(segment, bytes).unwrap();
+    fleet.start(0, 1, &[]);
+    assert_ends(spool(&fleet, "a", &[], ""), 0, "");
+    assert_eq!(published(&fleet), numbers(1..=4));
 }
 
 #[test]

@@ -4,7 +4,8 @@
 //! | --- | --- |
 //! | `spool` | the spool's id and key; written once |
 //! | `NUMBER.lines` | a segment, named after its first line |
-//! | `done` | the mark of the last line that is no longer waiting |
+//! | `done` | the mark of the last line that is no longer waiting, and its end in its segment |
+//! | `partial` | identifies the input, while the spool has read only the start of a line from it |
 //! | `refused`, `refused.old` | the newest lines that the cluster refused |
 //! | `damaged` | the most recent bytes that could not be read |
 
@@ -20,6 +21,7 @@ use crate::segment::{MARK_BYTES, Mark, SegmentPosition, records};
 
 const OWNER: DirectoryOwner = DirectoryOwner { role: "spool", file: "spool", lock: "lock" };
 pub const DONE: &str = "done";
+pub const PARTIAL: &str = "partial";
 pub const REFUSED: &str = "refused";
 pub const DAMAGED: &str = "damaged";
 
@@ -131,9 +133,14 @@ impl Segment {
         Ok(bytes)
     }
 
-    /// The place after line `number`, or after the last readable line if that comes first.
-    pub fn seek(&self, number: u64) -> io::Result<SegmentPosition> {
-        let first = SegmentPosition::first(self.before);
+    /// Returns the position after line `number`, or after the last readable line if that comes first. The search starts
+    /// at `known` if that position is in this segment, so that damage before it has no effect.
+    pub fn seek(&self, number: u64, known: SegmentPosition) -> io::Result<SegmentPosition> {
+        let is_inside = known.mark.number > self.before.number && known.offset <= self.bytes;
+        let first = match is_inside && known.mark.number <= number {
+            true => known,
+            false => SegmentPosition::first(self.before),
+        };
         let bytes = self.read(first.offset, u64::MAX)?;
         let places = records(&bytes, first).map(|(place, _)| place);
         Ok(places.take_while(|place| place.mark.number <= number).last().unwrap_or(first))
@@ -149,9 +156,10 @@ pub fn segment_paths(dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(paths)
 }
 
-/// The mark in the file `done`. That file is never synced, so a power loss may leave an old mark, or none.
-pub fn read_done(dir: &Path) -> Mark {
-    fs::read(dir.join(DONE)).ok().and_then(|bytes| Mark::decode(&bytes)).unwrap_or_default()
+/// Returns the position in the file `done`. That file is never synced, so a power loss may leave an old position, or
+/// none.
+pub fn read_done(dir: &Path) -> SegmentPosition {
+    SegmentPosition::decode(&fs::read(dir.join(DONE)).unwrap_or_default())
 }
 
 /// Appends a line to the file `refused`, durably.

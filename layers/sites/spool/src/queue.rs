@@ -1,8 +1,8 @@
 //! The on-disk queue of lines that wait to be published.
 //!
 //! Lines are appended to the newest segment, and read from the oldest. A segment is deleted when none of its lines is
-//! waiting. If a segment is corrupt, its remaining lines are lost, but the spool continues, because devices usually run
-//! unattended.
+//! waiting. If a waiting line is corrupt, the rest of its segment is lost, but the spool continues, because devices
+//! usually run unattended. Published lines are never read again, so their corruption is harmless.
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
@@ -61,13 +61,13 @@ impl Queue {
                 }
             }
         }
-        let last = segments.back_mut().map(|newest| recover(dir, newest, warn)).transpose()?;
+        let last = segments.back_mut().map(|it| recover(dir, it, done, warn)).transpose()?;
         // After damage, the numbers and times of published lines must not be used again.
-        let last = match last.filter(|last| last.number >= done.number) {
+        let last = match last.filter(|last| last.number >= done.mark.number) {
             Some(last) => last,
             None => {
-                segments.push_back(Segment::create(dir, done)?);
-                done
+                segments.push_back(Segment::create(dir, done.mark)?);
+                done.mark
             }
         };
         // The previous process may have been killed before it synced the directory entry of a new segment.
@@ -84,7 +84,7 @@ impl Queue {
             left_out: 0,
             warn,
         };
-        let place = queue.find(done.number.max(queue.done.mark.number))?;
+        let place = queue.find_from(done.mark.number.max(queue.done.mark.number), done)?;
         queue.advance(place)?;
         Ok(queue)
     }
@@ -169,8 +169,12 @@ impl Queue {
     /// Returns the position after line `number`, which must be between `done` and `last`. If that line is damaged,
     /// returns the next known position.
     pub fn find(&self, number: u64) -> io::Result<SegmentPosition> {
+        self.find_from(number, self.done)
+    }
+
+    fn find_from(&self, number: u64, known: SegmentPosition) -> io::Result<SegmentPosition> {
         let index = self.segments.partition_point(|segment| segment.before.number <= number) - 1;
-        let place = self.segments[index].seek(number)?;
+        let place = self.segments[index].seek(number, known)?;
         if place.mark.number == number {
             return Ok(place);
         }
@@ -223,13 +227,18 @@ impl Queue {
             self.segments.pop_front();
         }
         // No sync is needed: the cluster's position key is authoritative. This mark matters only if that key is lost.
-        self.done_file.write_all_at(&self.done.mark.encode(), 0)
+        self.done_file.write_all_at(&self.done.encode(), 0)
     }
 }
 
 /// Truncates an incomplete write at the end of the newest segment. Returns the segment's last line.
-fn recover(dir: &Path, newest: &mut Segment, warn: fn(&str)) -> io::Result<Mark> {
-    let end = newest.seek(u64::MAX)?;
+fn recover(
+    dir: &Path,
+    newest: &mut Segment,
+    done: SegmentPosition,
+    warn: fn(&str),
+) -> io::Result<Mark> {
+    let end = newest.seek(u64::MAX, done)?;
     // This call syncs the file. Otherwise a line could be published and then lost in a power failure, and its number
     // would be reused.
     let mut file = RecordFile::recover(&newest.path)?;

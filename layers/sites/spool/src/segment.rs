@@ -4,6 +4,7 @@
 //! segment := mark record*                         the mark is that of the line before the first record
 //! mark    := number:u64 time:u64 sum:u32 crc:u32
 //! record  := sum:u32 length:u32 time:u64 bytes
+//! done    := mark offset:u64 crc:u32              release 1.0 reads and writes only the mark
 //! ```
 //!
 //! The `sum` of a record is a CRC-32C of its other fields, seeded with the sum of the previous line. The sum detects
@@ -81,6 +82,25 @@ impl SegmentPosition {
     /// Returns the position before the first record of the segment that starts with `mark`.
     pub fn first(mark: Mark) -> Self {
         Self { mark, offset: MARK_BYTES as u64 }
+    }
+
+    pub fn encode(self) -> Vec<u8> {
+        let mut bytes = self.mark.encode();
+        bytes.extend(self.offset.to_le_bytes());
+        // The seed ties the offset to its mark, which release 1.0 may overwrite alone.
+        bytes.extend(crc32c_append(self.mark.sum, &self.offset.to_le_bytes()).to_le_bytes());
+        bytes
+    }
+
+    /// Decodes a position. A damaged mark becomes the default mark. A missing or damaged offset becomes one that lies
+    /// in no segment.
+    pub fn decode(bytes: &[u8]) -> Self {
+        let mark = Mark::decode(bytes).unwrap_or_default();
+        let offset = bytes.get(MARK_BYTES..).and_then(<[u8]>::first_chunk);
+        let found = offset.map(|offset| Self { mark, offset: u64::from_le_bytes(*offset) });
+        found
+            .filter(|it| bytes.starts_with(&it.encode()))
+            .unwrap_or(Self { mark, offset: u64::MAX })
     }
 }
 

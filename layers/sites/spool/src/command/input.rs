@@ -1,13 +1,22 @@
 //! Reads standard input into the queue, on a thread of its own.
 //!
 //! All lines from one read share one sync. During the sync, the next lines accumulate in the pipe.
+//!
+//! A read can end in the middle of a line. If the spool then stops while its input stays open, the next spool would take
+//! the rest of that line for a whole one. The file `partial` tells the next spool to drop it. The two parts are not
+//! joined, because the writer may have restarted in between.
 
-use std::io::{self, Read};
+use std::fs::{self, File};
+use std::io::{self, Read as _, Seek as _};
 use std::mem;
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use super::args::WhenFull;
 use super::shared::{Shared, disk_failure};
+use crate::files::PARTIAL;
 use crate::segment::LINE_BYTES_MAX;
 use quorate_cli_common::data::time::span;
 use quorate_cli_common::exit::Failure;
@@ -19,25 +28,65 @@ const READ_BYTES_MAX: usize = 64 << 10;
 /// The spool warns if the clock is this far behind the time of the last line.
 const CLOCK_BEHIND_US_MAX: u64 = 1_000_000;
 
-/// Reads lines into the queue until the input ends.
-pub(super) fn read(mut from: impl Read, to: &Shared, when_full: WhenFull) -> Result<(), Failure> {
+/// Reads lines into the queue until standard input ends.
+pub(super) fn read(to: &Shared, when_full: WhenFull) -> Result<(), Failure> {
+    let unreadable = || Failure::cannot("read standard input");
+    let mut from = File::from(io::stdin().as_fd().try_clone_to_owned().map_err(unreadable())?);
+    let mut note = PartialNote::open(&to.dir, &from).map_err(unreadable())?;
+    // A file that is read from its beginning cannot start in the middle of a line.
+    let mut is_cut = note.is_set && !from.stream_position().is_ok_and(|offset| offset == 0);
     let mut writer = Writer { shared: to, when_full, is_full: false, is_clock_behind: false };
     let mut splitter = Splitter::default();
     let mut buffer = vec![0; READ_BYTES_MAX];
     loop {
         let length = match from.read(&mut buffer) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-            read => read.map_err(Failure::cannot("read standard input"))?,
+            read => read.map_err(unreadable())?,
         };
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let found = if length == 0 { splitter.end() } else { splitter.split(&buffer[..length]) };
+        let bytes = &buffer[..length];
+        let noted = note.set(bytes.last().is_some_and(|last| *last != b'\n'));
+        let mut found = if length == 0 { splitter.end() } else { splitter.split(bytes) };
+        if !found.is_empty() && mem::take(&mut is_cut) {
+            found.remove(0);
+            to.lock().leave_out(
+                "dropped the first line, because the previous spool stopped after reading a part of it",
+            );
+        }
         for _ in found.iter().filter(|line| line.is_none()) {
             to.lock().leave_out("dropped a line that is longer than 1 MiB");
         }
         let lines: Vec<_> = found.into_iter().flatten().collect();
-        writer.write(&lines, now.as_micros() as u64).map_err(disk_failure(&to.dir))?;
+        writer.write(&lines, now.as_micros() as u64).and(noted).map_err(disk_failure(&to.dir))?;
         if length == 0 {
             return Ok(());
+        }
+    }
+}
+
+/// The file `partial`. It needs no sync, because no pipe survives a power failure.
+struct PartialNote {
+    path: PathBuf,
+    /// The device and inode of the input.
+    input: String,
+    /// Whether the file exists and names this input.
+    is_set: bool,
+}
+
+impl PartialNote {
+    fn open(dir: &Path, input: &File) -> io::Result<Self> {
+        let path = dir.join(PARTIAL);
+        let metadata = input.metadata()?;
+        let input = format!("{} {}", metadata.dev(), metadata.ino());
+        let is_set = fs::read_to_string(&path).is_ok_and(|noted| noted == input);
+        Ok(Self { path, input, is_set })
+    }
+
+    fn set(&mut self, is_partial: bool) -> io::Result<()> {
+        match (mem::replace(&mut self.is_set, is_partial), is_partial) {
+            (false, true) => fs::write(&self.path, &self.input),
+            (true, false) => fs::remove_file(&self.path),
+            _ => Ok(()),
         }
     }
 }

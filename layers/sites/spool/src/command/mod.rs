@@ -118,7 +118,7 @@ impl SpoolRun {
         let shared = self.shared.clone();
         let when_full = args.when_full;
         // Use a plain thread, because the runtime would wait for the blocked read at shutdown.
-        std::thread::spawn(move || sender.send(input::read(std::io::stdin(), &shared, when_full)));
+        std::thread::spawn(move || sender.send(input::read(&shared, when_full)));
         // After an input error, continue to publish the lines that are already durable. If the disk is full, publishing
         // them frees space for the next start.
         if let Err(failure) = ended.await.expect("the input's thread does not panic") {

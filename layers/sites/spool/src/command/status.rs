@@ -57,16 +57,16 @@ pub(super) fn status(dir: &Path, format: Format) -> Result<(), Failure> {
 }
 
 fn contents(dir: &Path) -> io::Result<SpoolContents> {
-    let done = files::read_done(dir).number;
+    let known = files::read_done(dir);
     let mut segments = Vec::new();
     for path in files::segment_paths(dir)? {
         segments.extend(Segment::open(&path)?);
     }
     let Some(newest) = segments.last() else { return Ok(SpoolContents::default()) };
-    let last = newest.seek(u64::MAX)?.mark;
-    let done = done.max(segments[0].before.number);
+    let last = newest.seek(u64::MAX, known)?.mark;
+    let done = known.mark.number.max(segments[0].before.number);
     let oldest = match segments.iter().rfind(|segment| segment.before.number <= done) {
-        Some(segment) if done < last.number => Some(segment.seek(done + 1)?.mark),
+        Some(segment) if done < last.number => Some(segment.seek(done + 1, known)?.mark),
         _ => None,
     };
     let bytes = segments.iter().map(|segment| segment.bytes).sum();

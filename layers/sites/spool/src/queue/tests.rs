@@ -98,6 +98,31 @@ fn damage_costs_only_the_rest_of_its_segment() {
 }
 
 #[test]
+fn damage_to_a_published_line_costs_nothing() {
+    // The published lines are in the newest segment, or in an older one.
+    for last in [15, 50] {
+        let (dir, mut queue) = filled(last);
+        queue.finish(queue.find(10).unwrap()).unwrap();
+        let path = &queue.segments[0].path;
+        let mut bytes = fs::read(path).unwrap();
+        bytes[60] ^= 1;
+        fs::write(path, bytes).unwrap();
+        let mut queue = Queue::open(dir.path(), SMALL, |_| {}).unwrap();
+        assert_eq!(queue.find(12).unwrap().mark.number, 12);
+        assert_eq!(drain(&mut queue), Vec::from_iter(11..=last));
+    }
+}
+
+#[test]
+fn a_mark_that_release_1_0_wrote_is_found_without_an_offset() {
+    let (dir, mut queue) = filled(15);
+    queue.finish(queue.find(3).unwrap()).unwrap();
+    queue.done_file.write_all_at(&queue.find(10).unwrap().mark.encode(), 0).unwrap();
+    let mut queue = Queue::open(dir.path(), SMALL, |_| {}).unwrap();
+    assert_eq!(drain(&mut queue), Vec::from_iter(11..=15));
+}
+
+#[test]
 fn damage_to_the_newest_segment_does_not_stop_a_running_spool() {
     let (_dir, mut queue) = filled(5);
     File::options().write(true).open(&queue.segments[0].path).unwrap().set_len(80).unwrap();
