@@ -1,8 +1,8 @@
 //! Follows a source: checks in, asks for entries, applies them, and asks again.
 //!
 //! An *attempt* is the period during which the observer follows one source. Any failure ends the attempt, and the next
-//! attempt chooses the best source again. No response from a source can end the process or destroy the state, because
-//! the observer may hold the last copy of the data if the cluster is lost.
+//! attempt chooses the best source again. Once the observer has reached a cluster, no response from a source can end
+//! the process or destroy the state, because the observer may hold the last copy of the data if the cluster is lost.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -37,6 +37,10 @@ const CALL_TIMEOUT_MAX: Millis = Millis(24_000);
 /// The initial number of bytes that one call requests. The size doubles while responses arrive quickly.
 const BATCH_BYTES_MIN: u32 = 64 << 10;
 const BATCH_BYTES_MAX: u32 = 4 << 20;
+
+/// An observer that has never reached a cluster exits once it has been rejected for this long. The delay lets it try
+/// all its other addresses.
+const REJECTED_MAX: Millis = Millis(5_000);
 
 /// The maximum number of distinct errors that are logged during one outage.
 const LOGGED_MAX: usize = 16;
@@ -77,6 +81,8 @@ pub(super) struct SourceNode {
     /// `None` until the source has responded to a check-in.
     pub(super) node: Option<NodeId>,
     is_checking_in: bool,
+    /// Whether the source's own state was out of date when it last responded.
+    is_stale: bool,
 }
 
 #[derive(Debug)]
@@ -103,6 +109,8 @@ pub(super) struct Following {
     /// When the state last changed, or was loaded.
     pub(super) applied_at: Moment,
     problem: Option<Problem>,
+    /// When the first problem occurred that needs an operator.
+    rejected_at: Option<Moment>,
     logged: BTreeSet<String>,
 }
 
@@ -124,6 +132,7 @@ impl Following {
             is_applying: false,
             applied_at: now,
             problem: None,
+            rejected_at: None,
             logged: BTreeSet::new(),
         }
     }
@@ -186,7 +195,12 @@ impl Driver {
             }
             None if following.is_applying || self.checkpoints.holds_up_following() => false,
             None => {
-                let begin = |address| SourceNode { address, node: None, is_checking_in: false };
+                let begin = |address| SourceNode {
+                    address,
+                    node: None,
+                    is_checking_in: false,
+                    is_stale: false,
+                };
                 following.source = self.sources.choose(&self.news, now).map(begin);
                 true
             }
@@ -247,11 +261,16 @@ impl Driver {
     /// Logs each lasting problem once, and only the first of the temporary problems.
     fn note_problem(&mut self, problem: Problem) {
         let is_behind = self.is_behind();
-        let Following { problem: known, logged, .. } = &mut self.following;
+        let has_cluster = self.cluster().is_some();
+        let Following { problem: known, rejected_at, logged, .. } = &mut self.following;
         match &problem {
             Problem::Permanent(why) => {
                 if logged.len() < LOGGED_MAX && logged.insert(why.clone()) {
                     tracing::error!(why, "cannot follow the cluster");
+                }
+                // Without a cluster, the observer has no data to serve while it waits for the operator.
+                if !has_cluster && self.now >= *rejected_at.get_or_insert(self.now) + REJECTED_MAX {
+                    self.out.push(Output::Fail(format!("cannot follow the cluster: {why}")));
                 }
             }
             Problem::Transient(_) if matches!(known, Some(Problem::Permanent(_))) => return,
@@ -322,7 +341,7 @@ impl Driver {
     }
 
     pub(super) fn ask_for_entries(&mut self) {
-        if self.follows_coordinator_needlessly() {
+        if self.has_better_source() {
             self.end_attempt();
             return self.keep_following();
         }
@@ -332,18 +351,18 @@ impl Driver {
         self.fetch(SourceRequest::Follow { follow }, Purpose::Follow);
     }
 
-    /// Returns whether the observer is following the coordinator even though another node is available as a source.
-    fn follows_coordinator_needlessly(&self) -> bool {
-        let (Some(source), Some((coordinator, address))) =
-            (&self.following.source, self.coordinator())
-        else {
+    /// Returns whether the observer is following a stale node or the coordinator, even though another node is available
+    /// as a source.
+    fn has_better_source(&self) -> bool {
+        let Some(source) = &self.following.source else { return false };
+        let coordinator = self.coordinator();
+        let is_coordinator = coordinator.is_some_and(|(node, _)| source.node == Some(node));
+        if !source.is_stale && !is_coordinator {
             return false;
-        };
-        let is_other = |best: String| {
-            best != address && best != source.address && self.sources.is_trusted(&best, self.now)
-        };
-        source.node == Some(coordinator)
-            && self.sources.choose(&self.news, self.now).is_some_and(is_other)
+        }
+        let Some(best) = self.sources.choose(&self.news, self.now) else { return false };
+        let is_better = source.is_stale || coordinator.is_some_and(|(_, address)| best != address);
+        is_better && best != source.address && self.sources.is_trusted(&best, self.now)
     }
 
     pub(super) fn followed(
@@ -367,6 +386,13 @@ impl Driver {
         // Measure from when the request was sent, so that a slow link makes the state look older, never younger.
         let aged = age.map(|age| ((self.following.asked_at + waited).min(self.now), age));
         let is_current = age.is_some_and(|age| age <= self.source_age_max());
+        // A node that lags behind the cluster always has more entries, but never brings the observer up to date.
+        if let Some(source) = &mut self.following.source {
+            source.is_stale = !is_current;
+            if source.is_stale {
+                self.sources.failed(source.address.clone(), self.now);
+            }
+        }
         let ours = self.store.position();
         let problem = match offer {
             Offer::Entries(batch) if batch.is_empty() && !is_current => {

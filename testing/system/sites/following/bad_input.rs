@@ -94,6 +94,19 @@ fn an_observer_follows_no_other_observer() {
 }
 
 #[test]
+fn a_new_observer_exits_if_its_address_rejects_it() {
+    let (fleet, first) = observed();
+    let secured = Secured::start(&[]);
+    let mut observers =
+        [&first.address, secured.server()].map(|address| Observer::new(fleet.dir(), address, &[]));
+    observers.iter_mut().for_each(Observer::start);
+    for (observer, why) in observers.iter_mut().zip(["it may be an observer", "it requires TLS"]) {
+        assert!(!observer.wait_ended().success());
+        assert!(observer.log().contains(why), "{}", observer.log());
+    }
+}
+
+#[test]
 fn observers_and_nodes_do_not_take_each_others_directories() {
     let (mut fleet, mut observer) = observed();
     let mut other = Observer::new(fleet.dir(), &fleet.addresses[0], &[]);
