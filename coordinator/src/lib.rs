@@ -17,6 +17,7 @@
 //! * [`round`]: confirms reads and keepalives with a majority.
 //! * `opening`: the commands that precede the first request of a new cluster or history.
 //! * `leases`, `history`: expire leases, and compact old history.
+//! * `observer_mark`: marks the layer records that come from an observer.
 //! * [`members`]: decides which nodes to evict and which to admit.
 //!
 //! This file decides which entries are committed, and when the coordinator resigns.
@@ -33,6 +34,7 @@ pub mod round;
 mod opening;
 mod leases;
 mod history;
+mod observer_mark;
 pub mod members;
 #[cfg(test)]
 mod tests;

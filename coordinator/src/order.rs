@@ -21,6 +21,7 @@ use quorate_store::{Shares, Store};
 use super::StepContext;
 use super::effect::Effect;
 use super::event::{CallId, EntryApplied, OwnReplica};
+use super::observer_mark;
 use super::queue::{Claim, OrderedWork, Queue, QueuedChange};
 use super::recent::{BATCH_BYTES_MAX, Batch};
 
@@ -57,10 +58,11 @@ impl Orderer {
     pub(super) fn enqueue(
         &mut self,
         call: CallId,
-        (author, change): (Author, Change),
+        (author, mut change): (Author, Change),
         deadline: Moment,
         effects: &mut Vec<Effect>,
     ) {
+        observer_mark::set(&author, &mut change.command);
         let bytes = change.command.bytes();
         if !self.waiting.push(QueuedChange { call, author, change, bytes, deadline }) {
             effects.push(refuse(call, Refused::Busy));
@@ -235,7 +237,7 @@ impl Orderer {
 /// Checks a client's command before it is ordered, and estimates its cost.
 ///
 /// Permissions are checked here only to keep requests from unauthenticated clients out of the log. The authoritative
-/// check happens when the entry is applied.
+/// check happens when the entry is applied. Only the observer mark is checked here alone.
 fn check(
     waiting: &QueuedChange,
     now: Moment,
@@ -245,6 +247,7 @@ fn check(
     let command = &waiting.change.command;
     let store = replica.store.filter(|_| now < waiting.deadline).ok_or(Refused::NotServing)?;
     store.authorize_command(&waiting.author, command)?;
+    observer_mark::check(&waiting.author, command, store)?;
     check_version(&waiting.author, command, store)?;
     match command {
         Command::Txn(txn) => check_txn(txn, patterns)?,

@@ -131,7 +131,22 @@ pub const HEADERS_BYTES_MAX: usize = 4 << 10;
 #[serde(transparent)]
 pub struct Headers(Option<Arc<Value>>);
 
+const OBSERVER_MARK: &[u8] = b"o";
+
 impl Headers {
+    /// Returns the headers that mark a layer's record as written through an observer. The coordinator sets them, and
+    /// limits any transaction that writes them to what an observer may do. A layer that acts on a marked record
+    /// therefore writes the mark in the same transaction.
+    #[must_use]
+    pub fn observer_mark() -> Self {
+        OBSERVER_MARK.to_vec().into()
+    }
+
+    #[must_use]
+    pub fn is_observer_mark(&self) -> bool {
+        self.as_bytes() == OBSERVER_MARK
+    }
+
     /// Returns the headers, or an empty slice if there are none.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {

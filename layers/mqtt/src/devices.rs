@@ -72,7 +72,8 @@ pub struct Connection {
 pub async fn fixed_prefix(client: &Router, options: ReadOptions) -> Result<Option<String>, Error> {
     let found =
         Listing::new(client, Get::system(Range::Key(records::prefix_key())), options).all().await?;
-    Ok(found.first().and_then(|item| exact::decode(item.value.as_bytes())))
+    let trusted = found.first().filter(|item| !item.headers.is_observer_mark());
+    Ok(trusted.and_then(|item| exact::decode(item.value.as_bytes())))
 }
 
 impl Devices {

@@ -45,6 +45,8 @@ pub struct Stored<T> {
     pub revision: Revision,
     pub time: Timestamp,
     pub lease: LeaseId,
+    /// Whether the record has the observer mark, so that its contents cannot be trusted.
+    pub is_from_observer: bool,
 }
 
 /// All keys of one session.
@@ -164,9 +166,9 @@ impl Mirror {
     #[must_use]
     pub fn load(prefix: String, items: &[Item], revision: Revision) -> Self {
         let prefix_key = records::prefix_key();
-        let fixed = items.iter().find(|item| item.key == prefix_key).and_then(stored);
+        let fixed = items.iter().find(|item| item.key == prefix_key).and_then(stored_prefix);
         let mut mirror = Self {
-            prefix: fixed.map_or(prefix, |fixed| fixed.record),
+            prefix: fixed.unwrap_or(prefix),
             is_outdated: false,
             loaded_at: revision,
             revision,
@@ -429,7 +431,7 @@ impl Mirror {
             ParsedKey::Head => self.set_head(item.and_then(stored)),
             ParsedKey::Prefix => {
                 self.is_outdated |=
-                    item.and_then(stored::<String>).is_some_and(|it| it.record != self.prefix);
+                    item.and_then(stored_prefix).is_some_and(|it| it != self.prefix);
             }
             ParsedKey::Router => self.router = item.map(|item| item.lease),
             ParsedKey::Logged(number) => {
@@ -576,5 +578,16 @@ impl MqttSession {
 
 fn stored<T: DeserializeOwned>(item: &Item) -> Option<Stored<T>> {
     let record = exact::decode(item.value.as_bytes())?;
-    Some(Stored { record, revision: item.modified, time: item.time, lease: item.lease })
+    Some(Stored {
+        record,
+        revision: item.modified,
+        time: item.time,
+        lease: item.lease,
+        is_from_observer: item.headers.is_observer_mark(),
+    })
+}
+
+/// Decodes the stored prefix. Only a router writes it, so a prefix from an observer is forged, and is ignored.
+fn stored_prefix(item: &Item) -> Option<String> {
+    stored(item).filter(|it| !it.is_from_observer).map(|it| it.record)
 }

@@ -28,7 +28,7 @@ use bytestring::ByteString;
 use quorate_protocol::access::{Name, Principal, ROOT, encode};
 use quorate_protocol::command::{Compare, Delete, Operation, Put, Range, Relation, Target};
 use quorate_protocol::ids::{LeaseId, NodeId, Revision};
-use quorate_protocol::record::{Key, Value};
+use quorate_protocol::record::{Headers, Key, Value};
 use quorate_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
@@ -221,6 +221,15 @@ pub(crate) fn put(key: Key, record: &impl Serialize) -> Operation {
 
 pub(crate) fn put_leased(key: Key, record: &impl Serialize, lease: LeaseId) -> Operation {
     Operation::Put(Put { lease: Some(lease), ..Put::of(key, encode(record)) })
+}
+
+/// Adds the [observer mark](Headers::observer_mark) to the write of a record. Use this in a transaction that publishes
+/// or keeps a will from an observer, which may have been forged in an administrator's name.
+pub(crate) fn mark_if(is_from_observer: bool, mut operation: Operation) -> Operation {
+    if is_from_observer && let Operation::Put(put) = &mut operation {
+        put.headers = Headers::observer_mark();
+    }
+    operation
 }
 
 pub(crate) fn delete(range: Range) -> Operation {

@@ -293,7 +293,9 @@ impl Router {
         if let Some(will) = &will {
             will.content.publish(shared.mirror.prefix(), now, &mut then);
         }
-        let has_expired = record.expires_at().is_some_and(|at| at <= now);
+        // A will from an observer is published together with a marked record. The session then expires in the next step.
+        let is_marked = stored.is_from_observer && (will.is_some() || record.will.is_some());
+        let has_expired = !is_marked && record.expires_at().is_some_and(|at| at <= now);
         if has_expired && session.subscriptions.len() <= SMALL_SESSION_MAX {
             then.extend(parts_of(session).map(|part| records::delete(Range::Key(id.key(&part)))));
         } else if has_expired && self.removing.is_none() {
@@ -306,7 +308,8 @@ impl Router {
             return;
         } else {
             let end = if record.end == End::NotYet { End::Now } else { record.end };
-            then.push(records::put(id.key(&SessionPart::Record), &SessionRecord { end, ..record }));
+            let put = records::put(id.key(&SessionPart::Record), &SessionRecord { end, ..record });
+            then.push(records::mark_if(is_marked, put));
         }
         let compares = vec![records::unchanged(id.key(&SessionPart::Record), revision)];
         let will_weight = will.as_ref().map_or(0, |will| shared.weight_of(&will.content));

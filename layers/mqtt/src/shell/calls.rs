@@ -81,7 +81,9 @@ async fn attempt(client: &Router, request: Request) -> Result<Reply, Failure> {
 
 fn failure_of(error: Error) -> Failure {
     match error {
-        Error::Refused(Refused::Denied(Denial::NoRight { .. })) => Failure::Denied,
+        Error::Refused(Refused::Denied(Denial::NoRight { .. } | Denial::Observer { .. })) => {
+            Failure::Denied
+        }
         Error::Refused(Refused::Denied(_)) => Failure::LoginEnded,
         Error::Refused(Refused::Invalid { why } | Refused::InvalidValue { why, .. }) => {
             Failure::Invalid(why)

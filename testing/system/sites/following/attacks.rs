@@ -30,12 +30,12 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use super::secured::{Secured, assert_fails};
 
-struct Thief<'a> {
+pub(super) struct Thief<'a> {
     secured: &'a Secured,
     source: Link<SourceRequest, SourceResponse>,
     kv: Link<KvRequest, KvResponse>,
-    /// A regular client, used only to create tokens.
-    client: Client,
+    /// A regular client, for reads and to create tokens.
+    pub(super) client: Client,
 }
 
 /// Returns credentials that use the stolen key and claim to be a machine.
@@ -44,7 +44,7 @@ fn stolen(secured: &Secured) -> KnownCluster {
 }
 
 impl<'a> Thief<'a> {
-    async fn of(secured: &'a Secured) -> Self {
+    pub(super) async fn of(secured: &'a Secured) -> Self {
         let client =
             quorate_harness::connect_as([secured.server()], secured.credentials("observer")).await;
         Self {
@@ -57,7 +57,7 @@ impl<'a> Thief<'a> {
 
     /// Builds the principal of a user from the serial of the user's certificate. A real thief could do this too,
     /// because serials are not secret.
-    fn user(&self, name: &str) -> Principal {
+    pub(super) fn user(&self, name: &str) -> Principal {
         let path = self.secured.certificates().join(name).join("cert.pem");
         Principal::user(
             name.parse().unwrap(),
@@ -65,7 +65,7 @@ impl<'a> Thief<'a> {
         )
     }
 
-    async fn forward(&self, who: Principal, via: Via, change: Change) -> KvResponse {
+    pub(super) async fn forward(&self, who: Principal, via: Via, change: Change) -> KvResponse {
         let request = Box::new(KvRequest::Change { change, user: Some(Principal::Machine) });
         let request = SourceRequest::Forward { author: Author { who, via }, request };
         match self.source.call(request, TIMEOUT).await.unwrap() {
@@ -74,12 +74,8 @@ impl<'a> Thief<'a> {
         }
     }
 
-    async fn change(&self, command: Command) -> Change {
-        Change {
-            token: (&self.client.router().token(TIMEOUT).await.unwrap()).into(),
-            command,
-            shard: None,
-        }
+    pub(super) async fn change(&self, command: Command) -> Change {
+        Change { token: (&self.client.router().token(TIMEOUT).await.unwrap()).into(), command, shard: None }
     }
 
     /// Sends a command on behalf of `who` in every way that the protocol allows, and asserts that each attempt is

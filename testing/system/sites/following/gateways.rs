@@ -53,7 +53,7 @@ async fn connect(address: &str, connect: v5::Connect) -> (Client, Greeting) {
     }
 }
 
-async fn accepted(address: &str, with: v5::Connect) -> Client {
+pub(super) async fn accepted(address: &str, with: v5::Connect) -> Client {
     let (client, greeting) = connect(address, with).await;
     assert_eq!(greeting, Greeting::Success);
     client

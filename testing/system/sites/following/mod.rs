@@ -8,3 +8,4 @@ mod bad_input;
 mod gateways;
 mod permissions;
 mod attacks;
+mod wills;

@@ -189,16 +189,17 @@ impl Connection {
         let is_resumed = lives_on && !self.terms.is_clean;
         let is_stored = is_resumed || self.terms.expiry_s > 0;
 
-        let online =
-            Online { node: shared.node, connection: self.link.id.0, address: self.terms.address };
-        let mut then =
-            vec![records::put_leased(id.key(&SessionPart::Online), &online, shared.lease)];
         let is_delayed = old.is_some_and(|old| old.record.will_at().is_none_or(|at| at > now));
         let seen = old.map_or(Revision(0), |old| old.revision);
         let is_cancelled = is_resumed && is_delayed;
         let is_refused = self.terms.refused_will == Some(seen);
         let old_will = old.and_then(|old| old.record.will.as_ref());
         let old_will = old_will.filter(|_| !is_cancelled && !is_refused);
+        let is_marked = old_will.is_some() && old.is_some_and(|old| old.is_from_observer);
+        let online =
+            Online { node: shared.node, connection: self.link.id.0, address: self.terms.address };
+        let online = records::put_leased(id.key(&SessionPart::Online), &online, shared.lease);
+        let mut then = vec![records::mark_if(is_marked, online)];
         if let Some(will) = old_will {
             let mut content = will.content.clone();
             content.meta.retain &= self.terms.unretained_will != Some(seen);
