@@ -3,20 +3,21 @@
 //!
 //! Nothing is evaluated here. Every node checks conditions and detects retries when it applies an entry.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 
 use bytes::BytesMut;
 use quorate_protocol::access::{AccessChange, Author, Name, Principal};
 use quorate_protocol::command::{
-    COMMAND_BYTES_MAX, Command, CursorName, Footprint, Range, ShardCommand, Txn,
+    COMMAND_BYTES_MAX, Command, CursorName, Footprint, Pace, Range, ShardCommand, Txn,
 };
 use quorate_protocol::entry::{Entry, FRAME_BODY_BYTES_MAX};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::LeaseId;
 use quorate_protocol::rpc::kv::{Change, ChangeReply, KvResponse, Refused};
-use quorate_protocol::settings::Patterns;
+use quorate_protocol::settings::{Patterns, Settings};
 use quorate_protocol::time::{Moment, Timestamp};
-use quorate_store::{Shares, Store};
+use quorate_store::{HistoryRoom, Shares, Store, history_bytes_of};
 
 use super::StepContext;
 use super::effect::Effect;
@@ -41,6 +42,8 @@ struct Ordered {
     claim: Option<(Claim, Option<CallId>)>,
     /// The leases that the entry grants, revokes or moves.
     leases: Vec<LeaseId>,
+    /// The size that the entry adds to the history, if it is paced.
+    paced_bytes: u64,
 }
 
 /// The requests that are waiting to be ordered, and the ordered requests that are waiting for their result.
@@ -51,6 +54,8 @@ pub(super) struct Orderer {
     pub(super) own: VecDeque<Command>,
     /// The entries that are not yet applied locally, in log order. A prefix of them is committed.
     ordered: VecDeque<Ordered>,
+    /// The sum of `paced_bytes` in `ordered`. Without it, many writers could overrun the history at once.
+    paced_bytes: u64,
 }
 
 impl Orderer {
@@ -115,7 +120,7 @@ impl Orderer {
         &mut self,
         step: &mut StepContext<'_>,
         tail: EntryId,
-        patterns: &Patterns,
+        (settings, patterns): (&Settings, &Patterns),
         shares: &mut Shares,
     ) -> Batch {
         let now = step.now;
@@ -130,8 +135,11 @@ impl Orderer {
             id.index = id.index.next();
             self.add(&mut batch, &Entry { time, ..Entry::of(id, command) }, None);
         }
+        let paced_bytes = Cell::new(self.paced_bytes);
         let mut admit = |waiting: &QueuedChange| {
-            let checked = check(waiting, now, replica, patterns);
+            let checked = check(waiting, now, replica, patterns).and_then(|cost| {
+                check_pace(&waiting.change, replica, settings, paced_bytes.get()).map(|()| cost)
+            });
             checked.map_err(|refused| step.effects.push(refuse(waiting.call, refused))).ok()
         };
         while count(id) < BATCH_ENTRIES_MAX
@@ -147,8 +155,9 @@ impl Orderer {
                     continue;
                 }
             };
-            let QueuedChange { call, author, change: Change { token, command, .. }, bytes, .. } =
-                waiting;
+            let QueuedChange {
+                call, author, change: Change { token, command, pace, .. }, bytes, ..
+            } = waiting;
             if batch.capacity() == 0 {
                 // Reserve the space at once, because growing the buffer would copy it.
                 let all =
@@ -157,6 +166,12 @@ impl Orderer {
             }
             let entry = Entry { id, time, author, token: Some(token), command };
             self.add(&mut batch, &entry, Some((claim, Some(call))));
+            if let Some(txn) = entry.command.txn().filter(|_| pace != Pace::Unpaced) {
+                let ordered = self.ordered.back_mut().expect("an entry was just added");
+                ordered.paced_bytes = history_bytes_of(txn);
+                self.paced_bytes += ordered.paced_bytes;
+                paced_bytes.set(self.paced_bytes);
+            }
         }
         Batch { bytes: batch.freeze(), last: id }
     }
@@ -171,7 +186,7 @@ impl Orderer {
             },
             _ => Vec::new(),
         };
-        self.ordered.push_back(Ordered { entry_id: entry.id, claim, leases });
+        self.ordered.push_back(Ordered { entry_id: entry.id, claim, leases, paced_bytes: 0 });
         entry.encode(batch);
     }
 
@@ -188,6 +203,7 @@ impl Orderer {
         let mut leases = Vec::new();
         while let Some(ordered) = self.ordered.pop_front_if(|first| first.entry_id <= through) {
             leases.extend(ordered.leases);
+            self.paced_bytes -= ordered.paced_bytes;
             let Some((claim, call)) = ordered.claim else { continue };
             while replies.next_if(|it| it.entry_id < ordered.entry_id).is_some() {}
             // The result is missing if the local state came from a snapshot transfer, which carries no results.
@@ -205,6 +221,7 @@ impl Orderer {
         let calls = self.ordered.drain(..).filter_map(|ordered| ordered.claim?.1);
         let unknown = || KvResponse::Change(ChangeReply::Unknown);
         effects.extend(calls.map(|call| Effect::Reply { call, reply: unknown() }));
+        self.paced_bytes = 0;
         self.waiting.forget_claims();
         // Drop the queued lease expiries. They are obsolete, because all leases are reset to their full TTL.
         self.waiting.forget_expiries();
@@ -293,6 +310,19 @@ fn check(
     }
 }
 
+/// Refuses a paced transaction while a pacing cursor holds it back.
+fn check_pace(
+    change: &Change,
+    replica: &OwnReplica<'_>,
+    settings: &Settings,
+    ordered_bytes: u64,
+) -> Result<(), Refused> {
+    let Some((store, txn)) = replica.store.zip(change.command.txn()) else { return Ok(()) };
+    let bytes_max = settings.history_bytes_max(replica.state_bytes_max, store.live_bytes() as u64);
+    let room = HistoryRoom { bytes_max, ordered_bytes, now: replica.time };
+    store.check_pace(txn, change.pace, room).map_err(Refused::Paced)
+}
+
 /// Prevents a user from filling the state with leases, which belong to no prefix and therefore to no quota.
 fn check_lease_share(author: &Author, store: &Store, state_bytes_max: u64) -> Result<(), Refused> {
     let held = store.limited_lease_bytes(&author.who);
@@ -318,12 +348,13 @@ fn check_version(author: &Author, command: &Command, store: &Store) -> Result<()
     }
     let changes = if let Command::Access(changes) = command { &changes[..] } else { &[] };
     let of_author = author.who.name().map(Name::since_version);
+    let of_command = if matches!(command, Command::Cursor(_)) { 2 } else { 1 };
     let needed =
-        changes.iter().map(AccessChange::since_version).chain(of_author).max().unwrap_or(1);
+        changes.iter().map(AccessChange::since_version).chain(of_author).fold(of_command, u32::max);
     if needed > 1 && store.state_machine_version() < needed {
         return Err(invalid(
-            "quotas and names with _ need state machine version 2; once every machine runs the new \
-             release, run `quorate upgrade finish`",
+            "pacing cursors, quotas and names with _ need state machine version 2; once every machine \
+             runs the new release, run `quorate upgrade finish`",
         ));
     }
     Ok(())

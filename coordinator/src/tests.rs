@@ -27,6 +27,8 @@
 //! delete CALL KEY, grant CALL LEASE MS, revoke CALL LEASE, raise CALL VERSION [token=] [for=]
 //! publish CALL KEY VALUE          `layer=` makes any transaction a layer's; `room=`: it needs free capacity
 //! cursor CALL NAME LEASE [to=], remove-cursor CALL NAME
+//! pace CALL NAME, restore-cursor CALL NAME, begin-restore CALL    make pacing cursors, which hold back a `publish` with
+//!                                 `paced=` or `needs-cursor=`
 //! clear CALL PREFIX               deletes a range
 //! scan CALL PREFIX [times=]       a change with `times` conditions on a range
 //! compare CALL KEY [times=]       a change with `times` conditions on one key
@@ -289,7 +291,7 @@ impl Runner {
         let (call, deadline) = self.request(args)?;
         let command = requests::command(command, args)?;
         let author = Author::of(&self.caller, None);
-        let change = kv::Change { token, command, shard: None };
+        let change = kv::Change { token, command, shard: None, pace: requests::pace(args) };
         Ok(self.step(Event::Change { call, author, change, deadline }))
     }
 
@@ -394,7 +396,8 @@ impl Runner {
             }
             "time" => self.world.time = Timestamp(args.take()?),
             "write" | "delete" | "clear" | "scan" | "compare" | "grant" | "revoke" | "raise"
-            | "users" | "remove" | "publish" | "cursor" | "remove-cursor" => {
+            | "users" | "remove" | "publish" | "cursor" | "remove-cursor" | "pace"
+            | "restore-cursor" | "begin-restore" => {
                 output = self.change(name, args)?;
             }
             "read" | "keep" | "confirm" => {

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use quorate_protocol::command::CursorInfo;
+use quorate_protocol::command::{CursorInfo, CursorName, Pacing};
 use quorate_protocol::rpc::kv::DeviceCounts;
 
 use super::Health;
@@ -18,12 +18,18 @@ impl Health {
     /// Returns whether any cursor needs attention. If none does, the caller can skip the RPC that fetches the cursor
     /// names.
     pub(super) fn has_late_cursors(&self) -> bool {
-        self.newest_state().is_some_and(|it| it.cursors.far_behind > 0 || it.cursors.lost > 0)
+        self.newest_state().is_some_and(|it| {
+            it.cursors.far_behind > 0 || it.cursors.lost > 0 || it.cursors.restored > 0
+        })
     }
 
     /// Returns warnings for cursors and devices that are about to miss data, and for cursors that already have.
     pub fn backlog_warnings(&self) -> impl Iterator<Item = Warning> {
-        [self.lost_cursors(), self.far_cursors(), self.full_log()].into_iter().flatten()
+        let of_restore = [self.unfinished_restore(), self.restored_cursors()];
+        of_restore
+            .into_iter()
+            .chain([self.lost_cursors(), self.far_cursors(), self.full_log()])
+            .flatten()
     }
 
     /// Returns the MQTT broker's counts, with the connections summed over all responding gateways. Returns `None` if
@@ -43,6 +49,32 @@ impl Health {
             Some(format!("{host}:{}", node.status.as_ref().ok()?.mqtt_port?))
         });
         addresses.collect()
+    }
+
+    fn unfinished_restore(&self) -> Option<Warning> {
+        self.newest_state()?.cursors.is_restoring.then(|| Warning {
+            what: "a restore has not finished, so spools keep their lines".to_owned(),
+            remedy: format!(
+                "if the restore was interrupted, run it again with --merge --all; to abandon it, run \
+                 `quorate cursor remove {}`",
+                CursorName::of_restore()
+            ),
+        })
+    }
+
+    fn restored_cursors(&self) -> Option<Warning> {
+        let count = Some(self.newest_state()?.cursors.restored).filter(|count| *count > 0)?;
+        let who = self.name_cursors(count, |it| it.pacing == Some(Pacing::UntilMoved));
+        let verb = if count == 1 { "has" } else { "have" };
+        Some(Warning {
+            what: format!(
+                "{who} {verb} not moved since the restore; spools stop publishing when half of the \
+                 history limit is used"
+            ),
+            remedy: "start each sink with --adopt-cluster, or remove the cursor of a sink that no \
+                longer exists; see `quorate cursor list` and `quorate cursor remove`"
+                .to_owned(),
+        })
     }
 
     fn far_cursors(&self) -> Option<Warning> {
@@ -65,7 +97,7 @@ impl Health {
 
     fn lost_cursors(&self) -> Option<Warning> {
         let count = Some(self.newest_state()?.cursors.lost).filter(|count| *count > 0)?;
-        let who = self.name_cursors(count, |it| it.lost_through.is_some());
+        let who = self.name_cursors(count, CursorInfo::has_lost);
         let verb = if count == 1 { "has" } else { "have" };
         Some(Warning {
             what: format!("{who} {verb} lost changes, because the history was full or was discarded"),

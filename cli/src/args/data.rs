@@ -93,7 +93,11 @@ impl Data {
             | Self::Keep(Keep { common, .. })
             | Self::Watch(Watch { common, .. })
             | Self::Publish(Publish { common, .. })
-            | Self::Cursor(CursorCommand::List { common } | CursorCommand::Remove { common, .. })
+            | Self::Cursor(
+                CursorCommand::List { common }
+                | CursorCommand::Remove { common, .. }
+                | CursorCommand::Pace { common, .. },
+            )
             | Self::Lock(Lock { common, .. })
             | Self::Elect(Elect { common, .. })
             | Self::Register(Register { common, .. })
@@ -470,6 +474,16 @@ pub(crate) enum CursorCommand {
     Remove {
         /// The name of the cursor
         name: CursorName,
+        #[command(flatten)]
+        common: Common,
+    },
+    /// Make spools wait for the reader of a cursor whenever it falls far behind. Requires an administrator
+    Pace {
+        /// The name of the cursor
+        name: CursorName,
+        /// Stop waiting for this cursor
+        #[arg(long)]
+        off: bool,
         #[command(flatten)]
         common: Common,
     },

@@ -1,4 +1,4 @@
-//! `watch --cursor`, and `cursor list` and `remove`.
+//! `watch --cursor`, and `cursor list`, `remove` and `pace`.
 
 use std::time::Duration;
 
@@ -6,9 +6,9 @@ use futures::FutureExt;
 use quorate_admin::json::RangeFields;
 use quorate_admin::shards;
 use quorate_client::router::command::{
-    CommandError, CursorError, CursorInfo, CursorName, KeyChange, Range,
+    CommandError, CursorChange, CursorError, CursorInfo, CursorName, KeyChange, Pacing, Range,
 };
-use quorate_client::router::{ChangeOptions, Cursors, Router, ShardId};
+use quorate_client::router::{ChangeOptions, Cursors, Refused, Router, ShardId};
 use quorate_client::{Client, CursorReader, Delivery, Error, Revision};
 use rustix::process::Signal;
 use serde::Serialize;
@@ -257,35 +257,58 @@ pub(crate) async fn cursor(
     match command {
         CursorCommand::List { common } => list(client, common.request).await.map(|()| None),
         CursorCommand::Remove { name, common } => {
-            let revision = remove(client, &name, common.request.timeout).await?;
+            let timeout = common.request.timeout;
+            let options = ChangeOptions::default().timeout(timeout);
+            let remove = async |shard: Cursors<'_>| shard.remove(&name, options.clone()).await;
+            let revision = in_each_shard(client, &name, timeout, remove).await?;
             let json = RemovedJson { cursor: name.as_str(), removed: true, revision: revision.0 };
             Ok(Some(CommandOutput::done("removed", json)))
+        }
+        CursorCommand::Pace { name, off, common } => {
+            let timeout = common.request.timeout;
+            let pace = async |shard: Cursors<'_>| {
+                if !shard.can_pace(timeout).await? {
+                    let why = "pacing cursors need state machine version 2; once every machine runs \
+                        the new release, run `quorate upgrade finish`";
+                    return Err(Error::Refused(Refused::Invalid { why: why.to_owned() }));
+                }
+                let change = CursorChange::SetPacing { name: name.clone(), paces: !off };
+                shard.administer(change, timeout).await
+            };
+            in_each_shard(client, &name, timeout, pace).await?;
+            let text = if off { "pacing is off" } else { "pacing is on" };
+            Ok(Some(CommandOutput::done(text, PacedJson { cursor: name.as_str(), paces: !off })))
         }
     }
 }
 
-/// Removes the named cursor from every shard that has it. Returns the cursor's last position.
-async fn remove(
+#[derive(Serialize)]
+struct PacedJson<'a> {
+    cursor: &'a str,
+    paces: bool,
+}
+
+/// Changes the named cursor in every shard that has it. Returns the last result.
+async fn in_each_shard<T>(
     client: &Router,
     name: &CursorName,
     timeout: Duration,
-) -> Result<Revision, Failure> {
+    change: impl AsyncFn(Cursors<'_>) -> Result<T, Error>,
+) -> Result<T, Failure> {
     let missing = Error::Failed(CommandError::Cursor(name.clone(), CursorError::Missing));
-    let mut removed = None;
+    let mut changed = None;
     let mut failure = None;
     for (id, shard) in shards::each(client, timeout).await? {
-        match Cursors::new(&shard).remove(name, ChangeOptions::default().timeout(timeout)).await {
-            Ok(revision) => removed = Some(revision),
+        match change(Cursors::new(&shard)).await {
+            Ok(result) => changed = Some(result),
             Err(error) if error == missing => {}
             Err(error) => failure = Some(Failure::from(shards::failed_in(id)(error))),
         }
     }
-    match (removed, failure) {
-        (Some(_), Some(failure)) => {
-            Err(failure.hint("the cursor was removed from the other shards"))
-        }
+    match (changed, failure) {
+        (Some(_), Some(failure)) => Err(failure.hint("the command succeeded in the other shards")),
         (None, Some(failure)) => Err(failure),
-        (removed, None) => removed.ok_or_else(|| Failure::new(Code::Missing, missing)),
+        (changed, None) => changed.ok_or_else(|| Failure::new(Code::Missing, missing)),
     }
 }
 
@@ -310,7 +333,9 @@ async fn list(client: &Router, request: RequestArgs) -> Result<(), Failure> {
         print_message("there are no cursors; create one with `quorate watch --cursor NAME`");
         return Ok(());
     };
-    let heads = ["CURSOR", "KEYS", "READER", "REVISION", "BEHIND", "HOLDS", "LOST", "OWNER", "SET"];
+    let heads = [
+        "CURSOR", "KEYS", "READER", "REVISION", "BEHIND", "HOLDS", "LOST", "OWNER", "PACES", "SET",
+    ];
     let heads = heads.into_iter().chain(first.map(|_| "SHARD")).map(str::to_owned);
     let mut rows: Vec<Vec<_>> = vec![heads.collect()];
     for (shard, info) in &cursors {
@@ -320,7 +345,7 @@ async fn list(client: &Router, request: RequestArgs) -> Result<(), Failure> {
     outcome
 }
 
-fn as_row(info: &CursorInfo) -> [String; 9] {
+fn as_row(info: &CursorInfo) -> [String; 10] {
     let cursor = &info.cursor;
     let first = escaped(cursor.range.first().as_bytes());
     let keys = match &cursor.range {
@@ -337,6 +362,12 @@ fn as_row(info: &CursorInfo) -> [String; 9] {
         format!("{} KiB", info.history_bytes.div_ceil(1 << 10)),
         info.lost_through.map_or("-".to_owned(), |last| format!("up to {last}")),
         cursor.owner.as_ref().map_or("-".to_owned(), ToString::to_string),
+        match info.pacing {
+            None => "no",
+            Some(Pacing::UntilMoved) => "restored",
+            Some(Pacing::WhileMoving | Pacing::Always) => "yes",
+        }
+        .to_owned(),
         time::local(info.set_at),
     ]
 }
@@ -350,6 +381,7 @@ struct CursorJson<'a> {
     history_bytes: u64,
     lost_through: Option<u64>,
     owner: Option<String>,
+    paces: bool,
     time: Option<String>,
     #[serde(flatten)]
     range: RangeFields<'a>,
@@ -367,6 +399,7 @@ fn as_json(info: &CursorInfo, shard: Option<ShardId>) -> CursorJson<'_> {
         history_bytes: info.history_bytes,
         lost_through: info.lost_through.map(|last| last.0),
         owner: cursor.owner.as_ref().map(ToString::to_string),
+        paces: info.pacing.is_some(),
         time: time::utc(info.set_at),
         range: RangeFields::of(&cursor.range),
         shard: shard.map(|id| id.0),

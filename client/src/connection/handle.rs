@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_protocol::access::Principal;
-use quorate_protocol::command::Command;
+use quorate_protocol::command::{Command, Pace};
 use quorate_protocol::entry::Token;
 use quorate_protocol::ids::{ClientId, ClusterId, Index, NodeId, Revision, ShardId};
 use quorate_protocol::rpc::kv::{KvClient, KvRequest, KvResponse, Level, Read};
@@ -61,6 +61,13 @@ impl Connection {
         Ok(Self::start(Links::new(given, credentials, own_node), ShardId(0)))
     }
 
+    /// Starts a second connection from the same addresses. A connection stays with the first cluster that it reaches,
+    /// so only a new one can reach a cluster that has replaced it, as after a restore.
+    #[must_use]
+    pub fn reopen(&self) -> Self {
+        Self::start(self.0.links.anew(), ShardId(0))
+    }
+
     /// Starts a connection to another shard, with the same credentials, and through the same relays if necessary.
     ///
     /// # Errors
@@ -113,13 +120,13 @@ impl Connection {
     /// Applies a command at most once.
     pub(crate) async fn change(
         &self,
-        command: Command,
+        (command, pace): (Command, Pace),
         user: Option<Principal>,
         delivery: Delivery,
         deadline: Instant,
     ) -> Result<Applied, Error> {
         let _slot = acquire(&self.0.slots, deadline).await?;
-        match self.run(Request::Change { command, user, delivery }, deadline).await? {
+        match self.run(Request::Change { command, pace, user, delivery }, deadline).await? {
             Outcome::Applied(applied) => Ok(applied),
             _ => unreachable!("each kind of request has its own outcome"),
         }

@@ -90,6 +90,10 @@ impl Links {
         Self { given, credentials, own_node, routes, processes: Mutex::default() }
     }
 
+    pub(super) fn anew(&self) -> Self {
+        Self::new(self.given.clone(), self.credentials.clone(), self.own_node.clone())
+    }
+
     pub(super) fn for_shard(&self, given: Vec<Address>, cluster: ClusterId) -> Self {
         Self {
             given,

@@ -92,6 +92,7 @@ impl Store {
                 Ok(()) => self.change_access(changes, &request.origin),
                 Err(error) => Answer::Failed(error),
             },
+            Command::Cursor(change) => self.change_cursor(*change, &request.origin),
             Command::RaiseRules { to } => self.raise_state_machine_version(to, &request.origin),
             Command::Barrier(barrier) => self.open_epoch(entry_id, &request.origin, &barrier),
         };

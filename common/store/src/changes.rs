@@ -18,7 +18,7 @@ use crate::record::Record;
 use crate::{Store, cost};
 
 /// The approximate memory use of a change, excluding its key and the old value.
-const CHANGE_BYTES: usize = 160;
+pub(crate) const CHANGE_BYTES: usize = 160;
 
 /// The maximum number of changes that are scanned for one response to a watcher, whether or not they are in its range.
 const SCANNED_MAX: usize = 1 << 16;
@@ -370,6 +370,14 @@ impl Changes {
     pub(crate) fn bytes_after(&self, revision: Revision) -> u64 {
         let first = self.count_through(revision.max(self.oldest));
         self.offsets.get(first).map_or(0, |offset| self.end - offset)
+    }
+
+    /// Returns the time at which the changes after a revision grew beyond `bytes`, or `None` if they have not.
+    pub(crate) fn time_beyond(&self, revision: Revision, bytes: u64) -> Option<Timestamp> {
+        let first = self.count_through(revision.max(self.oldest));
+        let limit = self.offsets.get(first)?.saturating_add(bytes);
+        let last = self.offsets.partition_point(|offset| *offset <= limit) - 1;
+        (self.end > limit).then(|| self.kept[last].origin.time)
     }
 
     /// The oldest revision after which the changes take at most `bytes_max`.

@@ -3,7 +3,7 @@
 use quorate_protocol::access::{Name, Principal, encode};
 use quorate_protocol::command::{
     CURSORS_MAX, CURSORS_OF_USER_MAX, CommandError, Cursor, CursorError, CursorInfo, CursorName,
-    SetCursor,
+    Pacing, SetCursor,
 };
 use quorate_protocol::exact;
 use quorate_protocol::ids::Revision;
@@ -19,6 +19,7 @@ impl Store {
     pub fn cursors(&self) -> Vec<CursorInfo> {
         let info = |(cursor, set_at): (Cursor, Timestamp)| CursorInfo {
             set_at,
+            pacing: self.pacing(&cursor.name),
             is_held: self.is_held(&cursor),
             behind: self.revision.0.saturating_sub(cursor.revision.0),
             history_bytes: self.changes.bytes_after(cursor.revision),
@@ -79,6 +80,9 @@ impl Store {
         if old.as_ref() != Some(&cursor) {
             self.set_system(cursor.name.key(), Some(encode(&cursor)), origin);
         }
+        if cursor.revision != at && self.pacing(&cursor.name) == Some(Pacing::UntilMoved) {
+            self.set_pacing(&cursor.name, Some(Pacing::WhileMoving), origin);
+        }
         Ok(cursor.revision)
     }
 
@@ -94,8 +98,23 @@ impl Store {
             Some(old) if self.is_held(&old) => Err(CommandError::Cursor(name, CursorError::Held)),
             Some(old) => {
                 self.set_system(name.key(), None, origin);
+                self.set_pacing(&name, None, origin);
                 Ok(old.revision)
             }
+        }
+    }
+
+    /// Returns how a cursor paces, or `None` if it is not a pacing cursor.
+    pub(crate) fn pacing(&self, name: &CursorName) -> Option<Pacing> {
+        let key = name.pacing_key();
+        let record = self.records.get(&key)?;
+        self.check(&key, record);
+        exact::decode::<(CursorName, Pacing)>(record.value.as_bytes()).map(|(_, pacing)| pacing)
+    }
+
+    pub(crate) fn set_pacing(&mut self, name: &CursorName, to: Option<Pacing>, origin: &Origin) {
+        if self.pacing(name) != to {
+            self.set_system(name.pacing_key(), to.map(|to| encode(&(name, to))), origin);
         }
     }
 
@@ -112,11 +131,11 @@ impl Store {
         Ok(self.cursor(name))
     }
 
-    fn is_held(&self, cursor: &Cursor) -> bool {
+    pub(crate) fn is_held(&self, cursor: &Cursor) -> bool {
         self.leases.get(cursor.holder).is_some()
     }
 
-    fn has_room_for_cursor(&self, who: &Principal) -> bool {
+    pub(crate) fn has_room_for_cursor(&self, who: &Principal) -> bool {
         let all = self.all_cursors();
         let owner = self.owner(who).filter(|_| who.is_limited());
         let owned = all.iter().filter(|(cursor, _)| owner.is_some() && cursor.owner == owner);

@@ -23,7 +23,8 @@
 //! were written.
 //!
 //! An *event* exists only in the history: it consumes a revision, but changes no record. A *cursor* is a watcher's
-//! position, stored in the state. `Compact` stops at the oldest cursor; only `Shrink` compacts past it.
+//! position, stored in the state. `Compact` stops at the oldest cursor; only `Shrink` compacts past it. A
+//! *pacing* cursor prevents that by making paced writers wait ([`Store::check_pace`]).
 //!
 //! # Sessions
 //!
@@ -96,6 +97,7 @@ mod apply;
 mod permissions;
 mod users;
 mod cursors;
+mod pacing;
 mod hooks;
 mod part;
 mod shard;
@@ -118,6 +120,7 @@ use quorate_protocol::time::Timestamp;
 
 pub use leases::Lease;
 pub use load::{BadSnapshot, Loading};
+pub use pacing::{HistoryRoom, history_bytes_of};
 pub use permissions::Action;
 pub use sessions::{ApplyResult, SessionLimits, StoredAnswer};
 pub use shares::Shares;

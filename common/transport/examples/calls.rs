@@ -57,7 +57,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let request = RequestNumber(number);
         let token = Token { client, request, done: request, born: Index(1) };
         let put = Txn::put("key/of-usual-length", vec![7; 256]);
-        let change = Change { token, command: Command::Txn(put), shard: None };
+        let change = Change::new(token, Command::Txn(put));
         record_write(&change);
         link.call(KvRequest::Change { change, user: None }, Duration::from_secs(10)).await?;
     }

@@ -294,7 +294,7 @@ mod tests {
         let done = RequestNumber(0);
         let token = Token { client, request, done, born: Default::default() };
         let command = Command::Txn(Txn::put("k", "value"));
-        KvRequest::Change { change: Change { token, command, shard: None }, user: None }
+        KvRequest::Change { change: Change::new(token, command), user: None }
     }
 
     fn written() -> KvResponse {

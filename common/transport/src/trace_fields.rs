@@ -27,6 +27,7 @@ impl Traced for KvRequest {
                 Command::Revoke { .. } => "store.revoke",
                 Command::Compact { .. } | Command::Shrink { .. } => "store.compact",
                 Command::Access(_) => "store.access",
+                Command::Cursor(_) => "store.cursor",
                 Command::SkipTo { .. } => "store.skip_to",
                 Command::RaiseRules { .. } => "store.raise_rules",
                 Command::Shard(command) => command.traced_as(),

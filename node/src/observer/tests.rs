@@ -225,7 +225,7 @@ impl Runner {
             let request = RequestNumber(1);
             let token = Token { client, request, done: request, born: Index(1) };
             let command = command::Command::Txn(Txn::put("k", "v"));
-            KvRequest::Change { change: Change { token, command, shard: None }, user: None }
+            KvRequest::Change { change: Change::new(token, command), user: None }
         } else {
             let level = if args.flag("majority") { Read::majority } else { Read::weak };
             KvRequest::Read { read: level(Txn::get("k")), user: None }

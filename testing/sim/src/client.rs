@@ -8,8 +8,8 @@ use quorate_client::connection::core::{Address, Delivery, Outcome, Request, Requ
 use quorate_client::router::QueryResult;
 use quorate_protocol::access::{Author, Denial};
 use quorate_protocol::command::{
-    Answer, Command, Compare, Delete, Get, Item, Operation, OperationResult, Publish, Put, Range,
-    Relation, Target, Txn, TxnResult, WatchPosition, WatchScope,
+    Answer, Command, Compare, Delete, Get, Item, Operation, OperationResult, Pace, Publish, Put,
+    Range, Relation, Target, Txn, TxnResult, WatchPosition, WatchScope,
 };
 use quorate_protocol::entry::Token;
 use quorate_protocol::entry_id::EntryId;
@@ -241,7 +241,7 @@ impl Client {
         match task {
             Task::Change(_, _, None) => Request::Token,
             Task::Change(_, command, Some(delivery)) => {
-                Request::Change { command, user: None, delivery }
+                Request::Change { command, pace: Pace::Unpaced, user: None, delivery }
             }
             Task::Read(read) => {
                 let route = match read.level == Level::Majority && env.rng.percent(85) {

@@ -130,11 +130,8 @@ fn a_coordinator_that_wakes_up_deposed_serves_nothing() {
 
         // These requests arrive while the coordinator is paused. It handles them before it learns that it has been
         // deposed.
-        let change = Change {
-            shard: None,
-            token: (&token(&client).await).into(),
-            command: Command::Txn(Txn::put("late", "late")),
-        };
+        let change =
+            Change::new((&token(&client).await).into(), Command::Txn(Txn::put("late", "late")));
         let late_change = tokio::task::spawn_local({
             let address = address.clone();
             async move { ask::change(&address, change, SHORT_TIMEOUT).await }

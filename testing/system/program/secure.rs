@@ -390,11 +390,7 @@ async fn a_user_gets_no_further_than_the_prefix() {
     let held = root.router().query(Txn::get("held"), read).await.unwrap();
     let [OperationResult::Get(got)] = &held.result.results[..] else { panic!("{held:?}") };
     let command = Command::Revoke { lease: got.items[0].lease, granted_at: None, key: None };
-    let change = Change {
-        token: (&alice.router().token(TIMEOUT).await.unwrap()).into(),
-        command,
-        shard: None,
-    };
+    let change = Change::new((&alice.router().token(TIMEOUT).await.unwrap()).into(), command);
     let known = KnownCluster::with_credentials(machine.credentials("alice"));
     let link = Link::<KvRequest, KvResponse>::new(machine.node(), Service::Kv, known);
     let answer = link.call(KvRequest::Change { change, user: None }, TIMEOUT).await.unwrap();

@@ -9,6 +9,7 @@ use crate::access::Name;
 use crate::ids::{LeaseId, Revision};
 use crate::range::Range;
 use crate::record::Key;
+use crate::since::Since;
 use crate::time::Timestamp;
 
 /// The maximum number of cursors in a cluster. A reserved cursor can be created even at this limit.
@@ -43,6 +44,24 @@ impl CursorName {
     #[must_use]
     pub fn key(&self) -> Key {
         Key::system(&["~cursor/", &self.0])
+    }
+
+    /// Returns the system key that stores the [`Pacing`] of the cursor with this name.
+    #[must_use]
+    pub fn pacing_key(&self) -> Key {
+        Key::system(&["~pacing/", &self.0])
+    }
+
+    /// The keys of the [`Pacing`] of all pacing cursors.
+    #[must_use]
+    pub fn pacing_keys() -> Range {
+        Range::prefix(&Key::system(&["~pacing/"]))
+    }
+
+    /// The name of the cursor that exists while a restore is unfinished: see [`CursorChange::BeginRestore`].
+    #[must_use]
+    pub fn of_restore() -> Self {
+        Self("quorate.restore".to_owned())
     }
 
     /// The keys of all cursors.
@@ -117,6 +136,58 @@ pub struct Cursor {
     pub owner: Option<Name>,
 }
 
+/// Determines when a *pacing* cursor holds back the [paced](Pace) writes to its range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Pacing {
+    /// While the cursor needs more than half of the history, unless its reader has stopped moving it.
+    WhileMoving,
+    /// While the cursor needs more than half of the history. The cursor came from a backup, and its reader has not
+    /// returned yet. The first move changes this to `WhileMoving`.
+    UntilMoved,
+    /// Until the cursor is removed. Only the cursor of an unfinished restore paces in this way.
+    Always,
+}
+
+/// An administrator's change to a cursor. Since state machine version 2.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CursorChange {
+    /// Makes an existing cursor a pacing cursor, or an ordinary one.
+    SetPacing { name: CursorName, paces: bool },
+    /// Creates a cursor from a backup, without a holder. Does nothing if a cursor with this name exists.
+    Restore { cursor: Cursor, paces: bool },
+    /// Creates the cursor [`CursorName::of_restore`], which holds back all paced writes to `range`. The restore removes
+    /// that cursor when it has finished.
+    BeginRestore { range: Range },
+}
+
+/// Specifies whether a change waits for the pacing cursors on its keys. A writer that can keep its data uses this to
+/// avoid overrunning the history.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Pace {
+    #[default]
+    Unpaced,
+    /// The coordinator refuses the change while a pacing cursor holds it back.
+    Paced,
+    /// Like `Paced`, but the coordinator also refuses the change if its keys have no pacing cursor.
+    NeedsCursor,
+}
+
+/// The reason why a paced change must wait.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Holdup {
+    #[error("the reader of the cursor {0} is catching up")]
+    Reader(CursorName),
+    #[error(
+        "the cursor {0} was restored from a backup, and its reader has not returned; start its sink \
+         with --adopt-cluster, or run `quorate cursor remove {0}`"
+    )]
+    RestoredCursor(CursorName),
+    #[error("a restore has not finished; see `quorate status`")]
+    Restore,
+    #[error("the key has no pacing cursor")]
+    NoCursor,
+}
+
 /// A cursor and its status, as reported by a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CursorInfo {
@@ -132,9 +203,18 @@ pub struct CursorInfo {
     pub history_bytes: u64,
     /// If the history was compacted past the cursor, the revision to which it was compacted.
     pub lost_through: Option<Revision>,
+    /// `None` unless this is a pacing cursor.
+    #[serde(with = "Since::<22>")]
+    pub pacing: Option<Pacing>,
 }
 
 impl CursorInfo {
+    /// Returns whether the cursor has lost changes, other than through a restore that is reported separately.
+    #[must_use]
+    pub fn has_lost(&self) -> bool {
+        self.lost_through.is_some() && matches!(self.pacing, None | Some(Pacing::WhileMoving))
+    }
+
     /// Returns whether the cursor retains more than half of `history_bytes_max`, but has not lost any changes yet.
     #[must_use]
     pub fn is_far_behind(&self, history_bytes_max: u64) -> bool {

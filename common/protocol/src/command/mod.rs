@@ -28,7 +28,8 @@ pub use answer::{
     TxnResult, USER_KEYS_MAX, WatchPosition, WatchScope,
 };
 pub use cursor::{
-    CURSORS_MAX, CURSORS_OF_USER_MAX, Cursor, CursorError, CursorInfo, CursorName, SetCursor,
+    CURSORS_MAX, CURSORS_OF_USER_MAX, Cursor, CursorChange, CursorError, CursorInfo, CursorName,
+    Holdup, Pace, Pacing, SetCursor,
 };
 pub use nesting::{OPERATIONS_MAX, TXN_DEPTH_MAX};
 pub use operations::{Delete, Get, Publish, Put};
@@ -109,6 +110,8 @@ pub enum Command {
         needs_room: bool,
     },
     Shard(Box<ShardCommand>),
+    /// Changes a cursor in a way that only an administrator may. Since state machine version 2.
+    Cursor(Box<CursorChange>),
 }
 
 impl Command {
@@ -135,6 +138,9 @@ impl Command {
             Self::Txn(txn) | Self::Layer { txn, .. } => txn.bytes(),
             Self::Shard(command) => command.bytes(),
             Self::Grant { key, .. } | Self::Revoke { key, .. } => key.as_ref().map_or(0, Key::len),
+            Self::Cursor(change) => {
+                postcard::serialize_with_flavor(change, Size::default()).unwrap_or(usize::MAX)
+            }
             Self::Access(changes) => {
                 postcard::serialize_with_flavor(changes, Size::default()).unwrap_or(usize::MAX)
             }

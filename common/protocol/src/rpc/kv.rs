@@ -6,15 +6,15 @@ mod status;
 use serde::{Deserialize, Serialize};
 
 pub use self::lists::{
-    Cursors, PRINCIPALS_MAX, Principals, QUOTA_PAGE_MAX, QuotaPage, RightsReply,
+    CursorCounts, Cursors, PRINCIPALS_MAX, Principals, QUOTA_PAGE_MAX, QuotaPage, RightsReply,
 };
 pub use self::status::{
-    CursorCounts, DeviceCounts, NodeStatus, OBSERVERS_MAX, ObserverReport, Role, Servers,
+    DeviceCounts, NodeStatus, OBSERVERS_MAX, ObserverReport, Role, Servers,
     StateMemory,
 };
 use crate::access::{Denial, Principal};
 use crate::command::{
-    Answer, Command, CommandError, KeyChange, RANGES_MAX, Range, Txn, TxnResult, WatchPosition,
+    Answer, Command, CommandError, Holdup, KeyChange, Pace, RANGES_MAX, Range, Txn, TxnResult, WatchPosition,
     WatchScope,
 };
 use crate::entry::Token;
@@ -190,6 +190,17 @@ pub struct Change {
     /// The shard that the change is meant for, if the client knows that the cluster is a shard.
     #[serde(with = "Since::<22>")]
     pub shard: Option<ShardId>,
+    /// A coordinator of release 1.0 does not receive this field, and paces nothing.
+    #[serde(with = "Since::<22>")]
+    pub pace: Pace,
+}
+
+impl Change {
+    /// An unpaced change that names no shard.
+    #[must_use]
+    pub fn new(token: Token, command: Command) -> Self {
+        Self { token, command, shard: None, pace: Pace::Unpaced }
+    }
 }
 
 /// The answer to a change.
@@ -446,6 +457,9 @@ pub enum Refused {
     /// This shard prepares no transaction whose deciding shard it cannot reach. Start a new attempt.
     #[error("{from} cannot reach {to}, which decides this transaction; see `quorate status`")]
     NoLink { from: ShardId, to: ShardId },
+    /// A paced change must wait. Keep its data, and try again later.
+    #[error(transparent)]
+    Paced(Holdup),
 }
 
 impl Refused {

@@ -229,6 +229,7 @@ impl Model {
             }
             Command::Barrier(_)
             | Command::Access(_)
+            | Command::Cursor(_)
             | Command::Layer { .. }
             | Command::RaiseRules { .. }
             | Command::SkipTo { .. } => {

@@ -7,8 +7,9 @@ use goldenscript::{Command as Line, Context};
 use quorate_golden_scripts::{Args, ScriptResult, parse, print};
 use quorate_protocol::access::{AccessChange, Author, SystemKey};
 use quorate_protocol::command::{
-    Answer, Barrier, Command, Compare, CursorInfo, Delete, Get, Operation, Publish, Put, Range,
-    Relation, SCANNED_BYTES_MAX, SetCursor, Target, Txn, WatchPosition, WatchScope,
+    Answer, Barrier, Command, Compare, Cursor, CursorChange, CursorInfo, Delete, Get, Operation,
+    Publish, Put, Range, Relation, SCANNED_BYTES_MAX, SetCursor, Target, Txn, WatchPosition,
+    WatchScope,
 };
 use quorate_protocol::entry::{Entry, Token};
 use quorate_protocol::entry_id::EntryId;
@@ -85,13 +86,36 @@ fn headers(args: &mut Args<'_>) -> Headers {
 }
 
 fn show_cursor(info: &CursorInfo) -> String {
-    let CursorInfo { cursor, is_held, behind, history_bytes, lost_through, .. } = info;
+    let CursorInfo { cursor, is_held, behind, history_bytes, lost_through, pacing, .. } = info;
     let held = if *is_held { format!("held by {}", cursor.holder) } else { "free".to_owned() };
     let owner = cursor.owner.as_ref().map(|owner| format!(" of {owner}")).unwrap_or_default();
     let lost = lost_through.map(|last| format!(", lost through r{last}")).unwrap_or_default();
+    let pacing = pacing.map(|pacing| format!(", paces {pacing:?}")).unwrap_or_default();
     let name = &cursor.name;
     let at = cursor.revision;
-    format!("{name}{owner} at r{at}, {held}, {behind} behind, {history_bytes} bytes{lost}\n")
+    format!(
+        "{name}{owner} at r{at}, {held}, {behind} behind, {history_bytes} bytes{lost}{pacing}\n"
+    )
+}
+
+/// Parses `pace NAME [off=]`, `restore-cursor NAME KEYS REVISION [paces=]` and `begin-restore KEYS`.
+fn cursor_change(command: &str, args: &mut Args<'_>) -> ScriptResult<Command> {
+    let first = args.word().ok_or("no argument")?;
+    let change = match command {
+        "pace" => CursorChange::SetPacing { name: first.parse()?, paces: !args.flag("off") },
+        "begin-restore" => CursorChange::BeginRestore { range: range(first) },
+        _ => {
+            let cursor = Cursor {
+                name: first.parse()?,
+                range: range(args.word().ok_or("no key")?),
+                revision: args.take()?,
+                holder: LeaseId::NONE,
+                owner: None,
+            };
+            CursorChange::Restore { cursor, paces: args.flag("paces") }
+        }
+    };
+    Ok(Command::Cursor(Box::new(change)))
 }
 
 fn operation(name: &str, args: &mut Args<'_>) -> ScriptResult<Operation> {
@@ -313,6 +337,9 @@ impl Runner {
                     let changes = std::mem::take(&mut self.access);
                     output = self.apply(Command::Access(changes));
                 }
+            }
+            "pace" | "restore-cursor" | "begin-restore" => {
+                output = self.apply(cursor_change(name, args)?);
             }
             "skip-to" => output = self.apply(Command::SkipTo { revision: args.take()? }),
             "raise" => output = self.apply(Command::RaiseRules { to: args.take()? }),

@@ -192,7 +192,7 @@ fn kv_requests(seeds: &Seeds) {
     ];
     requests.extend(entries(1).into_iter().map(|entry| {
         let token = entry.token.expect("it has one");
-        KvRequest::Change { change: Change { token, command: entry.command }, user: None }
+        KvRequest::Change { change: Change::new(token, entry.command), user: None }
     }));
     request(seeds, 10, requests);
 }
@@ -204,7 +204,7 @@ fn source_requests(seeds: &Seeds) {
     let follow = Follow { observer, after: Store::new().position(), bytes_max: 65_536 };
     let author = Author { who: user(), via: Via::Gateway };
     let Entry { token, command, .. } = entry(8);
-    let change = Change { token: token.expect("it has one"), command, shard: None };
+    let change = Change::new(token.expect("it has one"), command);
     let forwarded = Box::new(KvRequest::Change { change, user: None });
     request(
         seeds,

@@ -75,7 +75,7 @@ impl<'a> Thief<'a> {
     }
 
     pub(super) async fn change(&self, command: Command) -> Change {
-        Change { token: (&self.client.router().token(TIMEOUT).await.unwrap()).into(), command, shard: None }
+        Change::new((&self.client.router().token(TIMEOUT).await.unwrap()).into(), command)
     }
 
     /// Sends a command on behalf of `who` in every way that the protocol allows, and asserts that each attempt is
@@ -274,9 +274,8 @@ async fn an_observers_key_acts_for_no_administrator_and_uses_no_others_token() {
         let token = (&token).into();
         client.router().txn_with(Txn::put(key, "v"), options).await.unwrap();
         for via in [Via::Direct, Via::Gateway] {
-            let answer = thief
-                .forward(alice.clone(), via, Change { token, command: put("alice/a"), shard: None })
-                .await;
+            let answer =
+                thief.forward(alice.clone(), via, Change::new(token, put("alice/a"))).await;
             assert!(matches!(answer.refused(), Some(Refused::Denied(_))), "{owner}: {answer:?}");
         }
     }

@@ -3,10 +3,11 @@
 use serde::{Deserialize, Serialize};
 
 use crate::access::{Denial, Principal, Rights};
-use crate::command::{CURSORS_MAX, CursorInfo};
+use crate::command::{CURSORS_MAX, CursorInfo, Pacing};
 use crate::ids::Revision;
 use crate::list;
 use crate::metrics::QuotaUsage;
+use crate::since::Since;
 
 /// The maximum number of quotas in one response.
 pub const QUOTA_PAGE_MAX: usize = 2_048;
@@ -22,6 +23,37 @@ pub struct QuotaPage(
 pub struct Cursors(
     #[serde(deserialize_with = "list::at_most::<_, _, { 2 * CURSORS_MAX }>")] pub Vec<CursorInfo>,
 );
+
+/// The numbers of cursors in a state, at most one second old. Names are omitted because listing them requires a login.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CursorCounts {
+    pub all: u32,
+    /// The number of cursors that retain more than half of the history size limit, but have not lost changes yet.
+    pub far_behind: u32,
+    /// The number of cursors that have lost changes.
+    pub lost: u32,
+    /// The number of pacing cursors that were restored from a backup, and have not moved since.
+    #[serde(with = "Since::<22>")]
+    pub restored: u32,
+    /// Whether a restore has begun, but has not finished.
+    #[serde(with = "Since::<22>")]
+    pub is_restoring: bool,
+}
+
+impl CursorCounts {
+    #[must_use]
+    pub fn of(cursors: &[CursorInfo], history_bytes_max: u64) -> Self {
+        let mut counts = Self::default();
+        for cursor in cursors {
+            counts.all += 1;
+            counts.far_behind += u32::from(cursor.is_far_behind(history_bytes_max));
+            counts.lost += u32::from(cursor.has_lost());
+            counts.restored += u32::from(cursor.pacing == Some(Pacing::UntilMoved));
+            counts.is_restoring |= cursor.pacing == Some(Pacing::Always);
+        }
+        counts
+    }
+}
 
 /// The maximum number of users in a request for permissions.
 pub const PRINCIPALS_MAX: usize = 256;

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::lists::CursorCounts;
 use crate::access::Serial;
-use crate::command::CursorInfo;
 use crate::entry_id::{EntryId, Promise};
 use crate::ids::{ClusterId, DiskId, Incarnation, NodeId, Revision, ShardId};
 use crate::list;
@@ -152,29 +152,6 @@ pub struct DeviceCounts {
     pub log_bytes_max: u64,
     /// The number of messages that the message log has dropped because of its size limit or their age.
     pub cut: u64,
-}
-
-/// The numbers of cursors in a state, at most one second old. Names are omitted because listing them requires a login.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CursorCounts {
-    pub all: u32,
-    /// The number of cursors that retain more than half of the history size limit, but have not lost changes yet.
-    pub far_behind: u32,
-    /// The number of cursors that have lost changes.
-    pub lost: u32,
-}
-
-impl CursorCounts {
-    #[must_use]
-    pub fn of(cursors: &[CursorInfo], history_bytes_max: u64) -> Self {
-        let mut counts = Self::default();
-        for cursor in cursors {
-            counts.all += 1;
-            counts.far_behind += u32::from(cursor.is_far_behind(history_bytes_max));
-            counts.lost += u32::from(cursor.lost_through.is_some());
-        }
-        counts
-    }
 }
 
 /// The approximate memory use of each part of a state, in bytes.

@@ -105,7 +105,7 @@ fn freeze() {
 }
 
 /// The number of kinds that [`kinds`] distinguishes.
-const KINDS: usize = 48;
+const KINDS: usize = 51;
 
 /// Assigns a number to each kind of command. If you add a kind here, add it to the frozen log as well.
 fn kinds(command: &Command) -> Vec<usize> {
@@ -145,9 +145,10 @@ fn kinds(command: &Command) -> Vec<usize> {
         Command::Layer { .. } => vec![25],
         // The first byte of the command's encoding is the index of its variant.
         Command::Shard(command) => {
-            let of_version_2 = if command.since_version() > 1 { 2 } else { 0 };
-            vec![26 + of_version_2 + usize::from(postcard::to_stdvec(command).unwrap()[0])]
+            let first = if command.since_version() > 1 { 31 } else { 26 };
+            vec![first + usize::from(postcard::to_stdvec(command).unwrap()[0])]
         }
+        Command::Cursor(change) => vec![45 + usize::from(postcard::to_stdvec(change).unwrap()[0])],
         Command::Access(changes) => changes.iter().map(of_change).collect(),
     }
 }
