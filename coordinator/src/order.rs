@@ -156,7 +156,11 @@ impl Orderer {
                 }
             };
             let QueuedChange {
-                call, author, change: Change { token, command, pace, .. }, bytes, ..
+                call,
+                author,
+                change: Change { token, command, pace, .. },
+                bytes,
+                ..
             } = waiting;
             if batch.capacity() == 0 {
                 // Reserve the space at once, because growing the buffer would copy it.

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! {"quorate_backup":1,"revision":R}
+//! {"cursor":"c","paces":true,...}          in a backup of all keys: one line for each cursor
 //! {"key":"k","value":"v",...}              one line for each key, in key order
 //! {"system":"user/ann","value_base64":"..."}   in an administrator's backup of all keys: users and roles,
 //! {"settings":{...},"revoked":[...]}       the settings, and the revoked certificates of machines and of root
@@ -13,9 +14,10 @@
 //! Its first line lists their ranges in the field `unavailable`, and it has format 2.
 //!
 //! A key with headers has the field `headers_base64`. A key with a lease has `lease` and `ttl_ms`, and is omitted if
-//! the lease's TTL is unknown. A backup that contains leases, quotas or attributes of users has format 2, which release
-//! 1.0 refuses to read.
+//! the lease's TTL is unknown. A backup that contains leases, cursors, quotas or attributes of users has format 2,
+//! which release 1.0 refuses to read.
 
+mod cursors;
 mod writer;
 mod partial;
 mod reader;
@@ -41,6 +43,7 @@ use quorate_client::router::{Cut, Leases, Listing, ReadOptions, Router};
 use crate::Operator;
 use crate::json::to_json;
 
+pub use cursors::SavedCursor;
 pub use reader::{BackupReader, BadBackup};
 pub use writer::BackupWriter;
 
@@ -165,6 +168,7 @@ pub struct BackupSetup {
     pub settings: Vec<(String, String)>,
     /// The revoked certificates of machines and of root.
     pub revoked: Vec<Serial>,
+    pub cursors: Vec<SavedCursor>,
 }
 
 impl Backup {
@@ -272,21 +276,29 @@ impl Backup {
             let ttls = self.read_leases().await?;
             let has_new_records = self.includes(SystemKey::quotas()).await?
                 || self.includes(SystemKey::attributes()).await?;
-            self.writer.begin(&self.as_of(), ttls, has_new_records);
+            let cursors = match self.has_all_keys {
+                true => SavedCursor::read(&self.shards()?).await?,
+                false => Vec::new(),
+            };
+            self.writer.begin(&self.as_of(), ttls, &cursors, has_new_records);
         }
         self.read_other_leases(&items).await?;
         self.writer.keys(&items);
         Ok(())
     }
 
+    /// Returns a client for each shard that holds some of the keys.
+    fn shards(&self) -> Result<Vec<Router>, Error> {
+        if self.revisions.is_empty() {
+            return Ok(vec![self.client.clone()]);
+        }
+        self.revisions.keys().map(|id| self.client.shard(*id)).collect()
+    }
+
     /// Reads the TTL of each lease. Call this only after the backup's revision is fixed. A lease that is missing from
     /// the result then either belongs to another user, or expired or was revoked after that revision.
     async fn read_leases(&self) -> Result<Ttls, Error> {
-        let shards = self.revisions.keys().map(|id| self.client.shard(*id));
-        let mut shards = shards.collect::<Result<Vec<_>, _>>()?;
-        if shards.is_empty() {
-            shards.push(self.client.clone());
-        }
+        let shards = self.shards()?;
         // Use a short timeout for a backup that uses weak reads. It must work without a coordinator, but only a
         // coordinator can list leases.
         let is_weak = self.age_ms.is_some();
@@ -408,7 +420,7 @@ mod tests {
     fn a_backup_of_several_shards_names_no_single_revision() {
         let as_of = AsOf::Shards([(ShardId(1), Revision(9)), (ShardId(3), Revision(4))].into());
         let mut writer = BackupWriter::default();
-        writer.begin(&as_of, Ttls::new(), false);
+        writer.begin(&as_of, Ttls::new(), &[], false);
         writer.end();
         let lines = writer.take_lines();
         assert!(lines.starts_with(br#"{"quorate_backup":1,"revisions":{"1":9,"3":4}}"#));

@@ -9,7 +9,7 @@ use quorate_protocol::record::Key;
 use quorate_protocol::time::Millis;
 use serde_json::Value as Json;
 
-use super::{AsOf, BackupSetup, Ttls};
+use super::{AsOf, BackupSetup, SavedCursor, Ttls};
 use crate::json::{put_from_json, take_bytes, take_range};
 
 /// Reads a backup.
@@ -99,6 +99,11 @@ impl<R: BufRead> BackupReader<R> {
                 };
             }
             self.checksum = crc32c::crc32c_append(self.checksum, &text);
+            if !fields["cursor"].is_null() {
+                let cursor = SavedCursor::of_line(&fields);
+                self.setup.cursors.push(cursor.ok_or_else(|| damaged("has an invalid cursor"))?);
+                continue;
+            }
             if !fields["system"].is_null() || !fields["settings"].is_null() {
                 self.setup.add(&fields).ok_or_else(|| damaged("has invalid users or settings"))?;
                 continue;
@@ -131,7 +136,7 @@ impl<R: BufRead> BackupReader<R> {
         &self.missing
     }
 
-    /// Returns the users and settings. Call this after all keys have been read.
+    /// Returns the cursors, users and settings. Call this after all keys have been read.
     #[must_use]
     pub fn into_setup(self) -> BackupSetup {
         self.setup

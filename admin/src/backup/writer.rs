@@ -12,7 +12,7 @@ use quorate_protocol::settings::Settings;
 use serde::Serialize;
 use serde_json::Value as Json;
 
-use super::{AsOf, Ttls};
+use super::{AsOf, SavedCursor, Ttls};
 use crate::json::{RangeFields, item_json, to_json};
 
 /// Produces the lines of a backup. Call the methods in the order in which they are declared. Calling only
@@ -57,13 +57,23 @@ struct LastLine {
 }
 
 impl BackupWriter {
-    /// Writes the first line. `has_new_records` tells whether quotas or attributes will follow.
-    pub fn begin(&mut self, as_of: &AsOf, ttls: Ttls, has_new_records: bool) {
-        let is_readable_by_1_0 = ttls.is_empty() && !has_new_records && self.missing.is_empty();
+    /// Writes the first line and the cursors. `has_new_records` tells whether quotas or attributes will follow.
+    pub fn begin(
+        &mut self,
+        as_of: &AsOf,
+        ttls: Ttls,
+        cursors: &[SavedCursor],
+        has_new_records: bool,
+    ) {
+        let is_readable_by_1_0 =
+            ttls.is_empty() && cursors.is_empty() && !has_new_records && self.missing.is_empty();
         let format = if is_readable_by_1_0 { 1 } else { 2 };
         self.ttls = ttls;
         let missing = self.missing.iter().map(RangeFields::of).collect();
         self.line(&to_json(FirstLine { quorate_backup: format, as_of: as_of.json(), missing }));
+        for cursor in cursors {
+            self.line(&cursor.to_line());
+        }
     }
 
     /// Writes the next keys. Omits keys whose lease was not passed to [`begin`](Self::begin).

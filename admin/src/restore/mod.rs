@@ -2,10 +2,12 @@
 //!
 //! * `source`: reads the keys of a file.
 //! * `leases`: grants the leases of the keys.
+//! * `cursors`: restores cursors, and holds back spools.
 //! * `setup`: restores settings, revoked certificates, users and roles.
 
 mod source;
 mod leases;
+mod cursors;
 mod setup;
 
 use std::collections::BTreeMap;
@@ -28,7 +30,7 @@ use quorate_protocol::time::Timestamp;
 use quorate_protocol::units::counted;
 use quorate_transport::boxed;
 
-use crate::backup::{BackupSetup, Ttls, left_out, list_missing};
+use crate::backup::{BackupSetup, SavedCursor, Ttls, left_out, list_missing};
 use crate::{AdminError, ErrorKind, Operator, Progress, shards};
 use setup::Setup;
 
@@ -97,7 +99,7 @@ pub struct Restore<'a> {
     pub existing: Existing,
     /// Only report what would be written.
     pub is_dry_run: bool,
-    /// Whether to restore users and settings even if this is not a complete restore into an empty cluster.
+    /// Whether to restore users, settings and cursors even if this is not a complete restore into an empty cluster.
     pub all: bool,
     /// The number of keys in the file that an earlier attempt has already written.
     pub skip: u64,
@@ -167,8 +169,9 @@ impl Restore<'_> {
         let wants_setup = has_setup && (self.all || is_complete);
         let settings = if wants_setup { found.settings.clone() } else { Vec::new() };
         self.check_fixed(&settings, "nothing was written").await?;
-        if let Some(old) = old.filter(|_| is_new_cluster && !self.is_dry_run) {
-            self.skip_past_backup(old).await?;
+        let old = old.filter(|_| !self.is_dry_run);
+        if let Some(old) = old {
+            self.begin_backup(old, &found.cursors, is_new_cluster).await?;
         }
         let setup = (wants_setup && !self.is_dry_run)
             .then(|| Setup::new(self.client, found, self.timeout, self.progress));
@@ -198,6 +201,9 @@ impl Restore<'_> {
         self.report(&counts, done);
         // Check again now, because the restored users may lock us out. But restore them in any case.
         let still_fits = self.check_fixed(&settings, "the restored keys are unusable").await;
+        if old.is_some() && setup.is_none() {
+            cursors::finish(&self.restored_shards()?, self.timeout).await?;
+        }
         match setup {
             Some(setup) => setup.finish().await.map_err(|error| {
                 error.hint(format!(
@@ -217,6 +223,32 @@ impl Restore<'_> {
             None => {}
         }
         still_fits
+    }
+
+    /// Returns a client for the shards that the restore changes.
+    fn restored_shards(&self) -> Result<Router, Error> {
+        self.shard.as_ref().map_or_else(|| Ok(self.client.clone()), |it| self.client.shard(it.id))
+    }
+
+    /// Prepares the cluster for the keys of a backup whose revision is `old`.
+    async fn begin_backup(
+        &self,
+        old: Revision,
+        saved: &[SavedCursor],
+        is_new_cluster: bool,
+    ) -> Result<(), Error> {
+        // A shard has lost its cursors together with its keys, even if clients have written new keys since.
+        let wants_cursors = is_new_cluster || self.all || self.shard.is_some();
+        if wants_cursors {
+            cursors::begin(&self.restored_shards()?, &self.range, self.timeout).await?;
+        }
+        if is_new_cluster {
+            self.skip_past_backup(old).await?;
+        }
+        for range in self.in_shard(&self.range).iter().filter(|_| wants_cursors) {
+            cursors::write(self.client, (saved, range), self.timeout, self.progress).await?;
+        }
+        Ok(())
     }
 
     /// Returns the parts of `range` that belong to the restored shard, or all of it.
@@ -433,10 +465,8 @@ impl Restore<'_> {
     /// Advances the revision of every restored shard far past `old`, a revision of another cluster. A client that resumes from a
     /// revision of that cluster gets a "compacted" error and reads again.
     pub async fn skip_past(&self, old: Revision) -> Result<(), Error> {
-        for (id, shard) in shards::each(self.client, self.timeout).await? {
-            if self.shard.as_ref().is_none_or(|it| Some(it.id) == id) {
-                jump_past(&shard, old, self.timeout, self.progress).await?;
-            }
+        for (_, shard) in shards::each(&self.restored_shards()?, self.timeout).await? {
+            jump_past(&shard, old, self.timeout, self.progress).await?;
         }
         Ok(())
     }

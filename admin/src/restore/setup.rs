@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use super::cursors;
 use crate::Operator;
 use crate::backup::BackupSetup;
 use quorate_client::router::Router;
@@ -76,6 +77,8 @@ impl<'a> Setup<'a> {
     /// without users everybody can access the keys.
     pub(super) async fn finish(self) -> Result<(), AdminError> {
         let settings = self.write_settings().await;
+        // Release the spools after the settings, which may shrink the history, and while the login is still valid.
+        let released = cursors::finish(self.client, self.timeout).await;
         let has_switch = self.wanted.access.iter().any(|it| restores(it, &SystemKey::Switch));
         let has_users = !self.wanted.access.is_empty();
         for changes in transactions(self.wanted.access) {
@@ -85,6 +88,7 @@ impl<'a> Setup<'a> {
             let switch = if has_switch { "; every client must now log in" } else { "" };
             self.progress.message(&format!("restored users and roles{switch}"));
         }
+        released?;
         settings.map_err(|error| {
             error.hint("some settings or certificate revocations were not restored")
         })

@@ -174,7 +174,12 @@ impl ChangeTask {
     }
 
     fn send(&mut self, token: Token, cx: &mut Context<'_>) -> TaskResult {
-        let change = Change { token, command: self.command.clone(), shard: cx.shared.shard, pace: self.pace };
+        let change = Change {
+            token,
+            command: self.command.clone(),
+            shard: cx.shared.shard,
+            pace: self.pace,
+        };
         let request = KvRequest::Change { change, user: self.user.clone() };
         self.stage = ChangeStage::Sending(token, ToCoordinator::new(request));
         self.handle(Input::Wake, cx)

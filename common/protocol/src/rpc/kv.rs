@@ -9,13 +9,12 @@ pub use self::lists::{
     CursorCounts, Cursors, PRINCIPALS_MAX, Principals, QUOTA_PAGE_MAX, QuotaPage, RightsReply,
 };
 pub use self::status::{
-    DeviceCounts, NodeStatus, OBSERVERS_MAX, ObserverReport, Role, Servers,
-    StateMemory,
+    DeviceCounts, NodeStatus, OBSERVERS_MAX, ObserverReport, Role, Servers, StateMemory,
 };
 use crate::access::{Denial, Principal};
 use crate::command::{
-    Answer, Command, CommandError, Holdup, KeyChange, Pace, RANGES_MAX, Range, Txn, TxnResult, WatchPosition,
-    WatchScope,
+    Answer, Command, CommandError, Holdup, KeyChange, Pace, RANGES_MAX, Range, Txn, TxnResult,
+    WatchPosition, WatchScope,
 };
 use crate::entry::Token;
 use crate::entry_id::EntryId;

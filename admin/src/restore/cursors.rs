@@ -1,0 +1,81 @@
+//! Restores cursors, and makes spools wait until the restore has finished.
+//!
+//! The restore's own writes can fill the history many times over, and would push a spool's readings out of it. A
+//! reserved cursor therefore holds back all paced writes from [`begin`] to [`finish`]. It remains if the restore is
+//! interrupted. Afterwards, the restored cursors keep the readings until their sinks return.
+
+use std::time::Duration;
+
+use quorate_client::Error;
+use quorate_client::router::command::{CommandError, CursorChange, CursorError, CursorName, Range};
+use quorate_client::router::{ChangeOptions, Cursors, Refused, Router};
+use quorate_protocol::units::counted;
+
+use crate::backup::SavedCursor;
+use crate::{Progress, shards};
+
+/// Holds back the paced writes to `range` in every shard that allows it.
+pub(super) async fn begin(client: &Router, range: &Range, timeout: Duration) -> Result<(), Error> {
+    for (_, shard) in shards::each(client, timeout).await? {
+        if may_administer(&shard, timeout).await? {
+            let change = CursorChange::BeginRestore { range: range.clone() };
+            Cursors::new(&shard).administer(change, timeout).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Creates the saved cursors that lie within `range`, each in the shard that owns its keys.
+pub(super) async fn write(
+    client: &Router,
+    (saved, range): (&[SavedCursor], &Range),
+    timeout: Duration,
+    progress: &dyn Progress,
+) -> Result<(), Error> {
+    let mut count = 0;
+    let mut has_sinks = false;
+    for SavedCursor { cursor, paces } in saved.iter().filter(|it| range.covers(&it.cursor.range)) {
+        let shard = client.shard_of(cursor.range.first(), timeout).await?;
+        if !may_administer(&shard, timeout).await? {
+            progress.message(&format!(
+                "warning: the cursor {} was not restored, because that needs root and state machine \
+                 version 2",
+                cursor.name
+            ));
+            continue;
+        }
+        let change = CursorChange::Restore { cursor: cursor.clone(), paces: *paces };
+        Cursors::new(&shard).administer(change, timeout).await?;
+        count += 1;
+        has_sinks |= paces;
+    }
+    if count > 0 {
+        let next =
+            if has_sinks { "; afterwards, start each sink with --adopt-cluster" } else { "" };
+        progress.message(&format!("restored {}{next}", counted(count, "cursor")));
+    }
+    Ok(())
+}
+
+/// Lets paced writes continue, also if an earlier, interrupted restore has held them back.
+pub(super) async fn finish(client: &Router, timeout: Duration) -> Result<(), Error> {
+    for (_, shard) in shards::each(client, timeout).await? {
+        let options = ChangeOptions::default().timeout(timeout);
+        match Cursors::new(&shard).remove(&CursorName::of_restore(), options).await {
+            Ok(_)
+            | Err(
+                Error::Failed(CommandError::Cursor(_, CursorError::Missing))
+                | Error::Refused(Refused::Denied(_)),
+            ) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+async fn may_administer(shard: &Router, timeout: Duration) -> Result<bool, Error> {
+    match Cursors::new(shard).can_pace(timeout).await {
+        Err(Error::Refused(Refused::Denied(_))) => Ok(false),
+        outcome => outcome,
+    }
+}
