@@ -7,6 +7,11 @@ use std::process::Command;
 
 use quorate_admin::json::take_bytes;
 use quorate_harness::{Fleet, stderr, wait_until};
+use quorate_protocol::command::{Command as StoreCommand, Pace, Txn};
+use quorate_protocol::entry::Token;
+use quorate_protocol::ids::{ClientId, Index, RequestNumber};
+use quorate_protocol::rpc::kv::Change;
+use quorate_protocol::since::with_protocol_version;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value as Json;
 
@@ -191,16 +196,30 @@ fn a_running_spool_goes_on_with_a_cluster_from_an_older_backup() {
     device.write("3\n");
     device.wait_for(3, 1);
 
-    // A restore needs an empty cluster.
-    device.signal(Signal::STOP);
     fleet.wipe(0);
     fleet.start(0, 1, &[]);
     fleet.wait_whole(1);
+    device.wait_for_log("this is a new cluster");
+    // Pause the spool only so that the test knows the revision before its line.
+    device.signal(Signal::STOP);
     fleet.run_ok(&["restore", "backup"]);
     let restored = mark(&fleet);
     device.signal(Signal::CONT);
     assert_ends((device.finish(), device.log()), 0, "has no record of lines 2 to 2");
     assert_eq!(Vec::from_iter(events(&fleet, restored).iter().map(|it| &it["value"])), ["3"]);
+}
+
+#[test]
+fn a_spool_keeps_its_lines_from_a_new_cluster_until_an_operator_releases_it() {
+    let old = Fleet::founded(1);
+    assert_ends(spool(&old, "a", &[], "1\n"), 0, "");
+    let new = Fleet::founded(1);
+    let mut device = Device::start(&old, "a", &["--server", &new.addresses[0]]);
+    device.write("2\n");
+    device.wait_for_log("this is a new cluster");
+    new.run_ok(&["write", POSITION_KEY, ""]);
+    assert_ends((device.finish(), device.log()), 0, "has no record of lines 1 to 1");
+    assert_eq!(events(&new, 2)[0]["value"], "2");
 }
 
 #[test]
@@ -397,4 +416,14 @@ fn an_idle_spool_notices_that_nobody_answers() {
     drop(device);
     // Check only that the states alternate, because a busy test machine can cause an extra outage.
     assert!(states().lines().zip(["off", "on"].iter().cycle()).all(|(is, turn)| is == *turn));
+}
+
+#[test]
+fn a_coordinator_of_release_1_0_receives_a_paced_change_as_an_ordinary_one() {
+    let request = RequestNumber(1);
+    let token = Token { client: ClientId(1), request, done: request, born: Index(1) };
+    let command = StoreCommand::Txn(Txn::publish(KEY, "1"));
+    let as_in_1_0 = postcard::to_stdvec(&(&token, &command)).unwrap();
+    let change = Change { token, command, pace: Pace::NeedsCursor };
+    assert_eq!(with_protocol_version(21, || postcard::to_stdvec(&change).unwrap()), as_in_1_0);
 }

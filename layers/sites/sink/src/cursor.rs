@@ -1,5 +1,5 @@
 //! The database's cursor in the cluster. Its only purpose is to keep the cluster from compacting changes that the
-//! database does not have yet.
+//! database does not have yet. As a *pacing* cursor, it also makes spools wait while the sink is far behind.
 //!
 //! The sink reads its position from the database, never from the cursor. It is therefore harmless if the cursor lags,
 //! or if another sink holds it. If the database is rolled back, the cursor moves back too.
@@ -7,17 +7,23 @@
 use std::time::Duration;
 
 use quorate_client::router::command::{
-    CommandError, CursorError, CursorName, Operation, Range, SetCursor, Txn,
+    CommandError, CursorChange, CursorError, CursorName, Operation, Range, SetCursor, Txn,
 };
-use quorate_client::router::{ChangeOptions, Denial, Refused, Router};
+use quorate_client::router::{ChangeOptions, Cursors, Denial, Refused, Router};
 use quorate_client::{Client, Error as ClientError, Lease, Revision};
 use quorate_protocol::access::Forbidden;
 use tokio::time::{Instant, timeout};
 
 use crate::error::{Error, Fault};
 
-/// The minimum interval between two moves of the cursor. Each move creates a revision.
+/// The minimum interval between two moves of the cursor, unless the sink is busy. Each move creates a revision.
 const MOVE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The cursor moves at once after the sink has written this many bytes, because spools may be waiting for the move.
+const BUSY_BYTES: usize = 64 << 10;
+
+/// The maximum time for the last move and the release of the cursor, so that a sink stops quickly during an outage.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The minimum lag, in revisions, at which the cursor moves even though no new rows were written. Each move creates a
 /// revision, so without a minimum two sinks would keep triggering each other's moves.
@@ -37,8 +43,11 @@ pub(crate) struct Cursor {
     /// The revision to which this sink last moved the cursor, or `None` if that move failed.
     at: Option<Revision>,
     wanted: Revision,
-    has_new_rows: bool,
+    /// The approximate size of the changes that the sink has written since the last move.
+    written_bytes: usize,
     may_move_at: Instant,
+    /// The time of the next attempt to make the cursor a pacing cursor. `None` once the outcome is known.
+    pace_at: Option<Instant>,
     has_warned: bool,
 }
 
@@ -51,22 +60,66 @@ impl Cursor {
             lease: None,
             at: None,
             wanted: Revision(0),
-            has_new_rows: false,
+            written_bytes: 0,
             may_move_at: Instant::now(),
+            pace_at: Some(Instant::now()),
             has_warned: false,
         }
     }
 
     /// Records that the database needs the changes after revision `to`, and moves the cursor there if a move is due.
-    pub(crate) async fn follow(&mut self, to: Revision, has_new_rows: bool) -> Result<(), Fault> {
+    /// `written_bytes` is the size of the changes written since the last call.
+    pub(crate) async fn follow(&mut self, to: Revision, written_bytes: usize) -> Result<(), Fault> {
         self.wanted = to;
-        self.has_new_rows |= has_new_rows;
+        self.written_bytes += written_bytes;
+        if self.is_move_due() {
+            self.move_now().await?;
+        }
+        if self.at.is_some() && self.pace_at.is_some_and(|at| at <= Instant::now()) {
+            self.pace().await;
+        }
+        Ok(())
+    }
+
+    fn is_move_due(&self) -> bool {
+        let to = self.wanted;
         let is_held = self.lease.as_ref().is_some_and(|it| it.alive_until() > Instant::now());
         let is_near = |at: Revision| at <= to && to.0 - at.0 < IDLE_REVISIONS_MIN;
-        let may_stay = is_held && !self.has_new_rows && self.at.is_some_and(is_near);
-        if may_stay || Instant::now() < self.may_move_at {
-            return Ok(());
-        }
+        let may_stay = is_held && self.written_bytes == 0 && self.at.is_some_and(is_near);
+        // The sink moves its cursor back when it starts over, and the history must then keep those changes at once.
+        let is_urgent = self.at.is_some_and(|at| to < at || self.written_bytes >= BUSY_BYTES);
+        is_urgent || (!may_stay && Instant::now() >= self.may_move_at)
+    }
+
+    /// Makes the cursor a pacing cursor. Only an administrator may do so, and only once the cluster's upgrade is finished.
+    async fn pace(&mut self) {
+        let cursors = Cursors::new(&self.client);
+        let outcome = async {
+            let all = cursors.list(MOVE_TIMEOUT).await?;
+            if all.iter().any(|it| it.cursor.name == self.name && it.pacing.is_some()) {
+                return Ok(None);
+            }
+            if !cursors.can_pace(MOVE_TIMEOUT).await? {
+                return Ok(Some(Instant::now() + MOVE_INTERVAL));
+            }
+            let change = CursorChange::SetPacing { name: self.name.clone(), paces: true };
+            cursors.administer(change, MOVE_TIMEOUT).await.map(|()| None)
+        };
+        self.pace_at = match outcome.await {
+            Ok(again_at) => again_at,
+            Err(ClientError::Refused(Refused::Denied(_))) => {
+                tracing::warn!(
+                    "spools do not wait for this sink, and can outrun it; ask root to run `quorate \
+                     cursor pace {}`",
+                    self.name
+                );
+                None
+            }
+            Err(_) => Some(Instant::now() + MOVE_INTERVAL),
+        };
+    }
+
+    async fn move_now(&mut self) -> Result<(), Fault> {
         match self.set().await {
             Ok(()) => self.has_warned = false,
             Err(ClientError::Refused(Refused::Denied(Denial::NoRight {
@@ -105,12 +158,15 @@ impl Cursor {
 
     /// Moves the cursor a final time, and releases it for the next sink. If that fails, the lease expires by itself.
     pub(crate) async fn close(mut self) {
-        if self.at != Some(self.wanted) {
-            let _ = self.set().await;
-        }
-        if let Some(lease) = self.lease {
-            let _ = timeout(MOVE_TIMEOUT, lease.revoke()).await;
-        }
+        let closing = async {
+            if self.at != Some(self.wanted) {
+                let _ = self.set().await;
+            }
+            if let Some(lease) = self.lease {
+                let _ = lease.revoke().await;
+            }
+        };
+        let _ = timeout(CLOSE_TIMEOUT, closing).await;
     }
 
     async fn set(&mut self) -> Result<(), ClientError> {
@@ -131,7 +187,7 @@ impl Cursor {
         }
         moved?;
         self.at = Some(self.wanted);
-        self.has_new_rows = false;
+        self.written_bytes = 0;
         Ok(())
     }
 }

@@ -122,6 +122,9 @@ impl Sink {
                 Fault::Overtaken => self.overtaken += 1,
                 _ => self.report.fault(&fault),
             }
+            if matches!(fault, Fault::ClusterAway(_)) {
+                self.look_for_replacement().await;
+            }
             sleep(self.pause).await;
             self.pause = PAUSE_MAX.min(self.pause * 2);
         }
@@ -131,6 +134,20 @@ impl Sink {
     pub async fn close(self) {
         if let Some(cursor) = self.cursor {
             cursor.close().await;
+        }
+    }
+
+    /// Changes to another cluster if one answers at the sink's addresses. The next attempt then adopts that cluster, or
+    /// stops the sink. The old client would wait forever, because it accepts only the cluster that it reached first.
+    async fn look_for_replacement(&mut self) {
+        let cluster_of = |client: &Router| client.connection().links().cluster();
+        if cluster_of(&self.cluster) == ClusterId::default() {
+            return;
+        }
+        let fresh = Router::new(self.cluster.connection().reopen());
+        if source::newest(&fresh).await.is_ok() && cluster_of(&fresh) != cluster_of(&self.cluster) {
+            self.cluster = fresh;
+            self.cursor = None;
         }
     }
 
@@ -232,7 +249,7 @@ impl Sink {
                 Some(Cursor::new(self.client.clone(), stored.cursor.clone(), self.range()));
         }
         let needed = if source.continues(position) { position.revision } else { Revision(0) };
-        self.move_cursor(needed.max(source.oldest), false).await
+        self.move_cursor(needed.max(source.oldest), 0).await
     }
 
     /// Moves the position towards the changes that the cluster still has.
@@ -342,7 +359,7 @@ impl Sink {
                 () = sleep(CHECK_INTERVAL) => {}
             }
             let (batch, fault) = merge(received.drain(..));
-            let has_rows = batch.as_ref().is_some_and(|batch| !batch.changes.is_empty());
+            let written_bytes = batch.as_ref().map_or(0, Batch::bytes);
             if let Some(Batch { changes, through }) = batch {
                 let to = source.position(through);
                 let rows = Row::of_changes(&changes, self.config.time_field.as_deref());
@@ -355,7 +372,7 @@ impl Sink {
                 self.report.metrics.written.fetch_add(changes.len() as u64, Relaxed);
                 self.report.progress(through, source.newest);
             }
-            self.move_cursor(position.revision.max(source.oldest), has_rows).await?;
+            self.move_cursor(position.revision.max(source.oldest), written_bytes).await?;
             if let Some(fault) = fault {
                 return Err(fault);
             }
@@ -377,8 +394,8 @@ impl Sink {
         self.config.keep.is_some() && Instant::now() >= self.prune_at
     }
 
-    async fn move_cursor(&mut self, to: Revision, has_new_rows: bool) -> Result<(), Fault> {
-        self.cursor.as_mut().expect("`begin` has made the cursor").follow(to, has_new_rows).await
+    async fn move_cursor(&mut self, to: Revision, written_bytes: usize) -> Result<(), Fault> {
+        self.cursor.as_mut().expect("`begin` has made the cursor").follow(to, written_bytes).await
     }
 
     fn timeout(&self) -> DatabaseTimeout {

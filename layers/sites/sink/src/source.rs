@@ -30,6 +30,9 @@ const UNCHECKED_PAUSE_MAX: Duration = Duration::from_millis(100);
 /// scans every revision in that range.
 const COMPARED_MAX: u64 = 10_000;
 
+/// The approximate size of a change without its value.
+const CHANGE_BYTES: usize = 200;
+
 /// The revision of a new, empty store. All changes have higher revisions.
 const EMPTY: Revision = Revision(1);
 
@@ -51,6 +54,14 @@ pub(crate) struct SourceCluster {
 pub(crate) struct Batch {
     pub(crate) changes: Vec<KeyChange>,
     pub(crate) through: Revision,
+}
+
+impl Batch {
+    /// Returns the approximate size of the changes in the cluster's history.
+    pub(crate) fn bytes(&self) -> usize {
+        let value_bytes = |change: &KeyChange| change.item.as_ref().map_or(0, |it| it.value.len());
+        self.changes.iter().map(|change| CHANGE_BYTES + value_bytes(change)).sum()
+    }
 }
 
 /// Returns the options for a linearizable read that any node or observer can answer.

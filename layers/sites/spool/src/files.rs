@@ -5,6 +5,7 @@
 //! | `spool` | the spool's id and key; written once |
 //! | `NUMBER.lines` | a segment, named after its first line |
 //! | `done` | the mark of the last line that is no longer waiting, and its end in its segment |
+//! | `cluster` | the id of the cluster that the spool belongs to |
 //! | `partial` | identifies the input, while the spool has read only the start of a line from it |
 //! | `refused`, `refused.old` | the newest lines that the cluster refused |
 //! | `damaged` | the most recent bytes that could not be read |
@@ -15,12 +16,14 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use quorate_disk::{DirError, DirectoryOwner};
+use quorate_protocol::ids::ClusterId;
 use serde::{Deserialize, Serialize};
 
 use crate::segment::{MARK_BYTES, Mark, SegmentPosition, records};
 
 const OWNER: DirectoryOwner = DirectoryOwner { role: "spool", file: "spool", lock: "lock" };
 pub const DONE: &str = "done";
+const CLUSTER: &str = "cluster";
 pub const PARTIAL: &str = "partial";
 pub const REFUSED: &str = "refused";
 pub const DAMAGED: &str = "damaged";
@@ -160,6 +163,15 @@ pub fn segment_paths(dir: &Path) -> io::Result<Vec<PathBuf>> {
 /// none.
 pub fn read_done(dir: &Path) -> SegmentPosition {
     SegmentPosition::decode(&fs::read(dir.join(DONE)).unwrap_or_default())
+}
+
+/// Returns the id in the file `cluster`, or `None` if the spool has not reached a cluster yet.
+pub fn read_cluster(dir: &Path) -> Option<ClusterId> {
+    fs::read_to_string(dir.join(CLUSTER)).ok()?.parse().ok()
+}
+
+pub fn write_cluster(dir: &Path, cluster: ClusterId) -> io::Result<()> {
+    quorate_disk::replace(dir, CLUSTER, cluster.to_string().as_bytes())
 }
 
 /// Appends a line to the file `refused`, durably.

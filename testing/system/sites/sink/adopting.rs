@@ -19,7 +19,7 @@ fn story(site: &Site, schema: &str) -> String {
 
 /// Extracts the cluster id that an error message tells the operator to pass to `--adopt-cluster`.
 #[track_caller]
-fn named_cluster(said: &str) -> String {
+pub(super) fn named_cluster(said: &str) -> String {
     let (_, rest) = said.split_once("--adopt-cluster ").unwrap_or_else(|| panic!("{said}"));
     rest.chars().take_while(char::is_ascii_hexdigit).collect()
 }

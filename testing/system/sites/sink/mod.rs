@@ -5,6 +5,7 @@ mod rows;
 mod faults;
 mod gaps;
 mod adopting;
+mod pacing;
 mod login;
 mod page;
 mod tunnel;

@@ -38,6 +38,7 @@ fn the_commands_and_the_sql_of_the_page_work() {
         let output =
             command.args(["--user", user].iter().filter(|_| !user.is_empty())).output().unwrap();
         assert!(output.status.success(), "{args:?}: {}", stderr(&output));
+        stderr(&output)
     };
     run_as("", &["user", "add", "root"]);
     let users =
@@ -47,7 +48,10 @@ fn the_commands_and_the_sql_of_the_page_work() {
     }
     run_as("root", &["write", "sensors/boiler/limit", "90"]);
     let sink = ["sink", "postgres", &url("sink"), "--prefix", "sensors/", "--once"];
-    run_as("sink", &sink);
+    assert!(run_as("sink", &sink).contains("ask root to run `quorate cursor pace sink."));
+    let cursor = site.postgres.try_query_at(&url("reader"), "SELECT cursor FROM sink").unwrap();
+    run_as("root", &["cursor", "pace", &cursor]);
+    assert!(!run_as("sink", &sink).contains("cursor pace"));
     run_as("boiler", &["write", "sensors/boiler.spool", "position"]);
     let mut other = site.fleet.command(&sink);
     other.args(["--user", "boiler"]).env("QUORATE_PASSWORD", "a long secret");

@@ -71,8 +71,8 @@ async fn run(args: Spool) -> Result<Code, Failure> {
     let warn = |text: &str| print_message(&format!("warning: {text}"));
     let queue = Queue::open(&args.dir, args.bytes_max, warn).map_err(disk_failure(&args.dir))?;
     let shared = Shared::new(args.dir.clone(), queue);
-    let publisher =
-        Publisher::new(shared.clone(), identity, position_key, cluster.clone(), args.timeout)?;
+    let client = cluster.client_of(&cluster.addresses)?;
+    let publisher = Publisher::new(shared.clone(), identity, position_key, client, args.timeout);
     let mut hooks = Hooks::new(args.on_online.clone(), args.on_offline.clone(), args.offline_after);
     let run = SpoolRun {
         shared,
@@ -146,6 +146,8 @@ impl SpoolRun {
     async fn publish(&self, mut publisher: Publisher, idle: Duration) -> Result<(), Failure> {
         // Each outage gets one line in the log, and so does each new refusal.
         let mut reported: Option<PublishError> = None;
+        // A backlog is held many times while it drains, but gets only one line for each reason in a row.
+        let mut held_for = None;
         loop {
             let is_last = self.has_input_ended.get();
             if is_last && self.waiting().await? == 0 {
@@ -158,12 +160,18 @@ impl SpoolRun {
                 self.last_reason.set(None);
                 self.served.notify_one();
                 if self.waiting().await? == 0 && !self.has_input_ended.get() {
+                    held_for = None;
                     let _ = timeout(idle, self.shared.news.notified()).await;
                 }
                 continue;
             };
             match (&error, &reported) {
                 (PublishError::Retryable(_), Some(PublishError::Retryable(_))) => {}
+                (PublishError::Held(why), _) => {
+                    if held_for.replace(why.clone()).as_ref() != Some(why) {
+                        print_message(&format!("waiting, and keeping all lines: {why}"));
+                    }
+                }
                 (PublishError::NeedsOperator(why), _) if is_last => {
                     return Err(Failure::refused(why));
                 }
@@ -174,7 +182,10 @@ impl SpoolRun {
                 }
                 (PublishError::Fatal(failure), _) => return Err(Failure::unavailable(failure)),
             }
-            if let PublishError::Retryable(why) | PublishError::NeedsOperator(why) = &error {
+            if let PublishError::Retryable(why)
+            | PublishError::Held(why)
+            | PublishError::NeedsOperator(why) = &error
+            {
                 self.last_reason.set(Some(why.clone()));
             }
             reported = Some(error);

@@ -4,6 +4,10 @@
 //! the lines and advances the key only if the key still has the expected value. After any failure, the spool reads the
 //! key again. A batch with an unknown outcome is therefore safe to retry, because only one of two batches from the same
 //! position can succeed.
+//!
+//! Every batch is *paced*: the cluster refuses it while a sink is far behind, or a restore is running. Before a restore
+//! begins, the new cluster is empty and would accept anything. So if the spool finds another cluster than before, and no
+//! position key in it, its batches also require a pacing cursor.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,17 +15,17 @@ use std::time::Duration;
 
 use quorate_admin::json::{BytesField, to_json};
 use quorate_client::router::command::{
-    Compare, Operation, Publish, Put, Range, Relation, Target, Txn,
+    Compare, Holdup, Operation, Pace, Publish, Put, Range, Relation, Target, Txn,
 };
 use quorate_client::router::{ChangeOptions, Refused, Router};
 use quorate_client::{Client, Error, Revision, Value, device_time};
+use quorate_protocol::ids::ClusterId;
 use serde::Serialize;
 
 use super::shared::Shared;
 use crate::files::{self, Identity, REFUSED};
 use crate::queue::Line;
 use crate::segment::Mark;
-use quorate_cli_common::connect;
 use quorate_cli_common::data::time::utc_micros;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::print_message;
@@ -34,6 +38,8 @@ const BATCH_LINES_MAX: usize = 1_024;
 pub(super) enum PublishError {
     /// The cluster did not respond. The step can be retried.
     Retryable(String),
+    /// The cluster wants the spool to keep its lines for now. The step can be retried.
+    Held(String),
     /// The cluster refused. A retry can succeed once an operator has fixed the cause.
     NeedsOperator(String),
     /// The spool cannot continue.
@@ -87,8 +93,10 @@ pub(super) struct Publisher {
     shared: Arc<Shared>,
     identity: Identity,
     position_key: String,
-    cluster: connect::ClusterTarget,
     client: Router,
+    /// The cluster in the file `cluster`.
+    home: Option<ClusterId>,
+    pace: Pace,
     timeout: Duration,
     /// The condition that the position key is unchanged since it was last seen. `None` means that the key must be read.
     expected: Option<Target>,
@@ -115,21 +123,22 @@ impl Publisher {
         shared: Arc<Shared>,
         identity: Identity,
         position_key: String,
-        cluster: connect::ClusterTarget,
+        client: Router,
         timeout: Duration,
-    ) -> Result<Self, Failure> {
-        Ok(Self {
-            client: cluster.client_of(&cluster.addresses)?,
+    ) -> Self {
+        Self {
+            client,
+            home: files::read_cluster(&shared.dir),
+            pace: Pace::Paced,
             shared,
             identity,
             position_key,
-            cluster,
             timeout,
             expected: None,
             batch_lines: BATCH_LINES_MAX,
             refused: 0,
             warned_at: 0,
-        })
+        }
     }
 
     /// Publishes one batch, or only reads the position key if no lines are waiting. Success shows that the cluster
@@ -173,9 +182,11 @@ impl Publisher {
                 sent = self.send(expected, &[], last.place.mark).await;
             }
         }
+        let sent = sent.map_err(|error| self.explain(error));
         let Some(position) = sent? else { return Ok(()) };
         let place = last.place;
         self.shared.with(move |queue| queue.finish(place)).await?;
+        self.settle().await;
         self.expected = Some(Target::Value(position));
         let Some(why) = refusal else {
             self.batch_lines = (self.batch_lines * 2).min(BATCH_LINES_MAX);
@@ -220,7 +231,46 @@ impl Publisher {
             otherwise: Vec::new(),
         };
         let options = ChangeOptions::default().timeout(self.timeout);
-        Ok(self.client.txn_with(txn, options).await?.result.succeeded.then_some(position))
+        Ok(self
+            .client
+            .paced(self.pace)
+            .txn_with(txn, options)
+            .await?
+            .result
+            .succeeded
+            .then_some(position))
+    }
+
+    fn explain(&self, error: Error) -> PublishError {
+        match error {
+            Error::Refused(Refused::Paced(Holdup::NoCursor)) => PublishError::Held(format!(
+                "this is a new cluster, which may not have been restored yet; the spool continues \
+                 after `quorate restore`, once a sink paces its key, or after `quorate write {} ''`",
+                self.position_key
+            )),
+            // Omit the cursor's name, so that several sinks that take turns cause only one message.
+            Error::Refused(Refused::Paced(Holdup::Reader(_))) => {
+                PublishError::Held("a sink is catching up; see `quorate cursor list`".to_owned())
+            }
+            Error::Refused(Refused::Paced(why)) => PublishError::Held(why.to_string()),
+            error => error.into(),
+        }
+    }
+
+    /// Records that the spool now belongs to the cluster that it has reached.
+    async fn settle(&mut self) {
+        self.pace = Pace::Paced;
+        let reached = self.reached();
+        if self.home != Some(reached) {
+            let dir = self.shared.dir.clone();
+            // After a failure, try again next time. A full disk must not stop the publishing that frees it.
+            let written = self.shared.with(move |_| files::write_cluster(&dir, reached)).await;
+            self.home = written.map_or(self.home, |()| Some(reached));
+        }
+    }
+
+    fn reached(&self) -> ClusterId {
+        self.client.connection().links().cluster()
     }
 
     async fn keep_refused(&mut self, line: &Line, why: &str) -> Result<(), Failure> {
@@ -238,9 +288,16 @@ impl Publisher {
     /// Reads the position key, and marks the lines that it covers as published. Returns the condition that the key is
     /// unchanged.
     async fn read_position(&mut self) -> Result<Target, PublishError> {
-        let Some(value) = self.read_key().await? else {
-            self.follow(0, Mark::default().sum).await?;
+        let found = self.read_key().await?;
+        if found.is_none() && self.home.is_some_and(|home| home != self.reached()) {
+            self.pace = Pace::NeedsCursor;
             return Ok(Target::Created(Revision(0)));
+        }
+        self.settle().await;
+        // An operator writes an empty position to let the spool continue in a new cluster.
+        let Some(value) = found.clone().filter(|value| !value.is_empty()) else {
+            self.follow(0, Mark::default().sum).await?;
+            return Ok(found.map_or(Target::Created(Revision(0)), Target::Value));
         };
         match PublishedPosition::parse(&value) {
             Some(position) if position.id == self.identity.id => {
@@ -262,7 +319,7 @@ impl Publisher {
             // id, and a client only ever connects to the first cluster that it reached. Keep the old client until the
             // new client gets a response, because the old client knows more addresses.
             Err(error @ Error::Unavailable { .. }) => {
-                let client = self.cluster.client_of(&self.cluster.addresses)?;
+                let client = Router::new(self.client.connection().reopen());
                 let value = read(&client).await.map_err(|_| error)?;
                 self.client = client;
                 Ok(value)
