@@ -22,4 +22,4 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The database of the sink at {{ $labels.instance }} has lost changes."
-          action: "The table `gaps` lists the lost revisions. To prevent further gaps, add --fill-from or raise the setting history_bytes."
+          action: "The table `gaps` lists the lost revisions. The sink fills them if a database in --fill-from has them. To prevent further gaps, raise the setting history_bytes."

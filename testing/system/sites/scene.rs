@@ -75,11 +75,14 @@ fn three_sites_have_each_reading_once_whatever_is_killed() {
         scene.take_away(site);
         scene.kill_at_random();
         scene.push_out_of_history();
-        let fills = scene.sinks[site].log().matches("filling a gap").count();
+        let gaps = scene.sinks[site].log().matches("recorded a gap").count();
         scene.away = None;
         scene.kill_at_random();
         scene.settle();
-        assert!(scene.sinks[site].log().matches("filling a gap").count() > fills);
+        assert!(scene.sinks[site].log().matches("recorded a gap").count() > gaps);
+        wait_until("the gaps are filled", || {
+            scene.databases.iter().all(|database| database.query("SELECT * FROM gaps").is_empty())
+        });
         scene.check();
         eprintln!("act {act}: all sites have all {} readings", scene.readings.len());
     }
@@ -142,6 +145,9 @@ impl Scene {
         self.settle();
         self.write_some();
         self.kill(Victim::Sink(site));
+        // Save the minute for which the device would wait for this sink. The next sink turns pacing on again.
+        let cursor = self.databases[site].query("SELECT cursor FROM sink");
+        self.fleet.run_ok(&["cursor", "pace", &cursor, "--off"]);
         self.kill(Victim::Database(site));
         self.kill(Victim::Machine(site));
         self.away = Some(site);
@@ -203,7 +209,6 @@ impl Scene {
             ),
         ];
         for (site, database) in self.databases.iter().enumerate() {
-            assert_eq!(database.query("SELECT * FROM gaps"), "", "site {site}");
             for sql in &queries {
                 let found = database.query(sql);
                 let found: Vec<_> = found.lines().collect();

@@ -1,4 +1,5 @@
-//! The sink's tables. All rows are written through an [`Advance`], which moves the position in the same transaction.
+//! The sink's tables. All changes from the cluster are written through an [`Advance`], which moves the position in the
+//! same transaction.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use quorate_protocol::time::Timestamp;
 use tokio_postgres::{Client, GenericClient, Transaction};
 
 use crate::error::Fault;
+use crate::gap::Gap;
 use crate::position::{SinkPosition, Tail};
 use crate::row::{self, ROWS_MAX, Row, UNNEST};
 
@@ -101,6 +103,18 @@ pub(crate) async fn count_losses(client: &Client) -> Result<u64, Fault> {
     Ok(client.query_one(sql, &[]).await?.try_get::<_, i64>(0)?.cast_unsigned())
 }
 
+/// Returns whether the database has followed `cluster` in the history of `position`.
+pub(crate) async fn has_history(
+    client: &Client,
+    cluster: ClusterId,
+    position: SinkPosition,
+) -> Result<bool, Fault> {
+    let sql =
+        "SELECT cluster = $1::text::uuid FROM changes WHERE history = $2 ORDER BY revision LIMIT 1";
+    let row = client.query_opt(sql, &[&cluster.to_string(), &position.to_sql().0]).await?;
+    Ok(row.map_or(Ok(false), |row| row.try_get(0))?)
+}
+
 /// Returns the tail of the database's history as of `position`.
 pub(crate) async fn tail(client: &Client, position: SinkPosition) -> Result<Tail, Fault> {
     // Use a single statement, because another sink can concurrently prune rows and record them as a gap.
@@ -153,7 +167,7 @@ pub(crate) async fn prune(client: &mut Client, keep: Duration) -> Result<u64, Fa
 /// The statements are planned afresh each time. A cached plan made while the tables were empty would scan them
 /// sequentially.
 pub(crate) struct Advance<'a> {
-    pub(crate) transaction: Transaction<'a>,
+    transaction: Transaction<'a>,
     from: SinkPosition,
     to: SinkPosition,
 }
@@ -215,29 +229,14 @@ impl<'a> Advance<'a> {
         Ok(())
     }
 
-    /// Empties the table `current`. Uses `DELETE`, because `TRUNCATE` would block readers, and would make the table
-    /// appear empty to another sink that is copying from an older snapshot.
+    /// Empties the table `current`. Uses `DELETE`, because `TRUNCATE` would block readers.
     pub(crate) async fn clear_current(&self) -> Result<(), Fault> {
         Ok(self.transaction.batch_execute("DELETE FROM current").await?)
     }
 
-    /// Records that `changes` may be missing rows between two positions. The reason is derived from the positions.
-    pub(crate) async fn add_gap(
-        &self,
-        after: SinkPosition,
-        last: SinkPosition,
-    ) -> Result<(), Fault> {
-        assert!(self.from <= after && last <= self.to, "a gap lies within the advance");
-        let reason = match after {
-            SinkPosition::START => "start",
-            _ if after.history != last.history => "new history",
-            _ => "lost",
-        };
-        let sql = "INSERT INTO gaps VALUES ($1, $2, $3, $4, $5)";
-        let after = after.to_sql();
-        let last = last.to_sql();
-        self.transaction.execute(sql, &[&after.0, &after.1, &last.0, &last.1, &reason]).await?;
-        Ok(())
+    /// Records that `changes` may lack rows between the old and the new position.
+    pub(crate) async fn add_gap(&self) -> Result<(), Fault> {
+        Gap { after: self.from, last: self.to }.insert(&self.transaction).await
     }
 
     pub(crate) async fn commit(self) -> Result<(), Fault> {

@@ -29,7 +29,7 @@ pub(crate) enum Fault {
     DatabaseRefuses(String),
     DiskFull(String),
     ClusterAway(String),
-    /// A sibling database is unreadable, and it might hold the changes that are missing from this database.
+    /// A sibling database cannot be used at the moment.
     SiblingAway(String),
     /// The cluster no longer has the next changes, or has a different history.
     Overtaken,

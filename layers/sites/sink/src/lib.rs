@@ -5,9 +5,9 @@
 //! that the position has not changed since it was read. After any error, the sink reads the position again. Nothing is
 //! therefore written twice or skipped, whichever process dies, and it is safe to run two sinks on one database.
 //!
-//! If the cluster no longer has the changes after the position, the sink copies them from a sibling database. Changes
-//! that no sibling has are recorded as a gap, in the same transaction that stores the keys as they were at the end of
-//! the gap.
+//! If the cluster no longer has the changes after the position, the sink records a gap, in the same transaction that
+//! stores the keys as they were at the end of the gap. It then fills the gap from sibling databases, as far as they have
+//! the changes.
 //!
 //! A cluster whose disks were rolled back reuses revisions. After each pause, the sink therefore compares its last
 //! changes with the cluster's, and stops if they differ. An operator may then *adopt* that cluster, or a different one,
@@ -19,8 +19,8 @@
 //! * `report`, `metrics`: log messages and metrics.
 //! * `source`: reads the cluster.
 //! * `cursor`: keeps the cluster from compacting unread changes.
-//! * `sibling`: fills a gap from another database.
-//! * `database`: all writes. `schema.sql` defines the tables.
+//! * `sibling`: fills gaps from other databases.
+//! * `database`, `gap`: the sink's own tables. `schema.sql` defines the tables.
 //! * `row`: converts changes to rows.
 //! * `payload`: decides which values PostgreSQL accepts as text or JSON.
 //! * `target`: URLs and connections, with their credentials in `password` and `tls`, and their timeout in `timeout`.
@@ -37,6 +37,7 @@ mod source;
 mod cursor;
 mod sibling;
 mod database;
+mod gap;
 mod row;
 mod payload;
 mod target;

@@ -55,9 +55,9 @@ impl Report {
         match fault {
             Fault::DatabaseAway(why) => warn!("waiting for the database: {why}"),
             Fault::ClusterAway(why) => warn!("waiting for the cluster: {why}"),
-            Fault::SiblingAway(why) => warn!(
-                "waiting to fill a gap from {why}; to accept the gap, start without this --fill-from"
-            ),
+            Fault::SiblingAway(why) => {
+                warn!("a new database needs an answer from a sibling; waiting for {why}")
+            }
             Fault::DatabaseRefuses(why) | Fault::DiskFull(why) => {
                 error!(
                     "the database returned an error: {why}. The sink will retry, and skips no \

@@ -1,197 +1,234 @@
-//! Fills a gap from a sibling: the database of another sink with the same cluster and prefix.
+//! Fills gaps from siblings: the databases of other sinks with the same cluster and prefix.
 //!
-//! The copy reads one snapshot of the sibling, and writes in one transaction everything that the sibling has beyond our
-//! position: its changes, its gaps, its `current` table and its position.
+//! The sink records a gap at once, and continues to follow the cluster. Beside that, it asks every sibling in each
+//! *round* for every part of its gaps. One transaction copies a part and shrinks the gap, so a fill can be interrupted at
+//! any time. A sibling that is unreachable or behind is asked again in the next round.
 
 use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{SinkExt as _, TryStreamExt as _};
 use quorate_protocol::ids::ClusterId;
-use tokio_postgres::Client;
+use tokio::time::sleep;
+use tokio_postgres::{Client, Transaction};
+use tracing::{info, warn};
 
-use crate::database::{Advance, Stored};
+use crate::database::{self, Stored};
 use crate::error::{Error, Fault};
+use crate::gap::Gap;
+use crate::metrics::Metrics;
 use crate::position::SinkPosition;
-use crate::source::SourceCluster;
-use crate::target::{Connection, DatabaseTarget};
+use crate::target::DatabaseTarget;
 use crate::timeout::DatabaseTimeout;
 
 /// The columns to copy. They are listed explicitly, because users can add their own columns to the tables.
-const CHANGES: &str = "cluster, history, revision, ordinal, time, author, kind, key, key_text, value, \
+const COLUMNS: &str = "cluster, history, revision, ordinal, time, author, kind, key, key_text, value, \
     value_text, value_json, headers, device_time";
-const CURRENT: &str =
-    "key_hash, revision, time, key, key_text, value, value_text, value_json, headers, device_time";
 
-/// A query for whether a sibling's sink appears to be running. If so, that sink may have read changes that it has not
-/// committed yet.
-const IS_ACTIVE: &str =
-    "SELECT updated BETWEEN now() - interval '20 seconds' AND clock_timestamp() FROM sink";
+/// The approximate maximum number of changes that one transaction copies.
+const PART_ROWS: u32 = 100_000;
 
-/// A snapshot of a sibling database whose position is ahead of this database's position.
-pub(crate) struct Sibling<'a> {
-    pub(crate) target: &'a DatabaseTarget,
-    connection: Connection,
+/// The pause between two rounds. It doubles after each round.
+const PAUSE_MIN: Duration = Duration::from_millis(500);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+
+/// A query for a value that differs between any two sets of tables, even if one is a copy of the other.
+const IDENTITY: &str = "SELECT concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()), \
+    current_database(), 'sink'::regclass::oid)";
+
+/// A sink's siblings.
+pub(crate) struct Siblings {
+    ours: DatabaseTarget,
+    /// Each sibling, with the problem that was last logged for it.
+    all: Vec<(DatabaseTarget, Option<String>)>,
     timeout: DatabaseTimeout,
-    cluster: ClusterId,
-    position: SinkPosition,
-    /// The sibling's gaps after our position.
-    gaps: Vec<(SinkPosition, SinkPosition)>,
+    metrics: Arc<Metrics>,
 }
 
-/// Chooses the sibling to copy from. Returns `None` if no sibling is ahead of us.
-///
-/// Fails if a sibling that might close the gap is unreadable. Waiting for that sibling is better than recording the
-/// gap, because a recorded gap is permanent.
-pub(crate) async fn choose<'a>(
-    targets: &'a [DatabaseTarget],
-    ours: &Stored,
-    source: &SourceCluster,
-    timeout: DatabaseTimeout,
-) -> Result<Option<Sibling<'a>>, Fault> {
-    let mut ahead = Vec::new();
-    let mut away = None;
-    for target in targets {
-        let opened = timeout.wait(Sibling::open(target, ours, source, timeout)).await;
-        match opened.map_err(|fault| blame(target, fault)) {
-            Ok(sibling) => ahead.extend(sibling),
-            Err(fault @ Fault::Fatal(_)) => return Err(fault),
-            Err(fault) => away = Some(fault),
-        }
-    }
-    let best = ahead.into_iter().min_by_key(|it| (it.missing(), std::cmp::Reverse(it.position)));
-    match away {
-        Some(fault) if best.as_ref().is_none_or(|best| !best.gaps.is_empty()) => Err(fault),
-        _ => Ok(best),
-    }
-}
-
-impl<'a> Sibling<'a> {
-    async fn open(
-        target: &'a DatabaseTarget,
-        ours: &Stored,
-        source: &SourceCluster,
+impl Siblings {
+    pub(crate) fn new(
+        ours: DatabaseTarget,
+        targets: &[DatabaseTarget],
         timeout: DatabaseTimeout,
-    ) -> Result<Option<Self>, Fault> {
-        let connection = target.connect(timeout).await?;
-        let client = &connection.client;
-        // The transaction ends with the connection.
-        client.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY").await?;
-        let Some(stored) = Stored::read(client).await? else {
-            tracing::warn!(sibling = %target, "the --fill-from database has no sink tables, or \
-                this role cannot see them");
-            return Ok(None);
-        };
-        stored.check_prefix(&ours.prefix)?;
-        // Skip this sink's own database. It can appear in the list, because all sites can share one list of siblings.
-        if stored.cursor == ours.cursor {
-            return Ok(None);
-        }
-        if !has_comparable_positions(&stored, ours, source)? {
-            tracing::warn!(sibling = %target, "cannot fill gaps from this database: its sink was \
-                not started with the same --adopt-cluster");
-            return Ok(None);
-        }
-        if stored.position <= ours.position {
-            let has_begun = stored.position != SinkPosition::START;
-            let may_follow = has_begun && source.has_history_of(stored.position);
-            if may_follow && client.query_one(IS_ACTIVE, &[]).await?.try_get(0)? {
-                return Err(Fault::DatabaseAway(
-                    "its sink has not reached that revision yet".to_owned(),
-                ));
+        metrics: Arc<Metrics>,
+    ) -> Self {
+        let all = targets.iter().map(|target| (target.clone(), None)).collect();
+        Self { ours, all, timeout, metrics }
+    }
+
+    /// Returns the number of clusters that the siblings have adopted. A new database starts with that number, so that
+    /// its positions are comparable with theirs. Fails if no sibling can tell, and one of them is unreadable.
+    pub(crate) async fn adoptions(&self, ours: &Stored, cluster: ClusterId) -> Result<u64, Fault> {
+        let mut outcome = Ok(0);
+        for (target, _) in &self.all {
+            let read = async {
+                let connection = target.connect(self.timeout).await?;
+                let theirs = self.timeout.wait(Stored::read(&connection.client)).await?;
+                theirs.as_ref().map_or(Ok(()), |theirs| theirs.check_prefix(&ours.prefix))?;
+                Ok(theirs.filter(|theirs| theirs.position != SinkPosition::START))
+            };
+            match read.await {
+                Ok(None) => {}
+                Ok(Some(theirs)) if theirs.cluster == cluster => {
+                    return Ok(theirs.position.adoptions());
+                }
+                Ok(Some(theirs)) => {
+                    let why = format!(
+                        "it stores the history of cluster {}, but this is cluster {cluster}; if this \
+                         cluster has replaced the old one, first start that database's own sink with \
+                         --adopt-cluster {cluster}. Otherwise remove this --fill-from",
+                        theirs.cluster
+                    );
+                    outcome = Err(blame(target, Fault::Mismatch(why)));
+                }
+                Err(fault) => outcome = Err(blame(target, fault)),
             }
-            return Ok(None);
         }
-        let sql = "SELECT after_history, after_revision, history, revision FROM gaps
-            WHERE (history, revision) > ($1, $2) ORDER BY 3, 4";
-        let (history, revision) = ours.position.to_sql();
-        let mut gaps = Vec::new();
-        for row in client.query(sql, &[&history, &revision]).await? {
-            let after = SinkPosition::from_sql(row.try_get(0)?, row.try_get(1)?);
-            gaps.push((
-                after.max(ours.position),
-                SinkPosition::from_sql(row.try_get(2)?, row.try_get(3)?),
-            ));
+        outcome
+    }
+
+    /// Runs rounds until one fails.
+    pub(crate) async fn keep_filling(&mut self) -> Fault {
+        let mut pause = PAUSE_MIN;
+        while !self.all.is_empty() {
+            if let Err(fault) = self.fill().await {
+                return fault;
+            }
+            sleep(pause).await;
+            pause = PAUSE_MAX.min(pause * 2);
         }
-        let Stored { cluster, position, .. } = stored;
-        Ok(Some(Self { target, connection, timeout, cluster, position, gaps }))
+        std::future::pending().await
     }
 
-    /// Returns the approximate number of revisions in the sibling's gaps.
-    fn missing(&self) -> u64 {
-        self.gaps.iter().map(|(after, last)| last.revision.0.abs_diff(after.revision.0)).sum()
-    }
-
-    pub(crate) fn gaps(&self) -> usize {
-        self.gaps.len()
-    }
-
-    /// Moves our database from `after` to the sibling's position. Returns how many changes were copied.
-    pub(crate) async fn copy_to(
-        &self,
-        ours: &mut Client,
-        after: SinkPosition,
-    ) -> Result<u64, Fault> {
-        let advance = self.timeout.wait(Advance::begin(ours, after, self.position)).await?;
-        let (history, revision) = after.to_sql();
-        let newer = format!("(history, revision) > ({history}, {revision}) ORDER BY 2, 3, 4");
-        let copied = self.copy(&advance, ("changes", CHANGES), &newer).await?;
-        self.timeout.wait(advance.clear_current()).await?;
-        self.copy(&advance, ("current", CURRENT), "true").await?;
-        for (after, last) in &self.gaps {
-            self.timeout.wait(advance.add_gap(*after, *last)).await?;
+    /// Runs one round. It contacts every sibling even if there is no gap, so that a wrong URL or password shows before
+    /// the sibling is needed. Fails only if a sibling can never be used. Other problems are logged.
+    pub(crate) async fn fill(&mut self) -> Result<(), Fault> {
+        for at in 0..self.all.len() {
+            let outcome = self.fill_from(&self.all[at].0).await;
+            let (target, logged) = &mut self.all[at];
+            let problem = match outcome.map_err(|fault| blame(target, fault)) {
+                Err(fault @ Fault::Fatal(_)) => return Err(fault),
+                Err(Fault::SiblingAway(why)) => Some(why),
+                _ => None,
+            };
+            if let Some(why) = problem.as_ref().filter(|_| problem != *logged) {
+                warn!("problem with the sibling {why}; the sink continues, and will try it again");
+            }
+            *logged = problem;
         }
-        self.timeout.wait(advance.set_cluster(self.cluster)).await?;
-        self.timeout.wait(advance.commit()).await?;
-        Ok(copied)
+        // Count the gaps only now, so that one that a sibling fills at once raises no alert.
+        let count = async {
+            let connection = self.ours.connect(self.timeout).await?;
+            self.timeout.wait(database::count_losses(&connection.client)).await
+        };
+        if let Ok(losses) = count.await {
+            self.metrics.gaps.store(losses, Relaxed);
+        }
+        Ok(())
     }
 
-    /// Streams rows from the sibling's table into ours.
-    async fn copy(
-        &self,
-        advance: &Advance<'_>,
-        (table, columns): (&str, &str),
-        condition: &str,
-    ) -> Result<u64, Fault> {
-        let theirs = |fault| blame(self.target, fault);
+    /// Copies all parts of our gaps that one sibling has.
+    async fn fill_from(&self, target: &DatabaseTarget) -> Result<(), Fault> {
         let timeout = self.timeout;
-        let sql = format!(
-            "COPY (SELECT {columns} FROM {table} WHERE {condition}) TO STDOUT (FORMAT binary)"
-        );
-        let mut reading =
-            pin!(timeout.wait(self.connection.client.copy_out(&sql)).await.map_err(theirs)?);
-        let sql = format!("COPY {table} ({columns}) FROM STDIN (FORMAT binary)");
-        let mut writing = pin!(timeout.wait(advance.transaction.copy_in::<_, Bytes>(&sql)).await?);
-        while let Some(bytes) = timeout.wait(reading.try_next()).await.map_err(theirs)? {
-            timeout.wait(writing.feed(bytes)).await?;
+        let sibling = target.connect(timeout).await?;
+        let theirs = &sibling.client;
+        let mut own = self.ours.connect(timeout).await?;
+        // Read one snapshot of the sibling. The transaction ends with the connection.
+        timeout
+            .wait(theirs.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"))
+            .await?;
+        let (position, is_copy) = timeout.wait(compare(&own.client, theirs)).await?;
+        let their_gaps = timeout.wait(Gap::read(theirs, "true")).await?;
+        loop {
+            let gaps = timeout.wait(Gap::read(&own.client, "reason <> 'keep'")).await?;
+            let part_of = |gap: Gap| Some((gap, gap.first_part_in(position, &their_gaps)?));
+            let Some((gap, part)) = gaps.into_iter().find_map(part_of) else { break };
+            let part = timeout.wait(shorten(part, theirs)).await?;
+            let transaction = timeout.wait(own.client.transaction()).await?;
+            timeout.wait(gap.delete(&transaction)).await?;
+            let changes = copy(part, theirs, &transaction, timeout).await?;
+            for rest in [Gap { last: part.after, ..gap }, Gap { after: part.last, ..gap }] {
+                timeout.wait(rest.insert(&transaction)).await?;
+            }
+            timeout.wait(transaction.commit()).await?;
+            self.metrics.filled.fetch_add(changes, Relaxed);
+            let (after, last) = (part.after.revision.0, part.last.revision.0);
+            info!(from = %target, changes, after, last, "filled a gap, or a part of one");
         }
-        timeout.wait(writing.finish()).await
+        match is_copy {
+            true => Err(Fault::DatabaseRefuses(
+                "it has the same cursor as this database, so the cluster keeps the changes for only \
+                 one of them. Stop the sink of the copy, and run UPDATE sink SET cursor = \
+                 'sink.NEW-NAME' in its database"
+                    .to_owned(),
+            )),
+            false => Ok(()),
+        }
     }
 }
 
-/// Returns whether a sibling's positions are comparable with this database's positions. During the adoption of a
-/// cluster, the sibling is allowed to follow either the old cluster or the new one.
-fn has_comparable_positions(
-    theirs: &Stored,
-    ours: &Stored,
-    source: &SourceCluster,
-) -> Result<bool, Fault> {
-    let adoptions = theirs.position.adoptions();
-    if theirs.cluster == source.cluster {
-        Ok(adoptions == source.adoptions || ours.position == SinkPosition::START)
-    } else if theirs.cluster == ours.cluster {
-        Ok(adoptions == ours.position.adoptions())
-    } else {
-        let (old, new) = (theirs.cluster, source.cluster);
-        Err(Fault::Mismatch(format!(
-            "it stores the history of cluster {old}, but this is cluster {new}; if this cluster \
-             has replaced the old one, first start that database's own sink with --adopt-cluster \
-             {new}. Otherwise remove this --fill-from"
-        )))
+/// Checks that a position means the same in both databases. Returns the sibling's position, and whether one database is
+/// a copy of the other that still shares its cursor. Our own database is a valid sibling with nothing to offer, so all
+/// sites can use one list.
+async fn compare(own: &Client, sibling: &Client) -> Result<(SinkPosition, bool), Fault> {
+    let unusable = |why: &str| Fault::DatabaseRefuses(why.to_owned());
+    let ours = Stored::read(own).await?.ok_or(Fault::Raced)?;
+    let theirs = Stored::read(sibling).await?;
+    let theirs =
+        theirs.ok_or_else(|| unusable("it has no sink tables, or this role cannot see them"))?;
+    theirs.check_prefix(&ours.prefix)?;
+    let is_comparable = match theirs.cluster == ours.cluster {
+        true => theirs.position.adoptions() == ours.position.adoptions(),
+        // A sibling that has not adopted our cluster yet still has changes of the previous one.
+        false => database::has_history(own, theirs.cluster, theirs.position).await?,
+    };
+    if !is_comparable && theirs.position != SinkPosition::START {
+        return Err(unusable(
+            "it follows another cluster, or its sink was not started with the same --adopt-cluster",
+        ));
     }
+    let is_copy = theirs.cursor == ours.cursor && identity(own).await? != identity(sibling).await?;
+    Ok((theirs.position, is_copy))
 }
 
-/// Attributes a fault to a sibling rather than to our own database.
+async fn identity(client: &Client) -> Result<String, Fault> {
+    Ok(client.query_one(IDENTITY, &[]).await?.try_get(0)?)
+}
+
+/// Ends a part after about [`PART_ROWS`] changes, at the end of a revision.
+async fn shorten(part: Gap, sibling: &Client) -> Result<Gap, Fault> {
+    let sql = format!(
+        "SELECT history, revision FROM changes WHERE {} ORDER BY 1, 2 OFFSET {PART_ROWS} LIMIT 1",
+        part.condition()
+    );
+    let Some(row) = sibling.query_opt(&sql, &[]).await? else { return Ok(part) };
+    Ok(Gap { last: SinkPosition::from_sql(row.try_get(0)?, row.try_get(1)?), ..part })
+}
+
+/// Streams the changes of a part from the sibling into our table. Returns their number.
+async fn copy(
+    part: Gap,
+    sibling: &Client,
+    ours: &Transaction<'_>,
+    timeout: DatabaseTimeout,
+) -> Result<u64, Fault> {
+    let sql = format!(
+        "COPY (SELECT {COLUMNS} FROM changes WHERE {} ORDER BY 2, 3, 4) TO STDOUT (FORMAT binary)",
+        part.condition()
+    );
+    let mut reading = pin!(timeout.wait(sibling.copy_out(&sql)).await?);
+    let sql = format!("COPY changes ({COLUMNS}) FROM STDIN (FORMAT binary)");
+    let mut writing = pin!(timeout.wait(ours.copy_in::<_, Bytes>(&sql)).await?);
+    while let Some(bytes) = timeout.wait(reading.try_next()).await? {
+        timeout.wait(writing.feed(bytes)).await?;
+    }
+    timeout.wait(writing.finish()).await
+}
+
+/// Attributes a fault to the work with one sibling.
 fn blame(target: &DatabaseTarget, fault: Fault) -> Fault {
     match fault {
         Fault::DatabaseAway(why) | Fault::DatabaseRefuses(why) | Fault::DiskFull(why) => {

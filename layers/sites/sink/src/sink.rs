@@ -1,5 +1,5 @@
-//! The sink's main loop: read the position, close a gap if there is one, follow the cluster, and start over after any
-//! error.
+//! The sink's main loop: read the position, record a gap if there is one, follow the cluster while siblings fill the
+//! gaps, and start over after any error.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -20,7 +20,7 @@ use crate::metrics::Metrics;
 use crate::position::{SinkPosition, Tail};
 use crate::report::Report;
 use crate::row::Row;
-use crate::sibling;
+use crate::sibling::Siblings;
 use crate::source::{self, Batch, SourceCluster};
 use crate::target::{Connection, DatabaseTarget};
 use crate::timeout::DatabaseTimeout;
@@ -104,8 +104,11 @@ impl Sink {
     /// # Errors
     /// Fails on an error that retrying cannot fix.
     pub async fn run(&mut self) -> Result<(), Error> {
+        let Config { database, siblings, .. } = &self.config;
+        let mut siblings =
+            Siblings::new(database.clone(), siblings, self.timeout(), self.metrics());
         loop {
-            let Err(fault) = self.attempt().await else { return Ok(()) };
+            let Err(fault) = self.attempt(&mut siblings).await else { return Ok(()) };
             let database = &self.config.database;
             match fault {
                 Fault::Mismatch(why) => {
@@ -151,7 +154,7 @@ impl Sink {
         }
     }
 
-    async fn attempt(&mut self) -> Result<(), Fault> {
+    async fn attempt(&mut self, siblings: &mut Siblings) -> Result<(), Fault> {
         let timeout = self.timeout();
         let mut connection = self.config.database.connect(timeout).await?;
         self.client = source::owner(&self.cluster, &self.config.prefix).await?;
@@ -167,7 +170,10 @@ impl Sink {
                 continue;
             };
             stored.check_prefix(&self.config.prefix)?;
-            source.adoptions = stored.position.adoptions();
+            source.adoptions = match stored.position {
+                SinkPosition::START => siblings.adoptions(&stored, source.cluster).await?,
+                position => position.adoptions(),
+            };
             let tail = timeout.wait(database::tail(&connection.client, stored.position)).await?;
             let mismatch = self.mismatch(&stored, tail, &source).await?;
             if let Some(why) = &mismatch {
@@ -179,13 +185,22 @@ impl Sink {
                     )));
                 }
                 info!(cluster = %source.cluster, "adopting the cluster");
-                source.adoptions += 1;
+                // A database without a position takes its siblings' number, which includes this adoption.
+                source.adoptions += u64::from(stored.position != SinkPosition::START);
             }
             self.begin(&connection, &stored, &source).await?;
             if mismatch.is_none() && source.continues(stored.position) {
-                return self.follow(connection, tail, (stored.position, &source)).await;
+                let following = (stored.position, &source);
+                if self.config.once {
+                    siblings.fill().await?;
+                    return self.follow(connection, tail, following).await;
+                }
+                return tokio::select! {
+                    ended = self.follow(connection, tail, following) => ended,
+                    fault = siblings.keep_filling() => Err(fault),
+                };
             }
-            self.close_gap(&mut connection, &stored, &source).await?;
+            self.skip_gap(&mut connection, &stored, &source).await?;
         }
     }
 
@@ -238,7 +253,10 @@ impl Sink {
         let position = stored.position;
         let losses = self.timeout().wait(database::count_losses(&connection.client)).await?;
         let metrics = &self.report.metrics;
-        metrics.gaps.store(losses, Relaxed);
+        // With siblings, a new gap counts only after they have been asked for it.
+        if !self.has_started || self.config.siblings.is_empty() {
+            metrics.gaps.store(losses, Relaxed);
+        }
         metrics.revision.store(position.revision.0, Relaxed);
         metrics.newest.store(source.newest.0, Relaxed);
         self.has_started = true;
@@ -252,8 +270,8 @@ impl Sink {
         self.move_cursor(needed.max(source.oldest), 0).await
     }
 
-    /// Moves the position towards the changes that the cluster still has.
-    async fn close_gap(
+    /// Records a gap, and moves the position to the changes that the cluster still has.
+    async fn skip_gap(
         &mut self,
         connection: &mut Connection,
         stored: &Stored,
@@ -261,15 +279,6 @@ impl Sink {
     ) -> Result<(), Fault> {
         let after = stored.position;
         let timeout = self.timeout();
-        if let Some(sibling) =
-            sibling::choose(&self.config.siblings, stored, source, timeout).await?
-        {
-            info!(from = %sibling.target, "filling a gap");
-            let changes = sibling.copy_to(&mut connection.client, after).await?;
-            self.report.metrics.filled.fetch_add(changes, Relaxed);
-            info!(changes, gaps_left = sibling.gaps(), "filled");
-            return Ok(());
-        }
         // Starting at the oldest revision loses the least data. However, if the cluster's history is full, that
         // revision is compacted within a second. After repeated failures, start at a later revision.
         let revision = match self.overtaken {
@@ -279,7 +288,7 @@ impl Sink {
         };
         let last = source.position(revision);
         let advance = timeout.wait(Advance::begin(&mut connection.client, after, last)).await?;
-        timeout.wait(advance.add_gap(after, last)).await?;
+        timeout.wait(advance.add_gap()).await?;
         timeout.wait(advance.set_cluster(source.cluster)).await?;
         timeout.wait(advance.clear_current()).await?;
         let all = Get { at: Some(revision), ..Get::of(self.range()) };
@@ -300,8 +309,8 @@ impl Sink {
                 after = after.revision.0,
                 last = revision.0,
                 is_new_history = after.history != last.history,
-                "recorded a gap: the cluster no longer has these changes; see --fill-from and the \
-                 setting history_bytes"
+                "recorded a gap: the cluster no longer has these changes, and only a sibling can \
+                 supply them; see --fill-from and the setting history_bytes"
             );
         }
         Ok(())

@@ -132,7 +132,7 @@ impl SourceCluster {
     /// Returns whether the cluster has all changes after a position.
     pub(crate) fn continues(&self, position: SinkPosition) -> bool {
         match position {
-            SinkPosition::START => self.oldest <= EMPTY,
+            SinkPosition::START => self.oldest <= EMPTY && self.adoptions == 0,
             _ => self.has_history_of(position) && position.revision >= self.oldest,
         }
     }

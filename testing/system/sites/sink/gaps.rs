@@ -1,7 +1,7 @@
 //! Cursors, gaps, siblings, and `--keep`.
 
 use quorate_client::router::command::{Delete, Operation, Range};
-use quorate_harness::{free_address, stdout, wait_until};
+use quorate_harness::{free_address, stderr, stdout, wait_until};
 
 use super::site::{Site, key, put, reading};
 
@@ -37,12 +37,6 @@ fn a_gap_is_filled_from_a_sibling_or_recorded_with_the_current_keys() {
     site.apply([reading("r", 2, "kept")]);
     site.drop_history(missed);
 
-    // If a sibling database was updated recently, its sink may be about to write more.
-    site.postgres.query("UPDATE filled.sink SET updated = now()");
-    let mut sink = site.spawn(&alone, &["--fill-from", &filled]);
-    sink.wait_for_log("has not reached that revision yet");
-    assert_eq!(sink.terminate(), 0);
-
     // The gap, the position and the table `current` are written in one transaction.
     site.postgres.query("ALTER TABLE alone.current ADD CONSTRAINT broken CHECK (false) NOT VALID");
     let state = || (rows(&site, "alone"), site.postgres.query("SELECT * FROM alone.sink"));
@@ -61,12 +55,10 @@ fn a_gap_is_filled_from_a_sibling_or_recorded_with_the_current_keys() {
     site.catch_up(&whole, &[]);
     assert_eq!(gaps(&site, "whole"), "");
 
-    // The sink must wait for an unreachable sibling, because that sibling might have the changes that the reachable
-    // sibling lacks.
+    // An unreachable sibling does not stop the sink. The gap is filled later, when another sibling is available.
     let absent = format!("postgres://postgres@{}/postgres", free_address());
-    let mut sink = site.spawn(&filled, &["--fill-from", &alone, "--fill-from", &absent]);
-    sink.wait_for_log("waiting to fill a gap");
-    assert_eq!(sink.terminate(), 0);
+    site.catch_up(&filled, &["--fill-from", &alone, "--fill-from", &absent]);
+    assert_eq!(gaps(&site, "filled"), "lost");
     let siblings = [&absent, &alone, &whole, &filled].map(|url| ["--fill-from", url]).concat();
     site.catch_up(&filled, &siblings);
     assert_eq!(
@@ -96,7 +88,73 @@ fn deleted_changes_are_a_gap_for_siblings(site: &Site, whole: &str) {
     assert_eq!(site.postgres.query("SELECT count(*) FROM whole.current"), "2");
     assert_eq!(gaps(site, "whole"), "keep");
     site.catch_up(&site.schema("late"), &["--fill-from", whole]);
-    assert_eq!((rows(site, "late"), gaps(site, "late")), (rows(site, "whole"), "start".to_owned()));
+    let late = site.postgres.query("SELECT value_text FROM late.changes ORDER BY revision");
+    assert_eq!((late.as_str(), gaps(site, "late").as_str()), ("kept\nlast", "start"));
+}
+
+/// Writes a value that only the database `present` receives before the cluster drops it.
+fn write_and_drop(site: &Site, value: &str, present: &str) {
+    let revision = site.apply([put(value, value)]);
+    site.catch_up(present, &[]);
+    let kept = site.postgres.try_query_at(present, "SELECT cursor FROM sink").unwrap();
+    for cursor in site.cursors().iter().filter(|it| it["cursor"] != kept) {
+        site.fleet.run_ok(&["cursor", "remove", cursor["cursor"].as_str().unwrap()]);
+    }
+    site.drop_history(revision);
+}
+
+#[test]
+fn a_gap_is_filled_from_all_siblings_even_if_each_has_only_a_part() {
+    let Some(site) = Site::start() else { return };
+    let [first, second, away] = ["first", "second", "away"].map(|it| site.schema(it));
+    [&first, &second, &away].into_iter().for_each(|url| site.catch_up(url, &[]));
+    write_and_drop(&site, "1", &first);
+    site.catch_up(&second, &[]);
+    write_and_drop(&site, "2", &second);
+    site.catch_up(&first, &[]);
+    let values = |schema: &str| {
+        format!("SELECT string_agg(value_text, ' ' ORDER BY revision) FROM {schema}.changes")
+    };
+    assert_eq!(["first", "second"].map(|it| site.postgres.query(&values(it))), ["1", "2"]);
+    let siblings = [&first, &second, &away].map(|url| ["--fill-from", url]).concat();
+    site.catch_up(&away, &siblings);
+    assert_eq!(site.postgres.query(&values("away")), "1 2");
+    assert_eq!(gaps(&site, "away"), "");
+}
+
+#[test]
+fn a_running_sink_reports_an_unusable_sibling_and_fills_an_old_gap_when_it_returns() {
+    let Some(site) = Site::start() else { return };
+    let [whole, away] = ["whole", "away"].map(|it| site.schema(it));
+    [&whole, &away].into_iter().for_each(|url| site.catch_up(url, &[]));
+    write_and_drop(&site, "1", &whole);
+    site.catch_up(&away, &[]);
+    site.postgres.query("ALTER SCHEMA whole RENAME TO hidden");
+    let sink = site.spawn(&away, &["--fill-from", &whole]);
+    sink.wait_for_log("no sink tables");
+    assert_eq!(sink.metric("gaps"), Some(1));
+    site.postgres.query("ALTER SCHEMA hidden RENAME TO whole");
+    wait_until("the gap is filled", || sink.metric("gaps") == Some(0));
+    assert_eq!(rows(&site, "away"), rows(&site, "whole"));
+}
+
+#[test]
+fn a_copy_of_a_database_is_filled_from_its_original_and_warns_of_the_shared_cursor() {
+    let Some(site) = Site::start() else { return };
+    let [original, copy] = ["original", "copied"].map(|it| site.schema(it));
+    [&original, &copy].into_iter().for_each(|url| site.catch_up(url, &[]));
+    site.postgres.query("UPDATE copied.sink SET cursor = (SELECT cursor FROM original.sink)");
+    write_and_drop(&site, "1", &original);
+    let run = |sibling: &str| {
+        stderr(&site.sink(&copy, &["--once", "--fill-from", sibling]).output().unwrap())
+    };
+    let said = run(&original);
+    assert_eq!(
+        (rows(&site, "copied"), gaps(&site, "copied")),
+        (rows(&site, "original"), String::new())
+    );
+    assert!(said.contains("it has the same cursor"), "{said}");
+    assert!(!run(&copy).contains("problem with"));
 }
 
 #[test]
