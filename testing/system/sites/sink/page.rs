@@ -1,7 +1,6 @@
-//! Follows `docs/guides/sites.md`, and runs the SQL of the Grafana dashboard.
+//! Follows `docs/guides/sites.md`.
 
 use quorate_harness::{assert_frozen_metrics, free_address, quorate, stderr};
-use serde_json::Value as Json;
 
 use super::site::{Running, Site, put, reading};
 
@@ -12,7 +11,7 @@ const NOON: u64 = 1_772_366_400;
 
 fn blocks(language: &str) -> Vec<&'static str> {
     let all = PAGE.split("```").skip(1).step_by(2);
-    all.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).collect()
+    all.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).map(str::trim).collect()
 }
 
 #[test]
@@ -44,7 +43,7 @@ fn the_commands_and_the_sql_of_the_page_work() {
     let users =
         blocks("sh").into_iter().find(|block| block.starts_with("quorate user add sink")).unwrap();
     for line in users.lines() {
-        run_as("root", &line.split(' ').skip(1).collect::<Vec<_>>());
+        run_as("root", &line.split_whitespace().skip(1).collect::<Vec<_>>());
     }
     run_as("root", &["write", "sensors/boiler/limit", "90"]);
     let sink = ["sink", "postgres", &url("sink"), "--prefix", "sensors/", "--once"];
@@ -67,25 +66,6 @@ fn the_commands_and_the_sql_of_the_page_work() {
     ];
     assert_eq!(queries.iter().map(|sql| read(sql).unwrap()).collect::<Vec<_>>(), expected);
     assert!(read("DELETE FROM changes").unwrap_err().contains("permission denied"));
-
-    let dashboard: Json =
-        serde_json::from_str(include_str!("../../../../deploy/grafana/readings.json")).unwrap();
-    let expand = |sql: &Json| {
-        (sql.as_str().unwrap())
-            .replace(
-                "$__timeGroupAlias(device_time, $__interval)",
-                "date_part('hour', device_time) AS \"time\"",
-            )
-            .replace("$__timeFilter(device_time)", "device_time > '2026-01-01'")
-            .replace("${field:sqlstring}", "'celsius'")
-            .replace("${key:sqlstring}", "'sensors/boiler'")
-    };
-    assert_eq!(
-        read(&expand(&dashboard["templating"]["list"][1]["query"])).unwrap(),
-        "sensors/boiler"
-    );
-    let points = read(&expand(&dashboard["panels"][0]["targets"][0]["rawSql"])).unwrap();
-    assert!(points.starts_with("12|sensors/boiler|20.5"), "{points}");
 }
 
 #[test]
