@@ -146,6 +146,17 @@ fn the_rest_of_a_line_that_a_stopped_spool_began_to_read_is_not_published() {
 }
 
 #[test]
+fn a_line_that_is_cut_off_when_the_sensor_and_its_spool_are_stopped_is_not_published() {
+    let fleet = Fleet::founded(1);
+    let mut device = Device::start(&fleet, "a", &[]);
+    device.write("99.5\n10");
+    device.wait_for(1, 0);
+    device.signal(Signal::TERM);
+    assert_eq!(device.finish(), 0);
+    assert_eq!(published(&fleet), "99.5\n");
+}
+
+#[test]
 fn a_flipped_byte_in_a_published_line_loses_no_waiting_line() {
     let mut fleet = Fleet::founded(1);
     assert_ends(spool(&fleet, "a", &[], "1\n2\n"), 0, "");

@@ -12,7 +12,8 @@ use std::mem;
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::args::WhenFull;
 use super::shared::{Shared, disk_failure};
@@ -27,6 +28,10 @@ const READ_BYTES_MAX: usize = 64 << 10;
 
 /// The spool warns if the clock is this far behind the time of the last line.
 const CLOCK_BEHIND_US_MAX: u64 = 1_000_000;
+
+/// The time to wait for a signal if the input ends in the middle of a line. A signal for a whole pipeline may end the
+/// writer before the spool notices it.
+const SIGNAL_DELAY: Duration = Duration::from_millis(100);
 
 /// Reads lines into the queue until standard input ends.
 pub(super) fn read(to: &Shared, when_full: WhenFull) -> Result<(), Failure> {
@@ -47,6 +52,10 @@ pub(super) fn read(to: &Shared, when_full: WhenFull) -> Result<(), Failure> {
         let bytes = &buffer[..length];
         let noted = note.set(bytes.last().is_some_and(|last| *last != b'\n'));
         let mut found = if length == 0 { splitter.end() } else { splitter.split(bytes) };
+        if length == 0 && !found.is_empty() && is_stopped_soon(to) {
+            found.clear();
+            to.lock().leave_out("dropped the last line, because the signal may have cut it off");
+        }
         if !found.is_empty() && mem::take(&mut is_cut) {
             found.remove(0);
             to.lock().leave_out(
@@ -62,6 +71,11 @@ pub(super) fn read(to: &Shared, when_full: WhenFull) -> Result<(), Failure> {
             return Ok(());
         }
     }
+}
+
+fn is_stopped_soon(shared: &Shared) -> bool {
+    std::thread::sleep(SIGNAL_DELAY);
+    shared.is_stopping.load(Relaxed)
 }
 
 /// The file `partial`. It needs no sync, because no pipe survives a power failure.

@@ -20,6 +20,7 @@ use std::cell::Cell;
 use std::future::pending;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use rustix::process::Signal;
@@ -79,12 +80,11 @@ async fn run(args: Spool) -> Result<Code, Failure> {
         served: Notify::new(),
         has_input_ended: Cell::new(false),
         input_failure: Cell::new(None),
-        is_stopping: Cell::new(false),
         last_reason: Cell::new(None),
     };
     let stop = async {
         signals.next().await;
-        run.is_stopping.set(true);
+        run.shared.is_stopping.store(true, Relaxed);
         sleep(STOP_GRACE).await;
     };
     let ended = tokio::select! {
@@ -105,8 +105,6 @@ struct SpoolRun {
     served: Notify,
     has_input_ended: Cell<bool>,
     input_failure: Cell<Option<Failure>>,
-    /// Whether a signal has arrived.
-    is_stopping: Cell<bool>,
     /// Why the last step failed, if it did.
     last_reason: Cell<Option<String>>,
 }
@@ -216,7 +214,7 @@ impl SpoolRun {
             print_message(&left);
         }
         match queue.left_out() {
-            count if count == 0 || self.is_stopping.get() => Ok(Code::Done),
+            count if count == 0 || self.shared.is_stopping.load(Relaxed) => Ok(Code::Done),
             count => Err(Failure::refused(format!(
                 "lines skipped: {count}; all other lines were published"
             ))),

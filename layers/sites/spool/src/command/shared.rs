@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -20,11 +21,19 @@ pub(super) struct Shared {
     room: Condvar,
     /// Wakes the publisher: there are new lines, or the input has ended.
     pub(super) news: Notify,
+    /// Whether a signal has arrived.
+    pub(super) is_stopping: AtomicBool,
 }
 
 impl Shared {
     pub(super) fn new(dir: PathBuf, queue: Queue) -> Arc<Self> {
-        Arc::new(Self { dir, queue: Mutex::new(queue), room: Condvar::new(), news: Notify::new() })
+        Arc::new(Self {
+            dir,
+            queue: Mutex::new(queue),
+            room: Condvar::new(),
+            news: Notify::new(),
+            is_stopping: AtomicBool::new(false),
+        })
     }
 
     /// Locks the queue. Blocks while another thread holds it and waits for the disk.
