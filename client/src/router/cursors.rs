@@ -52,8 +52,8 @@ impl<'a> Cursors<'a> {
         Ok(version.is_some_and(|version| version >= 2))
     }
 
-    /// Applies an administrator's change. Check [`can_pace`](Self::can_pace) first, because a coordinator of release 1.0
-    /// cannot decode the request.
+    /// Applies an administrator's change. Check [`can_pace`](Self::can_pace) first, because a coordinator of release
+    /// 1.0 cannot decode the request.
     pub async fn administer(self, change: CursorChange, timeout: Duration) -> Result<(), Error> {
         let options = ChangeOptions::default().timeout(timeout);
         self.0.pinned().command(Command::Cursor(Box::new(change)), options).await.map(drop)

@@ -293,7 +293,8 @@ impl Router {
         if let Some(will) = &will {
             will.content.publish(shared.mirror.prefix(), now, &mut then);
         }
-        // A will from an observer is published together with a marked record. The session then expires in the next step.
+        // A will from an observer is published together with a marked record. The session then expires in the next
+        // step.
         let is_marked = stored.is_from_observer && (will.is_some() || record.will.is_some());
         let has_expired = !is_marked && record.expires_at().is_some_and(|at| at <= now);
         if has_expired && session.subscriptions.len() <= SMALL_SESSION_MAX {

@@ -91,7 +91,8 @@ impl Cursor {
         is_urgent || (!may_stay && Instant::now() >= self.may_move_at)
     }
 
-    /// Makes the cursor a pacing cursor. Only an administrator may do so, and only once the cluster's upgrade is finished.
+    /// Makes the cursor a pacing cursor. Only an administrator may do so, and only once the cluster's upgrade is
+    /// finished.
     async fn pace(&mut self) {
         let cursors = Cursors::new(&self.client);
         let outcome = async {

@@ -6,8 +6,8 @@
 //! therefore written twice or skipped, whichever process dies, and it is safe to run two sinks on one database.
 //!
 //! If the cluster no longer has the changes after the position, the sink records a gap, in the same transaction that
-//! stores the keys as they were at the end of the gap. It then fills the gap from sibling databases, as far as they have
-//! the changes.
+//! stores the keys as they were at the end of the gap. It then fills the gap from sibling databases, as far as they
+//! have the changes.
 //!
 //! A cluster whose disks were rolled back reuses revisions. After each pause, the sink therefore compares its last
 //! changes with the cluster's, and stops if they differ. An operator may then *adopt* that cluster, or a different one,

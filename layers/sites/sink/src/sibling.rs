@@ -1,8 +1,8 @@
 //! Fills gaps from siblings: the databases of other sinks with the same cluster and prefix.
 //!
 //! The sink records a gap at once, and continues to follow the cluster. Beside that, it asks every sibling in each
-//! *round* for every part of its gaps. One transaction copies a part and shrinks the gap, so a fill can be interrupted at
-//! any time. A sibling that is unreachable or behind is asked again in the next round.
+//! *round* for every part of its gaps. One transaction copies a part and shrinks the gap, so a fill can be interrupted
+//! at any time. A sibling that is unreachable or behind is asked again in the next round.
 
 use std::pin::pin;
 use std::sync::Arc;

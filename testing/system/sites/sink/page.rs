@@ -11,7 +11,9 @@ const NOON: u64 = 1_772_366_400;
 
 fn blocks(language: &str) -> Vec<&'static str> {
     let all = PAGE.split("```").skip(1).step_by(2);
-    all.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).map(str::trim).collect()
+    all.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n'))
+        .map(str::trim)
+        .collect()
 }
 
 #[test]

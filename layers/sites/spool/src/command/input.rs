@@ -2,9 +2,9 @@
 //!
 //! All lines from one read share one sync. During the sync, the next lines accumulate in the pipe.
 //!
-//! A read can end in the middle of a line. If the spool then stops while its input stays open, the next spool would take
-//! the rest of that line for a whole one. The file `partial` tells the next spool to drop it. The two parts are not
-//! joined, because the writer may have restarted in between.
+//! A read can end in the middle of a line. If the spool then stops while its input stays open, the next spool would
+//! take the rest of that line for a whole one. The file `partial` tells the next spool to drop it. The two parts are
+//! not joined, because the writer may have restarted in between.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _};

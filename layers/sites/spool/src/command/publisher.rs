@@ -6,8 +6,8 @@
 //! position can succeed.
 //!
 //! Every batch is *paced*: the cluster refuses it while a sink is far behind, or a restore is running. Before a restore
-//! begins, the new cluster is empty and would accept anything. So if the spool finds another cluster than before, and no
-//! position key in it, its batches also require a pacing cursor.
+//! begins, the new cluster is empty and would accept anything. So if the spool finds another cluster than before, and
+//! no position key in it, its batches also require a pacing cursor.
 
 use std::fmt;
 use std::sync::Arc;
