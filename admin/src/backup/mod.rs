@@ -47,7 +47,7 @@ pub use cursors::SavedCursor;
 pub use reader::{BackupReader, BadBackup};
 pub use writer::BackupWriter;
 
-/// The timeout for reading the settings. It is short because the servers may have no majority.
+/// The minimum timeout for reading the settings.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The timeout for a coordinator to list its leases.
@@ -227,6 +227,14 @@ impl Backup {
         &self.writer.missing
     }
 
+    /// A weak backup is meant for a cluster without a majority, so it does not wait long for the registry.
+    fn settings_timeout(&self) -> Duration {
+        match self.age_ms {
+            Some(_) => SETTINGS_TIMEOUT + self.client.connection().links().setup_time(),
+            None => SETTINGS_TIMEOUT.max(self.options.time_limit()),
+        }
+    }
+
     fn setup_source(&self) -> &Router {
         self.setup_source.as_ref().unwrap_or(&self.client)
     }
@@ -354,7 +362,8 @@ impl Backup {
                 // Each shard has its own settings. A backup contains those of the first shard.
                 let source = self.setup_source();
                 let first = source.shard(ShardId::FIRST).unwrap_or_else(|_| source.clone());
-                if let Ok(settings) = Operator::new(&first).settings(SETTINGS_TIMEOUT).await {
+                if let Ok(settings) = Operator::new(&first).settings(self.settings_timeout()).await
+                {
                     self.has_settings = true;
                     self.writer.settings(&settings);
                 }

@@ -102,7 +102,13 @@ impl ShardsHealth {
                         true => "it owns no keys".to_owned(),
                         false => format!("its keys are unavailable: {keys}"),
                     };
-                    warn(format!("{id} is unavailable ({why}); {lost}"), &see);
+                    let remedy = match shard.health.reached() {
+                        true => see.clone(),
+                        false => "start its machines; if their disks are lost, see \
+                            docs/runbooks/shard-lost.md"
+                            .to_owned(),
+                    };
+                    warn(format!("{id} is unavailable ({why}); {lost}"), &remedy);
                 }
                 let health = &shard.health;
                 for why in
@@ -277,6 +283,10 @@ impl ShardHealth {
     pub fn outage(&self) -> Option<String> {
         match self.health.reached() {
             true => self.health.outage(),
+            false if !self.health.found.rejected.is_empty() => {
+                let why = self.health.found.server.as_ref().err().map(ToString::to_string);
+                Some(format!("its addresses reject this client: {}", why.unwrap_or_default()))
+            }
             false => Some("none of its machines answers".to_owned()),
         }
     }

@@ -95,7 +95,10 @@ async fn write(client: &Router, args: args::Backup, is_plain: bool) -> Result<()
     }
     let unread = |error: Error| match consistency.level {
         _ if client.is_sharded() && !partial && !is_plain && at.is_none() => Failure::from(error)
-            .hint("if a shard is unavailable, add --partial to back up the others"),
+            .hint_if(
+                Code::Unavailable,
+                "if a shard is unavailable, add --partial to back up the others",
+            ),
         Level::Weak => Failure::from(error),
         _ => Failure::from(error).hint_if(
             Code::Unavailable,

@@ -10,6 +10,7 @@ use quorate_protocol::shard::ShardMap;
 use quorate_protocol::time::Millis;
 use quorate_transport::boxed;
 use quorate_transport::stub::{until, within};
+use quorate_transport::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::clusters::{Clusters, backoff};
@@ -33,6 +34,9 @@ pub(super) struct AcrossShards<'a> {
     clusters: &'a Clusters,
     options: ReadOptions,
     deadline: Instant,
+    /// The start of the current attempt, and the duration of the shortest one so far. The first attempt is not timed,
+    /// because it may have had to connect.
+    attempts: Mutex<(Option<Instant>, Option<Duration>)>,
 }
 
 impl<'a> AcrossShards<'a> {
@@ -43,7 +47,7 @@ impl<'a> AcrossShards<'a> {
         options: ReadOptions,
         deadline: Instant,
     ) -> Self {
-        let request = Self { own, clusters, options, deadline };
+        let request = Self { own, clusters, options, deadline, attempts: Mutex::default() };
         if let Some(from) = clusters.due_for_refresh() {
             request.fetch_map(from).await;
         }
@@ -151,7 +155,14 @@ impl Shards for AcrossShards<'_> {
 
     async fn back_off(&self, round: u32, why: &str) -> Result<(), Error> {
         let wait = backoff(round);
-        if wait >= time_left(self.deadline) {
+        let shortest = {
+            let (began, shortest) = &mut *self.attempts.lock();
+            let took = began.replace(Instant::now() + wait).map(|began| began.elapsed());
+            *shortest = took.into_iter().chain(*shortest).min();
+            shortest.unwrap_or_default()
+        };
+        // An attempt without enough time would end with a timeout, which hides the reason for the retries.
+        if wait + shortest * 2 >= time_left(self.deadline) {
             return Err(Error::unavailable(why));
         }
         sleep(wait).await;

@@ -68,6 +68,12 @@ impl ReadOptions {
         self.timeout = timeout;
         self
     }
+
+    /// Returns the timeout.
+    #[must_use]
+    pub fn time_limit(&self) -> Duration {
+        self.timeout
+    }
 }
 
 /// The options of a write or a delete.

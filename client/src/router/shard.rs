@@ -93,7 +93,11 @@ impl Shard {
         match self.via.clone().or_else(|| self.own_node()) {
             Some(address) => Route::OneNode { address, max_age },
             None if level == Level::Majority => Route::Coordinator,
-            None => Route::AnyNode { timeout: NODE_TIMEOUT, max_age },
+            None => {
+                // On a slow network, the first call to a node spends most of its time connecting.
+                let setup = millis(self.connection.links().setup_time());
+                Route::AnyNode { timeout: Millis(NODE_TIMEOUT.0 + setup.0), max_age }
+            }
         }
     }
 

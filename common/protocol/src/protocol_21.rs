@@ -27,7 +27,7 @@ impl Serialize for Refused {
             Self::InvalidValue { why, .. } if is_spoken() => {
                 Self::serialize(&Self::Invalid { why: why.clone() }, to)
             }
-            Self::NotShard(_) | Self::NoLink { .. } if is_spoken() => {
+            Self::NotShard(_) | Self::NoLink { .. } | Self::PrepareLater if is_spoken() => {
                 Self::serialize(&Self::NotServing, to)
             }
             _ => Self::serialize(self, to),

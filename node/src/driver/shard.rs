@@ -62,6 +62,8 @@ impl Driver {
         let Some(id) = store.shard_id() else { return Ok(()) };
         let user = author.who.account();
         let waits = &mut self.shard;
+        let must_take_turn =
+            user.as_ref().is_some_and(|it| waits.lock_turns.must_wait(self.now, it));
         match command {
             // No range may change hands before the registry knows that this cluster is a shard. If the state were then
             // lost, the cluster would restart as the owner of all keys.
@@ -76,10 +78,10 @@ impl Driver {
             {
                 return Err(Refused::NoLink { from: id, to: attempt.home });
             }
-            Some(ShardCommand::Prepare { .. })
-                if user.as_ref().is_some_and(|it| waits.lock_turns.must_wait(self.now, it)) =>
-            {
-                return Err(Refused::Busy);
+            // Refuse instead of waiting. The transaction may already hold locks in other shards, and a reader that has
+            // paused those shards too is waiting for them.
+            Some(ShardCommand::Prepare { .. }) if waits.pause.is_some() || must_take_turn => {
+                return Err(Refused::PrepareLater);
             }
             _ => {}
         }
@@ -206,9 +208,7 @@ impl Driver {
 /// never held back, because the readers are waiting for that transaction to release its locks.
 fn waits_during_pause(command: &Command) -> bool {
     match command {
-        Command::Shard(command) => {
-            matches!(**command, ShardCommand::Prepare { .. } | ShardCommand::Give(_))
-        }
+        Command::Shard(command) => matches!(**command, ShardCommand::Give(_)),
         command => command.txn().is_some(),
     }
 }

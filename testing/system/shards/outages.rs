@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_client::router::command::{Answer, Attempt, Get, Range, ShardCommand, ShardError, Txn};
-use quorate_client::router::{ChangeOptions, Listing, ReadOptions, ShardId};
+use quorate_client::router::{ChangeOptions, Listing, ReadOptions, Refused, ShardId};
 use quorate_client::{Client, Error};
 use quorate_harness::TIMEOUT;
 use quorate_protocol::ids::AttemptId;
@@ -139,17 +139,15 @@ fn a_list_gets_through_although_some_key_is_always_locked() {
         operator
             .send(2, ShardCommand::Prepare { attempt, txn: Txn::put(format!("2/{number}"), "") })
     };
-    // Keep some key locked at all times. Abort each prepared transaction only when the next is prepared, or when the
-    // shard appears to be delaying the next.
+    // Keep some key locked at all times. Abort each prepared transaction only when the next is prepared or refused.
     let relay = async {
         for number in 1.. {
-            let mut next = std::pin::pin!(prepare(number + 1));
-            let is_held = tokio::time::timeout(BRIEF / 6, &mut next).await.is_err();
+            match prepare(number + 1).await {
+                Ok(_) | Err(Error::Refused(Refused::PrepareLater)) => {}
+                Err(error) => panic!("{error}"),
+            }
             let finish = ShardCommand::Finish { attempt: AttemptId(number), commit: false };
             operator.send(2, finish).await.unwrap();
-            if is_held {
-                next.await.unwrap();
-            }
         }
     };
     cluster.block_on(async {

@@ -233,7 +233,8 @@ fn fencing_tokens_rise_through_a_move_a_restore_and_a_replacement() {
     cluster.join(3);
     cluster.fleet_mut(2).kill(0);
     expect(&run(&cluster, "shard resume 3 --replaces 2 --yes"), 0, "now owns");
-    ok(&cluster, "write 2/k replaced");
+    let restored = run(&cluster, &format!("restore {} --shard 3", backup.display()));
+    assert!(restored.status.success() && !stderr(&restored).contains("clock"), "{restored:?}");
     tokens.push(revision_of(&cluster, "2/k"));
     assert!(tokens.is_sorted_by(|one, next| one < next), "{tokens:?}");
 }

@@ -74,6 +74,8 @@ fn a_distant_client_reads_all_shards_while_others_write() {
     let listed = crate::commands::json_lines(&from_afar(&["list", "--json"]));
     assert_eq!(listed[0]["value"], listed[1]["value"]);
     from_afar(&["backup", "from-afar"]);
+    let backup = std::fs::read_to_string(cluster.dir().join("from-afar")).unwrap();
+    assert!(backup.contains("settings"), "{backup}");
     from_afar(&["watch", "--prefix", "", "--limit", "1"]);
 }
 

@@ -435,6 +435,6 @@ fn a_coordinator_of_release_1_0_receives_a_paced_change_as_an_ordinary_one() {
     let token = Token { client: ClientId(1), request, done: request, born: Index(1) };
     let command = StoreCommand::Txn(Txn::publish(KEY, "1"));
     let as_in_1_0 = postcard::to_stdvec(&(&token, &command)).unwrap();
-    let change = Change { token, command, pace: Pace::NeedsCursor };
+    let change = Change { shard: None, token, command, pace: Pace::NeedsCursor };
     assert_eq!(with_protocol_version(21, || postcard::to_stdvec(&change).unwrap()), as_in_1_0);
 }

@@ -147,6 +147,10 @@ impl Context<'_> {
         self.waiting.last_sent_at + TIME_MIN > self.waiting.deadline
     }
 
+    pub(super) fn since_last_call(&self) -> Millis {
+        self.now.since(self.waiting.last_sent_at)
+    }
+
     /// Calls a node, for at most `timeout` and at most until the request's deadline.
     pub(super) fn call(
         &mut self,

@@ -25,7 +25,15 @@ const TRIES_BEFORE_PAUSE: u32 = 2;
 
 /// A cross-shard read asks the shards to pause writes once this many of its attempts have hit a lock. Without a pause,
 /// a range under a heavy transaction load is never free of locks.
-const LOCKS_BEFORE_PAUSE: u32 = 6;
+const LOCKS_BEFORE_PAUSE: u32 = 3;
+
+/// The number of attempts after which a read checks that its pause still lasts.
+const TRIES_IN_PAUSE: u32 = 5;
+
+/// The number of attempts after which a read asks for a pause again, if some shard has refused. The other shards have
+/// then paused for one round trip in vain, and refuse for nine times as long. Asking sooner could keep the shards out of
+/// step forever.
+const TRIES_AFTER_REFUSAL: u32 = 10;
 
 /// The minimum length of the write pause that a read asks for. The pause ends earlier if the read succeeds.
 const PAUSE_MIN: Millis = Millis(200);
@@ -82,6 +90,7 @@ async fn read_until_quiet(
     let mut changed = 0;
     let mut locked = 0;
     let mut pause_time = None;
+    let mut pause_at = TRIES_BEFORE_PAUSE;
     loop {
         let map = shards.map();
         let owners = Owners { map: &map, local: shards.local() };
@@ -124,21 +133,21 @@ async fn read_until_quiet(
                 return Ok(found);
             }
         }
-        let mut round = 0;
-        if changed >= TRIES_BEFORE_PAUSE {
+        if changed >= pause_at {
             let time = match pause_time {
                 Some(time) => time,
                 None => *pause_time.insert(needed_pause(shards, &asked).await),
             };
             *paused = asked;
+            pause_at = changed + TRIES_IN_PAUSE;
             if !pause(shards, paused, time).await {
                 // Let the paused shards resume. Pausing only some shards does not help the read, and each shard allows
                 // only a limited amount of pause time.
                 pause(shards, &std::mem::take(paused), Millis(0)).await;
-                round = changed + TRIES_BEFORE_PAUSE;
+                pause_at = changed + TRIES_AFTER_REFUSAL;
             }
         }
-        shards.back_off(round, &why).await?;
+        shards.back_off(if paused.is_empty() { changed - 1 } else { 0 }, &why).await?;
     }
 }
 

@@ -24,8 +24,9 @@ impl Retries {
     /// Returns the same error if a retry would be useless or unsafe. Fails with `Unavailable` if the deadline has
     /// passed.
     pub async fn after(&mut self, shards: &impl Shards, error: Error) -> Result<(), Error> {
-        if let Error::Refused(refused @ Refused::NoLink { .. }) = &error {
-            return shards.back_off(u32::MAX, &refused.to_string()).await;
+        if let Error::Refused(refused @ (Refused::NoLink { .. } | Refused::PrepareLater)) = &error {
+            self.round += 1;
+            return shards.back_off(self.round, &refused.to_string()).await;
         }
         let Error::Failed(failure) = &error else { return Err(error) };
         let ask = match failure {

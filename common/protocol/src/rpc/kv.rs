@@ -456,6 +456,9 @@ pub enum Refused {
     /// This shard prepares no transaction whose deciding shard it cannot reach. Start a new attempt.
     #[error("{from} cannot reach {to}, which decides this transaction; see `quorate status`")]
     NoLink { from: ShardId, to: ShardId },
+    /// This shard does not prepare the transaction now, in favour of other requests. Abort it, and start a new attempt.
+    #[error("the shard is holding back cross-shard transactions for other requests; try again")]
+    PrepareLater,
     /// A paced change must wait. Keep its data, and try again later.
     #[error(transparent)]
     Paced(Holdup),

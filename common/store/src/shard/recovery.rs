@@ -180,7 +180,9 @@ impl Store {
             head.map.owners.iter().map(|(_, owner)| owner.revision).max().unwrap_or_default();
         // A lost owner kept creating revisions after its last claim. Skip past those revisions, because they might have
         // been used as fencing tokens.
-        let gap = if is_new || claimed > self.revision { REVISION_GAP } else { 0 };
+        // The operator's jump by the clock does that too, and a further gap would put the revision ahead of the clock.
+        let has_jumped = self.has_version_2() && self.revision.0 >= REVISION_GAP;
+        let gap = if (is_new && !has_jumped) || claimed > self.revision { REVISION_GAP } else { 0 };
         let least = Revision(claimed.0.saturating_add(gap));
         self.revision = self.revision.max(least.min(crate::SKIPPED_REVISION_MAX));
         let revision = self.revision.next();

@@ -56,7 +56,7 @@ impl Report {
             Fault::DatabaseAway(why) => warn!("waiting for the database: {why}"),
             Fault::ClusterAway(why) => warn!("waiting for the cluster: {why}"),
             Fault::SiblingAway(why) => {
-                warn!("a new database needs an answer from a sibling; waiting for {why}")
+                warn!("a new database needs an answer from a sibling; waiting for {why}");
             }
             Fault::DatabaseRefuses(why) | Fault::DiskFull(why) => {
                 error!(
