@@ -3,7 +3,7 @@
 //!
 //! The rest of the driver calls this module only as [`hooks`](super::hooks) describes.
 
-use quorate_protocol::access::{Author, Principal, Via};
+use quorate_protocol::access::{Author, Principal, Rights, Via};
 use quorate_protocol::command::{Command, ShardCommand};
 use quorate_protocol::ids::ShardId;
 use quorate_protocol::rpc::kv::{Change, KvResponse, Refused};
@@ -120,9 +120,8 @@ impl Driver {
 
     pub(super) fn on_recovery_query(&mut self, call: CallId, who: &Principal, query: StewardQuery) {
         let is_from_operator = |store: &Store| {
-            matches!(query, StewardQuery::Held(_))
-                && store.is_suspended()
-                && store.authorize(who, Action::Administer).is_ok()
+            let saves_keys = matches!(query, StewardQuery::Held(_) | StewardQuery::Plan);
+            saves_keys && store.rights(who) == Ok(Rights::All)
         };
         let store = match self.serving(who) {
             Ok((_, store)) if *who == Principal::Machine || is_from_operator(store) => store,

@@ -3,9 +3,11 @@
 use std::process::{Command, Output};
 
 use quorate_client::Error;
-use quorate_client::router::ChangeOptions;
-use quorate_client::router::command::Txn;
+use quorate_client::router::command::{Attempt, Range, ShardCommand, Txn};
+use quorate_client::router::{ChangeOptions, EntryId, ShardId};
 use quorate_harness::{stderr, stdout, succeeds, wait_until};
+use quorate_protocol::ids::AttemptId;
+use rustix::process::Signal;
 use serde_json::{Value as Json, json};
 
 use crate::cluster::Cluster;
@@ -185,6 +187,33 @@ fn two_lost_shards_are_replaced_and_restored_while_the_other_is_backed_up() {
     wait_until("it is suspended", || {
         stderr(&run_at(&cluster, 2, "read 2/k --timeout 1s")).contains("has lost data")
     });
+}
+
+#[test]
+fn keys_on_their_way_to_a_lost_shard_are_saved() {
+    let mut cluster = start(2, 1);
+    cluster.join(3);
+    // A lock holds the slice back after the target has accepted it.
+    cluster.fleet(3).signal(0, Signal::STOP);
+    let attempt = Attempt { id: AttemptId(1), home: ShardId(3), born: EntryId::new(1, 1) };
+    let range = Range::prefix(&"1/".into());
+    let send = |cluster: &Cluster, shard, command| {
+        cluster.block_on(cluster.operator.send(shard, command)).unwrap();
+    };
+    send(&cluster, 1, ShardCommand::Prepare { attempt, txn: Txn::get("1/k") });
+    send(&cluster, 1, ShardCommand::Order { range, to: ShardId(2) });
+    cluster.block_on(
+        cluster.operator.wait_for(2, "it is reserved", |it| !it.recovery.reserved.is_empty()),
+    );
+    cluster.fleet_mut(2).kill(0);
+    send(&cluster, 1, ShardCommand::Finish { attempt: attempt.id, commit: false });
+    cluster.fleet(3).signal(0, Signal::CONT);
+    cluster.block_on(cluster.operator.wait_for(1, "it is given", |it| it.outgoing.is_some()));
+
+    let resumed = run(&cluster, "shard resume 3 --replaces 2 --yes");
+    expect(&resumed, 0, "run `quorate import ");
+    ok(&cluster, stderr(&resumed).split("`quorate ").last().unwrap().split('`').next().unwrap());
+    assert_eq!(ok(&cluster, "read 1/k"), "old\n");
 }
 
 #[test]

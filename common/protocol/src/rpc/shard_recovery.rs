@@ -103,7 +103,8 @@ pub struct OverdueLocks {
     pub age: Millis,
 }
 
-/// A query to the coordinator of a shard. All but `Held` come from the shard recovery task of the same process.
+/// A query to the coordinator of a shard. It comes from the shard recovery task of the same process, except that an
+/// administrator may send `Plan` and `Held`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StewardQuery {
     /// Requests the pending work. The node waits briefly if [`Chores::version`] still equals `seen`.

@@ -6,6 +6,7 @@
 //! The submodules are:
 //! * `args`: the command line.
 //! * `list`, `add`, `moves`, `balance`, `remove`, `resume`: the commands.
+//! * `save`: saves the keys that `resume` deletes.
 //! * `measure`: counts keys, bytes and requests.
 //! * `shards`: finds the shards, and queries their coordinators.
 //! * `ranges`: sets of ranges.
@@ -16,6 +17,7 @@ mod add;
 mod balance;
 mod remove;
 mod resume;
+mod save;
 mod moves;
 mod measure;
 mod shards;

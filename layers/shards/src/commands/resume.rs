@@ -2,26 +2,19 @@
 //! decides which ranges it gets.
 
 use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use quorate_admin::backup::AsOf;
-use quorate_admin::json::item_json;
 use quorate_admin::restore::jump_past;
-use quorate_client::Error;
+use quorate_client::router::ShardId;
 use quorate_client::router::command::{Range, ShardCommand};
-use quorate_client::router::{Level, ShardId};
-use quorate_protocol::rpc::shard_recovery::{ShardStatus, StewardQuery, StewardReply};
-use quorate_protocol::shard::is_of_each_shard;
-use quorate_transport::stub::within;
 use serde::Serialize;
 use serde_json::Value as Json;
 
-use super::shards::{POLL_INTERVAL, Shard, Shards};
-use super::{ranges, remove};
+use super::shards::{POLL_INTERVAL, Shards};
+use super::{ranges, remove, save};
 use crate::recovery::resume::{self, Obstacle, Plan, Statuses, Step};
 use quorate_cli_common::connect::ClusterTarget;
-use quorate_cli_common::data::backup_file::BackupFile;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{CommandOutput, Terminal, confirm, print_message};
 
@@ -83,7 +76,11 @@ impl Resume<'_> {
             return Err(keys_have_moved());
         }
         let shard = shards.get(id)?;
-        let saved = self.save_dropped(shard, own, &plan, save).await?;
+        let saved =
+            save::dropped((shard, own), &plan.owned, save, self.timeout).await.map_err(|it| {
+                it.hint("the shard is unchanged; to save its keys elsewhere, use --save FILE")
+            })?;
+        let in_transit = self.save_in_transit(&shards).await?;
         // One survey can miss keys that move between the answers of two shards. Two equal surveys cannot.
         if self.fence(&shards).await? != plan {
             return Err(keys_have_moved());
@@ -102,6 +99,13 @@ impl Resume<'_> {
             remove::take_out(&shards, *gone).await?;
         }
         let mut note = format!("{id} now owns {}", ranges::show_all(&plan.owned));
+        for file in &in_transit {
+            let _ = write!(
+                note,
+                "\nbefore you restore a backup, run `quorate import {} --missing-only`",
+                file.display()
+            );
+        }
         let waiting = statuses.values().filter(|it| it.is_suspended && it.id != id);
         let waiting: Vec<_> = waiting.map(|it| it.id).collect();
         for other in &waiting {
@@ -191,6 +195,20 @@ impl Resume<'_> {
         }
     }
 
+    /// Saves the slices that are on their way to lost shards. Returns the files.
+    async fn save_in_transit(&self, shards: &Shards) -> Result<Vec<PathBuf>, Failure> {
+        let mut files = Vec::new();
+        if self.gone.is_empty() {
+            return Ok(files);
+        }
+        for (id, status) in self.survey(shards).await? {
+            if status.outgoing.is_some_and(|(range, _)| !range.is_empty()) {
+                files.extend(save::in_transit(shards.get(id)?, self.timeout).await?);
+            }
+        }
+        Ok(files)
+    }
+
     /// Fences off the slices that may still be in the network, and returns the plan after that.
     async fn fence(&self, shards: &Shards) -> Result<Plan, Failure> {
         let mut statuses = self.survey(shards).await?;
@@ -205,72 +223,6 @@ impl Resume<'_> {
                 }
             }
         }
-    }
-
-    /// Writes all keys that the shard is about to delete to a file. Returns the file's name if there are any.
-    async fn save_dropped(
-        &self,
-        shard: &Shard,
-        own: &ShardStatus,
-        plan: &Plan,
-        path: Option<PathBuf>,
-    ) -> Result<Option<PathBuf>, Failure> {
-        if own.recovery.rules == 0 && !plan.dropped.is_empty() {
-            return Err(Failure::refused(format!(
-                "{} runs release 1.0, which cannot save the keys that it would delete; upgrade its \
-                 machines first",
-                shard.id
-            )));
-        }
-        if !own.is_suspended || own.recovery.rules == 0 {
-            return Ok(None);
-        }
-        let time = jiff::Timestamp::now().strftime("%Y%m%dT%H%M%SZ");
-        let name = || format!("quorate-shard-{}-dropped-{time}.jsonl", shard.id.0).into();
-        let path = path.unwrap_or_else(name);
-        let has_saved = self.save(shard, own, plan, &path).await.map_err(|it| {
-            it.hint("the shard is unchanged; to save its keys elsewhere, use --save FILE")
-        })?;
-        Ok(has_saved.then_some(path))
-    }
-
-    async fn save(
-        &self,
-        shard: &Shard,
-        own: &ShardStatus,
-        plan: &Plan,
-        path: &Path,
-    ) -> Result<bool, Failure> {
-        let mut file = None;
-        let mut keys = 0;
-        let mut left = ranges::without(&Range::all(), &plan.owned);
-        left.reverse();
-        while let Some(range) = left.pop() {
-            let query = StewardQuery::Held(range.clone());
-            let reply =
-                shard.client.calls(Level::Majority).steward(within(self.timeout), query).await;
-            let StewardReply::Held(page) = reply.map_err(Error::from)?.map_err(Error::Refused)?
-            else {
-                return Err(Failure::unavailable("the response does not match the request"));
-            };
-            left.extend(page.next.map(|next| range.remaining(next, false)));
-            let mut lines = String::new();
-            for item in page.items.iter().filter(|item| !is_of_each_shard(&item.key)) {
-                keys += 1;
-                let _ = writeln!(lines, "{}", item_json(item, Some(&item.value)));
-            }
-            if !lines.is_empty() {
-                let file = match &mut file {
-                    Some(file) => file,
-                    None => file.insert(BackupFile::create(path, false)?),
-                };
-                file.write(lines.as_bytes(), keys)?;
-            }
-        }
-        let Some(file) = file else { return Ok(false) };
-        print_message(&format!("saving the keys that {} deletes to {}", shard.id, path.display()));
-        file.finish(keys, &AsOf::Revision(own.revision), 0)?;
-        Ok(true)
     }
 }
 
@@ -338,7 +290,7 @@ fn describe(plan: &Plan, id: ShardId, gone: &[ShardId]) -> String {
         let _ = writeln!(
             text,
             "{gone} will be removed from the shard map, and keys that were being moved to it are \
-             LOST. Its machines must never run again, because they would serve the same keys."
+             saved to a file. Its machines must never run again, because they would serve the same keys."
         );
     }
     text + "A cross-shard transaction may be only partly applied, if its prepared writes or its \
