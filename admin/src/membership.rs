@@ -270,8 +270,10 @@ impl<'a> Registry<'a> {
                 .message(&format!("{by_hand} once `quorate status` no longer lists the machine"));
             return Ok(());
         }
+        // Our own router may be pinned to this shard.
+        let all_shards = Router::new(self.client.connection().clone());
         let revoked =
-            users::revoke_at_servers(&self.client, serial, self.timeout, self.progress).await;
+            users::revoke_at_servers(&all_shards, serial, self.timeout, self.progress).await;
         revoked.map_err(|error| error.hint(by_hand))
     }
 
