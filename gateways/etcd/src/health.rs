@@ -58,5 +58,11 @@ async fn read(gateway: &Caller, serializable: bool) -> Result<(), String> {
     }
     let options = gateway.key_options(serializable, None).timeout(READ_TIMEOUT);
     let read = gateway.client.query(Txn::default(), options).await;
-    read.map(drop).map_err(|error| format!("RANGE ERROR: {error}"))
+    read.map_err(|error| format!("RANGE ERROR: {error}"))?;
+    // That read names no key, so a suspended shard answers it too.
+    let is_shard = gateway.machine.node.with_standing(|it| it.shard.is_some());
+    if is_shard && gateway.own_status().await.map_err(|status| status.message)?.is_suspended {
+        return Err("RANGE ERROR: this shard has lost data, and is suspended".to_owned());
+    }
+    Ok(())
 }
