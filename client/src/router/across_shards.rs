@@ -71,14 +71,14 @@ impl<'a> AcrossShards<'a> {
             self.clusters.merge(&status);
         }
     }
-}
 
-/// Adds the id of the unresponsive shard to an error.
-fn name_shard(shard: ShardId, error: Error) -> Error {
-    match error {
-        Error::Unavailable { why } => Error::Unavailable { why: format!("{shard}: {why}") },
-        Error::Unknown { token, why } => Error::Unknown { token, why: format!("{shard}: {why}") },
-        error => error,
+    /// If an error means that a shard did not answer, notes that, and adds the shard's id to the error.
+    fn blame(&self, shard: ShardId, mut error: Error) -> Error {
+        if let Error::Unavailable { why } | Error::Unknown { why, .. } = &mut error {
+            self.clusters.note_silent(shard);
+            *why = format!("{shard}: {why}");
+        }
+        error
     }
 }
 
@@ -101,13 +101,13 @@ impl Shards for AcrossShards<'_> {
 
     async fn change(&self, shard: ShardId, command: Command) -> Result<Applied, Error> {
         let changed = self.shard(shard)?.change(command, Delivery::NewToken, self.deadline).await;
-        changed.map_err(|error| name_shard(shard, error))
+        changed.map_err(|error| self.blame(shard, error))
     }
 
     async fn read(&self, shard: ShardId, txn: Txn, level: Level) -> Result<QueryResult, Error> {
         let options = self.options.level(level);
         let found = self.shard(shard)?.read(txn, options, false, self.deadline).await;
-        found.map_err(|error| name_shard(shard, error))
+        found.map_err(|error| self.blame(shard, error))
     }
 
     async fn abort(&self, shard: ShardId, attempt: AttemptId) {

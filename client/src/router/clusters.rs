@@ -20,6 +20,9 @@ use crate::random::random;
 /// that has been removed.
 const MAP_AGE_MAX: Duration = Duration::from_secs(10);
 
+/// The maximum age of the cached shard map after a shard has failed to answer.
+const SILENT_MAP_AGE_MAX: Duration = Duration::from_millis(500);
+
 /// Returns the backoff delay that follows `earlier` previous delays.
 pub(crate) fn backoff(earlier: u32) -> Duration {
     Duration::from_micros(Backoff::wait_us(earlier, random() as u64))
@@ -39,6 +42,8 @@ struct KnownMap {
     map: Arc<ShardMap>,
     /// The time of the last request for the map, and the shard that it was sent to.
     asked: Option<(Instant, ShardId)>,
+    /// A shard that did not answer. It may have been removed or replaced, so the map is due for a refresh.
+    silent: Option<ShardId>,
     others: BTreeMap<ShardId, (Site, Connection)>,
 }
 
@@ -66,7 +71,7 @@ impl Clusters {
     }
 
     pub(super) fn merge(&self, status: &ShardStatus) {
-        let KnownMap { map, asked, others } = &mut *self.known.lock();
+        let KnownMap { map, asked, others, .. } = &mut *self.known.lock();
         asked.get_or_insert((Instant::now(), status.id));
         // A suspended first shard updates addresses without making a new version.
         let has_newer_addresses = status.id == ShardId::FIRST
@@ -81,11 +86,18 @@ impl Clusters {
         }
     }
 
+    pub(super) fn note_silent(&self, shard: ShardId) {
+        self.known.lock().silent = Some(shard);
+    }
+
     /// Returns the next shard to ask for the shard map, or `None` if no refresh is due.
     pub(super) fn due_for_refresh(&self) -> Option<ShardId> {
-        let KnownMap { map, asked, .. } = &mut *self.known.lock();
-        let (at, last) = asked.as_mut().filter(|(at, _)| at.elapsed() > MAP_AGE_MAX)?;
-        *last = *map.shards.keys().find(|shard| *shard > last).unwrap_or(&ShardId::FIRST);
+        let KnownMap { map, asked, silent, .. } = &mut *self.known.lock();
+        let age_max = if silent.is_some() { SILENT_MAP_AGE_MAX } else { MAP_AGE_MAX };
+        let (at, last) = asked.as_mut().filter(|(at, _)| at.elapsed() > age_max)?;
+        let silent = silent.take();
+        let mut others = map.shards.keys().copied().filter(|shard| Some(*shard) != silent);
+        *last = others.clone().find(|shard| shard > last).or(others.next())?;
         *at = Instant::now();
         Some(*last)
     }

@@ -26,6 +26,9 @@ use crate::time::DEFAULT_TIMEOUT;
 /// The placeholder shard id that is used when the client talks to a single cluster and has no shard map.
 const ONLY: ShardId = ShardId(0);
 
+/// The number of polls for which a watch waits for keys to arrive at a resumed shard. They take about three seconds.
+const EARLY_POLLS_MAX: u32 = 90;
+
 type Calls = BTreeMap<ShardId, (Poll, BoxFuture<'static, Result<WatchReply, Error>>)>;
 
 pub(crate) struct Polls {
@@ -34,6 +37,8 @@ pub(crate) struct Polls {
     calls: Mutex<Calls>,
     /// The number of wrong guesses about which shard the start revision belongs to.
     guesses: u32,
+    /// The number of consecutive polls that have arrived at a shard before the keys that are moving there.
+    early_polls: u32,
     /// The shard that responded most recently.
     last: ShardId,
 }
@@ -46,7 +51,7 @@ impl fmt::Debug for Polls {
 
 impl Polls {
     fn of(watcher: Watcher) -> Box<Self> {
-        Box::new(Self { watcher, calls: Mutex::default(), guesses: 0, last: ONLY })
+        Box::new(Self { watcher, calls: Mutex::default(), guesses: 0, early_polls: 0, last: ONLY })
     }
 
     pub(crate) fn after_cut(cut: &Cut) -> Box<Self> {
@@ -142,11 +147,22 @@ impl Polls {
             WatchReply::Refused(why) => return Err(Error::Refused(why)),
         };
         let interrupted = match taken {
-            Ok(changes) => return Ok(changes),
+            Ok(changes) => {
+                if before.is_some() {
+                    self.early_polls = 0;
+                }
+                return Ok(changes);
+            }
             Err(interrupted) => interrupted,
         };
         if let Some(before) = before {
+            let may_be_early = self.watcher.may_be_early(shard) && shard != ONLY;
             self.watcher = before;
+            if may_be_early && self.early_polls < EARLY_POLLS_MAX {
+                self.early_polls += 1;
+                sleep(backoff(self.early_polls)).await;
+                return Ok(Vec::new());
+            }
         }
         match interrupted {
             Interrupted::Compacted { oldest } => Err(Error::Compacted { oldest }),

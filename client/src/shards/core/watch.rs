@@ -175,6 +175,16 @@ impl Watcher {
         Cut(parts)
     }
 
+    /// Returns whether the watch is interrupted at a shard only by parts that may still be on their way there. A shard
+    /// that was resumed cannot tell these from the parts that it has lost.
+    #[must_use]
+    pub fn may_be_early(&self, shard: ShardId) -> bool {
+        let parts = self.parts_at(shard);
+        let mut missed =
+            parts.iter().filter(|(_, place, tenure)| place.after < tenure.after).peekable();
+        missed.peek().is_some() && missed.all(|(_, _, tenure)| tenure.end == TenureEnd::Unknown)
+    }
+
     /// Whether a shard has returned only a part of this revision.
     #[must_use]
     pub fn is_within(&self, shard: ShardId, revision: Revision) -> bool {
