@@ -283,10 +283,10 @@ impl ShardHealth {
     pub fn outage(&self) -> Option<String> {
         match self.health.reached() {
             true => self.health.outage(),
-            false if !self.health.found.rejected.is_empty() => {
-                let why = self.health.found.server.as_ref().err().map(ToString::to_string);
-                Some(format!("its addresses reject this client: {}", why.unwrap_or_default()))
-            }
+            false if !self.health.found.rejected.is_empty() => Some(
+                "the processes at its addresses reject this client, or belong to another cluster"
+                    .to_owned(),
+            ),
             false => Some("none of its machines answers".to_owned()),
         }
     }

@@ -132,6 +132,12 @@ impl Links {
         self.routes.setup_time()
     }
 
+    /// Returns the credentials of all links.
+    #[must_use]
+    pub fn credentials(&self) -> &Credentials {
+        &self.credentials
+    }
+
     /// Whether this client is a process of the cluster.
     #[must_use]
     pub fn is_machine(&self) -> bool {

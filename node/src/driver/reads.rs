@@ -52,6 +52,9 @@ impl Driver {
     }
 
     pub(super) fn read(&mut self, call: CallId, who: Principal, read: Read, deadline: Moment) {
+        if let Some(refused) = self.displaced() {
+            return self.reader().refuse_read(call, refused);
+        }
         match (read.level, self.redirect()) {
             (Level::Weak, _) => self.reader().read(call, who, read, deadline),
             (Level::Nearby, Some(_)) => {

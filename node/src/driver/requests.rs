@@ -61,6 +61,10 @@ impl Driver {
                     .push_back(QueuedEvent::Coordinator(CoordinatorEvent::Reported(report)));
             }
             ReplicaRequest::Confirm { follower } => {
+                if let Some(refused) = self.displaced() {
+                    return self
+                        .answer(call, Response::Replica(ReplicaResponse::Confirm(Err(refused))));
+                }
                 return self.query(call, Query::Confirm(follower), deadline);
             }
         };

@@ -28,6 +28,9 @@ const PAUSE_MAX: Millis = Millis(200);
 /// The longest pause that a machine can ask for. A machine derives it from the round-trip time between the shards.
 const MACHINE_PAUSE_MAX: Millis = Millis(2_000);
 
+/// The time for which a cluster refuses requests after it was told that it has displaced a shard.
+const DISPLACED_FOR: Millis = Millis(10_000);
+
 /// After a pause, writes run for this multiple of the pause's duration before the next pause can start.
 const RUN_FACTOR: u64 = 9;
 
@@ -41,6 +44,8 @@ pub(super) struct ShardWaits {
     /// The shards that the recovery task cannot reach.
     unreachable: Vec<ShardId>,
     pub(super) lock_turns: LockTurns,
+    /// The shard that other machines expect at the addresses of this empty cluster, and when they last said so.
+    displaced: Option<(ShardId, Moment)>,
 }
 
 impl Driver {
@@ -59,7 +64,9 @@ impl Driver {
         if let Some(refused) = other_shard(Some(store), change.shard.filter(|_| !makes_shard)) {
             return Err(refused);
         }
-        let Some(id) = store.shard_id() else { return Ok(()) };
+        let Some(id) = store.shard_id() else {
+            return self.displaced().filter(|_| !makes_shard).map_or(Ok(()), Err);
+        };
         let user = author.who.account();
         let waits = &mut self.shard;
         let must_take_turn =
@@ -98,6 +105,17 @@ impl Driver {
         Ok(())
     }
 
+    /// Returns the refusal for all requests while this cluster runs at the addresses of a lost shard.
+    pub(super) fn displaced(&self) -> Option<Refused> {
+        let (shard, _) = self.shard.displaced.filter(|(_, at)| self.now < *at + DISPLACED_FOR)?;
+        self.store.as_ref().filter(|store| store.shard_id().is_none())?;
+        let why = format!(
+            "this new, empty cluster runs at the addresses of {shard} of a sharded cluster, so it \
+             serves no keys; see docs/runbooks/shard-lost.md"
+        );
+        Some(Refused::Invalid { why })
+    }
+
     /// Returns the status of the shard. The coordinator adds what only it knows.
     pub(super) fn shard_status(
         &mut self,
@@ -119,6 +137,12 @@ impl Driver {
     }
 
     pub(super) fn on_recovery_query(&mut self, call: CallId, who: &Principal, query: StewardQuery) {
+        if let StewardQuery::Displaced(shard) = query {
+            if *who == Principal::Machine && self.store.as_ref().is_some_and(is_unused) {
+                self.shard.displaced = Some((shard, self.now));
+            }
+            return self.answer_recovery_task(call, Ok(StewardReply::Done));
+        }
         let is_from_operator = |store: &Store| {
             let saves_keys = matches!(query, StewardQuery::Held(_) | StewardQuery::Plan);
             saves_keys && store.rights(who) == Ok(Rights::All)
@@ -145,6 +169,7 @@ impl Driver {
                     return self.answer_recovery_task(call, Err(Refused::Invalid { why }));
                 }
             },
+            StewardQuery::Displaced(_) => unreachable!("it was answered above"),
             StewardQuery::Unreachable(shards) => {
                 self.shard.unreachable = shards;
                 return self.answer_recovery_task(call, Ok(StewardReply::Done));
@@ -210,4 +235,9 @@ fn waits_during_pause(command: &Command) -> bool {
         Command::Shard(command) => matches!(**command, ShardCommand::Give(_)),
         command => command.txn().is_some(),
     }
+}
+
+/// Returns whether nobody has stored a key or enabled access control in an unsharded cluster.
+fn is_unused(store: &Store) -> bool {
+    store.shard_id().is_none() && store.keys() == 0 && !store.access_is_on()
 }

@@ -3,8 +3,8 @@
 use std::process::{Command, Output};
 
 use quorate_client::Error;
-use quorate_client::router::command::{Attempt, Range, ShardCommand, Txn};
-use quorate_client::router::{ChangeOptions, EntryId, ShardId};
+use quorate_client::router::command::{Attempt, Get, Range, ShardCommand, Txn};
+use quorate_client::router::{ChangeOptions, EntryId, Listing, ReadOptions, ShardId};
 use quorate_harness::{stderr, stdout, succeeds, wait_until};
 use quorate_protocol::ids::AttemptId;
 use rustix::process::Signal;
@@ -74,7 +74,7 @@ fn a_shard_that_has_lost_its_state_answers_for_no_key() {
     expect(&run_at(&cluster, 2, "status --timeout 1s"), 7, "shard 2 has lost data");
 
     cluster.start_machine(1, 0, &[]);
-    expect(&run(&cluster, "shard resume 2 --yes"), 0, "No shard has data for 2/*");
+    expect(&run(&cluster, "shard resume 2 --yes"), 0, "No shard has a usable copy of 2/*");
     expect(&run(&cluster, "restore all.jsonl"), 3, "--shard N");
     expect(&run(&cluster, "restore all.jsonl --shard 2"), 0, "restored 1 key");
     assert_eq!(ok(&cluster, "read 1/k") + &ok(&cluster, "read 2/k"), "new\nold\n");
@@ -186,6 +186,61 @@ fn two_lost_shards_are_replaced_and_restored_while_the_other_is_backed_up() {
     cluster.start_machine(2, 0, &[]);
     wait_until("it is suspended", || {
         stderr(&run_at(&cluster, 2, "read 2/k --timeout 1s")).contains("has lost data")
+    });
+}
+
+#[test]
+fn a_new_cluster_at_the_addresses_of_a_lost_shard_serves_nothing_until_it_replaces_it() {
+    let mut cluster = start(2, 0);
+    restart_after(&mut cluster, 2, "rm -r data-0");
+    wait_until("it refuses", || {
+        stderr(&run_at(&cluster, 2, "read 1/k")).contains("addresses of shard 2")
+    });
+    expect(&run_at(&cluster, 2, "write 1/k stray"), 3, "addresses of shard 2");
+    expect(&run(&cluster, "status"), 7, "belong to another cluster");
+    expect(
+        &run(&cluster, &format!("shard add {} --timeout 5s", addresses(&cluster, 2))),
+        0,
+        "added shard 3",
+    );
+    expect(&run(&cluster, "shard resume 3 --replaces 2 --yes"), 0, "now owns 2/*");
+    expect(&run_at(&cluster, 2, "write 2/k new"), 0, "");
+}
+
+#[test]
+fn a_watch_follows_keys_into_a_resumed_shard() {
+    let mut cluster = start(2, 0);
+    lose_state(&mut cluster, 2);
+    expect(&run(&cluster, "shard resume 2 --yes"), 0, "now owns");
+    let client = cluster.client(1);
+    let all = Get::of(Range::prefix(&"w".into()));
+    let mut listing = Listing::new(client.router(), all, ReadOptions::default());
+    cluster.block_on(listing.next()).unwrap();
+    let mut changes = listing.changes().unwrap();
+    let watching = cluster.runtime.spawn(async move { changes.next().await });
+    for number in 0..10 {
+        cluster.move_prefix(&format!("w{number}/"), 2);
+    }
+    ok(&cluster, "write w9/k v");
+    assert_eq!(cluster.block_on(watching).unwrap().unwrap()[0].key, "w9/k".into());
+}
+
+#[test]
+fn a_removed_machine_is_revoked_in_every_shard() {
+    let cluster = Cluster::apart_with_tls(2, &["root"]);
+    cluster.join(2);
+    let own = cluster.certificates("extra").unwrap();
+    quorate_harness::run_ok(own.ancestors().nth(2).unwrap(), &["certs", "issue", "extra"]);
+    let mut extra = quorate_harness::Fleet::new(1);
+    let address = extra.addresses[0].clone();
+    let list = format!("{},{address}", addresses(&cluster, 2));
+    let tls = own.to_str().unwrap();
+    let serve = ["serve", "--cluster", &list, "--listen", &address, "--data", "data", "--tls", tls];
+    extra.start_command(0, &mut quorate_harness::quorate(extra.dir(), &serve));
+    expect(&run_at(&cluster, 2, &format!("machine add {address}")), 0, "");
+    expect(&run_at(&cluster, 2, &format!("machine remove {address}")), 0, "");
+    wait_until("the first shard refuses it", || {
+        stderr(&run(&cluster, &format!("read k --tls {tls}"))).contains("revoked")
     });
 }
 

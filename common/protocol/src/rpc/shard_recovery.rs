@@ -103,8 +103,8 @@ pub struct OverdueLocks {
     pub age: Millis,
 }
 
-/// A query to the coordinator of a shard. It comes from the shard recovery task of the same process, except that an
-/// administrator may send `Plan` and `Held`.
+/// A query to the coordinator of a shard. It comes from a shard recovery task, except that an administrator may send
+/// `Plan` and `Held`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StewardQuery {
     /// Requests the pending work. The node waits briefly if [`Chores::version`] still equals `seen`.
@@ -120,6 +120,9 @@ pub enum StewardQuery {
     Unreachable(#[serde(deserialize_with = "list::at_most::<_, _, SHARDS_MAX>")] Vec<ShardId>),
     /// Sent by an operator: requests one page of the keys that the shard holds in a range, even if it is suspended.
     Held(Range),
+    /// Sent by the recovery task of another cluster, whose shard map has this shard at the receiver's addresses. An empty
+    /// receiver has probably lost all disks of that shard, and must not answer in its place.
+    Displaced(ShardId),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -178,13 +178,19 @@ impl Resume<'_> {
         loop {
             // Read the map each time, because a first shard that has lost data learns of more shards.
             let failure = match Shards::open(self.target, self.timeout).await {
-                Ok(shards) => {
-                    let statuses = self.survey(&shards).await?;
-                    match resume::preview(self.id, &self.gone, &statuses) {
+                Ok(shards) => match self.survey(&shards).await {
+                    Ok(statuses) => match resume::preview(self.id, &self.gone, &statuses) {
                         Ok(plan) => return Ok((shards, statuses, plan)),
                         Err(obstacle) => explain(obstacle),
+                    },
+                    // The survey has used up the time, but the silent shard may have reported new addresses meanwhile.
+                    Err(failure)
+                        if failure.is(Code::Unavailable) && self.has_new_map(&shards).await =>
+                    {
+                        continue;
                     }
-                }
+                    Err(failure) => return Err(failure),
+                },
                 Err(failure) if failure.is(Code::Unavailable) => failure,
                 Err(failure) => return Err(failure),
             };
@@ -193,6 +199,11 @@ impl Resume<'_> {
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    async fn has_new_map(&self, old: &Shards) -> bool {
+        let new = Shards::open(self.target, self.timeout).await;
+        new.is_ok_and(|new| new.map.shards != old.map.shards)
     }
 
     /// Saves the slices that are on their way to lost shards. Returns the files.
@@ -265,7 +276,7 @@ fn describe(plan: &Plan, id: ShardId, gone: &[ShardId]) -> String {
     if !plan.lost.is_empty() {
         let _ = writeln!(
             text,
-            "No shard has data for {}: these keys are LOST, unless a backup contains them. Restore \
+            "No shard has a usable copy of {}: these keys are LOST, unless a backup contains them. Restore \
              them afterwards with `quorate restore FILE --shard {} --missing-only`.",
             ranges::show_all(&plan.lost),
             id.0
@@ -274,7 +285,8 @@ fn describe(plan: &Plan, id: ShardId, gone: &[ShardId]) -> String {
     if !plan.outdated.is_empty() {
         let _ = writeln!(
             text,
-            "Its copy of {} is OUTDATED: these keys had moved to another shard, which has lost them.",
+            "Its copy of {} is OUTDATED: these keys had moved to another shard, which has lost them. \
+             If you have a backup from after that move, delete these keys before you restore it.",
             ranges::show_all(&plan.outdated)
         );
     }

@@ -72,7 +72,8 @@ impl Shards {
                 "{} has lost its data, and is waiting for another shard to send it the shard map",
                 status.id
             ))
-            .hint("set --server to another shard; see docs/runbooks/shard-lost.md"));
+            .hint("if another shard still has its data, set --server to that shard; otherwise start new \
+                clusters, and restore a backup. See docs/runbooks/shard-lost.md"));
         }
         let mut shards = Self { map: status.map, timeout, all: BTreeMap::new() };
         if status.id != ShardId::FIRST {

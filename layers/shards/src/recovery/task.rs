@@ -4,18 +4,20 @@ use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::time::Duration;
 
+use quorate_admin::Operator;
 use quorate_admin::shards::{current_status, site_of};
 use quorate_client::router::{ChangeOptions, Router};
 use quorate_client::{ConnectError, Error};
 use quorate_machine::{Assembly, Layer};
 use quorate_protocol::command::{Answer, ShardCommand};
 use quorate_protocol::ids::{Epoch, NodeId, ShardId};
-use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
+use quorate_protocol::rpc::kv::{KvClient, KvRequest, KvResponse};
 use quorate_protocol::rpc::shard_recovery::{ShardStatus, StewardQuery, StewardReply};
 use quorate_protocol::shard::Site;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_transport::OwnNode;
 use quorate_transport::own_node::{OwnLink, Standing};
+use quorate_transport::stub::within;
 use tokio::time::Instant;
 
 use super::core::{self, Host};
@@ -26,6 +28,10 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The timeout of a probe. A shard that merely fails over answers in time.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The interval at which the task looks for another cluster at the addresses of a silent shard, and the timeout for that.
+const DISPLACER_INTERVAL: Duration = Duration::from_millis(200);
+const DISPLACER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The maximum time for which the shard's own addresses are cached, if its nodes do not change.
 const SITE_AGE_MAX: Duration = Duration::from_secs(10);
@@ -121,7 +127,11 @@ impl Host for OwnShard {
     }
 
     async fn probe(&self, shard: ShardId) -> Result<Option<ShardStatus>, Error> {
-        current_status(&self.shard(shard)?, PROBE_TIMEOUT).await
+        let router = self.shard(shard)?;
+        tokio::select! {
+            status = current_status(&router, PROBE_TIMEOUT) => status,
+            never = warn_displacer(&router, shard) => match never {},
+        }
     }
 
     async fn own_site(&self) -> Option<(Site, Epoch)> {
@@ -155,5 +165,26 @@ impl Host for OwnShard {
 
     fn now(&self) -> Moment {
         Moment(self.began.elapsed().as_micros() as u64)
+    }
+}
+
+/// Looks for a new cluster at the addresses of a silent shard, and tells its nodes that they have displaced that shard.
+/// Machines that all restart with empty disks found such a cluster, which would otherwise answer for every key.
+async fn warn_displacer(silent: &Router, shard: ShardId) -> Infallible {
+    let links = silent.connection().links();
+    loop {
+        tokio::time::sleep(DISPLACER_INTERVAL).await;
+        let Ok(other) = Router::open(links.given(), links.credentials().clone()) else { continue };
+        for node in Operator::new(&other).status(DISPLACER_TIMEOUT).await.nodes {
+            // Release 1.0 would not understand the call.
+            let is_displacer = node.status.is_ok_and(|it| {
+                let is_other_cluster = it.cluster.is_some_and(|it| it != links.cluster());
+                is_other_cluster && it.shard.is_none() && it.rules_known >= 2
+            });
+            if is_displacer {
+                let node = KvClient::from(other.connection().links().node(&node.address));
+                drop(node.steward(within(DISPLACER_TIMEOUT), StewardQuery::Displaced(shard)).await);
+            }
+        }
     }
 }

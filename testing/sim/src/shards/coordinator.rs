@@ -101,7 +101,7 @@ impl Host for Coordinator {
             StewardQuery::Users { after } => {
                 Some(StewardReply::Users(cluster.store.copy_users(after)))
             }
-            StewardQuery::Unreachable(_) | StewardQuery::Held(_) => Some(StewardReply::Done),
+            _ => Some(StewardReply::Done),
         });
         let reply = reply.filter(|_| self.is_coordinator() && world.serves(shard));
         // The recovery task's thread may hang, and then act on stale information.
