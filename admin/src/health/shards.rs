@@ -104,7 +104,7 @@ impl ShardsHealth {
                     };
                     let remedy = match shard.health.reached() {
                         true => see.clone(),
-                        false => "start its machines; if their disks are lost, see \
+                        false => "`quorate shard list` shows why; if its disks are lost, see \
                             docs/runbooks/shard-lost.md"
                             .to_owned(),
                     };
@@ -283,10 +283,6 @@ impl ShardHealth {
     pub fn outage(&self) -> Option<String> {
         match self.health.reached() {
             true => self.health.outage(),
-            false if !self.health.found.rejected.is_empty() => Some(
-                "the processes at its addresses reject this client, or belong to another cluster"
-                    .to_owned(),
-            ),
             false => Some("none of its machines answers".to_owned()),
         }
     }

@@ -197,7 +197,7 @@ fn a_new_cluster_at_the_addresses_of_a_lost_shard_serves_nothing_until_it_replac
         stderr(&run_at(&cluster, 2, "read 1/k")).contains("addresses of shard 2")
     });
     expect(&run_at(&cluster, 2, "write 1/k stray"), 3, "addresses of shard 2");
-    expect(&run(&cluster, "status"), 7, "belong to another cluster");
+    assert!(stdout(&run(&cluster, "status")).contains("docs/runbooks/shard-lost.md"));
     expect(
         &run(&cluster, &format!("shard add {} --timeout 5s", addresses(&cluster, 2))),
         0,
