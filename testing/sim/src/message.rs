@@ -2,8 +2,10 @@
 
 use quorate_client::connection::core as connection;
 use quorate_node::{driver, observer};
+use quorate_protocol::access::Author;
 use quorate_protocol::ids::{DiskId, Epoch, NodeId};
 use quorate_protocol::rpc::heartbeat::Beat;
+use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
 use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse};
 use quorate_server::core::event::SurveyId;
 use quorate_server::seat::AskId;
@@ -79,4 +81,23 @@ pub(crate) enum Purpose {
     // Calls by a client.
     Client(connection::CallId),
     Discovery(connection::Address),
+    // Calls from outside the cluster.
+    OutsideCall,
+    OutsideDiscovery,
 }
+
+/// A call that a client of another simulation makes to an embedded cluster.
+#[derive(Clone, Debug)]
+pub(crate) enum OutsideRequest {
+    /// Asks a server or a node for the coordinator.
+    Find,
+    Kv(Author, Box<KvRequest>),
+}
+
+#[derive(Debug)]
+pub(crate) enum OutsideResponse {
+    Found(connection::FindAnswer),
+    Kv(Box<KvResponse>),
+}
+
+pub(crate) type OutsideOutcome = Result<OutsideResponse, connection::Failure>;

@@ -4,6 +4,7 @@
 //! states than runs in which everything fails at once.
 
 use quorate_protocol::command::STATE_MACHINE_VERSION;
+use quorate_protocol::ids::ClusterId;
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Millis;
@@ -13,8 +14,12 @@ use crate::fault::Fault;
 use crate::network::{Chance, Delay, Network};
 use crate::rng::RngExt;
 
+/// The id of the cluster, in a run that has only one.
+pub(crate) const CLUSTER: ClusterId = ClusterId(7);
+
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
+    pub(crate) cluster: ClusterId,
     /// The initial number of nodes.
     pub(crate) nodes: u32,
     /// The number of nodes after all joins.
@@ -83,6 +88,7 @@ impl Plan {
         let seats = rng.one_of(&[1, nodes | 1, nodes | 1, 3, 5]);
         let has_users = rng.percent(35);
         let mut plan = Self {
+            cluster: CLUSTER,
             nodes,
             nodes_max: nodes + 2,
             seats,

@@ -66,7 +66,20 @@ impl<Event> Scheduler<Event> {
 
     /// Whether an event is due at or before `end`.
     pub(crate) fn has_event_by(&self, end: Moment) -> bool {
-        self.events.first_key_value().is_some_and(|(slot, _)| slot.at <= end)
+        self.next_at().is_some_and(|at| at <= end)
+    }
+
+    /// Returns the time of the next event.
+    pub(crate) fn next_at(&self) -> Option<Moment> {
+        self.events.first_key_value().map(|(slot, _)| slot.at)
+    }
+
+    /// Advances the clock to the time of another scheduler that runs beside this one. Events may be due at that time,
+    /// but not before.
+    pub(crate) fn advance_to(&mut self, now: Moment) {
+        assert!(now >= self.now, "time does not run backwards");
+        assert!(self.next_at().is_none_or(|at| at >= now), "no event is skipped");
+        self.now = now;
     }
 
     /// Takes the next event, and moves the clock to its time.

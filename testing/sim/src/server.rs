@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::ids::{ClusterId, DiskId};
+use quorate_protocol::ids::DiskId;
 use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::Moment;
@@ -18,8 +18,6 @@ use crate::check::Checks;
 use crate::message::CallId;
 use crate::plan::Plan;
 use crate::rng::RngExt;
-
-pub(crate) const CLUSTER: ClusterId = ClusterId(7);
 
 /// Returns a server's address, which is one port below the address of the node with the same number. The server and the
 /// node still fail independently.
@@ -97,7 +95,7 @@ impl Server {
         let record = Record::empty(DiskId(u128::from(seat)));
         let mut servers: Vec<_> = (1..=plan.seats).map(address).collect();
         servers.sort();
-        let new = State::new(CLUSTER, plan.settings.clone());
+        let new = State::new(plan.cluster, plan.settings.clone());
         let has_node = seat <= plan.founders;
         Self {
             life: 0,
@@ -158,7 +156,7 @@ impl Server {
     /// it does not found a new cluster.
     pub(crate) fn lose_disk(&mut self, rng: &mut SeededRng) {
         self.start.record = Record::empty(DiskId(u128::from(rng.next_u64())));
-        self.start.node_cluster = Some(CLUSTER);
+        self.start.node_cluster = Some(self.start.new.cluster);
         self.old_disk = None;
     }
 

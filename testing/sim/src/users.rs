@@ -10,9 +10,8 @@ use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::Timestamp;
 use quorate_store::Store;
 
-use crate::plan::Plan;
+use crate::plan::{CLUSTER, Plan};
 use crate::rng::RngExt;
-use crate::server::CLUSTER;
 
 /// A dummy password, which the simulation never verifies. A login consists only of the revision that set the password.
 const PASSWORD: Option<Password> = Some(Password { salt: CLUSTER, hash: PasswordHash([0; 32]) });

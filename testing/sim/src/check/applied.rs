@@ -39,6 +39,8 @@ pub(crate) struct Applied {
     /// The last entry of each history.
     ends: BTreeSet<EntryId>,
     results: BTreeMap<EntryId, (ApplyResult, Option<Fingerprint>)>,
+    /// The entries that have a result, in the order in which they were first applied.
+    finished: Vec<EntryId>,
     /// The change for which each token was sent.
     changes: BTreeMap<TokenId, ChangeId>,
     /// The changes that were sent, and whose application has not yet received a final outcome.
@@ -85,6 +87,7 @@ impl Applied {
             });
         }
         self.results.insert(entry_id, seen);
+        self.finished.push(entry_id);
         let Some(change) = self.change_of(entry_id) else { return };
         let earlier = self.executed.get(&change).map_or(&[][..], Vec::as_slice);
         self.late_copies += u64::from(!earlier.is_empty());
@@ -123,9 +126,14 @@ impl Applied {
     }
 
     /// Iterates backwards over this entry and all its predecessors.
-    fn back_from(&self, entry_id: EntryId) -> impl Iterator<Item = &Entry> {
+    pub(crate) fn back_from(&self, entry_id: EntryId) -> impl Iterator<Item = &Entry> {
         let last = self.entries.get(&entry_id);
         std::iter::successors(last, |(prev, _)| self.entries.get(prev)).map(|(_, entry)| entry)
+    }
+
+    /// Returns the entry that was the `number`th to be applied anywhere, and the id of its predecessor.
+    pub(crate) fn nth(&self, number: usize) -> Option<&(EntryId, Entry)> {
+        self.entries.get(self.finished.get(number)?)
     }
 
     /// Records that a client sends a change with this token.

@@ -16,7 +16,7 @@ use quorate_protocol::time::Timestamp;
 use quorate_store::{ApplyResult, Store};
 
 use super::plan::{PREFIX, PUBLIC};
-use crate::server::CLUSTER;
+use crate::plan::CLUSTER;
 
 /// A dummy password, which the simulation never verifies. A login consists only of the revision that set the password.
 pub(super) const PASSWORD: Option<Password> =

@@ -335,6 +335,11 @@ impl World {
         match context.caller.end {
             Endpoint::Seat(seat) => self.server_receives(seat, then, outcome),
             Endpoint::Observer(observer) => self.observer_receives(observer, &then, outcome),
+            Endpoint::Client(_)
+                if matches!(then, Purpose::OutsideCall | Purpose::OutsideDiscovery) =>
+            {
+                self.outside_receives(context.call, other, &then, outcome);
+            }
             Endpoint::Client(client) => self.client_receives(client, other, then, outcome),
             Endpoint::Host(host) => {
                 self.with(host, |process, checks, now, _| match (other, then) {

@@ -23,7 +23,6 @@ use crate::address;
 use crate::client::{Begin, Client, Env};
 use crate::message::{Caller, CommandError, Endpoint, Purpose, Request, Response};
 use crate::rng::RngExt;
-use crate::server::CLUSTER;
 
 /// The maximum time before an unanswered call counts as stalled. A healthy node responds within a second.
 const STALLED_AFTER: Millis = Millis(1_100);
@@ -165,7 +164,7 @@ impl World {
                 Effect::Abandon(call) => drop(self.connections[client].calls.remove(&call)),
                 Effect::Check(address) => slow.push(address),
                 Effect::Find { to, deadline, .. } => self.client_finds(client, to, deadline),
-                Effect::Identify(cluster) => assert_eq!(cluster, CLUSTER),
+                Effect::Identify(cluster) => assert_eq!(cluster, self.plan.cluster),
                 Effect::Finish(id, outcome) => {
                     let lane = self.with_client(client, |it, env| it.receive(id, outcome, env));
                     let think_ms = self.plan.think_ms;
@@ -209,7 +208,14 @@ impl World {
     }
 
     fn client_finds(&mut self, client: usize, to: Address, deadline: Moment) {
-        let (end, request) = match address::end_of(&to).expect("it is a process's address") {
+        let (end, request) = self.discovery_request(&to);
+        let caller = Caller { end: Endpoint::Client(client), life: 0 };
+        self.call_until(caller, (end, NodeId(0)), request, Purpose::Discovery(to), deadline);
+    }
+
+    /// Returns the request that asks the process at an address for the coordinator, and the process that handles it.
+    pub(super) fn discovery_request(&self, to: &str) -> (Endpoint, Request) {
+        match address::end_of(to).expect("it is a process's address") {
             Endpoint::Seat(seat) => {
                 let request = Request::Registry(Box::new(RegistryRequest::Coordinator {}));
                 (Endpoint::Seat(self.seat_that_answers(seat)), request)
@@ -218,9 +224,7 @@ impl World {
                 let request = driver::Request::Kv(Author::default(), KvRequest::Coordinator {});
                 (end, Request::Node(Box::new(request)))
             }
-        };
-        let caller = Caller { end: Endpoint::Client(client), life: 0 };
-        self.call_until(caller, (end, NodeId(0)), request, Purpose::Discovery(to), deadline);
+        }
     }
 
     /// Returns the server that handles a call to `asked`. A running server that is not the leader forwards the call to
@@ -287,19 +291,19 @@ impl World {
         self.client_step(client, event);
     }
 
-    fn found(&self, from: Endpoint, response: Response) -> Result<FindAnswer, Failure> {
+    pub(super) fn found(&self, from: Endpoint, response: Response) -> Result<FindAnswer, Failure> {
         if let Response::Registry(response) = response {
             let RegistryResponse::Coordinator(info) = *response else {
                 return Err(Failure::NotSent("no server leads".to_owned()));
             };
-            return Ok(FindAnswer { cluster: CLUSTER, is_node: false, info });
+            return Ok(FindAnswer { cluster: self.plan.cluster, is_node: false, info });
         }
         let KvResponse::Coordinator(info) = kv_response(response) else {
             unreachable!("a node always says who coordinates")
         };
         let cluster = match from {
             Endpoint::Host(host) if self.hosts[&host].node().is_none() => ClusterId::default(),
-            _ => CLUSTER,
+            _ => self.plan.cluster,
         };
         Ok(FindAnswer { cluster, is_node: true, info })
     }
@@ -335,7 +339,7 @@ impl World {
     }
 }
 
-fn kv_response(response: Response) -> KvResponse {
+pub(super) fn kv_response(response: Response) -> KvResponse {
     if let Response::Node(response) = response
         && let driver::Response::Kv(response) = *response
     {
@@ -346,7 +350,7 @@ fn kv_response(response: Response) -> KvResponse {
 
 /// Converts a network error to the client's failure type. Only a call that found no listener was certainly not
 /// executed.
-fn failure(error: CommandError, is_late: bool) -> Failure {
+pub(super) fn failure(error: CommandError, is_late: bool) -> Failure {
     match error {
         CommandError::Refused => Failure::NotSent("refused".to_owned()),
         CommandError::TimedOut if is_late => Failure::TimedOut("timed out".to_owned()),

@@ -18,6 +18,13 @@ impl World {
         if self.healed {
             return;
         }
+        self.inject_any_fault();
+        let gap = self.rng.between(1, self.plan.fault_gap_ms);
+        self.after_ms(gap, Due::Fault);
+    }
+
+    /// Injects one of the plan's faults, at a random host.
+    pub(crate) fn inject_any_fault(&mut self) {
         let fault = {
             let faults = self.plan.faults.clone();
             self.rng.one_of(&faults)
@@ -33,8 +40,6 @@ impl World {
                 self.damages += 1;
             }
         }
-        let gap = self.rng.between(1, self.plan.fault_gap_ms);
-        self.after_ms(gap, Due::Fault);
     }
 
     fn random_seat(&mut self) -> u32 {
@@ -169,7 +174,7 @@ impl World {
             Fault::Amnesia => {
                 self.isolate(end);
                 let after = self.rng.between(30, 400);
-                // Add one, because `fault` counts this damage right after this function returns.
+                // Add one, because `inject_any_fault` counts this damage right after this function returns.
                 let damages = self.damages + 1;
                 self.after_ms(after, Due::Amnesia { lags: host, damages });
                 true

@@ -7,9 +7,12 @@
 //! 3. All faults end, and the cluster must recover fully within a time limit: every node is a member, a coordinator is
 //!    active, and all nodes and observers have the same state. Each client then reads every key once more, so that the
 //!    checkers see any lost change.
+//!
+//! The shard simulation embeds one such cluster for each shard, and has its own clients and phases: see `embedded`.
 
 mod calls;
 mod clients;
+mod embedded;
 mod faults;
 mod machines;
 mod majority;
@@ -36,7 +39,9 @@ use crate::check::{Checks, Violation};
 use crate::client::Client;
 use crate::figures::Figures;
 use crate::host::Host;
-use crate::message::{CallId, Caller, CommandError, Endpoint, Purpose, Request, Response};
+use crate::message::{
+    CallId, Caller, CommandError, Endpoint, OutsideOutcome, Purpose, Request, Response,
+};
 use crate::observer::Observer;
 use crate::plan::Plan;
 use crate::scheduler::Scheduler;
@@ -196,6 +201,8 @@ pub(crate) struct World {
     open: BTreeMap<CallId, (Context, Endpoint)>,
     /// Delivered calls without a response yet.
     inbound: BTreeMap<CallId, Context>,
+    /// The outcomes of the calls from outside that the embedding simulation has not taken yet.
+    outside_outcomes: Vec<(CallId, OutsideOutcome)>,
     /// The first failure that was detected outside the checkers.
     failure: Option<String>,
 }
@@ -212,11 +219,7 @@ pub(crate) fn run(seed: u64, is_traced: bool) -> Outcome {
     // Catch panics, so that the trace of the run is not lost.
     let violation = catch_unwind(AssertUnwindSafe(|| world.run()))
         .unwrap_or_else(|why| Some(Violation::of_panic(&*why)));
-    let mut figures = std::mem::take(&mut world.figures);
-    figures.seeds = 1;
-    figures.entries = world.checks.applied.len() as u64;
-    figures.views = world.checks.epochs.views() as u64;
-    figures.operations = world.checks.order.len() as u64;
+    let figures = Figures { seeds: 1, ..world.take_figures() };
     Outcome { figures, violation, trace: world.checks.trace.take() }
 }
 
@@ -224,8 +227,31 @@ impl World {
     fn new(seed: u64, is_traced: bool) -> Self {
         let mut rng = SeededRng::new(seed);
         let plan = Plan::new(&mut rng);
-        let mut checks = Checks { trace: Trace::new(is_traced), ..Checks::default() };
-        checks.trace.log(|| format!("seed {seed}: {plan:#?}"));
+        let mut trace = Trace::new(is_traced);
+        trace.log(|| format!("seed {seed}: {plan:#?}"));
+        let mut world = Self::start_machines(Moment(0), plan, rng, trace);
+        for client in 0..world.plan.clients {
+            world.start_client(client);
+        }
+        world.after_ms(700, Due::Fault);
+        for observer in 1..=world.plan.observers {
+            let start_ms = world.rng.below(1_000);
+            world.after_ms(start_ms, Due::ObserverStart { observer });
+        }
+        if world.plan.observers > 0 {
+            world.after_ms(700, Due::ObserverFault);
+        }
+        world
+    }
+
+    /// Starts the servers and nodes of a new cluster, without clients, observers or faults.
+    pub(crate) fn start_machines(
+        now: Moment,
+        plan: Plan,
+        mut rng: SeededRng,
+        trace: Trace,
+    ) -> Self {
+        let checks = Checks { trace, ..Checks::default() };
         let hosts: BTreeMap<u32, Host> =
             (1..=plan.nodes).map(|host| (host, Host::new(host, &plan, &mut rng))).collect();
         let mut world = Self {
@@ -255,11 +281,13 @@ impl World {
             stamp: 0,
             open: BTreeMap::new(),
             inbound: BTreeMap::new(),
+            outside_outcomes: Vec::new(),
             failure: None,
             hosts,
             plan,
             rng,
         };
+        world.advance_to(now);
         world.checks.leases.is_enabled = world.plan.has_steady_clocks();
         world.checks.applied.checks_revisions =
             world.plan.has_steady_clocks() && world.plan.knows_time_of_day;
@@ -271,17 +299,6 @@ impl World {
         }
         for host in 1..=world.plan.nodes {
             world.after_ms(u64::from(host) * 15, Due::Start { host });
-        }
-        for client in 0..world.plan.clients {
-            world.start_client(client);
-        }
-        world.after_ms(700, Due::Fault);
-        for observer in 1..=world.plan.observers {
-            let start_ms = world.rng.below(1_000);
-            world.after_ms(start_ms, Due::ObserverStart { observer });
-        }
-        if world.plan.observers > 0 {
-            world.after_ms(700, Due::ObserverFault);
         }
         world
     }
@@ -329,7 +346,16 @@ impl World {
         None
     }
 
-    fn violation(&self) -> Option<Violation> {
+    pub(crate) fn take_figures(&mut self) -> Figures {
+        Figures {
+            entries: self.checks.applied.len() as u64,
+            views: self.checks.epochs.views() as u64,
+            operations: self.checks.order.len() as u64,
+            ..std::mem::take(&mut self.figures)
+        }
+    }
+
+    pub(crate) fn violation(&self) -> Option<Violation> {
         let own = || Some(Violation { checker: "processes", what: self.failure.clone()? });
         self.checks.violation().or_else(own)
     }
@@ -346,7 +372,7 @@ impl World {
         self.scheduler.schedule(Moment(at.0 + jitter), due);
     }
 
-    fn step(&mut self) {
+    pub(crate) fn step(&mut self) {
         let Some(due) = self.scheduler.pop() else { return };
         self.checks.now = self.scheduler.now();
         self.figures.steps += 1;
@@ -443,7 +469,7 @@ impl World {
         self.drivers().map(|driver| driver.node().replica().applied()).max().unwrap_or_default()
     }
 
-    fn drivers(&self) -> impl Iterator<Item = &Driver> {
+    pub(crate) fn drivers(&self) -> impl Iterator<Item = &Driver> {
         self.hosts.values().filter_map(|host| host.process.as_ref()).map(|it| &it.driver)
     }
 
@@ -528,7 +554,7 @@ impl World {
         }
     }
 
-    fn describe(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         let state = self.registry();
         let view = state.and_then(|state| state.active.as_ref()).map(ToString::to_string);
         let proposed = state.and_then(|state| state.proposed.as_ref());

@@ -13,7 +13,7 @@ use quorate_server::seat::Event;
 use super::{Due, World};
 use crate::message::Endpoint;
 use crate::rng::RngExt;
-use crate::server::{self, CLUSTER, Server, Written};
+use crate::server::{self, Server, Written};
 
 /// The interval between two status requests to nodes.
 const ASK_MS: u64 = 20;
@@ -198,7 +198,8 @@ impl World {
         let statuses = statuses.iter().map(|(host, it)| (self.hosts[host].address(), it.clone()));
         let statuses: Vec<_> = statuses.collect();
         for seat in 1..=self.plan.seats {
-            let request = RegistryRequest::Admin { command: rebuild::command(CLUSTER, &statuses) };
+            let command = rebuild::command(self.plan.cluster, &statuses);
+            let request = RegistryRequest::Admin { command };
             // No answer is needed: `rebuild` checks whether the servers have a state.
             self.server_step(seat, Event::Call(CallId(0), request));
         }
