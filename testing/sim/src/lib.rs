@@ -23,7 +23,7 @@
 //! * `fault`: the kinds of faults.
 //! * `check`: the invariant checkers.
 //! * `mqtt`: a separate simulation of MQTT brokers and devices over one store.
-//! * `shards`: a separate simulation of shards and their clients.
+//! * `shards`: a simulation of shards and their clients, which embeds one cluster of `world` for each shard.
 //! * `ledger`: a separate simulation of a ledger with Byzantine machines.
 //! * `trace`, `figures`: the trace and the statistics of a run.
 //!

@@ -12,18 +12,23 @@ use quorate_client::router::{Level, QueryResult};
 use quorate_client::shards::core::{Applied, Shards};
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Command, Pace, ShardCommand, ShardError, Txn};
-use quorate_protocol::ids::{AttemptId, ShardId};
-use quorate_protocol::rpc::kv::Read;
+use quorate_protocol::ids::{AttemptId, ClusterId, ShardId};
+use quorate_protocol::rpc::kv::{KvRequest, KvResponse, Read};
+use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::shard::ShardMap;
 use quorate_protocol::time::{Millis, Moment};
 
 use super::check::ChangeId;
 use super::connection::Connection;
-use super::world::{TRY_TIMEOUT, World};
+use super::network::Link;
+use super::world::World;
 
 /// The age at which the shard map is fetched again. It is lower than in the client library, because a simulated run is
 /// short.
 const MAP_AGE_MAX: Millis = Millis(1_000);
+
+/// The timeout for fetching the shard map or requesting a write pause.
+const HINT_TIMEOUT: Millis = Millis(250);
 
 const ABORT_TIMEOUT: Millis = Millis(500);
 
@@ -34,10 +39,22 @@ pub(super) struct Caller {
     pub(super) world: Rc<World>,
     who: Principal,
     pub(super) local: ShardId,
+    /// The cluster at the addresses that the caller was given.
+    local_cluster: ClusterId,
+    kind: Kind,
     map: RefCell<Arc<ShardMap>>,
     /// The time of the last request for the shard map, and the shard that was asked.
     asked: Cell<(Moment, ShardId)>,
     connections: RefCell<BTreeMap<ShardId, Rc<Connection>>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Kind {
+    Client,
+    /// The caller runs on a machine of its local shard, so partitions between shards affect it.
+    Machine,
+    /// The caller treats each shard as an ordinary cluster, so its requests name no shard.
+    Direct,
 }
 
 pub(super) fn unavailable(why: &str) -> Error {
@@ -54,7 +71,27 @@ impl Caller {
         let asked = Cell::new((world.now(), local));
         let map = RefCell::new(map);
         let connections = RefCell::default();
-        Self { world: Rc::clone(world), who, local, map, asked, connections }
+        let local_cluster = world.cluster_id(local);
+        Self {
+            world: Rc::clone(world),
+            who,
+            local,
+            local_cluster,
+            kind: Kind::Client,
+            map,
+            asked,
+            connections,
+        }
+    }
+
+    /// Creates a caller that runs on a machine of a shard.
+    pub(super) fn of_shard(world: &Rc<World>, shard: ShardId) -> Self {
+        Self { kind: Kind::Machine, ..Self::new(world, Principal::Machine, shard, Arc::default()) }
+    }
+
+    /// Creates a caller that has the current addresses of all shards.
+    pub(super) fn direct(world: &Rc<World>, who: Principal) -> Self {
+        Self { kind: Kind::Direct, ..Self::new(world, who, ShardId::FIRST, Arc::default()) }
     }
 
     pub(super) fn map(&self) -> Arc<ShardMap> {
@@ -78,14 +115,10 @@ impl Caller {
         if self.find(from).is_err() {
             return;
         }
-        let status = self.world.call(from, self.world.now() + TRY_TIMEOUT, async move |world| {
-            let node = world.any_node(from);
-            let status = world.at(from, |cluster| cluster.store_of(node).shard_status());
-            world.measure(&());
-            world.measure(&status);
-            status
-        });
-        if let Some(Some(status)) = status.await {
+        let route = connection::Route::AnyNode { timeout: NODE_TIMEOUT, max_age: None };
+        let request = (KvRequest::Shard { user: None }, route);
+        let response = self.call(from, request, self.world.now() + HINT_TIMEOUT).await;
+        if let Ok(KvResponse::Shard(Ok(Some(status)))) = response {
             self.merge(&status.map);
         }
     }
@@ -99,12 +132,54 @@ impl Caller {
             self.asked.set((self.world.now(), next));
             self.refresh_map(next).await;
         }
-        Route { caller: self, deadline: self.world.now() + self.world.plan.timeout, change }
+        Route { caller: self, deadline: self.world.deadline(), change }
     }
 
     fn connection(&self, shard: ShardId) -> Rc<Connection> {
-        let new = || Connection::new(&self.world, shard, self.who.clone());
-        Rc::clone(self.connections.borrow_mut().entry(shard).or_insert_with(new))
+        let known = match self.kind {
+            Kind::Direct => None,
+            _ if shard == self.local => Some(self.local_cluster),
+            _ => self.map.borrow().cluster_of(shard),
+        };
+        let cluster = known.unwrap_or_else(|| self.world.cluster_id(shard));
+        let from = (self.kind == Kind::Machine).then_some(self.local);
+        let link = Link { from, to: shard, cluster };
+        let mut connections = self.connections.borrow_mut();
+        if let Some(connection) = connections.get(&shard).filter(|it| it.link == link) {
+            return Rc::clone(connection);
+        }
+        let connection = Connection::new(&self.world, link, self.who.clone());
+        if self.kind != Kind::Direct {
+            connection.expect_shard();
+        }
+        connections.insert(shard, Rc::clone(&connection));
+        connection
+    }
+
+    /// Fetches a shard's status from its coordinator. Returns `None` if the cluster is not a shard.
+    pub(super) async fn status(
+        &self,
+        shard: ShardId,
+        deadline: Moment,
+    ) -> Result<Option<ShardStatus>, Error> {
+        let request = (KvRequest::Shard { user: None }, connection::Route::Coordinator);
+        match self.call(shard, request, deadline).await? {
+            KvResponse::Shard(Ok(status)) => Ok(status.map(|status| *status)),
+            other => unreachable!("a request for the status ends with {other:?}"),
+        }
+    }
+
+    /// Makes a call that is safe to repeat.
+    pub(super) async fn call(
+        &self,
+        shard: ShardId,
+        (request, route): (KvRequest, connection::Route),
+        deadline: Moment,
+    ) -> Result<KvResponse, Error> {
+        match self.connection(shard).run(Request::Call { request, route }, None, deadline).await? {
+            Outcome::Response(response) => Ok(response),
+            other => unreachable!("a call ends with {other:?}"),
+        }
     }
 
     pub(super) async fn send(
@@ -129,7 +204,7 @@ impl Caller {
 /// Provides access to the shards for one request.
 pub(super) struct Route<'a> {
     caller: &'a Caller,
-    deadline: Moment,
+    pub(super) deadline: Moment,
     change: Option<ChangeId>,
 }
 
@@ -176,15 +251,14 @@ impl Shards for Route<'_> {
     }
 
     async fn pause(&self, shard: ShardId, time: Millis) -> bool {
+        if self.caller.find(shard).is_err() {
+            return false;
+        }
         let world = &self.caller.world;
-        let serve = async move |world: &World| {
-            world.count("pause asked for");
-            world.at(shard, |cluster| {
-                cluster.pause(world.now(), time);
-                cluster.is_paused(world.now())
-            })
-        };
-        world.call(shard, world.now() + TRY_TIMEOUT, serve).await == Some(true)
+        world.count("pause asked for");
+        let request = (KvRequest::Pause { time, user: None }, connection::Route::Coordinator);
+        let response = self.caller.call(shard, request, world.now() + HINT_TIMEOUT).await;
+        matches!(response, Ok(KvResponse::Pause(Ok(true))))
     }
 
     async fn back_off(&self, round: u32, why: &str) -> Result<(), Error> {

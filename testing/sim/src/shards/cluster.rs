@@ -1,167 +1,80 @@
-//! One simulated shard: a log and two real stores, one for the coordinator and one for a lagging member.
+//! One simulated shard: a whole cluster of real servers and nodes, and the state that its committed entries produce.
 
 use std::collections::BTreeMap;
 
 use futures::channel::oneshot;
-use quorate_protocol::access::{Author, Principal, Via};
-use quorate_protocol::command::{Barrier, Command};
-use quorate_protocol::entry::{Entry, Token};
+use quorate_node::driver::Driver;
+use quorate_protocol::entry::Entry;
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{Epoch, Fingerprint, Index, LeaseId};
-use quorate_protocol::time::{Millis, Moment, Timestamp};
-use quorate_store::{ApplyResult, Loading, SessionLimits, Store};
+use quorate_protocol::ids::Revision;
+use quorate_store::{ApplyResult, Store};
 
+use crate::message::{CallId, OutsideOutcome, OutsideRequest};
 use crate::quotas;
-
-/// The minimum time between two pauses of a shard, as a multiple of the first pause's duration. The node's driver uses
-/// the same factor.
-const RUN_FACTOR: u64 = 9;
-
-/// The node that responds to a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Node {
-    Coordinator,
-    Member,
-}
+use crate::world::World as Machines;
 
 pub(super) struct Cluster {
+    pub(super) machines: Machines,
+    /// The state after the newest entry that any node has applied. Only the checkers and the operator read it. It
+    /// exists even while all nodes are down.
     pub(super) store: Store,
-    member: Store,
-    /// Each entry, with its result and fingerprint at the coordinator.
-    log: Vec<(Entry, ApplyResult, Fingerprint)>,
-    pub(super) epoch: Epoch,
-    /// The time before which the shard responds to nothing.
-    pub(super) down_until: Moment,
-    /// The expiry time of each lease. The index distinguishes two leases with the same id.
-    pub(super) deadlines: BTreeMap<(LeaseId, Index), Moment>,
-    /// The start and end times of the last pause.
-    pause: (Moment, Moment),
-    /// The tasks that wait for the next entry.
-    waiting: Vec<oneshot::Sender<()>>,
-    limits: SessionLimits,
+    /// The number of entries that [`follow`](Self::follow) has returned.
+    followed: usize,
+    /// The callers that wait for a process of this cluster.
+    callers: BTreeMap<CallId, oneshot::Sender<OutsideOutcome>>,
+}
+
+/// An entry that a node has applied for the first time.
+pub(super) struct Committed {
+    pub(super) entry: Entry,
+    pub(super) result: ApplyResult,
+    /// The shard's revision before the entry.
+    pub(super) before: Revision,
 }
 
 impl Cluster {
-    pub(super) fn new(limits: SessionLimits) -> Self {
-        let mut cluster = Self {
-            store: Store::with_limits(limits),
-            member: Store::with_limits(limits),
-            log: Vec::new(),
-            epoch: Epoch(0),
-            down_until: Moment(0),
-            deadlines: BTreeMap::new(),
-            pause: (Moment(0), Moment(0)),
-            waiting: Vec::new(),
-            limits,
-        };
-        cluster.open_epoch(1);
-        cluster
+    pub(super) fn new(machines: Machines) -> Self {
+        let store = Store::with_limits(machines.plan.session_limits);
+        Self { machines, store, followed: 0, callers: BTreeMap::new() }
     }
 
-    pub(super) fn entries(&self) -> usize {
-        self.log.len()
-    }
-
-    /// # Panics
-    /// Panics if the entry violates a quota.
-    pub(super) fn append(
+    pub(super) fn call(
         &mut self,
-        who: Principal,
-        token: Option<Token>,
-        command: Command,
-    ) -> ApplyResult {
-        let id = EntryId { epoch: self.epoch, index: self.store.applied().index.next() };
-        let author = Author { who, via: Via::Direct };
-        let entry = Entry { id, time: Timestamp(id.index.0), author, token, command };
-        let usage = self.store.quotas();
-        let result = apply(&mut self.store, entry.clone());
-        assert_eq!(quotas::check(&usage, (&entry.command, &result), &self.store), Ok(()));
-        self.log.push((entry, result.clone(), fingerprint(&self.store)));
-        // Dropping a sender wakes its receiver.
-        self.waiting.clear();
-        result
-    }
-
-    /// Returns a future that completes when the next entry is applied.
-    pub(super) fn next_entry(&mut self) -> oneshot::Receiver<()> {
+        to: &str,
+        request: OutsideRequest,
+    ) -> oneshot::Receiver<OutsideOutcome> {
         let (sender, receiver) = oneshot::channel();
-        self.waiting.push(sender);
+        self.callers.insert(self.machines.call_from_outside(to, request), sender);
         receiver
     }
 
-    pub(super) fn store_of(&self, node: Node) -> &Store {
-        match node {
-            Node::Coordinator => &self.store,
-            Node::Member => &self.member,
+    /// Wakes the callers whose calls have ended.
+    pub(super) fn wake_callers(&mut self) {
+        for (call, outcome) in self.machines.take_outside_outcomes() {
+            let caller = self.callers.remove(&call).expect("a call ends once");
+            drop(caller.send(outcome));
         }
     }
 
-    /// Returns the number of entries by which the member lags.
-    pub(super) fn lag(&self) -> u64 {
-        self.store.applied().index.0 - self.member.applied().index.0
-    }
-
-    /// Applies up to `count` more entries at the member.
+    /// Applies the next entry to `store`. Returns `None` if no node has applied a further entry.
     ///
     /// # Panics
-    /// Panics if the member computes a different result than the coordinator.
-    pub(super) fn replicate(&mut self, count: u64) {
-        let applied = self.member.applied().index.0 as usize;
-        for (entry, result, expected) in self.log.iter().skip(applied).take(count as usize) {
-            assert_eq!(apply(&mut self.member, entry.clone()), *result, "at {}", entry.id);
-            assert_eq!(fingerprint(&self.member), *expected, "at {}", entry.id);
-        }
+    /// Panics if the entry violates a quota.
+    pub(super) fn follow(&mut self) -> Option<Committed> {
+        let (_, entry) = self.machines.checks.applied.nth(self.followed)?;
+        self.followed += 1;
+        let before = self.store.revision();
+        let usage = self.store.quotas();
+        let result = apply(&mut self.store, entry.clone());
+        assert_eq!(quotas::check(&usage, (&entry.command, &result), &self.store), Ok(()));
+        Some(Committed { entry: entry.clone(), result, before })
     }
 
-    /// Restarts the member from a snapshot of its state.
-    pub(super) fn restart_member(&mut self) {
-        let snapshot = self.member.snapshot().expect("no entry is under way");
-        let mut frames = Vec::new();
-        while let Some(part) = self.member.part(snapshot, 1_000) {
-            part.encode(&mut frames);
-        }
-        let mut loading = Loading::default();
-        loading.take(&frames).expect("a snapshot can be read");
-        self.member = loading.finish().expect("a snapshot matches its fingerprint");
-    }
-
-    /// Promotes the member to coordinator.
-    pub(super) fn fail_over(&mut self) {
-        self.replicate(self.lag());
-        std::mem::swap(&mut self.store, &mut self.member);
-        self.open_epoch(1);
-    }
-
-    /// Starts a new history that keeps only the first `entries` entries of the log.
-    pub(super) fn lose_all_but(&mut self, entries: usize) {
-        self.log.truncate(entries);
-        self.member = Store::with_limits(self.limits);
-        self.replicate(entries as u64);
-        self.store = std::mem::replace(&mut self.member, Store::with_limits(self.limits));
-        self.open_epoch(Epoch::SKIPPED_BY_REBUILD);
-        self.replicate(self.lag());
-    }
-
-    fn open_epoch(&mut self, step: u64) {
-        self.epoch = Epoch(self.epoch.0 + step);
-        self.deadlines.clear();
-        self.pause = (Moment(0), Moment(0));
-        self.append(Principal::Machine, None, Command::Barrier(Box::<Barrier>::default()));
-    }
-
-    pub(super) fn is_paused(&self, now: Moment) -> bool {
-        now < self.pause.1
-    }
-
-    /// Starts a pause of duration `time`, unless the previous pause was too recent. If `time` is zero, ends the current
-    /// pause instead.
-    pub(super) fn pause(&mut self, now: Moment, time: Millis) {
-        let (began, until) = self.pause;
-        if time.0 == 0 {
-            self.pause.1 = until.min(now);
-        } else if now >= until + until.since(began).times(RUN_FACTOR) {
-            self.pause = (now, now + time);
-        }
+    /// Returns whether every node has applied this entry.
+    pub(super) fn is_on_all_nodes(&self, entry_id: EntryId) -> bool {
+        let stores = self.machines.drivers().filter_map(Driver::store);
+        let current = stores.filter(|store| store.applied() >= entry_id);
+        current.count() == self.machines.hosts.len()
     }
 }
 
@@ -173,8 +86,4 @@ fn apply(store: &mut Store, entry: Entry) -> ApplyResult {
             None => result = store.apply_more(),
         }
     }
-}
-
-fn fingerprint(store: &Store) -> Fingerprint {
-    store.fingerprint_at(store.applied().index).expect("the last entry has a fingerprint")
 }

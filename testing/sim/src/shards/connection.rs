@@ -1,42 +1,39 @@
 //! The shell around the client library's real state machine, for one caller and one shard.
-//!
-//! A shard has a single address, even across failovers. Coordinator discovery is tested by the cluster simulation
-//! instead.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use futures::channel::oneshot;
 use quorate_client::Error;
 use quorate_client::connection::core::{
-    CallId, Config, Core, Effect, Event, Failure, FindAnswer, Outcome, Request, RequestId,
+    Address, CallId, Config, Core, Effect, Event, Failure, Outcome, Request, RequestId,
 };
-use quorate_client::router::{Agreement, Level, Refused};
-use quorate_protocol::access::Principal;
-use quorate_protocol::command::{Command, ShardCommand};
-use quorate_protocol::ids::{ClientId, ClusterId, NodeId, ShardId};
-use quorate_protocol::rpc::kv::{Change, ChangeReply, KvRequest, KvResponse, Read, ReadReply};
-use quorate_protocol::rpc::registry::CoordinatorInfo;
+use quorate_protocol::access::{Author, Principal, Via};
+use quorate_protocol::ids::ClientId;
+use quorate_protocol::rpc::kv::KvRequest;
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
-use quorate_store::Action;
 
 use super::check::{ChangeId, require};
-use super::cluster::Node;
-use super::world::{self, TRY_TIMEOUT, World};
+use super::network::{self, Link};
+use super::world::World;
+use crate::message::{OutsideRequest, OutsideResponse};
 
-const ADDRESS: &str = "shard:2";
-const NODE: NodeId = NodeId(1);
+/// While faults are injected, most calls lose their connection if they have no response after this time.
+const BREAKS_AFTER: Millis = Millis(60);
+
+/// The maximum time before an unanswered call counts as stalled. A healthy node responds within a second.
+const STALLED_AFTER: Millis = Millis(1_100);
 
 pub(super) struct Connection {
     world: Rc<World>,
-    shard: ShardId,
+    pub(super) link: Link,
     who: Principal,
     core: RefCell<Core>,
     requests: RefCell<BTreeMap<RequestId, Waiter>>,
-    /// The calls in flight that were not reported as stalled.
-    calls: RefCell<BTreeSet<CallId>>,
+    /// The calls in flight that were not reported as stalled, each with the time from which it counts as stalled.
+    calls: RefCell<BTreeMap<CallId, Moment>>,
     /// The earliest timer that is set.
     timer_at: Cell<Option<Moment>>,
 }
@@ -60,23 +57,32 @@ impl Drop for CancelOnDrop<'_> {
 }
 
 impl Connection {
-    pub(super) fn new(world: &Rc<World>, shard: ShardId, who: Principal) -> Rc<Self> {
+    pub(super) fn new(world: &Rc<World>, link: Link, who: Principal) -> Rc<Self> {
+        let given = world.at(link.to, |cluster| match world.percent(50) {
+            true => cluster.machines.server_addresses(),
+            false => cluster.machines.node_addresses(),
+        });
         let core = Core::new(Config {
-            given: vec![ADDRESS.into()],
-            cluster: Some(ClusterId(shard.0.into())),
+            given,
+            cluster: Some(link.cluster),
             own_node: None,
             client: ClientId(world.number().into()),
             rng: SeededRng::new(world.draw(SeededRng::next_u64)),
         });
         Rc::new(Self {
             world: Rc::clone(world),
-            shard,
+            link,
             who,
             core: RefCell::new(core),
             requests: RefCell::default(),
             calls: RefCell::default(),
             timer_at: Cell::new(None),
         })
+    }
+
+    /// Addresses all reads and changes to the shard, as the library's router does.
+    pub(super) fn expect_shard(&self) {
+        self.core.borrow_mut().expect_shard(self.link.to);
     }
 
     /// Runs a request to completion. `change` identifies the application's change that the request belongs to.
@@ -101,17 +107,12 @@ impl Connection {
         self.set_timer();
         for effect in effects {
             match effect {
-                Effect::Call { call, request, deadline, .. } => self.call(call, request, deadline),
+                Effect::Call { call, to, request, deadline } => {
+                    self.call(call, to, request, deadline);
+                }
                 Effect::Abandon(call) => drop(self.calls.borrow_mut().remove(&call)),
-                Effect::Check(_) => {
-                    for call in self.calls.take() {
-                        self.report(async move { Event::Stalled(call) });
-                    }
-                }
-                Effect::Find { to, .. } => {
-                    let found = self.find();
-                    self.report(async move { Event::Found(to, found) });
-                }
+                Effect::Check(_) => self.check_calls(),
+                Effect::Find { to, deadline, .. } => self.find(to, deadline),
                 Effect::Identify(_) => unreachable!("the cluster is known"),
                 Effect::Finish(id, outcome) => {
                     let waiter = self.requests.borrow_mut().remove(&id);
@@ -156,103 +157,69 @@ impl Connection {
         }
     }
 
-    fn find(&self) -> Result<FindAnswer, Failure> {
-        if !self.world.serves(self.shard) {
-            return Err(is_down());
+    fn check_calls(self: &Rc<Self>) {
+        let now = self.world.now();
+        for (call, _) in self.calls.borrow_mut().extract_if(.., |_, stalls_at| *stalls_at <= now) {
+            self.report(async move { Event::Stalled(call) });
         }
-        let node = (NODE, ADDRESS.to_owned());
-        let info = CoordinatorInfo {
-            coordinator: Some(node.clone()),
-            epoch: self.world.at(self.shard, |cluster| cluster.epoch),
-            electing: false,
-            nodes: vec![node],
-        };
-        Ok(FindAnswer { cluster: ClusterId(self.shard.0.into()), is_node: true, info })
     }
 
-    /// Sends a call. If no response arrives quickly, the call usually loses its connection, and otherwise stalls. In
-    /// both cases the request can still reach the shard.
-    fn call(self: &Rc<Self>, call: CallId, request: KvRequest, deadline: Moment) {
+    fn find(self: &Rc<Self>, to: Address, deadline: Moment) {
         let world = Rc::clone(&self.world);
-        let shard = self.shard;
-        let who = self.who.clone();
-        if !world.serves(shard) || world.now() >= deadline {
-            return self.report(async move { Event::Answered(call, Err(is_down())) });
-        }
-        let change = self.requests.borrow()[&call.request].change;
-        let breaks = !world.is_stormy() || world.percent(80);
-        let fails_at = if breaks { deadline.min(world.now() + TRY_TIMEOUT) } else { deadline };
-        self.calls.borrow_mut().insert(call);
+        let link = self.link;
         self.report(async move {
-            let serve = async move |world: &World| serve(world, shard, who, request, change).await;
-            let answer =
-                world.call(shard, fails_at, serve).await.ok_or_else(|| match fails_at < deadline {
-                    true => Failure::Lost("the connection broke".to_owned()),
-                    false => Failure::TimedOut("no answer".to_owned()),
-                });
+            let request = (Address::clone(&to), OutsideRequest::Find);
+            let found = match network::call(&world, link, request, deadline).await {
+                Some(Ok(OutsideResponse::Found(found))) => Ok(found),
+                Some(Ok(other)) => unreachable!("discovery ends with {other:?}"),
+                Some(Err(failure)) => Err(failure),
+                None => Err(Failure::TimedOut("no answer".to_owned())),
+            };
+            Event::Found(to, found)
+        });
+    }
+
+    /// Sends a call. While faults are injected, a call without a quick response usually loses its connection, and
+    /// otherwise stalls. In both cases the request can still reach the shard.
+    fn call(self: &Rc<Self>, call: CallId, to: Address, request: KvRequest, deadline: Moment) {
+        let world = Rc::clone(&self.world);
+        let link = self.link;
+        let now = world.now();
+        if now >= deadline {
+            let failure = Failure::NotSent("no connection was made".to_owned());
+            return self.report(async move { Event::Answered(call, Err(failure)) });
+        }
+        let sent_for = self.requests.borrow()[&call.request].change;
+        if let (KvRequest::Change { change, .. }, Some(id)) = (&request, sent_for) {
+            world.state().changes.insert(change.token.id(), id);
+        }
+        let is_hasty = world.is_stormy() && !matches!(request, KvRequest::Watch { .. });
+        let breaks = is_hasty && world.percent(80);
+        let fails_at = if breaks { deadline.min(now + BREAKS_AFTER) } else { deadline };
+        self.calls.borrow_mut().insert(call, if is_hasty { now } else { now + STALLED_AFTER });
+        let is_probe = link.from.is_some() && matches!(request, KvRequest::Shard { .. });
+        let is_measured = !is_probe || world.state().measures_probes;
+        if is_measured {
+            world.measure(&request);
+        }
+        let author = Author { who: self.who.clone(), via: Via::Direct };
+        let request = (to, OutsideRequest::Kv(author, Box::new(request)));
+        self.report(async move {
+            let answer = match network::call(&world, link, request, fails_at).await {
+                Some(Ok(OutsideResponse::Kv(response))) => {
+                    if is_measured {
+                        world.measure(&response);
+                    }
+                    Ok(*response)
+                }
+                Some(Ok(other)) => unreachable!("a call ends with {other:?}"),
+                Some(Err(failure)) => Err(failure),
+                None if fails_at < deadline => {
+                    Err(Failure::Lost("the connection broke".to_owned()))
+                }
+                None => Err(Failure::TimedOut("no answer".to_owned())),
+            };
             Event::Answered(call, answer)
         });
     }
-}
-
-fn is_down() -> Failure {
-    Failure::NotSent("no connection was made".to_owned())
-}
-
-/// Answers a call as a node of the shard does.
-async fn serve(
-    world: &World,
-    shard: ShardId,
-    who: Principal,
-    request: KvRequest,
-    change: Option<ChangeId>,
-) -> KvResponse {
-    match request {
-        KvRequest::Change { change: Change { token, command, .. }, .. } => {
-            let request = world::Request { who, token: Some(token), command, change };
-            KvResponse::Change(serve_change(world, shard, request).await)
-        }
-        KvRequest::Read { read, .. } => KvResponse::Read(serve_read(world, shard, &who, &read)),
-        KvRequest::Committed {} => {
-            let index = world.at(shard, |cluster| cluster.store.applied().index);
-            world.measure(&());
-            world.measure(&index);
-            KvResponse::Committed(Ok(index))
-        }
-        other => unreachable!("no caller sends {other:?}"),
-    }
-}
-
-/// Handles a change. While the shard is paused, it holds back the same commands as the node's driver does.
-async fn serve_change(world: &World, shard: ShardId, request: world::Request) -> ChangeReply {
-    let begins = match &request.command {
-        Command::Shard(it) => matches!(**it, ShardCommand::Prepare { .. } | ShardCommand::Give(_)),
-        command => command.txn().is_some(),
-    };
-    while begins && world.at(shard, |cluster| cluster.is_paused(world.now())) {
-        world.sleep(Millis(10)).await;
-    }
-    world.measure(&(request.token, &request.command));
-    let reply = world.order(shard, request).reply();
-    world.measure(&reply);
-    reply
-}
-
-fn serve_read(world: &World, shard: ShardId, who: &Principal, read: &Read) -> ReadReply {
-    let txn = &read.txn;
-    let level = read.level;
-    let node = if level == Level::Weak { world.any_node(shard) } else { Node::Coordinator };
-    world.at(shard, |cluster| {
-        let store = cluster.store_of(node);
-        if let Err(denial) = store.authorize(who, Action::Txn(txn)) {
-            return ReadReply::Refused(Refused::Denied(denial));
-        }
-        let answer = if level == Level::Weak { store.read_weakly(txn) } else { store.read(txn) };
-        world.log(|| format!("{shard} {level:?} read: {txn:?} -> {answer:?}"));
-        world.measure(txn);
-        world.measure(&answer);
-        let applied = store.applied();
-        let agreement = Agreement::default();
-        ReadReply::Served { answer, applied, by: NODE, heard_ms_ago: None, agreement }
-    })
 }

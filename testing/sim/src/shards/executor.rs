@@ -50,22 +50,37 @@ impl Executor {
         self.tasks.borrow_mut().insert(id, (task.boxed_local(), waker));
     }
 
-    /// Polls one task, or advances the time to the next timer.
-    ///
-    /// # Panics
-    /// Panics on deadlock: every task is waiting, and no timer is set.
-    pub(super) fn step(&self) {
-        let next = self.ready.queue().pop_front();
-        let Some(id) = next else {
-            let waker = self.scheduler.borrow_mut().pop().expect("a timer is set");
-            return waker.wake();
-        };
+    /// Polls the task that was woken first. Does nothing if no task is ready.
+    pub(super) fn poll_next(&self) {
+        let Some(id) = self.ready.queue().pop_front() else { return };
         let task = self.tasks.borrow_mut().remove(&id);
         if let Some((mut task, waker)) = task
             && task.poll_unpin(&mut Context::from_waker(&waker)).is_pending()
         {
             self.tasks.borrow_mut().insert(id, (task, waker));
         }
+    }
+
+    pub(super) fn has_ready_task(&self) -> bool {
+        !self.ready.queue().is_empty()
+    }
+
+    pub(super) fn next_timer(&self) -> Option<Moment> {
+        self.scheduler.borrow().next_at()
+    }
+
+    /// Advances the time to the next timer, and wakes its task.
+    ///
+    /// # Panics
+    /// Panics on deadlock: every task is waiting, and no timer is set.
+    pub(super) fn fire_timer(&self) {
+        let waker = self.scheduler.borrow_mut().pop().expect("a timer is set");
+        waker.wake();
+    }
+
+    /// Advances the time. No timer must be due before `now`.
+    pub(super) fn advance_to(&self, now: Moment) {
+        self.scheduler.borrow_mut().advance_to(now);
     }
 
     /// Drops all tasks, including those that are spawned while other tasks are dropped. Tasks hold references to the

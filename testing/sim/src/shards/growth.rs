@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use quorate_client::router::Level;
 use quorate_protocol::access::Principal;
-use quorate_protocol::command::{Get, Operation, Range, Txn};
+use quorate_protocol::command::{Get, Operation, Range, STATE_MACHINE_VERSION, Txn};
 use quorate_protocol::ids::{LeaseId, ShardId};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::Millis;
@@ -34,12 +34,15 @@ pub fn count_costs(shards: u32, seed: u64) -> Result<Costs, Violation> {
         keys: keys(2 * u64::from(shards)),
         adds_late: false,
         removes: false,
-        loses_data: false,
+        replicated_percent: 0,
+        version: STATE_MACHINE_VERSION,
+        has_users: false,
+        deletes_too_many: false,
         watchers: 2,
         duration: Millis(2_000),
         timeout: Millis(3_000),
         latency_us_max: 2_000,
-        slice_bytes: 10_000,
+        part_bytes: 2_500,
         sessions: SessionLimits::default(),
         ..Plan::draw(&mut rng)
     };
@@ -90,6 +93,7 @@ async fn measure_all(world: &Rc<World>) -> Costs {
             async { client.change(Txn::of(puts), Vec::new()).await.expect("nothing fails") };
         costs.push((name, measure(world, writing).await));
     }
+    world.state().measures_probes = true;
     costs.push(("an idle minute", measure(world, world.sleep(Millis(60_000))).await));
     costs
 }

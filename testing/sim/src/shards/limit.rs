@@ -14,6 +14,7 @@ use quorate_protocol::ids::{LeaseId, ShardId};
 use quorate_protocol::time::Millis;
 
 use super::check::{FILLER_PREFIX, require};
+use super::operator::Operator;
 use super::workload::Client;
 use super::world::World;
 
@@ -30,9 +31,10 @@ pub(super) async fn delete_too_many(world: &Rc<World>, who: Principal) {
     let put =
         |number| Operation::Put(Put::of(format!("{FILLER_PREFIX}{number}").into(), "".into()));
     let puts: Vec<_> = (0..=USER_KEYS_MAX).map(put).collect();
+    let operator = Operator::new(world);
     for puts in puts.chunks(OPERATIONS_MAX) {
         let fill = Command::Txn(Txn::of(puts.to_vec()));
-        world.at(owner, |cluster| cluster.append(Principal::Machine, None, fill));
+        operator.insist(owner, fill).await;
     }
     let delete = Operation::Delete(Delete::of(range.clone()));
     let writes: Vec<_> =

@@ -1,16 +1,17 @@
-//! Simulation of shards. It runs real stores, the real shard recovery task, and the client library's real state
+//! Simulation of shards. Each shard is a whole cluster of real servers and nodes, as in the cluster simulation, whose
+//! checkers also run here. On top of the clusters run the real shard recovery task, and the client library's real state
 //! machine, routing and watcher.
 //!
-//! Replication within a shard is only modelled, because the rest of this crate simulates it. Each shard's log is
-//! linearizable, but the network to it is unreliable: requests and responses are lost or delayed, so retries arrive
-//! twice and out of order.
+//! The network inside a cluster loses messages only during a fault. The network to a cluster is unreliable: requests
+//! and responses are lost or delayed, so retries arrive twice and out of order.
 //!
 //! * `executor`: tasks and timers, on the shared scheduler.
 //! * `plan`: the parameters of a run.
-//! * `cluster`: one shard's log and stores.
+//! * `cluster`: one shard's machines, and its committed state.
 //! * `check`: the invariant checkers.
-//! * `world`: the network, and the state that all tasks share.
-//! * `connection`, `caller`, `coordinator`: the shells around the client's real state machine, the real routing and the
+//! * `world`: the clock, and the state that all tasks share.
+//! * `network`: calls to the processes of a shard.
+//! * `connection`, `caller`, `recovery`: the shells around the client's real state machine, the real routing and the
 //!   real recovery task.
 //! * `workload`, `watch`, `operator`, `faults`: the tasks that drive a run.
 //! * `limit`: a request that deletes too many keys.
@@ -22,9 +23,10 @@ mod plan;
 mod cluster;
 mod check;
 mod world;
+mod network;
 mod connection;
 mod caller;
-mod coordinator;
+mod recovery;
 mod workload;
 mod watch;
 mod operator;

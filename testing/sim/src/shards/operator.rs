@@ -1,7 +1,6 @@
 //! The simulated operator, who adds and removes shards, moves ranges back and forth, and changes permissions.
 
 use std::rc::Rc;
-use std::sync::Arc;
 
 use quorate_client::Error;
 use quorate_protocol::access::{
@@ -9,13 +8,10 @@ use quorate_protocol::access::{
 };
 use quorate_protocol::command::{Command, Range, ShardCommand};
 use quorate_protocol::ids::{ClusterId, ShardId};
-use quorate_protocol::range_map::RangeMap;
 use quorate_protocol::rpc::shard_recovery::ShardStatus;
-use quorate_protocol::shard::Site;
-use quorate_protocol::time::{Millis, Moment};
+use quorate_protocol::time::Millis;
 
 use super::caller::Caller;
-use super::plan::DELAY_MAX;
 use super::world::World;
 use crate::rng::RngExt;
 
@@ -32,34 +28,39 @@ fn set_role(has: bool) -> AccessChange {
     AccessChange::SetRole { user: name("app"), role: name("all"), has }
 }
 
-/// Returns the site of a shard: three machines, with addresses of a realistic length.
-fn site(shard: ShardId) -> Site {
-    let addresses = (1..=3).map(|machine| format!("10.20.{}.{machine}:7400", shard.0));
-    Site { cluster: ClusterId(u128::MAX - u128::from(shard.0)), addresses: addresses.collect() }
+/// Sets a quota that covers all keys of each shard.
+fn set_quota(bytes_max: u64) -> AccessChange {
+    AccessChange::SetQuota { prefix: String::new(), bytes_max: Some(bytes_max) }
 }
 
 impl Operator {
     pub(super) fn new(world: &Rc<World>) -> Self {
-        Self(Caller::new(world, Principal::Machine, ShardId::FIRST, Arc::default()))
+        Self(Caller::direct(world, Principal::Machine))
     }
 
     fn status(&self, shard: ShardId) -> Option<ShardStatus> {
         self.0.world.at(shard, |cluster| cluster.store.shard_status())
     }
 
-    async fn send(&self, shard: ShardId, command: ShardCommand) -> Result<(), Error> {
-        let deadline = self.0.world.now() + self.0.world.plan.timeout;
-        self.0.send(shard, (command.into(), None), deadline).await.map(drop)
+    async fn send(&self, shard: ShardId, command: impl Into<Command>) -> Result<(), Error> {
+        self.0.send(shard, (command.into(), None), self.0.world.deadline()).await.map(drop)
     }
 
-    async fn insist(&self, shard: ShardId, command: ShardCommand) {
+    pub(super) async fn insist(&self, shard: ShardId, command: impl Into<Command>) {
+        let command = command.into();
         while self.send(shard, command.clone()).await.is_err() {
             self.0.world.sleep(RETRY_PAUSE).await;
         }
     }
 
+    pub(super) async fn wait_until(&self, is_done: impl Fn() -> bool) {
+        while !is_done() {
+            self.0.world.sleep(RETRY_PAUSE).await;
+        }
+    }
+
     /// Enables access control if the plan asks for it. Returns the principal that the clients use.
-    pub(super) fn add_users(&self) -> Principal {
+    pub(super) async fn add_users(&self) -> Principal {
         let world = &self.0.world;
         if !world.plan.has_users {
             return Principal::Unknown;
@@ -74,23 +75,29 @@ impl Operator {
             set_role(true),
             AccessChange::Switch { on: true },
         ];
-        world.command(ShardId::FIRST, Command::Access(changes));
+        self.insist(ShardId::FIRST, Command::Access(changes)).await;
         let user =
             world.at(ShardId::FIRST, |it| it.store.user(&name("app"))).expect("it was added");
         Principal::user(name("app"), Proof::Password(user.password_set_at))
     }
 
+    /// Adds a shard, and waits until all its nodes and those of the first shard know that.
     pub(super) async fn add(&self, shard: ShardId) {
-        let add = ShardCommand::Add { own: site(ShardId::FIRST), new: site(shard) };
+        let world = &self.0.world;
+        let add = ShardCommand::Add { own: world.site(ShardId::FIRST), new: world.site(shard) };
         self.insist(ShardId::FIRST, add).await;
+        for shard in [ShardId::FIRST, shard] {
+            self.wait_until(|| self.status(shard).is_some()).await;
+            let committed = world.at(shard, |cluster| cluster.store.applied());
+            self.wait_until(|| world.at(shard, |cluster| cluster.is_on_all_nodes(committed))).await;
+        }
     }
 
     /// Moves a range, and waits until the move has finished.
     pub(super) async fn move_range(&self, from: ShardId, range: Range, to: ShardId) {
         self.insist(from, ShardCommand::Order { range, to }).await;
-        while self.status(from).is_some_and(|it| it.order.is_some() || it.outgoing.is_some()) {
-            self.0.world.sleep(RETRY_PAUSE).await;
-        }
+        let is_moving = |it: ShardStatus| it.order.is_some() || it.outgoing.is_some();
+        self.wait_until(|| !self.status(from).is_some_and(is_moving)).await;
     }
 
     /// Issues random commands while faults are injected. Many of them are invalid, and must be rejected.
@@ -103,12 +110,12 @@ impl Operator {
             match world.draw(|rng| rng.below(10)) {
                 0 => drop(self.send(from, ShardCommand::Cancel { number: None, why: None }).await),
                 1 | 2 if world.plan.has_users => {
-                    world.command(ShardId::FIRST, Command::Access(vec![set_role(false)]));
+                    self.change_access(set_role(false)).await;
                     world.sleep_up_to(RETRY_PAUSE).await;
-                    world.command(ShardId::FIRST, Command::Access(vec![set_role(true)]));
+                    self.change_access(set_role(true)).await;
                 }
                 3 if world.plan.has_quotas => {
-                    self.set_quota(world.draw(|rng| rng.one_of(&[450, 900])));
+                    self.change_access(set_quota(world.draw(|rng| rng.one_of(&[450, 900])))).await;
                 }
                 _ if from == to => continue,
                 _ => {
@@ -126,15 +133,27 @@ impl Operator {
             }
             world.sleep_up_to(world.plan.operator_pause).await;
         }
-        if world.plan.has_quotas {
-            self.set_quota(u64::MAX);
+        self.restore_access().await;
+    }
+
+    /// Changes a permission or a quota. Gives up when the faults end.
+    async fn change_access(&self, change: AccessChange) {
+        let world = &self.0.world;
+        let command = Command::Access(vec![change]);
+        while world.is_stormy() && self.send(ShardId::FIRST, command.clone()).await.is_err() {
+            world.sleep(RETRY_PAUSE).await;
         }
     }
 
-    /// Sets a quota that covers all keys of each shard.
-    fn set_quota(&self, bytes_max: u64) {
-        let change = AccessChange::SetQuota { prefix: String::new(), bytes_max: Some(bytes_max) };
-        self.0.world.command(ShardId::FIRST, Command::Access(vec![change]));
+    /// Gives the clients their permissions back, and lifts the quota.
+    pub(super) async fn restore_access(&self) {
+        let plan = &self.0.world.plan;
+        if plan.has_users {
+            self.insist(ShardId::FIRST, Command::Access(vec![set_role(true)])).await;
+        }
+        if plan.has_quotas {
+            self.insist(ShardId::FIRST, Command::Access(vec![set_quota(u64::MAX)])).await;
+        }
     }
 
     /// Empties a shard, removes it, and perhaps stops its machines.
@@ -147,33 +166,7 @@ impl Operator {
         }
         self.insist(ShardId::FIRST, ShardCommand::Remove { shard }).await;
         if world.percent(70) {
-            world.at(shard, |cluster| cluster.down_until = Moment(u64::MAX));
+            world.at(shard, |cluster| cluster.machines.switch_off());
         }
-    }
-
-    /// Resumes a shard that has lost data. Waits until no slice is being moved, then assigns to the shard all keys that
-    /// no other shard owns.
-    pub(super) async fn resume(&self, shard: ShardId) {
-        let world = &self.0.world;
-        let statuses = || world.plan.all_shards().filter_map(|shard| self.status(shard));
-        loop {
-            // Cancel all moves, because a move might be waiting for a transaction that this shard has to decide.
-            for source in statuses().filter(|it| it.order.is_some()).map(|it| it.id) {
-                self.insist(source, ShardCommand::Cancel { number: None, why: None }).await;
-            }
-            world.sleep(DELAY_MAX.times(2)).await;
-            let is_moving =
-                |it: ShardStatus| it.outgoing.is_some() || (it.order.is_some() && it.id != shard);
-            if !statuses().any(is_moving) {
-                break;
-            }
-        }
-        let mut is_free = RangeMap::of(true);
-        for range in statuses().filter(|it| it.id != shard).flat_map(|it| it.owned) {
-            is_free.set(&range, &false);
-        }
-        let owned =
-            is_free.iter().filter(|(_, is_free)| **is_free).map(|(range, _)| range).collect();
-        self.insist(shard, ShardCommand::Resume { owned }).await;
     }
 }

@@ -1,16 +1,40 @@
 //! The parameters of a run, drawn from its seed.
 
-use quorate_protocol::command::Range;
-use quorate_protocol::ids::ShardId;
+use quorate_protocol::command::{Range, STATE_MACHINE_VERSION};
+use quorate_protocol::ids::{ClusterId, ShardId};
 use quorate_protocol::record::Key;
 use quorate_protocol::seeded::SeededRng;
+use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Millis;
 use quorate_store::SessionLimits;
 
+use crate::fault::Fault;
+use crate::network::{Delay, Network};
+use crate::plan::{Disk, Plan as ClusterPlan};
 use crate::rng::RngExt as _;
 
 /// The longest time that a message is held up.
 pub(super) const DELAY_MAX: Millis = Millis(1_500);
+
+/// The largest number of shards in a random run, not counting replacements.
+const SHARDS_MAX: u64 = 4;
+
+/// The faults of a shard's machines. A fault that is listed twice is twice as frequent.
+const FAULTS: &[Fault] = &[
+    Fault::Kill,
+    Fault::Kill,
+    Fault::Power,
+    Fault::PowerAll,
+    Fault::Stop,
+    Fault::Stop,
+    Fault::Pause,
+    Fault::Isolate,
+    Fault::CutTwoWay,
+    Fault::SlowDisk,
+    Fault::ServerKill,
+    Fault::Heal,
+    Fault::Heal,
+];
 
 #[derive(Clone, Debug)]
 pub(super) struct Plan {
@@ -19,12 +43,16 @@ pub(super) struct Plan {
     pub(super) adds_late: bool,
     /// The last shard is emptied and removed.
     pub(super) removes: bool,
-    /// Whether one shard reverts to an earlier state when the faults end.
-    pub(super) loses_data: bool,
+    /// The percentage of shards that have three nodes. The others have one.
+    pub(super) replicated_percent: u64,
     /// Whether access control is on, with the clients' permissions repeatedly revoked and granted.
     pub(super) has_users: bool,
-    /// All shards have state machine version 2, and the operator sets quotas.
+    /// The state machine version of all shards.
+    pub(super) version: u32,
+    /// Whether the operator sets quotas, which need state machine version 2.
     pub(super) has_quotas: bool,
+    /// Whether the run ends with a request that deletes too many keys.
+    pub(super) deletes_too_many: bool,
     pub(super) compacts: bool,
     pub(super) keys: Vec<Key>,
     pub(super) clients: u64,
@@ -42,28 +70,32 @@ pub(super) struct Plan {
     pub(super) latency_us_max: u64,
     pub(super) lost_permille: u64,
     pub(super) delayed_permille: u64,
-    pub(super) slice_bytes: u64,
-    /// The size limit of a watch response.
-    pub(super) watch_bytes: usize,
+    /// The size of a snapshot part and of a watch response, and a quarter of the size of a slice.
+    pub(super) part_bytes: usize,
     pub(super) sessions: SessionLimits,
 }
 
 impl Plan {
     pub(super) fn draw(rng: &mut SeededRng) -> Self {
-        let shards = rng.between(2, 4);
+        let shards = rng.between(2, SHARDS_MAX);
         let few_sessions = SessionLimits { sessions: 4, answer_bytes: 4_000 };
+        let version = if rng.percent(15) { 1 } else { STATE_MACHINE_VERSION };
+        let has_users = rng.percent(25);
+        let deletes_too_many = version >= 2 && has_users && rng.percent(3);
         Self {
             shards: shards as u32,
             adds_late: shards > 2 && rng.percent(30),
             removes: rng.percent(25),
-            loses_data: rng.percent(10),
-            has_users: rng.percent(25),
-            has_quotas: rng.percent(50),
+            replicated_percent: rng.one_of(&[0, 50, 100]),
+            has_users,
+            version,
+            has_quotas: version >= 2 && rng.percent(50),
+            deletes_too_many,
             compacts: rng.percent(50),
             keys: keys(rng.between(shards, 10)),
             clients: rng.between(2, 4),
             watchers: rng.between(0, 2),
-            duration: Millis(rng.one_of(&[400, 1_000, 2_000])),
+            duration: Millis(rng.one_of(&[600, 1_500, 3_000])),
             client_pause: Millis(rng.one_of(&[10, 50, 150])),
             operator_pause: Millis(rng.one_of(&[40, 150, 600])),
             fault_pause: Millis(rng.one_of(&[150, 500, 2_000])),
@@ -72,9 +104,49 @@ impl Plan {
             latency_us_max: rng.one_of(&[1_000, 4_000, 15_000]),
             lost_permille: rng.one_of(&[0, 10, 60]),
             delayed_permille: rng.one_of(&[0, 20, 80]),
-            slice_bytes: rng.one_of(&[1, 500, 10_000]),
-            watch_bytes: rng.one_of(&[1, 200, 10_000]),
+            part_bytes: if deletes_too_many { 1 << 18 } else { rng.one_of(&[1, 125, 2_500]) },
             sessions: if rng.percent(15) { few_sessions } else { SessionLimits::default() },
+        }
+    }
+
+    /// Draws the parameters of a shard's cluster. The cluster has no clients or observers of its own.
+    pub(super) fn draw_cluster(&self, cluster: ClusterId, rng: &mut SeededRng) -> ClusterPlan {
+        let nodes = if rng.percent(self.replicated_percent) { 3 } else { 1 };
+        let seats = if rng.percent(25) { nodes } else { 1 };
+        let mut settings = Settings::default();
+        let mut segment_bytes = 1 << 20;
+        let has_large_entries = self.deletes_too_many || u64::from(self.shards) > SHARDS_MAX;
+        if !has_large_entries {
+            // A short log makes the nodes write checkpoints, and restart from them.
+            segment_bytes = 8 << 10;
+            settings.log_tail_bytes = segment_bytes;
+            settings.log_bytes_max = rng.one_of(&[40 << 10, 256 << 10]);
+        }
+        ClusterPlan {
+            cluster,
+            nodes,
+            nodes_max: nodes,
+            seats,
+            founders: seats,
+            observers: 0,
+            observer_fault_gap_ms: 0,
+            clients: 0,
+            has_users: self.has_users,
+            keys: 0,
+            rules_known: self.version,
+            part_bytes: self.part_bytes,
+            session_limits: self.sessions,
+            settings,
+            network: Network::reliable(Delay::Micros(50, 300)),
+            delivers_in_order: true,
+            disk: Disk { sync_us: (100, 1_000), segment_bytes, save_ms: 5 },
+            clocks_drift: false,
+            knows_time_of_day: true,
+            faults_ms: 0,
+            fault_gap_ms: 0,
+            away_ms: rng.one_of(&[50, 500]),
+            faults: FAULTS.to_vec(),
+            think_ms: 0,
         }
     }
 

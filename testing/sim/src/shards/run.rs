@@ -1,6 +1,7 @@
 //! The phases of a run: the shards are set up, work under faults, and must then become idle.
 
 use std::cell::Cell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ use futures::FutureExt as _;
 use futures::future::{RemoteHandle, join_all};
 use quorate_client::router::Level;
 use quorate_protocol::access::Principal;
-use quorate_protocol::command::{Command, Get, Operation, Range, Txn};
+use quorate_protocol::command::{Get, Operation, Range, Txn};
 use quorate_protocol::ids::{LeaseId, ShardId};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::shard::ShardMap;
@@ -17,9 +18,11 @@ use quorate_protocol::time::Millis;
 use super::check::require;
 use super::operator::Operator;
 use super::plan::{DELAY_MAX, Plan};
+use super::recovery::RecoveryTasks;
 use super::workload::{self, Client};
 use super::world::World;
-use super::{coordinator, faults, limit, watch};
+use super::{faults, limit, watch};
+use crate::check::Violation;
 use crate::rng::RngExt as _;
 use crate::world::Outcome;
 
@@ -30,35 +33,39 @@ const REST: &str = "comes to rest";
 const SETTLE_TIMEOUT: Millis = Millis(60_000);
 
 /// The maximum number of steps per shard. Exceeding it means that a task is spinning.
-const STEPS_MAX: u64 = 1_000_000;
+const STEPS_MAX: u64 = 2_000_000;
 
 pub(crate) fn run(seed: u64, is_traced: bool) -> Outcome {
     let mut rng = SeededRng::new(seed);
     let world = World::new(Plan::draw(&mut rng), rng, is_traced);
     world.log(|| format!("{:?}", world.plan));
     play(&world, async |world| {
-        let operator = Operator::new(&world);
-        for shard in world.plan.all_shards().filter(|_| world.plan.has_quotas) {
-            world.command(shard, Command::RaiseRules { to: 2 });
-        }
-        let who = operator.add_users();
-        let early = world.plan.shards - u32::from(world.plan.adds_late);
-        for shard in (2..=early).map(ShardId) {
-            operator.add(shard).await;
-            operator.move_range(ShardId::FIRST, world.plan.share(shard), shard).await;
-        }
+        let Some(who) = in_time(&world, "the shards are not set up", set_up(&world)).await else {
+            return;
+        };
         storm(&world, &who).await;
-        let is_limited = world.plan.has_quotas && world.plan.has_users;
-        if is_limited && !world.state().has_lost_data && world.percent(10) {
+        if world.plan.deletes_too_many {
             limit::delete_too_many(&world, who).await;
         }
     })
 }
 
+/// Adds the users and the shards, and gives each shard some keys. Returns the principal that the clients use.
+async fn set_up(world: &Rc<World>) -> Principal {
+    let operator = Operator::new(world);
+    let who = operator.add_users().await;
+    let early = world.plan.shards - u32::from(world.plan.adds_late);
+    for shard in (2..=early).map(ShardId) {
+        operator.add(shard).await;
+        operator.move_range(ShardId::FIRST, world.plan.share(shard), shard).await;
+    }
+    who
+}
+
 /// Runs a script until it ends, or a check fails.
 pub(super) fn play(world: &Rc<World>, script: impl AsyncFnOnce(Rc<World>) + 'static) -> Outcome {
     for shard in world.plan.all_shards() {
-        coordinator::start(world, shard);
+        world.start_cluster(shard);
     }
     let has_ended = Rc::new(Cell::new(false));
     let own = Rc::clone(world);
@@ -67,22 +74,31 @@ pub(super) fn play(world: &Rc<World>, script: impl AsyncFnOnce(Rc<World>) + 'sta
         script(own).await;
         ended.set(true);
     });
-    let mut steps = 0;
-    while !has_ended.get() && world.state().violation.is_none() {
-        world.executor.step();
-        steps += 1;
-        let steps_max = STEPS_MAX * u64::from(world.plan.shards);
-        world.judge(require(steps < steps_max, REST, || "the run does not end".to_owned()));
+    // Catch panics, so that the trace of the run is not lost.
+    if let Err(why) = catch_unwind(AssertUnwindSafe(|| run_until(world, &has_ended))) {
+        world.judge(Err(Violation::of_panic(&*why)));
     }
     world.executor.clear();
     let mut figures = std::mem::take(&mut world.state().figures);
     figures.seeds = 1;
-    figures.steps = steps;
-    figures.views = u64::from(world.plan.shards) + figures.faults.get("failover").unwrap_or(&0);
-    figures.entries =
-        world.plan.all_shards().map(|it| world.at(it, |it| it.entries() as u64)).sum();
+    for shard in world.shards() {
+        figures.add(&world.at(shard, |cluster| cluster.machines.take_figures()));
+    }
     let mut state = world.state();
     Outcome { figures, violation: state.violation.take(), trace: state.trace.take() }
+}
+
+fn run_until(world: &Rc<World>, has_ended: &Cell<bool>) {
+    let mut recovery_tasks = RecoveryTasks::default();
+    let steps_max = STEPS_MAX * u64::from(world.plan.shards);
+    while !has_ended.get() && world.state().violation.is_none() {
+        match world.step() {
+            Some(shard) => recovery_tasks.supervise(world, shard),
+            None => world.state().figures.steps += 1,
+        }
+        let steps = world.state().figures.steps;
+        world.judge(require(steps < steps_max, REST, || "the run does not end".to_owned()));
+    }
 }
 
 fn spawn<T: 'static>(world: &World, task: impl Future<Output = T> + 'static) -> RemoteHandle<T> {
@@ -94,11 +110,8 @@ fn spawn<T: 'static>(world: &World, task: impl Future<Output = T> + 'static) -> 
 /// Runs clients, watchers and the operator under faults. Afterwards, all activity must finish.
 pub(super) async fn storm(world: &Rc<World>, who: &Principal) {
     let plan = &world.plan;
-    // Choose only shards that are never removed, because a client knows only the addresses of its local shard. The
-    // shard that will lose data keeps the log entries written so far, so it remains in the cluster.
+    // Choose only shards that are never removed, because a client knows only the addresses of its local shard.
     let lasting = || ShardId(world.draw(|rng| rng.between(1, (plan.shards - 1).into())) as u32);
-    let victim = lasting();
-    let kept = world.at(victim, |cluster| cluster.entries());
     world.state().is_stormy = true;
     let clients = (0..plan.clients).map(|_| {
         let local = lasting();
@@ -118,15 +131,14 @@ pub(super) async fn storm(world: &Rc<World>, who: &Principal) {
     let resizing = spawn(world, resize(Rc::clone(world)));
     world.sleep(plan.duration).await;
     world.state().is_stormy = false;
-    // Skip the data loss in two cases. The first shard must not lose its list of shards. And if a shard is removed, the
-    // data loss could roll back the state against which the removal was validated.
-    if plan.loses_data && !plan.removes && !(plan.adds_late && victim == ShardId::FIRST) {
-        faults::lose_data(world, victim, kept);
-        in_time(world, "the shard does not resume", Operator::new(world).resume(victim)).await;
+    for shard in world.shards() {
+        world.at(shard, |cluster| cluster.machines.heal());
     }
     in_time(world, "the operator does not finish", join_all([meddling, resizing])).await;
     let maps = in_time(world, "a client does not finish", join_all(clients)).await;
     world.sleep(DELAY_MAX).await;
+    // A delayed command may have revoked a permission again.
+    in_time(world, "the permissions are not restored", Operator::new(world).restore_access()).await;
     settle(world).await;
     for (local, map) in maps.unwrap_or_default() {
         in_time(world, "a client cannot reach all keys", probe(world, local, map)).await;
@@ -153,18 +165,27 @@ async fn resize(world: Rc<World>) {
 
 async fn in_time<T>(world: &World, what: &str, work: impl Future<Output = T>) -> Option<T> {
     let result = world.executor.until(world.now() + SETTLE_TIMEOUT, work).await;
+    if result.is_none() {
+        log_machines(world);
+    }
     world.judge(require(result.is_some(), REST, || what.to_owned()));
     result
+}
+
+fn log_machines(world: &World) {
+    for shard in world.shards() {
+        let machines = world.at(shard, |cluster| cluster.machines.describe());
+        world.log(|| format!("{shard}: {machines}"));
+    }
 }
 
 /// Waits until nothing is under way.
 pub(super) async fn settle(world: &World) {
     let deadline = world.now() + SETTLE_TIMEOUT;
     loop {
-        let has_lost_data = world.state().has_lost_data;
         let verdict = world.with_stores(|checks, stores| {
             checks.rest(stores)?;
-            if has_lost_data { Ok(()) } else { checks.nothing_lost(stores) }
+            checks.nothing_lost(stores)
         });
         if verdict.is_ok() || world.now() >= deadline {
             return world.judge(verdict);

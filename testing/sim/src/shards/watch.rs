@@ -1,4 +1,4 @@
-//! Runs the real `Watcher`. This module simulates the polls that the client library sends, and the nodes' responses.
+//! Runs the real `Watcher`. This module simulates the polls that the client library sends.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -7,22 +7,24 @@ use std::task::Poll as Progress;
 
 use futures::FutureExt as _;
 use futures::future::{LocalBoxFuture, poll_fn};
+use quorate_client::connection::core::Route;
 use quorate_client::router::Level;
 use quorate_client::shards::core::{Cut, Interrupted, Poll, Watcher, cut};
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{WatchPosition, WatchScope};
-use quorate_protocol::ids::{Revision, ShardId};
-use quorate_protocol::rpc::kv::WatchReply;
+use quorate_protocol::ids::ShardId;
+use quorate_protocol::rpc::kv::{KvRequest, KvResponse, Watch, WatchReply};
 use quorate_protocol::time::Millis;
-use quorate_store::Store;
 
 use super::caller::Caller;
-use super::cluster::{Cluster, Node};
-use super::world::{TRY_TIMEOUT, World};
+use super::world::World;
 use crate::rng::RngExt as _;
 
-/// The maximum time that a poll waits at a node.
-const WAIT: Millis = Millis(800);
+/// The timeout of a poll at one node. A node responds within a second, even if nothing has changed.
+const POLL_TIMEOUT: Millis = Millis(1_500);
+
+/// The delay before a failed step is repeated.
+const RETRY_PAUSE: Millis = Millis(200);
 
 /// Watches a range until the run ends, restarting the watch whenever it is interrupted.
 pub(super) async fn run(world: Rc<World>, local: ShardId) {
@@ -32,7 +34,7 @@ pub(super) async fn run(world: Rc<World>, local: ShardId) {
         let range = world.draw(|rng| world.plan.any_span(rng));
         let began = world.checks(|checks| checks.watches.now());
         let Ok((_, cut)) = cut(&caller.route(None).await, &range, Level::Majority).await else {
-            world.sleep(WAIT).await;
+            world.sleep(RETRY_PAUSE).await;
             continue;
         };
         let id = world.number();
@@ -105,65 +107,30 @@ async fn follow(caller: &Caller, id: u64, cut: &Cut) -> (ShardId, Interrupted) {
 /// Polls a shard until it answers.
 async fn ask(caller: &Caller, shard: ShardId, poll: Poll) -> WatchReply {
     let world = &caller.world;
+    let Poll { range, after, tenures_seen } = poll;
+    let watch = Watch {
+        range,
+        after,
+        previous: false,
+        eager: false,
+        scope: WatchScope::Changes,
+        tenures_seen: Some(tenures_seen),
+    };
     loop {
         if caller.find(shard).is_ok() {
-            let poll = poll.clone();
-            let serve = async move |world: &World| serve(world, shard, poll).await;
-            if let Some(reply) = world.call(shard, world.now() + WAIT + TRY_TIMEOUT, serve).await {
+            let request = KvRequest::Watch { watch: watch.clone(), user: None };
+            let route = Route::AnyNode { timeout: POLL_TIMEOUT, max_age: None };
+            let deadline = world.now() + POLL_TIMEOUT.times(2);
+            if let Ok(KvResponse::Watch(reply)) =
+                caller.call(shard, (request, route), deadline).await
+            {
                 return reply;
             }
         } else if shard <= caller.map().last {
             // The shard was removed, and its history with it.
-            return WatchReply::Compacted { oldest: poll.after.revision };
+            return WatchReply::Compacted { oldest: after.revision };
         }
+        world.sleep_up_to(RETRY_PAUSE).await;
         caller.refresh_map(caller.local).await;
-    }
-}
-
-async fn serve(world: &World, shard: ShardId, mut poll: Poll) -> WatchReply {
-    let node = world.any_node(shard);
-    let deadline = world.now() + WAIT;
-    let news = async {
-        loop {
-            let bytes_max = world.plan.watch_bytes;
-            if let Some(reply) = world.at(shard, |it| look(it.store_of(node), &mut poll, bytes_max))
-            {
-                return reply;
-            }
-            if node == Node::Coordinator || world.at(shard, |cluster| cluster.lag() == 0) {
-                let _ = world.at(shard, Cluster::next_entry).await;
-            }
-            if node == Node::Member {
-                world.sleep_up_to(Millis(40)).await;
-                world.replicate(shard);
-            }
-        }
-    };
-    let reply = world.executor.until(deadline, news).await;
-    reply.unwrap_or(WatchReply::Changes {
-        changes: Vec::new(),
-        up_to: poll.after,
-        access_changed: Revision(0),
-    })
-}
-
-/// Returns the reply to a poll, or `None` if there is nothing new. Advances the poll's position.
-fn look(store: &Store, poll: &mut Poll, bytes_max: usize) -> Option<WatchReply> {
-    let range = &poll.range;
-    if store.owners_changed() > poll.tenures_seen
-        && store.tenures_changed(range) > poll.tenures_seen
-    {
-        return Some(WatchReply::Tenures { tenures: store.tenures(range), up_to: poll.after });
-    }
-    if store.revision() <= poll.after.revision {
-        return None;
-    }
-    match store.changes_after(poll.after, (range, WatchScope::Changes), bytes_max) {
-        Err(oldest) => Some(WatchReply::Compacted { oldest }),
-        Ok((changes, up_to)) => {
-            poll.after = up_to;
-            let is_due = !changes.is_empty() || store.revision() > up_to.revision;
-            is_due.then_some(WatchReply::Changes { changes, up_to, access_changed: Revision(0) })
-        }
     }
 }

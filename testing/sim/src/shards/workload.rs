@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use quorate_client::Error;
+use quorate_client::connection::core::Route;
 use quorate_client::router::Level;
 use quorate_client::shards::core::{Retries, Shards as _, change, cut, read};
 use quorate_protocol::access::Principal;
@@ -14,12 +15,13 @@ use quorate_protocol::command::{
 };
 use quorate_protocol::ids::{LeaseId, ShardId};
 use quorate_protocol::record::{Key, Value};
+use quorate_protocol::rpc::kv::{KeepAliveReply, KvRequest, KvResponse};
 use quorate_protocol::shard::ShardMap;
-use quorate_protocol::time::Millis;
+use quorate_protocol::time::{Millis, Moment};
 
-use super::caller::{Caller, unavailable};
+use super::caller::Caller;
 use super::check::{Reading, Shown};
-use super::world::{TRY_TIMEOUT, World};
+use super::world::World;
 use crate::rng::RngExt as _;
 
 pub(super) struct Client {
@@ -27,6 +29,8 @@ pub(super) struct Client {
     /// The values that the client wrote last, which it uses in conditions.
     written: BTreeMap<Key, Value>,
     lease: Option<(LeaseId, Key)>,
+    /// The earliest time at which `lease` can expire.
+    lease_ends: Moment,
 }
 
 /// Runs one client after another while the faults last. Each client dies at a random moment. Returns the shard map of
@@ -54,7 +58,8 @@ impl Client {
         local: ShardId,
         map: Arc<ShardMap>,
     ) -> Self {
-        Self { caller: Caller::new(world, who, local, map), written: BTreeMap::new(), lease: None }
+        let caller = Caller::new(world, who, local, map);
+        Self { caller, written: BTreeMap::new(), lease: None, lease_ends: Moment(0) }
     }
 
     async fn work(&mut self) {
@@ -62,6 +67,7 @@ impl Client {
         while world.is_stormy() {
             if self.caller.map().shards.is_empty() {
                 self.caller.refresh_map(self.caller.local).await;
+                world.sleep_up_to(world.plan.client_pause).await;
                 continue;
             }
             let outcome = match world.draw(|rng| rng.below(100)) {
@@ -245,6 +251,7 @@ impl Client {
             let key = self.any_key();
             let ttl = Millis(world.draw(|rng| rng.between(50, 800)));
             let grant = Command::Grant { lease, ttl, key: Some(key.clone()) };
+            self.lease_ends = world.now() + ttl;
             change(&self.caller.route(None).await, &grant).await?;
             self.lease = Some((lease, key.clone()));
             return self.change(Txn::of([self.put(key, lease)]), Vec::new()).await;
@@ -253,40 +260,36 @@ impl Client {
             let revoke = Command::Revoke { lease, granted_at: None, key: Some(key) };
             return change(&self.caller.route(None).await, &revoke).await.map(drop);
         }
-        self.keep_alive(lease, &key).await?;
+        self.lease_ends = self.keep_alive(lease, &key).await?;
         self.lease = Some((lease, key));
         Ok(())
     }
 
-    async fn keep_alive(&self, lease: LeaseId, key: &Key) -> Result<(), Error> {
+    /// Renews a lease. Returns the earliest time at which it can expire.
+    async fn keep_alive(&self, lease: LeaseId, key: &Key) -> Result<Moment, Error> {
         let world = &self.caller.world;
         let route = self.caller.route(None).await;
         let mut retries = Retries::default();
         loop {
             let shard = route.map().shard_of(key);
-            let key = key.clone();
-            let serve = async move |world: &World| renew(world, shard, lease, &key);
-            match world.call(shard, world.now() + TRY_TIMEOUT, serve).await {
-                None => return Err(unavailable("no answer")),
-                Some(Ok(())) => return Ok(()),
-                Some(Err(failure)) => retries.after(&route, Error::Failed(failure)).await?,
+            self.caller.find(shard)?;
+            let key = Some(key.clone());
+            let request = KvRequest::KeepAlive { lease, key, renew: true, user: None };
+            let sent_at = world.now();
+            match self.caller.call(shard, (request, Route::Coordinator), route.deadline).await? {
+                KvResponse::KeepAlive(KeepAliveReply::Alive { ttl }) => return Ok(sent_at + ttl),
+                KvResponse::KeepAlive(KeepAliveReply::Failed(failure)) => {
+                    retries.after(&route, Error::Failed(failure)).await?;
+                }
+                KvResponse::KeepAlive(KeepAliveReply::Gone) => {
+                    // A coordinator also reports an expired lease as gone while it is still revoking the lease.
+                    if world.now() < self.lease_ends {
+                        world.check(|checks| checks.serial.lease_is_gone(lease));
+                    }
+                    return Err(Error::Failed(CommandError::NoLease { lease }));
+                }
+                other => unreachable!("a keepalive ends with {other:?}"),
             }
         }
     }
-}
-
-fn renew(world: &World, shard: ShardId, lease: LeaseId, key: &Key) -> Result<(), CommandError> {
-    world.at(shard, |cluster| {
-        cluster.store.owns_key(Some(key))?;
-        let Some(found) = cluster.store.lease(lease) else {
-            world.check(|checks| checks.serial.lease_is_gone(lease));
-            return Err(CommandError::NoLease { lease });
-        };
-        // A lease that has already expired is being revoked, so it is not renewed.
-        let deadline = cluster.deadlines.get_mut(&(lease, found.granted_at));
-        if let Some(deadline) = deadline.filter(|it| world.now() < **it) {
-            *deadline = world.now() + found.ttl;
-        }
-        Ok(())
-    })
 }

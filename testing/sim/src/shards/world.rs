@@ -1,32 +1,31 @@
-//! The state that all tasks share: the shards, the network between them, and the checkers.
+//! The state that all tasks share: the clock, the shards and the checkers.
 
 use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use futures::channel::oneshot;
-use futures::future::pending;
-use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Answer, Command, CommandError, Range, ShardCommand};
-use quorate_protocol::entry::Token;
-use quorate_protocol::ids::ShardId;
+use quorate_protocol::entry::TokenId;
+use quorate_protocol::ids::{ClusterId, ShardId};
 use quorate_protocol::seeded::SeededRng;
+use quorate_protocol::shard::Site;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_store::ApplyResult;
 use serde::Serialize;
 
 use super::check::{ChangeId, Checks, Executed, Stores, Verdict};
-use super::cluster::{Cluster, Node};
+use super::cluster::{Cluster, Committed};
 use super::executor::{Executor, Sleep};
-use super::plan::{DELAY_MAX, Plan};
+use super::plan::Plan;
 use crate::check::Violation;
 use crate::figures::Figures;
-use crate::network::{Chance, Delay, Network};
+use crate::host::Host;
 use crate::rng::RngExt as _;
 use crate::trace::Trace;
+use crate::world::World as Machines;
 
-/// The time that a caller waits for a response before it resends the request.
-pub(super) const TRY_TIMEOUT: Millis = Millis(60);
+/// The timeout of a request while no faults are injected.
+const CALM_TIMEOUT: Millis = Millis(5_000);
 
 /// The state that all tasks share. No `RefCell` borrow is held across an `await`.
 pub(super) struct World {
@@ -42,8 +41,13 @@ pub(super) struct World {
 pub(super) struct State {
     /// Whether faults are being injected and clients start new operations.
     pub(super) is_stormy: bool,
-    /// Whether a shard has lost data. The model no longer predicts the keys after that.
-    pub(super) has_lost_data: bool,
+    /// Whether the traffic includes the regular probes of the recovery tasks, which belong to no operation.
+    pub(super) measures_probes: bool,
+    /// The client change that each token belongs to.
+    pub(super) changes: BTreeMap<TokenId, ChangeId>,
+    cluster_ids: BTreeMap<ShardId, ClusterId>,
+    /// The end of the last partition between each pair of shards. The lower id comes first.
+    cuts: BTreeMap<(ShardId, ShardId), Moment>,
     pub(super) violation: Option<Violation>,
     pub(super) figures: Figures,
     pub(super) trace: Trace,
@@ -60,22 +64,12 @@ pub struct Traffic {
     pub bytes: u64,
 }
 
-/// A request to append an entry to a shard's log.
-#[derive(Clone)]
-pub(super) struct Request {
-    pub(super) who: Principal,
-    pub(super) token: Option<Token>,
-    pub(super) command: Command,
-    pub(super) change: Option<ChangeId>,
-}
-
 impl World {
     pub(super) fn new(plan: Plan, rng: SeededRng, is_traced: bool) -> Rc<Self> {
-        let clusters = plan.all_shards().map(|shard| (shard, Cluster::new(plan.sessions)));
         Rc::new(Self {
             executor: Executor::default(),
             rng: RefCell::new(rng),
-            clusters: RefCell::new(clusters.collect()),
+            clusters: RefCell::default(),
             checks: RefCell::new(Checks::new(plan.keys.clone())),
             state: RefCell::new(State { trace: Trace::new(is_traced), ..State::default() }),
             plan,
@@ -98,8 +92,46 @@ impl World {
         self.draw(|rng| rng.percent(percent))
     }
 
+    /// Starts the machines of an empty cluster, which is to become this shard.
+    pub(super) fn start_cluster(&self, shard: ShardId) {
+        // The id has the encoded size of a random one.
+        let id = ClusterId(u128::MAX - u128::from(self.number()));
+        self.state().cluster_ids.insert(shard, id);
+        let plan = self.draw(|rng| self.plan.draw_cluster(id, rng));
+        self.log(|| format!("{shard} has {} nodes and {} servers", plan.nodes, plan.seats));
+        let rng = SeededRng::new(self.draw(SeededRng::next_u64));
+        let trace = Trace::new(self.state().trace.is_enabled());
+        let machines = Machines::start_machines(self.now(), plan, rng, trace);
+        self.clusters.borrow_mut().insert(shard, Cluster::new(machines));
+    }
+
+    pub(super) fn cluster_id(&self, shard: ShardId) -> ClusterId {
+        self.state().cluster_ids[&shard]
+    }
+
+    /// Returns the site of a shard: three machines, with addresses of a realistic length. The addresses change when
+    /// nodes are replaced. Callers ignore them, and find a cluster by its id.
+    pub(super) fn site(&self, shard: ShardId) -> Site {
+        let nodes =
+            |cluster: &mut Cluster| cluster.machines.hosts.values().filter_map(Host::node).min();
+        let first = self.at(shard, nodes).map_or(1, |node| node.0);
+        let addresses =
+            (first..first + 3).map(|machine| format!("10.20.{}.{machine}:7400", shard.0));
+        Site { cluster: self.cluster_id(shard), addresses: addresses.collect() }
+    }
+
+    /// Returns the shards whose clusters were started.
+    pub(super) fn shards(&self) -> Vec<ShardId> {
+        self.clusters.borrow().keys().copied().collect()
+    }
+
     pub(super) fn at<T>(&self, shard: ShardId, work: impl FnOnce(&mut Cluster) -> T) -> T {
-        work(self.clusters.borrow_mut().get_mut(&shard).expect("each shard has a cluster"))
+        let mut clusters = self.clusters.borrow_mut();
+        let cluster = clusters.get_mut(&shard).expect("each shard has a cluster");
+        cluster.machines.advance_to(self.now());
+        let result = work(cluster);
+        self.state().trace.absorb(shard, &mut cluster.machines.checks.trace);
+        result
     }
 
     pub(super) fn checks<T>(&self, work: impl FnOnce(&mut Checks) -> T) -> T {
@@ -112,11 +144,8 @@ impl World {
         work(&self.checks.borrow(), &stores.collect())
     }
 
-    /// Runs a check that needs the model.
     pub(super) fn check(&self, check: impl FnOnce(&mut Checks) -> Verdict) {
-        if !self.state().has_lost_data {
-            self.judge(self.checks(check));
-        }
+        self.judge(self.checks(check));
     }
 
     pub(super) fn judge(&self, verdict: Verdict) {
@@ -159,96 +188,63 @@ impl World {
         self.sleep_us(self.draw(|rng| rng.between(1, time.0 * 1_000)))
     }
 
-    fn sleep_us(&self, time_us: u64) -> Sleep<'_> {
+    pub(super) fn sleep_us(&self, time_us: u64) -> Sleep<'_> {
         self.executor.sleep_until(Moment(self.now().0 + time_us))
     }
 
-    pub(super) fn serves(&self, shard: ShardId) -> bool {
-        self.at(shard, |cluster| self.now() >= cluster.down_until)
+    /// Returns the deadline of a request that starts now.
+    pub(super) fn deadline(&self) -> Moment {
+        self.now() + if self.is_stormy() { self.plan.timeout } else { CALM_TIMEOUT }
     }
 
-    /// Returns a random node of a shard, after letting the lagging member catch up a little.
-    pub(super) fn any_node(&self, shard: ShardId) -> Node {
-        self.replicate(shard);
-        if self.percent(60) { Node::Member } else { Node::Coordinator }
+    /// Partitions two shards, until the given time or the end of all faults.
+    pub(super) fn cut(&self, one: ShardId, other: ShardId, until: Moment) {
+        self.state().cuts.insert((one.min(other), one.max(other)), until);
     }
 
-    pub(super) fn replicate(&self, shard: ShardId) {
-        self.at(shard, |cluster| {
-            let lag = cluster.lag();
-            let count = self.draw(|rng| rng.between(0, lag));
-            cluster.replicate(if self.is_stormy() { count } else { lag });
-        });
+    pub(super) fn is_cut(&self, one: ShardId, other: ShardId) -> bool {
+        let until = self.state().cuts.get(&(one.min(other), one.max(other))).copied();
+        self.is_stormy() && until.is_some_and(|until| self.now() < until)
     }
 
-    /// Returns the current network conditions. Faults may start or stop while a message is in flight.
-    fn network(&self) -> Network {
-        let chance = |permille| Chance::permille_if(self.is_stormy(), permille);
-        let lateness = Delay::UpToOneOf(&[Millis(100), Millis(400), DELAY_MAX]);
-        Network {
-            late: Some((chance(self.plan.delayed_permille), lateness)),
-            loss: chance(self.plan.lost_permille),
-            ..Network::reliable(Delay::Micros(100, self.plan.latency_us_max))
-        }
-    }
-
-    /// Occasionally sleeps for a long time, to simulate a delay.
-    pub(super) async fn stall(&self) {
-        if let Some(time_us) = self.draw(|rng| self.network().draw_lateness_us(rng)) {
-            self.state().figures.fault("delayed");
-            self.sleep_us(time_us).await;
-        }
-    }
-
-    /// Simulates the transit of one message. Returns `None` if it is lost.
-    async fn travel(&self) -> Option<()> {
-        self.sleep_us(self.draw(|rng| self.network().draw_latency_us(rng))).await;
-        self.stall().await;
-        if self.draw(|rng| self.network().draw_loss(rng)) {
-            self.state().figures.fault("lost");
+    /// Polls a task, or handles the next timer or the next event of a cluster. Returns the shard whose cluster had an
+    /// event.
+    pub(super) fn step(&self) -> Option<ShardId> {
+        if self.executor.has_ready_task() {
+            self.executor.poll_next();
             return None;
         }
-        Some(())
-    }
-
-    /// Runs `serve` at a shard. The request stays in flight even if its caller gives up or dies.
-    pub(super) async fn call<T: 'static>(
-        self: &Rc<Self>,
-        shard: ShardId,
-        deadline: Moment,
-        serve: impl AsyncFnOnce(&Self) -> T + 'static,
-    ) -> Option<T> {
-        let (sender, receiver) = oneshot::channel();
-        let world = Rc::clone(self);
-        self.executor.spawn(async move {
-            if world.travel().await.is_some() && world.serves(shard) {
-                let answer = serve(&world).await;
-                if world.travel().await.is_some() {
-                    drop(sender.send(answer));
-                }
-            }
-        });
-        let answer = async {
-            match receiver.await {
-                Ok(answer) => answer,
-                Err(_) => pending().await,
-            }
+        let is_next = |at| self.executor.next_timer().is_none_or(|timer| at <= timer);
+        let Some((at, shard)) = self.next_cluster_event().filter(|(at, _)| is_next(*at)) else {
+            self.executor.fire_timer();
+            return None;
         };
-        self.executor.until(deadline, answer).await
-    }
-
-    /// Appends a command that the coordinator itself issues.
-    pub(super) fn command(&self, shard: ShardId, command: Command) {
-        self.order(shard, Request { who: Principal::Machine, token: None, command, change: None });
-    }
-
-    /// Appends an entry, applies it, and checks what it has done.
-    pub(super) fn order(&self, shard: ShardId, request: Request) -> ApplyResult {
-        let Request { who, token, command, change } = request;
-        let (before, result, id) = self.at(shard, |cluster| {
-            let before = cluster.store.revision();
-            (before, cluster.append(who, token, command.clone()), cluster.store.applied())
+        self.executor.advance_to(at);
+        let violation = self.at(shard, |cluster| {
+            cluster.machines.step();
+            cluster.wake_callers();
+            cluster.machines.violation()
         });
+        if let Some(Violation { checker, what }) = violation {
+            self.judge(Err(Violation { checker, what: format!("{shard}: {what}") }));
+            return None;
+        }
+        while let Some(committed) = self.at(shard, Cluster::follow) {
+            self.check_entry(shard, committed);
+        }
+        Some(shard)
+    }
+
+    fn next_cluster_event(&self) -> Option<(Moment, ShardId)> {
+        let clusters = self.clusters.borrow();
+        clusters.iter().filter_map(|(shard, it)| Some((it.machines.next_event_at()?, *shard))).min()
+    }
+
+    /// Checks what an entry has done.
+    fn check_entry(&self, shard: ShardId, Committed { entry, result, before }: Committed) {
+        let id = entry.id;
+        let command = entry.command;
+        let change = entry.token.and_then(|token| self.state().changes.get(&token.id()).copied());
         self.log(|| format!("{shard} {id} after {before}: {change:?} {command:?} -> {result:?}"));
         match &result {
             ApplyResult::Answer(stored) if stored.entry_id == id => {
@@ -256,8 +252,7 @@ impl World {
                 let entry = Executed { shard, command: &command, change, answer, before };
                 self.check(|checks| self.at(shard, |it| checks.executed(&entry, &it.store)));
                 self.count(name_of(&command, answer));
-                if let Some(range) = self.moved_by(&command).filter(|_| !self.state().has_lost_data)
-                {
+                if let Some(range) = moved_by(&command) {
                     self.judge(self.with_stores(|checks, stores| checks.owners(stores, &range)));
                 }
             }
@@ -266,18 +261,17 @@ impl World {
             ApplyResult::Outdated => self.count("outdated"),
             ApplyResult::Denied(_) => self.count("denied"),
         }
-        result
     }
+}
 
-    /// The keys whose owner a command may change.
-    fn moved_by(&self, command: &Command) -> Option<Range> {
-        let Command::Shard(command) = command else { return None };
-        match &**command {
-            ShardCommand::Give(plan) => Some(plan.range.clone()),
-            ShardCommand::Take(slice) => Some(slice.range.clone()),
-            ShardCommand::Drop { .. } => Some(Range::all()),
-            _ => None,
-        }
+/// The keys whose owner a command may change.
+fn moved_by(command: &Command) -> Option<Range> {
+    let Command::Shard(command) = command else { return None };
+    match &**command {
+        ShardCommand::Give(plan) => Some(plan.range.clone()),
+        ShardCommand::Take(slice) => Some(slice.range.clone()),
+        ShardCommand::Drop { .. } => Some(Range::all()),
+        _ => None,
     }
 }
 
@@ -289,7 +283,6 @@ fn name_of(command: &Command, answer: &Answer) -> &'static str {
         (Command::Shard(command), _) => match &**command {
             ShardCommand::Take(slice) if !slice.leases.is_empty() => "lease moved",
             ShardCommand::Remove { .. } => "shard removed",
-            ShardCommand::Resume { .. } => "shard resumed",
             command => command.traced_as(),
         },
         (Command::Revoke { granted_at: Some(_), .. }, _) => "lease expired",

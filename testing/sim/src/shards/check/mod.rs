@@ -25,7 +25,7 @@ pub(super) use verdict::{Verdict, require};
 pub(super) use watches::FILLER_PREFIX;
 
 use serial::Serial;
-use watches::{Event, Watches};
+use watches::{Event, Watches, is_filler};
 
 pub(super) struct Checks {
     pub(super) serial: Serial,
@@ -81,8 +81,9 @@ impl Checks {
         if has_changed { self.record_changes(store, before) } else { Ok(()) }
     }
 
+    /// Applies a committed transaction to the model. Only the transactions that fill a store belong to no change.
     fn commit(&mut self, change: Option<ChangeId>) -> Verdict {
-        self.serial.commit(change.expect("only clients send transactions"))
+        change.map_or(Ok(()), |change| self.serial.commit(change))
     }
 
     /// Records the store's new changes. Checks that each key has the same sequence of changes as in the model.
@@ -90,7 +91,7 @@ impl Checks {
         let after = WatchPosition { revision: after, changes: 0 };
         let all = (&Range::all(), WatchScope::Changes);
         let (changes, _) = store.changes_after(after, all, usize::MAX).expect("they are new");
-        for change in changes {
+        for change in changes.into_iter().filter(|change| !is_filler(&change.key)) {
             self.watches.record(&change)?;
             let made = &self.watches.changes[&change.key];
             let expected =

@@ -32,6 +32,10 @@ pub(crate) struct Watches {
     open: BTreeMap<u64, BTreeMap<Key, usize>>,
 }
 
+pub(super) fn is_filler(key: &Key) -> bool {
+    key.as_bytes().starts_with(FILLER_PREFIX.as_bytes())
+}
+
 fn content(change: &KeyChange) -> (Revision, Option<Value>) {
     (change.revision, change.item.as_ref().map(|item| item.value.clone()))
 }
@@ -66,7 +70,7 @@ impl Watches {
     }
 
     pub(crate) fn deliver(&mut self, watcher: u64, change: &KeyChange) -> Verdict {
-        if change.key.as_bytes().starts_with(FILLER_PREFIX.as_bytes()) {
+        if is_filler(&change.key) {
             return Ok(());
         }
         let place = self.open.get_mut(&watcher).and_then(|places| places.get_mut(&change.key));
