@@ -227,9 +227,9 @@ impl Resume<'_> {
             match resume::next_step(self.id, &self.gone, &statuses) {
                 Step::Ready(plan) => return Ok(plan),
                 Step::Wait(obstacle) => return Err(explain(obstacle)),
-                Step::Send(to, fence) => {
+                Step::Send(to, command) => {
                     let shard = shards.get(to)?;
-                    shard.send(fence).await?;
+                    shard.send(command).await?;
                     statuses.insert(to, shard.report().await?.status);
                 }
             }

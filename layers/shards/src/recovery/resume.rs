@@ -73,6 +73,14 @@ pub fn next_step(id: ShardId, gone: &[ShardId], statuses: &Statuses) -> Step {
     if let Some(obstacle) = obstacle(id, gone, statuses) {
         return Step::Wait(obstacle);
     }
+    // A lost shard may have accepted a reservation. The source could then still give the keys away after the survey,
+    // and nobody would own them.
+    let moves_to_gone = |status: &&ShardStatus| {
+        !status.is_suspended && status.order.as_ref().is_some_and(|(_, to)| gone.contains(to))
+    };
+    if let Some(source) = statuses.values().find(moves_to_gone) {
+        return Step::Send(source.id, ShardCommand::Cancel { number: None, why: None });
+    }
     match next_fence(id, gone, statuses) {
         Some((to, fence)) => Step::Send(to, fence),
         None => Step::Ready(plan(id, statuses)),

@@ -81,6 +81,15 @@ fn a_slice_that_its_source_has_forgotten_is_fenced_off_first() {
 }
 
 #[test]
+fn a_move_to_a_lost_shard_is_cancelled_first() {
+    let (_, mut source) = suspended(ONE, &[(Range::all(), 0)]);
+    source.is_suspended = false;
+    source.order = Some((from_m(), TWO));
+    let cancel = ShardCommand::Cancel { number: None, why: None };
+    assert_eq!(next_step(ONE, &[TWO], &[(ONE, source)].into()), Step::Send(ONE, cancel));
+}
+
+#[test]
 fn the_first_shard_waits_for_newer_users() {
     let mut statuses: Statuses = [suspended(ONE, &[(Range::all(), 0)]), suspended(TWO, &[])].into();
     statuses.get_mut(&TWO).unwrap().users_at = Revision(9);
