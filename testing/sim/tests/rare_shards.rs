@@ -59,6 +59,17 @@ fn a_first_shard_that_resumes_without_keys_still_spreads_its_map() {
 }
 
 #[test]
+fn a_resumed_first_shard_has_a_newer_map_than_any_that_a_client_got_from_a_lost_cluster() {
+    let mut store = first_shard();
+    apply(&mut store, Command::RaiseRules { to: 2 });
+    apply(&mut store, ShardCommand::Suspend { id: ShardId::FIRST }.into());
+    apply(&mut store, Command::SkipTo { revision: Revision(1_800_000_000_000_000) });
+    apply(&mut store, ShardCommand::Resume { owned: vec![Range::all()] }.into());
+    let lost = EntryId::new(5 * Epoch::SKIPPED_BY_REBUILD, 100);
+    assert!(store.shard_status().unwrap().map.version > lost);
+}
+
+#[test]
 fn a_range_that_arrives_is_not_moved_on_to_the_position_of_its_neighbour() {
     let shard = ShardId(2);
     let [old, new] = ["a", "b"].map(|prefix| Range::prefix(&prefix.into()));

@@ -207,6 +207,9 @@ impl Store {
         self.owners_changed = revision;
         // Mark the users as changed, because the other shards might have user changes that the first shard has lost.
         self.access_changed = revision;
+        // A client may have a map from a lost cluster, whose epochs were higher than ours. It takes our addresses only
+        // from a map with a higher version. The revision has jumped to the time of day, so it is above all epochs.
+        let map_at = if self.has_version_2() { at.max(EntryId::new(revision.0, 0)) } else { at };
         let shard = self.shard_mut()?;
         // Prepared transactions for keys that have since moved away were finished long ago.
         let stale = shard.parts.values().filter(|(part, _)| !part.is_within(&tenures));
@@ -224,7 +227,7 @@ impl Store {
             if head.id == ShardId::FIRST {
                 // Raise the map's version, because the other shards might have a newer map that this shard has lost.
                 // They claim their ranges again when they receive this map.
-                head.map.version = version_after(head.map.version, at);
+                head.map.version = version_after(head.map.version, map_at);
             }
         });
         Ok(Answer::Done)
