@@ -300,7 +300,12 @@ async fn wait_joined(
         ));
     }
     shards.wait_for_map(|map| map.shards.contains_key(&id)).await;
-    for shard in [shards.first(), shards.get(id)?] {
+    // If the first shard is lost, one node of any other shard may have the only surviving map. Silent shards are
+    // skipped, because the new shard may be their replacement.
+    let silent = shards.survey_once().await.silent;
+    let is_needed =
+        |it: &&Shard| [ShardId::FIRST, id].contains(&it.id) || !silent.contains_key(&it.id);
+    for shard in shards.iter().filter(is_needed) {
         wait_for_all_nodes(shard, timeout)
             .await
             .map_err(|it| it.hint(format!("{id} was added")))?;
