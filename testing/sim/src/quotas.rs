@@ -26,7 +26,9 @@ pub(crate) fn check(
             return Err(format!("after {command:?}, {quota:?} differs from a count of its keys"));
         }
         let has_grown = before.iter().any(|it| it.prefix == quota.prefix && it.bytes < quota.bytes);
-        if has_grown && !is_promised && quota.bytes > quota.bytes_max {
+        // A suspended shard takes its outgoing slice back, whatever the quota.
+        let may_exceed = is_promised || store.is_suspended();
+        if has_grown && !may_exceed && quota.bytes > quota.bytes_max {
             return Err(format!("{command:?} has exceeded {quota:?}"));
         }
     }

@@ -114,7 +114,11 @@ fn a_few_seeds_of_shards_run_without_a_violation() {
     }
     let figures = &batch.figures;
     assert!(figures.acknowledged > 1_000 && figures.reads > 500, "{figures}");
-    assert_eq!(figures.faults.len(), 8, "{figures}");
+    for fault in
+        ["rebuild", "abandon-data", "abandon-data without a survivor", "shard gone", "restore"]
+    {
+        assert!(figures.faults.get(fault).is_some_and(|count| *count > 2), "{fault}: {figures}");
+    }
     let seen = |event| figures.events.get(event).copied().unwrap_or(0);
     for event in ["shard.commit", "shard.take", "change watched", "locked", "moved"] {
         assert!(seen(event) > 300, "{event}: {figures}");
@@ -124,6 +128,7 @@ fn a_few_seeds_of_shards_run_without_a_violation() {
         "lease moved",
         "shard removed",
         "shard resumed",
+        "resumed without an older copy",
         "denied",
         "refused by a quota",
     ] {
@@ -140,8 +145,8 @@ fn a_change_in_one_shard_or_two_costs_the_same_with_more_shards() {
         let of = |name| costs.iter().find(|(work, _)| *work == name).unwrap().1.messages;
         ["write a key", "write to two shards", "write to all shards"].map(of)
     };
-    assert_eq!(messages(3), [2, 8, 12]);
-    assert_eq!(messages(12), [2, 8, 48]);
+    assert_eq!(messages(3), [2, 10, 14]);
+    assert_eq!(messages(12), [2, 10, 50]);
 }
 
 #[test]

@@ -86,6 +86,11 @@ impl Epochs {
         self.active.range(epoch..).map(|(_, view)| view)
     }
 
+    /// The newest epoch that the registry has issued.
+    pub(crate) fn newest(&self) -> Epoch {
+        self.newest
+    }
+
     /// The number of activated views.
     pub(crate) fn views(&self) -> usize {
         self.active.len()

@@ -27,6 +27,10 @@ const LOG_LOST_ONE_IN: usize = 16;
 /// The true time of day at which a run begins.
 const BEGIN_MS: u64 = 1_800_000_000_000;
 
+pub(crate) fn time_of_day(now: Moment) -> Timestamp {
+    Timestamp(BEGIN_MS + now.0 / 1_000)
+}
+
 /// A clock with its own rate and offset. It may jump forward, never back.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
@@ -200,8 +204,9 @@ impl Host {
         let name = ProcessId(u128::from(self.name) << 64 | u128::from(self.life));
         let local = self.clock.now(now);
         // Without synchronized clocks, each machine has its own time of day, so entry timestamps jump back and forth.
-        let time = if plan.knows_time_of_day { BEGIN_MS + now.0 / 1_000 } else { local.0 / 1_000 };
-        self.process = Some(Process::new((local, Timestamp(time)), name, found, log));
+        let time =
+            if plan.knows_time_of_day { time_of_day(now) } else { Timestamp(local.0 / 1_000) };
+        self.process = Some(Process::new((local, time), name, found, log));
         Ok(started)
     }
 

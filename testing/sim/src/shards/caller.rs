@@ -94,6 +94,12 @@ impl Caller {
         Self { kind: Kind::Direct, ..Self::new(world, who, ShardId::FIRST, Arc::default()) }
     }
 
+    /// Returns whether the machines at the caller's addresses are permanently lost.
+    pub(super) fn is_stranded(&self) -> bool {
+        self.world.cluster_id(self.local) != self.local_cluster
+            || !self.world.live_shards().contains(&self.local)
+    }
+
     pub(super) fn map(&self) -> Arc<ShardMap> {
         Arc::clone(&self.map.borrow())
     }
@@ -182,6 +188,24 @@ impl Caller {
         }
     }
 
+    pub(super) async fn read(
+        &self,
+        shard: ShardId,
+        (txn, level): (Txn, Level),
+        deadline: Moment,
+    ) -> Result<QueryResult, Error> {
+        let route = match level {
+            Level::Majority => connection::Route::Coordinator,
+            _ => connection::Route::AnyNode { timeout: NODE_TIMEOUT, max_age: None },
+        };
+        let read = Read { level, ..Read::majority(txn) };
+        let request = Request::Read { read, user: None, route, waits_for_locks: false };
+        match self.connection(shard).run(request, None, deadline).await? {
+            Outcome::Read(found) => Ok(found),
+            other => unreachable!("a read ends with {other:?}"),
+        }
+    }
+
     pub(super) async fn send(
         &self,
         shard: ShardId,
@@ -232,16 +256,7 @@ impl Shards for Route<'_> {
 
     async fn read(&self, shard: ShardId, txn: Txn, level: Level) -> Result<QueryResult, Error> {
         self.caller.find(shard)?;
-        let route = match level {
-            Level::Majority => connection::Route::Coordinator,
-            _ => connection::Route::AnyNode { timeout: NODE_TIMEOUT, max_age: None },
-        };
-        let read = Read { level, ..Read::majority(txn) };
-        let request = Request::Read { read, user: None, route, waits_for_locks: false };
-        match self.caller.connection(shard).run(request, None, self.deadline).await? {
-            Outcome::Read(found) => Ok(found),
-            other => unreachable!("a read ends with {other:?}"),
-        }
+        self.caller.read(shard, (txn, level), self.deadline).await
     }
 
     async fn abort(&self, shard: ShardId, attempt: AttemptId) {

@@ -192,6 +192,7 @@ impl Connection {
         let sent_for = self.requests.borrow()[&call.request].change;
         if let (KvRequest::Change { change, .. }, Some(id)) = (&request, sent_for) {
             world.state().changes.insert(change.token.id(), id);
+            world.checks(|checks| checks.serial.sent(id, link.to));
         }
         let is_hasty = world.is_stormy() && !matches!(request, KvRequest::Watch { .. });
         let breaks = is_hasty && world.percent(80);

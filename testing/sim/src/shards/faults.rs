@@ -8,16 +8,18 @@ use quorate_protocol::ids::{Revision, ShardId};
 use quorate_protocol::time::Millis;
 
 use super::caller::Caller;
+use super::cluster::Condition;
 use super::world::World;
 use crate::rng::RngExt as _;
 
 pub(super) async fn run(world: Rc<World>) {
     world.sleep_up_to(world.plan.fault_pause).await;
     while world.is_stormy() {
-        let shard = world.draw(|rng| world.plan.any_shard(rng));
+        let shard = world.draw(|rng| rng.one_of(&world.live_shards()));
         if world.percent(20) {
             partition(&world, shard);
-        } else {
+        } else if matches!(world.at(shard, |cluster| cluster.condition), Condition::Intact { .. }) {
+            // A lost cluster is spared, or an empty node might start the new history in place of the survivor.
             world.at(shard, |cluster| cluster.machines.inject_any_fault());
         }
         world.sleep_up_to(world.plan.fault_pause).await;
@@ -26,7 +28,7 @@ pub(super) async fn run(world: Rc<World>) {
 
 /// Cuts the link between `shard` and another shard for a while. Clients still reach both.
 fn partition(world: &World, shard: ShardId) {
-    let other = world.draw(|rng| world.plan.any_shard(rng));
+    let other = world.draw(|rng| rng.one_of(&world.live_shards()));
     if other == shard {
         return;
     }

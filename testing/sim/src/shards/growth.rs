@@ -34,6 +34,7 @@ pub fn count_costs(shards: u32, seed: u64) -> Result<Costs, Violation> {
         keys: keys(2 * u64::from(shards)),
         adds_late: false,
         removes: false,
+        disaster_rounds: 0,
         replicated_percent: 0,
         version: STATE_MACHINE_VERSION,
         has_users: false,

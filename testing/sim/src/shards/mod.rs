@@ -14,6 +14,7 @@
 //! * `connection`, `caller`, `recovery`: the shells around the client's real state machine, the real routing and the
 //!   real recovery task.
 //! * `workload`, `watch`, `operator`, `faults`: the tasks that drive a run.
+//! * `disasters`, `rescue`, `restore`: shards lose data, and the operator resumes and restores them.
 //! * `limit`: a request that deletes too many keys.
 //! * `run`: the phases of a run.
 //! * `growth`: counts messages and bytes.
@@ -32,6 +33,9 @@ mod watch;
 mod operator;
 mod limit;
 mod faults;
+mod rescue;
+mod restore;
+mod disasters;
 mod run;
 mod growth;
 

@@ -58,6 +58,10 @@ async fn exchange(
     // short-lived clients from ever sending a request.
     let is_reliable = matches!(request, OutsideRequest::Find);
     travel(world, link, is_reliable).await?;
+    if world.cluster_id(link.to) != link.cluster {
+        // The caller has the addresses of machines that were lost and replaced.
+        return None;
+    }
     let outcome = world.at(link.to, |cluster| cluster.call(address, request)).await.ok()?;
     travel(world, link, is_reliable).await?;
     Some(outcome)

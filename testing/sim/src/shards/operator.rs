@@ -3,20 +3,26 @@
 use std::rc::Rc;
 
 use quorate_client::Error;
+use quorate_client::router::Level;
 use quorate_protocol::access::{
     AccessChange, Grant, Name, Password, PasswordHash, Principal, Proof,
 };
-use quorate_protocol::command::{Command, Range, ShardCommand};
-use quorate_protocol::ids::{ClusterId, ShardId};
+use quorate_protocol::command::{Command, Range, ShardCommand, Txn};
+use quorate_protocol::ids::{ClusterId, Revision, ShardId};
+use quorate_protocol::jump;
 use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::time::Millis;
 
 use super::caller::Caller;
 use super::world::World;
+use crate::host::time_of_day;
 use crate::rng::RngExt;
 
 /// The delay before the operator polls again or repeats a command.
-const RETRY_PAUSE: Millis = Millis(100);
+pub(super) const RETRY_PAUSE: Millis = Millis(100);
+
+/// The timeout for one shard's part of a survey.
+const SURVEY_TIMEOUT: Millis = Millis(2_000);
 
 pub(super) struct Operator(Caller);
 
@@ -38,11 +44,35 @@ impl Operator {
         Self(Caller::direct(world, Principal::Machine))
     }
 
-    fn status(&self, shard: ShardId) -> Option<ShardStatus> {
+    /// Returns the committed status of a shard, without asking it.
+    pub(super) fn status(&self, shard: ShardId) -> Option<ShardStatus> {
         self.0.world.at(shard, |cluster| cluster.store.shard_status())
     }
 
-    async fn send(&self, shard: ShardId, command: impl Into<Command>) -> Result<(), Error> {
+    /// Asks a shard for its status, after a majority read has shown that its coordinator is current.
+    pub(super) async fn confirmed_status(
+        &self,
+        shard: ShardId,
+    ) -> Result<Option<ShardStatus>, Error> {
+        let deadline = self.0.world.now() + SURVEY_TIMEOUT;
+        self.0.read(shard, (Txn::default(), Level::Majority), deadline).await?;
+        self.0.status(shard, deadline).await
+    }
+
+    /// Makes the revision of a shard jump past both its current revision and `old`.
+    pub(super) async fn jump_past(&self, shard: ShardId, old: Revision) {
+        let world = &self.0.world;
+        let old = old.max(world.at(shard, |cluster| cluster.store.revision()));
+        let by_gap = Revision(old.0 + jump::REVISION_GAP);
+        let revision = jump::by_clock(old, time_of_day(world.now())).unwrap_or(by_gap);
+        self.insist(shard, Command::SkipTo { revision }).await;
+    }
+
+    pub(super) async fn send(
+        &self,
+        shard: ShardId,
+        command: impl Into<Command>,
+    ) -> Result<(), Error> {
         self.0.send(shard, (command.into(), None), self.0.world.deadline()).await.map(drop)
     }
 
@@ -81,15 +111,16 @@ impl Operator {
         Principal::user(name("app"), Proof::Password(user.password_set_at))
     }
 
-    /// Adds a shard, and waits until all its nodes and those of the first shard know that.
+    /// Adds a shard, and waits until every node of every shard knows that.
     pub(super) async fn add(&self, shard: ShardId) {
         let world = &self.0.world;
         let add = ShardCommand::Add { own: world.site(ShardId::FIRST), new: world.site(shard) };
         self.insist(ShardId::FIRST, add).await;
-        for shard in [ShardId::FIRST, shard] {
-            self.wait_until(|| self.status(shard).is_some()).await;
-            let committed = world.at(shard, |cluster| cluster.store.applied());
-            self.wait_until(|| world.at(shard, |cluster| cluster.is_on_all_nodes(committed))).await;
+        let map = self.status(ShardId::FIRST).unwrap_or_default().map;
+        for other in world.live_shards().into_iter().filter(|it| map.shards.contains_key(it)) {
+            self.wait_until(|| self.status(other).is_some_and(|it| it.map.last >= shard)).await;
+            let committed = world.at(other, |cluster| cluster.store.applied());
+            self.wait_until(|| world.at(other, |cluster| cluster.is_on_all_nodes(committed))).await;
         }
     }
 
@@ -133,7 +164,10 @@ impl Operator {
             }
             world.sleep_up_to(world.plan.operator_pause).await;
         }
-        self.restore_access().await;
+        if world.plan.removes {
+            // A quota could keep the leaving shard's keys out of the first shard.
+            self.restore_access().await;
+        }
     }
 
     /// Changes a permission or a quota. Gives up when the faults end.

@@ -43,6 +43,8 @@ pub(super) struct Plan {
     pub(super) adds_late: bool,
     /// The last shard is emptied and removed.
     pub(super) removes: bool,
+    /// The number of times that shards lose data and are recovered.
+    pub(super) disaster_rounds: u32,
     /// The percentage of shards that have three nodes. The others have one.
     pub(super) replicated_percent: u64,
     /// Whether access control is on, with the clients' permissions repeatedly revoked and granted.
@@ -80,13 +82,15 @@ impl Plan {
         let shards = rng.between(2, SHARDS_MAX);
         let few_sessions = SessionLimits { sessions: 4, answer_bytes: 4_000 };
         let version = if rng.percent(15) { 1 } else { STATE_MACHINE_VERSION };
-        let has_users = rng.percent(25);
-        let deletes_too_many = version >= 2 && has_users && rng.percent(3);
+        let disaster_rounds = if version >= 2 { rng.one_of(&[0, 0, 1, 1, 1, 2]) } else { 0 };
+        let has_users = rng.percent(30);
+        let deletes_too_many = version >= 2 && has_users && disaster_rounds == 0 && rng.percent(5);
         Self {
             shards: shards as u32,
             adds_late: shards > 2 && rng.percent(30),
-            removes: rng.percent(25),
-            replicated_percent: rng.one_of(&[0, 50, 100]),
+            removes: disaster_rounds == 0 && rng.percent(40),
+            disaster_rounds,
+            replicated_percent: rng.one_of(&[if disaster_rounds == 0 { 0 } else { 50 }, 50, 100]),
             has_users,
             version,
             has_quotas: version >= 2 && rng.percent(50),

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use futures::FutureExt as _;
-use futures::future::{RemoteHandle, join_all};
+use futures::future::{RemoteHandle, join, join_all};
 use quorate_client::router::Level;
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Get, Operation, Range, Txn};
@@ -15,13 +15,13 @@ use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::shard::ShardMap;
 use quorate_protocol::time::Millis;
 
-use super::check::require;
+use super::check::{Checks, require};
 use super::operator::Operator;
 use super::plan::{DELAY_MAX, Plan};
 use super::recovery::RecoveryTasks;
 use super::workload::{self, Client};
 use super::world::World;
-use super::{faults, limit, watch};
+use super::{disasters, faults, limit, watch};
 use crate::check::Violation;
 use crate::rng::RngExt as _;
 use crate::world::Outcome;
@@ -31,6 +31,9 @@ const REST: &str = "comes to rest";
 /// The timeout for each activity that must finish after the faults have ended. It allows for the 30 s that a shard can
 /// wait to receive a lost shard map again.
 const SETTLE_TIMEOUT: Millis = Millis(60_000);
+
+/// The maximum time for which clients and faults continue while the shards recover from disasters.
+const DISASTERS_TIME_MAX: Millis = Millis(8_000);
 
 /// The maximum number of steps per shard. Exceeding it means that a task is spinning.
 const STEPS_MAX: u64 = 2_000_000;
@@ -128,13 +131,18 @@ pub(super) async fn storm(world: &Rc<World>, who: &Principal) {
     world.executor.spawn(faults::compact(Rc::clone(world)));
     let operator = Operator::new(world);
     let meddling = spawn(world, async move { operator.meddle().await });
-    let resizing = spawn(world, resize(Rc::clone(world)));
-    world.sleep(plan.duration).await;
+    if plan.has_users {
+        world.executor.spawn(disasters::intrude(Rc::clone(world)));
+    }
+    let resizing = spawn(world, resize(Rc::clone(world))).shared();
+    let extension = if plan.disaster_rounds > 0 { DISASTERS_TIME_MAX } else { Millis(0) };
+    let recovery = world.executor.until(world.now() + extension, resizing.clone());
+    join(world.sleep(plan.duration), recovery).await;
     world.state().is_stormy = false;
     for shard in world.shards() {
         world.at(shard, |cluster| cluster.machines.heal());
     }
-    in_time(world, "the operator does not finish", join_all([meddling, resizing])).await;
+    in_time(world, "the operator does not finish", join(meddling, resizing)).await;
     let maps = in_time(world, "a client does not finish", join_all(clients)).await;
     world.sleep(DELAY_MAX).await;
     // A delayed command may have revoked a permission again.
@@ -146,6 +154,7 @@ pub(super) async fn storm(world: &Rc<World>, who: &Principal) {
     settle(world).await;
 }
 
+/// Adds and removes shards, as planned and after disasters.
 async fn resize(world: Rc<World>) {
     let operator = Operator::new(&world);
     let last = ShardId(world.plan.shards);
@@ -161,6 +170,7 @@ async fn resize(world: Rc<World>) {
         }
         operator.remove(last).await;
     }
+    disasters::run(&world).await;
 }
 
 async fn in_time<T>(world: &World, what: &str, work: impl Future<Output = T>) -> Option<T> {
@@ -183,10 +193,7 @@ fn log_machines(world: &World) {
 pub(super) async fn settle(world: &World) {
     let deadline = world.now() + SETTLE_TIMEOUT;
     loop {
-        let verdict = world.with_stores(|checks, stores| {
-            checks.rest(stores)?;
-            checks.nothing_lost(stores)
-        });
+        let verdict = world.with_stores(Checks::rest);
         if verdict.is_ok() || world.now() >= deadline {
             return world.judge(verdict);
         }
@@ -197,6 +204,7 @@ pub(super) async fn settle(world: &World) {
 /// Checks that a client can read and write all keys at once, starting from the possibly stale map that it had after the
 /// faults.
 async fn probe(world: &Rc<World>, local: ShardId, map: Arc<ShardMap>) {
+    let local = world.entry_point(local);
     let mut client = Client::new(world, Principal::Machine, local, map);
     while client.caller.map().shards.is_empty() {
         client.caller.refresh_map(local).await;

@@ -28,9 +28,14 @@ const RETRY_PAUSE: Millis = Millis(200);
 
 /// Watches a range until the run ends, restarting the watch whenever it is interrupted.
 pub(super) async fn run(world: Rc<World>, local: ShardId) {
-    let caller = Caller::new(&world, Principal::Machine, local, Arc::default());
+    let connect =
+        || Caller::new(&world, Principal::Machine, world.entry_point(local), Arc::default());
+    let mut caller = connect();
     loop {
-        caller.refresh_map(local).await;
+        if caller.is_stranded() {
+            caller = connect();
+        }
+        caller.refresh_map(caller.local).await;
         let range = world.draw(|rng| world.plan.any_span(rng));
         let began = world.checks(|checks| checks.watches.now());
         let Ok((_, cut)) = cut(&caller.route(None).await, &range, Level::Majority).await else {
@@ -39,11 +44,14 @@ pub(super) async fn run(world: Rc<World>, local: ShardId) {
         };
         let id = world.number();
         world.log(|| format!("watcher {id} begins after {cut:?}"));
-        world.checks(|checks| checks.watches.begin(id, &world.plan.keys, &cut));
+        world.checks(|checks| checks.watches.begin((id, began), &world.plan.keys, &cut));
         let (shard, why) = follow(&caller, id, &cut).await;
         world.log(|| format!("watcher {id} ends at {shard}: {why:?}"));
         world.count("watch interrupted");
-        if matches!(why, Interrupted::Compacted { .. }) && caller.find(shard).is_ok() {
+        if matches!(why, Interrupted::Compacted { .. })
+            && caller.find(shard).is_ok()
+            && !caller.is_stranded()
+        {
             world.check(|checks| checks.watches.compacted(began, shard, &range));
         }
         world.checks(|checks| checks.watches.end(id));
@@ -117,6 +125,10 @@ async fn ask(caller: &Caller, shard: ShardId, poll: Poll) -> WatchReply {
         tenures_seen: Some(tenures_seen),
     };
     loop {
+        if caller.is_stranded() {
+            // The application must be restarted with other addresses.
+            return WatchReply::Compacted { oldest: after.revision };
+        }
         if caller.find(shard).is_ok() {
             let request = KvRequest::Watch { watch: watch.clone(), user: None };
             let route = Route::AnyNode { timeout: POLL_TIMEOUT, max_age: None };

@@ -10,8 +10,8 @@ use quorate_client::router::Level;
 use quorate_client::shards::core::{Retries, Shards as _, change, cut, read};
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{
-    Answer, Command, CommandError, Compare, Delete, Get, Operation, Put, Range, Relation, Target,
-    Txn,
+    Answer, Command, CommandError, Compare, Delete, Get, Item, Operation, OperationResult, Put,
+    Range, Relation, Target, Txn,
 };
 use quorate_protocol::ids::{LeaseId, ShardId};
 use quorate_protocol::record::{Key, Value};
@@ -38,7 +38,7 @@ pub(super) struct Client {
 pub(super) async fn run(world: Rc<World>, who: Principal, local: ShardId) -> Arc<ShardMap> {
     let mut map = Arc::default();
     while world.is_stormy() {
-        let mut client = Client::new(&world, who.clone(), local, map);
+        let mut client = Client::new(&world, who.clone(), world.entry_point(local), map);
         let life = Millis(world.draw(|rng| rng.between(1, world.plan.lifetime.0)));
         if world.executor.until(world.now() + life, client.work()).await.is_none() {
             world.state().figures.fault("client dies");
@@ -78,7 +78,7 @@ impl Client {
                 40..55 => self.closure().await,
                 55..75 => self.read(self.any_read(), Level::Majority).await,
                 75..80 => self.read(self.any_read(), Level::Weak).await,
-                80..86 => self.list().await,
+                80..86 => self.list(world.draw(|rng| world.plan.any_span(rng))).await.map(drop),
                 _ => self.use_lease().await,
             };
             if let Err(error) = outcome {
@@ -225,23 +225,26 @@ impl Client {
     }
 
     /// Takes a consistent snapshot of the shards (a cut), and reads its pages later, as a backup does.
-    async fn list(&self) -> Result<(), Error> {
+    pub(super) async fn list(&self, range: Range) -> Result<Vec<Item>, Error> {
         let world = &self.caller.world;
         let began = self.moment();
-        let range = world.draw(|rng| world.plan.any_span(rng));
         let (_, cut) = cut(&self.caller.route(None).await, &range, Level::Majority).await?;
         let ended = self.moment();
         let mut pages = Vec::new();
+        let mut items = Vec::new();
         for (range, shard, at) in cut.0 {
             world.sleep_up_to(world.plan.client_pause).await;
             let txn = Txn::of([Operation::Get(Get { at: Some(at), ..Get::of(range) })]);
             let route = self.caller.route(None).await;
             let page = route.read(shard, txn.clone(), Level::Majority).await?;
             pages.push((txn, Shown::of(&page.result)));
+            if let Some(OperationResult::Get(got)) = page.result.results.into_iter().next() {
+                items.extend(got.items);
+            }
         }
         world.count("listed");
         self.check_read((began, ended), &pages);
-        Ok(())
+        Ok(items)
     }
 
     async fn use_lease(&mut self) -> Result<(), Error> {

@@ -4,6 +4,7 @@ use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Answer, Command, CommandError, Range, ShardCommand};
 use quorate_protocol::entry::TokenId;
 use quorate_protocol::ids::{ClusterId, ShardId};
@@ -13,8 +14,8 @@ use quorate_protocol::time::{Millis, Moment};
 use quorate_store::ApplyResult;
 use serde::Serialize;
 
-use super::check::{ChangeId, Checks, Executed, Stores, Verdict};
-use super::cluster::{Cluster, Committed};
+use super::check::{ChangeId, Checks, Executed, Stores, Verdict, require};
+use super::cluster::{Cluster, Committed, Condition};
 use super::executor::{Executor, Sleep};
 use super::plan::Plan;
 use crate::check::Violation;
@@ -23,6 +24,8 @@ use crate::host::Host;
 use crate::rng::RngExt as _;
 use crate::trace::Trace;
 use crate::world::World as Machines;
+
+const LOGINS: &str = "logins";
 
 /// The timeout of a request while no faults are injected.
 const CALM_TIMEOUT: Millis = Millis(5_000);
@@ -92,7 +95,7 @@ impl World {
         self.draw(|rng| rng.percent(percent))
     }
 
-    /// Starts the machines of an empty cluster, which is to become this shard.
+    /// Starts the machines of an empty cluster, which is to become this shard or to replace its lost cluster.
     pub(super) fn start_cluster(&self, shard: ShardId) {
         // The id has the encoded size of a random one.
         let id = ClusterId(u128::MAX - u128::from(self.number()));
@@ -102,7 +105,9 @@ impl World {
         let rng = SeededRng::new(self.draw(SeededRng::next_u64));
         let trace = Trace::new(self.state().trace.is_enabled());
         let machines = Machines::start_machines(self.now(), plan, rng, trace);
-        self.clusters.borrow_mut().insert(shard, Cluster::new(machines));
+        if let Some(mut old) = self.clusters.borrow_mut().insert(shard, Cluster::new(machines)) {
+            self.state().figures.add(&old.machines.take_figures());
+        }
     }
 
     pub(super) fn cluster_id(&self, shard: ShardId) -> ClusterId {
@@ -125,6 +130,22 @@ impl World {
         self.clusters.borrow().keys().copied().collect()
     }
 
+    /// Returns the shards that are not permanently lost.
+    pub(super) fn live_shards(&self) -> Vec<ShardId> {
+        let clusters = self.clusters.borrow();
+        clusters
+            .iter()
+            .filter(|(_, it)| it.condition != Condition::Gone)
+            .map(|(id, _)| *id)
+            .collect()
+    }
+
+    /// Returns the shard whose addresses a new client gets: `wanted`, unless it is permanently lost.
+    pub(super) fn entry_point(&self, wanted: ShardId) -> ShardId {
+        let live = self.live_shards();
+        if live.contains(&wanted) { wanted } else { live[0] }
+    }
+
     pub(super) fn at<T>(&self, shard: ShardId, work: impl FnOnce(&mut Cluster) -> T) -> T {
         let mut clusters = self.clusters.borrow_mut();
         let cluster = clusters.get_mut(&shard).expect("each shard has a cluster");
@@ -138,9 +159,11 @@ impl World {
         work(&mut self.checks.borrow_mut())
     }
 
+    /// Passes the states of the available shards to a check.
     pub(super) fn with_stores<T>(&self, work: impl FnOnce(&Checks, &Stores<'_>) -> T) -> T {
         let clusters = self.clusters.borrow();
-        let stores = clusters.iter().map(|(shard, cluster)| (*shard, &cluster.store));
+        let available = clusters.iter().filter(|(_, cluster)| cluster.is_available());
+        let stores = available.map(|(shard, cluster)| (*shard, &cluster.store));
         work(&self.checks.borrow(), &stores.collect())
     }
 
@@ -232,6 +255,11 @@ impl World {
         while let Some(committed) = self.at(shard, Cluster::follow) {
             self.check_entry(shard, committed);
         }
+        if let Some(since) = self.at(shard, |cluster| cluster.reopened_in()) {
+            self.log(|| format!("{shard} accepts requests again in epoch {since}"));
+            self.at(shard, |cluster| cluster.condition = Condition::Intact { since });
+            self.check_condition(shard);
+        }
         Some(shard)
     }
 
@@ -240,17 +268,45 @@ impl World {
         clusters.iter().filter_map(|(shard, it)| Some((it.machines.next_event_at()?, *shard))).min()
     }
 
+    /// Checks the keys that a shard serves, and its access control, after a change of its state or its condition.
+    pub(super) fn check_condition(&self, shard: ShardId) {
+        let clusters = self.clusters.borrow();
+        let cluster = &clusters[&shard];
+        if !cluster.has_joined {
+            return;
+        }
+        if cluster.is_available() {
+            self.check(|checks| checks.note_available(shard, &cluster.store));
+            let is_protected = !self.plan.has_users || cluster.store.access_is_on();
+            return self.judge(require(is_protected, LOGINS, || format!("{shard} needs no login")));
+        }
+        self.checks(|checks| checks.note_unavailable(shard));
+        if cluster.condition == Condition::Gone {
+            self.checks(|checks| checks.note_gone(shard));
+        }
+    }
+
     /// Checks what an entry has done.
     fn check_entry(&self, shard: ShardId, Committed { entry, result, before }: Committed) {
         let id = entry.id;
         let command = entry.command;
+        let entry_author = entry.author.who;
         let change = entry.token.and_then(|token| self.state().changes.get(&token.id()).copied());
-        self.log(|| format!("{shard} {id} after {before}: {change:?} {command:?} -> {result:?}"));
+        let revision = before.revision;
+        self.log(|| format!("{shard} {id} after {revision}: {change:?} {command:?} -> {result:?}"));
+        self.checks(|checks| self.at(shard, |it| checks.applied(shard, before, &it.store)));
         match &result {
             ApplyResult::Answer(stored) if stored.entry_id == id => {
                 let answer = &stored.answer;
                 let entry = Executed { shard, command: &command, change, answer, before };
                 self.check(|checks| self.at(shard, |it| checks.executed(&entry, &it.store)));
+                self.check_condition(shard);
+                let is_intruder = self.plan.has_users && entry_author == Principal::Unknown;
+                self.judge(require(
+                    !is_intruder || matches!(answer, Answer::Failed(_)),
+                    LOGINS,
+                    || format!("{shard} executes {command:?} for a client without a login"),
+                ));
                 self.count(name_of(&command, answer));
                 if let Some(range) = moved_by(&command) {
                     self.judge(self.with_stores(|checks, stores| checks.owners(stores, &range)));
@@ -282,6 +338,9 @@ fn name_of(command: &Command, answer: &Answer) -> &'static str {
         (_, Answer::Failed(_)) => "failed",
         (Command::Shard(command), _) => match &**command {
             ShardCommand::Take(slice) if !slice.leases.is_empty() => "lease moved",
+            ShardCommand::Resume { .. } => "shard resumed",
+            ShardCommand::Relocate { .. } => "shard relocated",
+            ShardCommand::Fence { .. } => "slices fenced",
             ShardCommand::Remove { .. } => "shard removed",
             command => command.traced_as(),
         },

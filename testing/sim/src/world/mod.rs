@@ -12,6 +12,7 @@
 
 mod calls;
 mod clients;
+mod disasters;
 mod embedded;
 mod faults;
 mod machines;

@@ -104,31 +104,33 @@ impl World {
     /// Gives all nodes except `survivor` empty disks. Does nothing if the cluster could continue afterwards, because
     /// the operator must abandon data only when there is no other way to recover.
     pub(super) fn lose_majority(&mut self, survivor: u32) {
-        let is_busy = self.rebuilding.is_some() || self.abandoning.is_some();
-        let Some(state) = self.registry().filter(|it| it.active.is_some()) else { return };
-        let is_settled = state.proposed.is_none() && self.registry_is_durable();
+        let Some(state) = self.registry().filter(|_| self.is_settled()) else { return };
         let is_member = self.hosts[&survivor].node().is_some_and(|it| state.members().contains(it));
         let could_continue = is_member && state.members().len() < 3;
-        if self.healed || is_busy || !is_settled || could_continue {
+        if self.healed || could_continue {
             return;
         }
         self.abandoning = Some(state.incarnation);
-        self.damaged = Some(self.frontier());
-        self.damages += 1;
-        self.checks.data_lost();
-        let now = self.scheduler.now();
-        self.checks.trace.log(|| format!("{now} all disks but that of h{survivor} are lost"));
-        for host in (1..=self.hosts.len() as u32).filter(|host| *host != survivor) {
-            self.kill(host, true);
-            let Self { hosts, rng, .. } = self;
-            hosts.get_mut(&host).expect("hosts are never removed").wipe(rng);
-        }
+        self.lose_nodes_except(Some(survivor));
         // Usually reconnect the survivor. If it stays isolated, an empty node can start the new history.
         if self.rng.percent(80) {
             self.net.heal();
         }
         let after_ms = self.rng.between(1, 1_000);
         self.after_ms(after_ms, Due::Abandon);
+    }
+
+    pub(super) fn lose_nodes_except(&mut self, survivor: Option<u32>) {
+        self.damaged = Some(self.frontier());
+        self.damages += 1;
+        self.checks.data_lost();
+        let now = self.scheduler.now();
+        self.checks.trace.log(|| format!("{now} the nodes lose their disks, except {survivor:?}"));
+        for host in (1..=self.hosts.len() as u32).filter(|host| Some(*host) != survivor) {
+            self.kill(host, true);
+            let Self { hosts, rng, .. } = self;
+            hosts.get_mut(&host).expect("hosts are never removed").wipe(rng);
+        }
     }
 
     /// Repeats the `AbandonData` command until a majority of the registry members has the new incarnation.

@@ -1,9 +1,9 @@
 //! The reference model: a single store without shards.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::command::{Item, Operation, OperationResult, Range, Target, Txn, TxnResult};
-use quorate_protocol::ids::LeaseId;
+use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::record::{Key, Value};
 
 /// The result of one operation: the keys that it has read, replaced or deleted.
@@ -29,46 +29,68 @@ impl Shown {
         });
         each.collect()
     }
+
+    /// Compares results with those that the model has predicted.
+    pub(super) fn all_match(shown: &[Self], expected: &[Option<Self>]) -> bool {
+        let matches = |(shown, expected): (&Self, &Option<Self>)| {
+            expected.as_ref().is_none_or(|it| it == shown)
+        };
+        shown.len() == expected.len() && shown.iter().zip(expected).all(matches)
+    }
 }
 
 /// All keys at one moment.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Model(pub(super) BTreeMap<Key, (Value, LeaseId)>);
+pub(super) struct Model {
+    pub(super) keys: BTreeMap<Key, (Value, LeaseId)>,
+    /// The keys whose values cannot be predicted after data loss. Any result that involves them is accepted.
+    pub(super) unknown: BTreeSet<Key>,
+}
 
 impl Model {
-    /// Evaluates the conditions of a transaction. The model has no revisions, so `Unchanged` always holds.
+    fn knows(&self, range: &Range) -> bool {
+        self.unknown.range::<Key, _>(range.bounds()).next().is_none()
+    }
+
+    /// Returns whether the conditions of a transaction can be false.
+    pub(super) fn may_miss_conditions(&self, txn: &Txn) -> bool {
+        !txn.compares.iter().all(|it| self.knows(&it.range)) || !self.meets_conditions(txn)
+    }
+
+    /// Returns whether the conditions of a transaction can be true. The model has no revisions, so `Unchanged` always
+    /// holds.
     pub(super) fn meets_conditions(&self, txn: &Txn) -> bool {
-        txn.compares.iter().all(|compare| {
-            let mut found = self.0.range::<Key, _>(compare.range.bounds());
+        txn.compares.iter().filter(|compare| self.knows(&compare.range)).all(|compare| {
+            let mut found = self.keys.range::<Key, _>(compare.range.bounds());
             match &compare.target {
                 Target::Value(value) => {
                     found.next().is_some_and(|(_, (stored, _))| stored == value)
                 }
-                Target::Changes(0) => found.next().is_none(),
+                Target::Changes(0) | Target::Created(Revision(0)) => found.next().is_none(),
                 Target::Unchanged(_) => true,
                 other => panic!("no client compares {other:?}"),
             }
         })
     }
 
-    fn select(&self, range: &Range) -> Shown {
-        let found = self.0.range::<Key, _>(range.bounds());
+    fn select(&self, range: &Range) -> Option<Shown> {
+        let found = self.keys.range::<Key, _>(range.bounds());
         let items = found.map(|(key, (value, lease))| (key.clone(), value.clone(), *lease));
-        Shown { items: items.collect(), more: false }
+        self.knows(range).then(|| Shown { items: items.collect(), more: false })
     }
 
-    /// Returns the result that an operation would have.
-    pub(super) fn show(&self, operation: &Operation) -> Shown {
+    /// Returns the result that an operation would have, or `None` if it involves an unknown key.
+    pub(super) fn show(&self, operation: &Operation) -> Option<Shown> {
         match operation {
             Operation::Get(get) => {
-                let mut shown = self.select(&get.range);
+                let mut shown = self.select(&get.range)?;
                 if get.reverse {
                     shown.items.reverse();
                 }
                 let limit = get.limit.map_or(usize::MAX, |limit| limit as usize);
                 shown.more = shown.items.len() > limit;
                 shown.items.truncate(limit);
-                shown
+                Some(shown)
             }
             Operation::Put(put) => self.select(&Range::Key(put.key.clone())),
             Operation::Delete(delete) => self.select(&delete.range),
@@ -78,8 +100,8 @@ impl Model {
 
     /// Returns whether a read-only transaction would return `shown`.
     pub(super) fn shows(&self, txn: &Txn, shown: &[Shown]) -> bool {
-        self.meets_conditions(txn)
-            && txn.then.iter().map(|it| self.show(it)).collect::<Vec<_>>() == shown
+        let expected: Vec<_> = txn.then.iter().map(|it| self.show(it)).collect();
+        self.meets_conditions(txn) && Shown::all_match(shown, &expected)
     }
 
     /// Runs an operation. Returns the keys that it has changed.
@@ -87,7 +109,7 @@ impl Model {
         match operation {
             Operation::Put(put) => {
                 let value = put.value.clone().expect("each put has a value");
-                self.0.insert(put.key.clone(), (value, put.lease.unwrap_or_default()));
+                self.keys.insert(put.key.clone(), (value, put.lease.unwrap_or_default()));
                 vec![put.key.clone()]
             }
             Operation::Delete(delete) => self.delete(|key, _| delete.range.contains(key)),
@@ -96,6 +118,6 @@ impl Model {
     }
 
     pub(super) fn delete(&mut self, goes: impl Fn(&Key, LeaseId) -> bool) -> Vec<Key> {
-        self.0.extract_if(.., |key, (_, lease)| goes(key, *lease)).map(|(key, _)| key).collect()
+        self.keys.extract_if(.., |key, (_, lease)| goes(key, *lease)).map(|(key, _)| key).collect()
     }
 }

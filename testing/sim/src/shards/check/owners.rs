@@ -10,6 +10,7 @@ use quorate_store::Store;
 
 use super::model::{Model, Shown};
 use super::verdict::{Verdict, require};
+use crate::check::Violation;
 
 const OWNERS: &str = "one owner";
 const REST: &str = "comes to rest";
@@ -18,7 +19,39 @@ const REST: &str = "comes to rest";
 /// reservation.
 const RESERVATION_BYTES_MIN: usize = 1 << 20;
 
+/// The states of the available shards.
 pub(crate) type Stores<'a> = BTreeMap<ShardId, &'a Store>;
+
+/// The ranges that each available shard serves.
+#[derive(Default)]
+pub(super) struct Served(BTreeMap<ShardId, Vec<Range>>);
+
+impl Served {
+    /// Checks that no other shard serves a key that `shard` serves from this state. A state that has forgotten that it
+    /// is a shard serves all keys.
+    pub(super) fn update(&mut self, shard: ShardId, store: &Store) -> Verdict {
+        let open = store.tenures(&Range::all()).into_iter().filter(|(_, it)| it.is_open());
+        let ranges = match store.shard_id() {
+            Some(_) => open.map(|(range, _)| range).collect(),
+            None => vec![Range::all()],
+        };
+        if self.0.get(&shard) == Some(&ranges) {
+            return Ok(());
+        }
+        for (other, theirs) in self.0.iter().filter(|(other, _)| **other != shard) {
+            let overlaps = ranges.iter().any(|range| theirs.iter().any(|it| it.overlaps(range)));
+            require(!overlaps, OWNERS, || {
+                format!("{shard} serves {ranges:?}, and {other} serves {theirs:?}")
+            })?;
+        }
+        self.0.insert(shard, ranges);
+        Ok(())
+    }
+
+    pub(super) fn withdraw(&mut self, shard: ShardId) {
+        self.0.remove(&shard);
+    }
+}
 
 fn owners_of(stores: &Stores<'_>, key: &Key) -> Vec<ShardId> {
     let owns = |store: &Store| store.shard_id().is_some() && store.owns_key(Some(key)).is_ok();
@@ -36,16 +69,20 @@ pub(super) fn check_key(stores: &Stores<'_>, key: &Key, model: &Model) -> Verdic
     let txn = Txn::get(key.clone());
     let Answer::Txn(found) = stores[&owner].read(&txn) else { return Ok(()) };
     require(model.shows(&txn, &Shown::of(&found)), "no key lost", || {
-        format!("{owner} has {:?} as {key}, not {:?}", found.item(), model.0.get(key))
+        format!("{owner} has {:?} as {key}, not {:?}", found.item(), model.keys.get(key))
     })
 }
 
 pub(super) fn check_rest(stores: &Stores<'_>, keys: &[Key]) -> Verdict {
-    let first = stores[&ShardId::FIRST];
+    let store_of = |shard: &ShardId| {
+        let what = format!("{shard} is in the map, but unavailable");
+        stores.get(shard).ok_or(Violation { checker: REST, what })
+    };
+    let first = store_of(&ShardId::FIRST)?;
     let map = first.shard_status().expect("the cluster is sharded").map;
     let users = first.copy_users(None).records;
     for shard in map.shards.keys() {
-        let store = stores[shard];
+        let store = store_of(shard)?;
         let status = store.shard_status().unwrap_or_default();
         let is_idle = status.parts.is_empty()
             && status.decisions == 0

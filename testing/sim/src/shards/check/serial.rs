@@ -3,12 +3,15 @@
 //! A change takes effect in the model when its deciding entry is applied. That entry is either the change's only entry,
 //! or the deciding shard's `Commit`. The result is a single order that agrees with real time. Each change must return
 //! the same result as the model at that position. Each read must match the model at some moment during the read.
+//!
+//! A change is *doubtful* if it was sent to a shard that then lost data. It may be applied partly, or twice, and its
+//! client may get any outcome.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use quorate_client::Error;
-use quorate_protocol::command::{Target, Txn, TxnResult};
-use quorate_protocol::ids::LeaseId;
+use quorate_protocol::command::{Item, KeyChange, Target, Txn, TxnResult};
+use quorate_protocol::ids::{LeaseId, ShardId};
 use quorate_protocol::record::{Key, Value};
 
 use super::model::{Model, Shown};
@@ -30,15 +33,25 @@ struct Change {
     /// The reads of the transaction's closure. Their results must still be valid when it commits.
     premises: Vec<Reading>,
     began: usize,
+    /// The shards that the change was sent to.
+    shards: BTreeSet<ShardId>,
     fate: Fate,
 }
 
 #[derive(Debug, PartialEq)]
 enum Fate {
     Open,
-    Applied(Vec<Shown>),
+    Applied(Vec<Option<Shown>>),
     /// The client was told that the change was not applied.
     Denied,
+    Doubtful,
+}
+
+#[derive(Debug)]
+struct Write {
+    value: Option<Value>,
+    /// The change that made the write, or `None` for the end of a lease.
+    by: Option<ChangeId>,
 }
 
 pub(crate) struct Serial {
@@ -46,8 +59,10 @@ pub(crate) struct Serial {
     moments: Vec<Model>,
     changes: Vec<Change>,
     leases: BTreeSet<LeaseId>,
-    /// All values that each key has held.
-    pub(super) written: BTreeMap<Key, Vec<Option<Value>>>,
+    /// After data loss, a lease can be lost, or return after its end. The existence of leases is then not checked.
+    has_lost_data: bool,
+    /// The writes of each key that the model has, but the key's shard does not have yet.
+    pending: BTreeMap<Key, VecDeque<Write>>,
 }
 
 impl Serial {
@@ -56,7 +71,8 @@ impl Serial {
             moments: vec![Model::default()],
             changes: Vec::new(),
             leases: BTreeSet::new(),
-            written: BTreeMap::new(),
+            has_lost_data: false,
+            pending: BTreeMap::new(),
         }
     }
 
@@ -70,15 +86,37 @@ impl Serial {
     }
 
     pub(crate) fn begin(&mut self, txn: Txn, premises: Vec<Reading>) -> ChangeId {
-        self.changes.push(Change { txn, premises, began: self.now(), fate: Fate::Open });
+        self.changes.push(Change {
+            txn,
+            premises,
+            began: self.now(),
+            shards: BTreeSet::new(),
+            fate: Fate::Open,
+        });
         ChangeId(self.changes.len() - 1)
     }
 
-    fn note(&mut self, model: &Model, keys: Vec<Key>) {
-        for key in keys {
-            let value = model.0.get(&key).map(|(value, _)| value.clone());
-            self.written.entry(key).or_default().push(value);
+    pub(crate) fn sent(&mut self, id: ChangeId, to: ShardId) {
+        self.changes[id.0].shards.insert(to);
+    }
+
+    fn note(&mut self, model: &Model, keys: Vec<Key>, by: Option<ChangeId>) {
+        for key in keys.into_iter().filter(|key| !model.unknown.contains(key)) {
+            let value = model.keys.get(&key).map(|(value, _)| value.clone());
+            self.pending.entry(key).or_default().push_back(Write { value, by });
         }
+    }
+
+    /// Checks that a shard makes the same sequence of changes to a key as the model.
+    pub(super) fn written(&mut self, change: &KeyChange) -> Verdict {
+        if self.model().unknown.contains(&change.key) {
+            return Ok(());
+        }
+        let expected = self.pending.get_mut(&change.key).and_then(VecDeque::pop_front);
+        let value = change.item.as_ref().map(|item| &item.value);
+        require(expected.as_ref().is_some_and(|it| it.value.as_ref() == value), SERIAL, || {
+            format!("{} becomes {value:?}, not {expected:?}", change.key)
+        })
     }
 
     pub(super) fn commit(&mut self, id: ChangeId) -> Verdict {
@@ -89,7 +127,8 @@ impl Serial {
         require(holds && model.meets_conditions(txn), SERIAL, || {
             format!("{id:?} commits, but its conditions do not hold in {model:?}")
         })?;
-        let is_alive = |lease| lease == LeaseId::NONE || self.leases.contains(&lease);
+        let is_alive =
+            |lease| lease == LeaseId::NONE || self.leases.contains(&lease) || self.has_lost_data;
         require(txn.footprints().all(|it| is_alive(it.lease)), LEASES, || {
             format!("{id:?} commits with a lease that has ended")
         })?;
@@ -97,7 +136,7 @@ impl Serial {
         for operation in txn.then.clone() {
             shown.push(model.show(&operation));
             let keys = model.run(&operation);
-            self.note(&model, keys);
+            self.note(&model, keys, Some(id));
         }
         self.changes[id.0].fate = Fate::Applied(shown);
         self.moments.push(model);
@@ -107,11 +146,15 @@ impl Serial {
     /// Checks the outcome that the client of a change received.
     pub(crate) fn end(&mut self, id: ChangeId, outcome: Result<&TxnResult, &Error>) -> Verdict {
         let Change { txn, began, fate, .. } = &mut self.changes[id.0];
-        let mismatch = || format!("{id:?} is {fate:?}, but has returned {outcome:?}");
+        let known = &*fate;
+        let mismatch = || format!("{id:?} is {known:?}, but has returned {outcome:?}");
         match outcome {
+            _ if *fate == Fate::Doubtful => return Ok(()),
             Err(Error::Unknown { .. } | Error::Expired { .. }) => return Ok(()),
             Ok(result) if result.succeeded => {
-                return require(*fate == Fate::Applied(Shown::of(result)), SERIAL, mismatch);
+                let is_expected =
+                    matches!(known, Fate::Applied(it) if Shown::all_match(&Shown::of(result), it));
+                return require(is_expected, SERIAL, mismatch);
             }
             Ok(_) => require(may_fail(txn, &self.moments[*began..]), SERIAL, mismatch)?,
             Err(_) => {}
@@ -131,22 +174,78 @@ impl Serial {
     }
 
     pub(super) fn grant(&mut self, lease: LeaseId) -> Verdict {
-        require(self.leases.insert(lease), ONCE, || format!("{lease} is granted twice"))
+        let is_new = self.leases.insert(lease);
+        require(is_new || self.has_lost_data, ONCE, || format!("{lease} is granted twice"))
     }
 
-    pub(super) fn revoke(&mut self, lease: LeaseId) -> Verdict {
+    /// Ends a lease in the shard that owns the keys for which `owns` is true.
+    pub(super) fn revoke(&mut self, lease: LeaseId, owns: impl Fn(&Key) -> bool) -> Verdict {
         let mut model = self.model().clone();
-        let keys = model.delete(|_, of| of == lease);
-        self.note(&model, keys);
+        let keys = model.delete(|key, of| of == lease && (!self.has_lost_data || owns(key)));
+        self.note(&model, keys, None);
         self.moments.push(model);
-        require(self.leases.remove(&lease), LEASES, || format!("{lease} ends twice"))
+        let was_alive = self.leases.remove(&lease);
+        require(was_alive || self.has_lost_data, LEASES, || format!("{lease} ends twice"))
     }
 
     /// Checks that a lease is really gone when the shard that owns the lease's key reports it as not found.
     pub(crate) fn lease_is_gone(&self, lease: LeaseId) -> Verdict {
-        require(!self.leases.contains(&lease), LEASES, || {
+        require(!self.leases.contains(&lease) || self.has_lost_data, LEASES, || {
             format!("{lease} lives, but is not found")
         })
+    }
+}
+
+// Data loss.
+impl Serial {
+    /// Records that a shard has lost data.
+    pub(super) fn lose(&mut self, shard: ShardId) {
+        self.has_lost_data = true;
+        for change in self.changes.iter_mut().filter(|change| change.shards.contains(&shard)) {
+            change.fate = Fate::Doubtful;
+        }
+    }
+
+    pub(super) fn doubt(&mut self, id: ChangeId) {
+        self.changes[id.0].fate = Fate::Doubtful;
+    }
+
+    pub(super) fn is_doubtful(&self, id: ChangeId) -> bool {
+        self.changes[id.0].fate == Fate::Doubtful
+    }
+
+    pub(super) fn keys_written_by(&self, id: ChangeId, keys: &[Key]) -> Vec<Key> {
+        let txn = &self.changes[id.0].txn;
+        let is_written =
+            |key: &&Key| txn.footprints().any(|it| it.writes && it.range.contains(key));
+        keys.iter().filter(is_written).cloned().collect()
+    }
+
+    /// Returns whether a key waits for the writes of a transaction that this shard may have decided.
+    pub(super) fn awaits_decision_of(&self, key: &Key, shard: ShardId) -> bool {
+        let mut changes = self.pending.get(key).into_iter().flatten().filter_map(|write| write.by);
+        changes.any(|id| self.changes[id.0].shards.contains(&shard))
+    }
+
+    /// Makes keys unknown.
+    pub(super) fn forget(&mut self, keys: Vec<Key>) {
+        let mut model = self.model().clone();
+        for key in keys {
+            self.pending.remove(&key);
+            model.unknown.insert(key);
+        }
+        self.moments.push(model);
+    }
+
+    /// Continues with the item that the owner of an unknown key has.
+    pub(super) fn learn(&mut self, key: Key, item: Option<&Item>) {
+        let mut model = self.model().clone();
+        model.unknown.remove(&key);
+        match item {
+            Some(item) => model.keys.insert(key, (item.value.clone(), item.lease)),
+            None => model.keys.remove(&key),
+        };
+        self.moments.push(model);
     }
 }
 
@@ -154,5 +253,5 @@ impl Serial {
 /// `Unchanged` condition is always allowed to fail, because moving a range can invalidate it.
 fn may_fail(txn: &Txn, moments: &[Model]) -> bool {
     txn.compares.iter().any(|it| matches!(it.target, Target::Unchanged(_)))
-        || moments.iter().any(|model| !model.meets_conditions(txn))
+        || moments.iter().any(|model| model.may_miss_conditions(txn))
 }

@@ -18,18 +18,24 @@ const WATCHES: &str = "watches";
 /// An event that may interrupt a watch at a shard.
 #[derive(Debug)]
 pub(super) enum Event {
+    /// The shard has dropped or lost history.
     Compacted,
     Given(Range),
     Taken(Range),
+    Resumed,
+    /// An unknown key is known again. This interrupts no watch.
+    Learned,
 }
 
 #[derive(Default)]
 pub(crate) struct Watches {
     /// The changes of each key, as the stores have made them.
-    pub(super) changes: BTreeMap<Key, Vec<(Revision, Option<Value>)>>,
+    changes: BTreeMap<Key, Vec<(Revision, Option<Value>)>>,
     pub(super) events: Vec<(ShardId, Event)>,
     /// For each watcher and each of its keys, the index of the next expected change.
     open: BTreeMap<u64, BTreeMap<Key, usize>>,
+    /// For each key that was ever unknown, the number of the first event from which a new watch of it is checked.
+    checked_from: BTreeMap<Key, usize>,
 }
 
 pub(super) fn is_filler(key: &Key) -> bool {
@@ -56,13 +62,28 @@ impl Watches {
         self.events.len()
     }
 
-    pub(crate) fn begin(&mut self, watcher: u64, keys: &[Key], cut: &Cut) {
+    /// Stops checking the deliveries of keys that have become unknown.
+    pub(super) fn forget(&mut self, keys: &[Key]) {
+        for places in self.open.values_mut() {
+            places.retain(|key, _| !keys.contains(key));
+        }
+        self.checked_from.extend(keys.iter().map(|key| (key.clone(), usize::MAX)));
+    }
+
+    pub(super) fn learn(&mut self, shard: ShardId, key: Key) {
+        self.events.push((shard, Event::Learned));
+        self.checked_from.insert(key, self.now());
+    }
+
+    /// Records that a watcher has asked for a cut at the event `began`, and now starts after that cut.
+    pub(crate) fn begin(&mut self, (watcher, began): (u64, usize), keys: &[Key], cut: &Cut) {
         let place = |key: &Key| {
             let (_, _, after) = cut.0.iter().find(|(range, ..)| range.contains(key))?;
             let changes = self.changes.get(key).map_or(&[][..], Vec::as_slice);
             Some((key.clone(), changes.partition_point(|(revision, _)| revision <= after)))
         };
-        self.open.insert(watcher, keys.iter().filter_map(place).collect());
+        let is_checked = |key: &&Key| self.checked_from.get(key).is_none_or(|from| *from <= began);
+        self.open.insert(watcher, keys.iter().filter(is_checked).filter_map(place).collect());
     }
 
     pub(crate) fn end(&mut self, watcher: u64) {
@@ -74,6 +95,9 @@ impl Watches {
             return Ok(());
         }
         let place = self.open.get_mut(&watcher).and_then(|places| places.get_mut(&change.key));
+        if place.is_none() && self.checked_from.contains_key(&change.key) {
+            return Ok(());
+        }
         let expected = place.and_then(|place| {
             *place += 1;
             self.changes.get(&change.key)?.get(*place - 1)
@@ -91,13 +115,18 @@ impl Watches {
     /// history, or given away and regained part of the range. The second case counts because a shard keeps history only
     /// for its latest period of ownership (tenure).
     pub(crate) fn compacted(&self, began: usize, shard: ShardId, watched: &Range) -> Verdict {
+        // A watch that follows a move can reach the target before the slice does. If the target was ever resumed, it
+        // cannot tell that watch from one whose changes it has lost.
+        if self.events.iter().any(|(at, event)| *at == shard && matches!(event, Event::Resumed)) {
+            return Ok(());
+        }
         let mut given = Vec::new();
         for (_, event) in self.events[began..].iter().filter(|(at, _)| *at == shard) {
             match event {
-                Event::Compacted => return Ok(()),
+                Event::Compacted | Event::Resumed => return Ok(()),
                 Event::Given(range) if range.overlaps(watched) => given.push(range),
                 Event::Taken(range) if given.iter().any(|it| it.overlaps(range)) => return Ok(()),
-                Event::Given(_) | Event::Taken(_) => {}
+                Event::Given(_) | Event::Taken(_) | Event::Learned => {}
             }
         }
         require(false, WATCHES, || format!("{shard} ends a watch of {watched} without a reason"))
