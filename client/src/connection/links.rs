@@ -210,8 +210,10 @@ impl Links {
             true => self.processes.lock().values().cloned().collect(),
             false => Vec::new(),
         };
+        // The link may still be connecting. A probe that left no time for the answer would drop each new connection.
+        let timeout = PROBE_TIMEOUT.max(self.setup_time());
         Some(async move {
-            let answer = process.node.call(KvRequest::Coordinator {}, PROBE_TIMEOUT).await;
+            let answer = process.node.call(KvRequest::Coordinator {}, timeout).await;
             *process.next_probe.lock() = Some(Instant::now() + PROBE_INTERVAL);
             // The relay might be at fault. Reconnect to the other nodes too, because otherwise the next call to each of
             // them would also time out.

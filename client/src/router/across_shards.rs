@@ -59,7 +59,7 @@ impl<'a> AcrossShards<'a> {
     }
 
     fn hint_timeout(&self) -> Duration {
-        HINT_TIMEOUT + self.own.connection.links().setup_time()
+        HINT_TIMEOUT.max(self.own.connection.links().setup_time())
     }
 
     #[boxed]

@@ -96,7 +96,7 @@ impl Shard {
             None => {
                 // On a slow network, the first call to a node spends most of its time connecting.
                 let setup = millis(self.connection.links().setup_time());
-                Route::AnyNode { timeout: Millis(NODE_TIMEOUT.0 + setup.0), max_age }
+                Route::AnyNode { timeout: NODE_TIMEOUT.max(setup), max_age }
             }
         }
     }
