@@ -170,6 +170,12 @@ fn apply_does_what_it_did_when_its_rules_were_frozen() {
         let mut store = Store::with_limits(LIMITS);
         for (entry, frozen) in lines.map(decode) {
             seen.extend(kinds(&entry.command));
+            // The log of version 1 raises the version halfway, when version 2 had no behaviour of its own yet. It still
+            // shows how version 1 runs shard commands, but not how version 2 starts a shard's new history.
+            let is_barrier = matches!(entry.command, Command::Barrier(_));
+            if is_barrier && store.state_machine_version() > version {
+                break;
+            }
             let found = outcome(&mut store, entry.clone());
             assert_eq!(found, frozen, "version {version}, {entry:?}\n{RULE}");
         }
