@@ -18,6 +18,7 @@
 //! * `opening`: the commands that precede the first request of a new cluster or history.
 //! * `leases`, `history`: expire leases, and compact old history.
 //! * `observer_mark`: marks the layer records that come from an observer.
+//! * `report`: tells the server which nodes are live, and learns the settings and the directory from it.
 //! * [`members`]: decides which nodes to evict and which to admit.
 //!
 //! This file decides which entries are committed, and when the coordinator resigns.
@@ -35,6 +36,7 @@ mod opening;
 mod leases;
 mod history;
 mod observer_mark;
+mod report;
 pub mod members;
 #[cfg(test)]
 mod tests;
@@ -47,14 +49,12 @@ use quorate_protocol::ids::{Epoch, LeaseId, NodeId};
 use quorate_protocol::invariant;
 use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::kv::Refused;
-use quorate_protocol::rpc::registry::{
-    Live, LiveReply, RegistryError, RegistryRequest, RegistryResponse, Resignation,
-};
+use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse, Resignation};
 use quorate_protocol::rpc::replica::{Append, Appended, Prepared};
 use quorate_protocol::settings::{Patterns, Settings};
 use quorate_protocol::time::{Millis, Moment};
-use quorate_protocol::view::{Directory, Members, View};
-use quorate_store::{Shares, Store};
+use quorate_protocol::view::{Members, View};
+use quorate_store::Shares;
 
 use effect::Effect;
 use event::{EntryApplied, Event, OwnReplica, Sequence};
@@ -64,7 +64,6 @@ use members::Membership;
 use opening::Opening;
 use order::Orderer;
 use round::{OwnStateDamaged, Rounds};
-use stream::Stream;
 use streams::Streams;
 use takeover::Phase;
 
@@ -469,45 +468,6 @@ impl Core {
         self.consider_members(step);
     }
 
-    /// Reports to the server which nodes are live, with the floor of each.
-    fn report_live(&mut self, step: &mut StepContext<'_>) {
-        self.reported_at = step.now;
-        let fresh = self.settings.suspect_after_ms;
-        let is_fresh = |stream: &Stream| stream.last_ack.is_some_and(|at| step.now <= at + fresh);
-        let live = self.streams.peers.iter().filter(|(_, stream)| is_fresh(stream));
-        let positions = live.map(|(node, stream)| (*node, stream.acked.min(self.committed)));
-        let shard = step.replica.store.and_then(Store::shard_identity);
-        let live = Live { claim: self.claim(), positions: positions.collect(), shard };
-        step.effects.push(Effect::AskServer(RegistryRequest::ReportLive { live }));
-    }
-
-    fn live(&mut self, step: &mut StepContext<'_>, answer: Result<LiveReply, RegistryError>) {
-        self.server_failures = 0;
-        match answer {
-            Err(RegistryError::Stale { newest, .. }) if newest != self.view.promise() => {
-                self.step_down(Some(newest), step.effects);
-            }
-            Err(_) => {}
-            Ok(LiveReply { settings, nodes, newest }) => {
-                self.learn_settings(settings);
-                self.learn_nodes(nodes);
-                for node in self.membership.nodes.keys() {
-                    self.streams.open(*node, step.replica.log.last());
-                }
-                if newest.epoch > self.view.epoch && newest.coordinator != self.me {
-                    self.step_down(Some(newest), step.effects);
-                }
-            }
-        }
-    }
-
-    /// Whether the server has left `reconnect_attempts` reports unanswered. Heartbeats carry this flag, so that nodes
-    /// that can still reach the server can depose this coordinator.
-    #[must_use]
-    pub fn has_lost_server(&self) -> bool {
-        self.is_serving() && self.server_failures >= self.settings.reconnect_attempts
-    }
-
     /// Returns when the next lease expires, unless it is renewed.
     #[must_use]
     pub fn next_expiry(&self) -> Option<Moment> {
@@ -527,13 +487,6 @@ impl Core {
             self.patterns = patterns;
             self.settings = settings;
         }
-    }
-
-    /// Updates the directory, and closes the streams to nodes that were removed.
-    fn learn_nodes(&mut self, nodes: Directory) {
-        let members = &self.view.members;
-        self.streams.peers.retain(|node, _| nodes.contains_key(node) || members.contains(*node));
-        self.membership.nodes = nodes;
     }
 
     /// Whether so many members have a full log that no write quorum is left. Writes then wait, because no other

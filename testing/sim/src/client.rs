@@ -8,8 +8,8 @@ use quorate_client::connection::core::{Address, Delivery, Outcome, Request, Requ
 use quorate_client::router::QueryResult;
 use quorate_protocol::access::{Author, Denial};
 use quorate_protocol::command::{
-    Answer, Command, Compare, Delete, Get, Item, Operation, OperationResult, Pace, Publish, Put,
-    Range, Relation, Target, Txn, TxnResult, WatchPosition, WatchScope,
+    Answer, Command, Delete, Get, Item, Operation, OperationResult, Pace, Publish, Put, Range, Txn,
+    TxnResult, WatchPosition, WatchScope,
 };
 use quorate_protocol::entry::Token;
 use quorate_protocol::entry_id::EntryId;
@@ -26,6 +26,7 @@ use crate::check::Checks;
 use crate::check::applied::ChangeId;
 use crate::check::order::{Span, Watched};
 use crate::figures::Figures;
+use crate::keys::{everything, key, lock, random_range, unchanged};
 use crate::message::Endpoint;
 use crate::plan::Plan;
 use crate::rng::RngExt;
@@ -608,34 +609,4 @@ fn check_read(pending: &Pending, read: &Read, applied: EntryId, answer: Answer, 
     }
     env.checks.rights.read(pending.author.who.clone(), &read.txn, applied.index);
     env.checks.order.read(applied, read.txn.clone(), answer);
-}
-
-fn everything() -> Txn {
-    Txn::of([Operation::Get(Get::of(Range::all()))])
-}
-
-/// Returns the condition that the key was last modified at revision `since`. Revision zero means that the key does not
-/// exist.
-fn unchanged(key: Key, since: Revision) -> Compare {
-    let relation = Relation::Equal;
-    let target = Target::Modified(since);
-    Compare { range: Range::Key(key), relation, target }
-}
-
-pub(crate) fn key(number: u64) -> Key {
-    Key::from(format!("k{number}").as_str())
-}
-
-/// The key that clients use as a lock.
-fn lock() -> Key {
-    Key::from("lock")
-}
-
-/// Returns a random key range that excludes the lock key.
-fn random_range(keys: u64, rng: &mut SeededRng) -> Range {
-    match rng.below(4) {
-        0 => Range::prefix(&Key::from("k")),
-        1 => Range::Span(key(rng.below(keys)), Some(key(keys))),
-        _ => Range::Key(key(rng.below(keys))),
-    }
 }

@@ -41,6 +41,7 @@ mod client;
 mod fault;
 mod figures;
 mod host;
+mod keys;
 mod ledger;
 mod message;
 mod mqtt;

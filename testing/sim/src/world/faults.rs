@@ -305,7 +305,7 @@ impl World {
     }
 
     fn damage_record(&mut self, host: u32) -> bool {
-        let key = crate::client::key(self.rng.below(self.plan.keys));
+        let key = crate::keys::key(self.rng.below(self.plan.keys));
         let process = self.host(host).process.as_mut();
         let damaged = process.is_some_and(|process| process.driver.damage(&key));
         self.checks.may_differ |= damaged;

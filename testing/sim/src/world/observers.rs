@@ -199,7 +199,7 @@ impl World {
         let end = Endpoint::Observer(observer);
         let until = self.scheduler.now() + Millis(self.rng.below(3_000));
         let host = Endpoint::Host(self.random_host());
-        let key = crate::client::key(self.rng.below(self.plan.keys));
+        let key = crate::keys::key(self.rng.below(self.plan.keys));
         let now = self.observers[&observer].clock.now(self.scheduler.now());
         let it = self.observer(observer);
         match (fault, &mut it.driver) {
