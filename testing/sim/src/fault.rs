@@ -1,5 +1,10 @@
 //! The kinds of faults. `world/faults.rs` injects them.
 
+use quorate_protocol::time::Millis;
+
+/// The longest pause of a machine. Messages that arrive during a pause are held up until its planned end.
+pub(crate) const PAUSE_MAX: Millis = Millis(5_000);
+
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {

@@ -23,6 +23,7 @@ use super::workload::{self, Client};
 use super::world::World;
 use super::{disasters, faults, limit, watch};
 use crate::check::Violation;
+use crate::fault::PAUSE_MAX;
 use crate::rng::RngExt as _;
 use crate::world::Outcome;
 
@@ -144,8 +145,8 @@ pub(super) async fn storm(world: &Rc<World>, who: &Principal) {
     }
     in_time(world, "the operator does not finish", join(meddling, resizing)).await;
     let maps = in_time(world, "a client does not finish", join_all(clients)).await;
-    world.sleep(DELAY_MAX).await;
-    // A delayed command may have revoked a permission again.
+    world.sleep(DELAY_MAX.max(PAUSE_MAX)).await;
+    // A delayed command may have revoked a permission or set a quota again.
     in_time(world, "the permissions are not restored", Operator::new(world).restore_access()).await;
     settle(world).await;
     for (local, map) in maps.unwrap_or_default() {

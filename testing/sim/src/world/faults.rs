@@ -7,7 +7,7 @@
 use quorate_protocol::time::{Millis, Moment};
 
 use super::{Due, World};
-use crate::fault::Fault;
+use crate::fault::{Fault, PAUSE_MAX};
 use crate::host::Host;
 use crate::message::Endpoint;
 use crate::rng::RngExt;
@@ -313,7 +313,7 @@ impl World {
     }
 
     fn pause(&mut self, host: u32) -> bool {
-        let until = self.scheduler.now() + Millis(self.rng.between(200, 5_000));
+        let until = self.scheduler.now() + Millis(self.rng.between(200, PAUSE_MAX.0));
         let it = self.host(host);
         let runs = it.process.is_some() && it.paused_until.is_none();
         if runs {

@@ -120,13 +120,17 @@ impl Watches {
         if self.events.iter().any(|(at, event)| *at == shard && matches!(event, Event::Resumed)) {
             return Ok(());
         }
+        // A watch may have followed a move that the source then lost. The source's later move does not continue it.
+        if self.events[began..].iter().any(|(_, event)| matches!(event, Event::Resumed)) {
+            return Ok(());
+        }
         let mut given = Vec::new();
         for (_, event) in self.events[began..].iter().filter(|(at, _)| *at == shard) {
             match event {
-                Event::Compacted | Event::Resumed => return Ok(()),
+                Event::Compacted => return Ok(()),
                 Event::Given(range) if range.overlaps(watched) => given.push(range),
                 Event::Taken(range) if given.iter().any(|it| it.overlaps(range)) => return Ok(()),
-                Event::Given(_) | Event::Taken(_) | Event::Learned => {}
+                Event::Given(_) | Event::Taken(_) | Event::Learned | Event::Resumed => {}
             }
         }
         require(false, WATCHES, || format!("{shard} ends a watch of {watched} without a reason"))
