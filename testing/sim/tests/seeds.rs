@@ -79,6 +79,12 @@ fn the_same_mqtt_seed_gives_the_same_trace() {
     }
 }
 
+/// Regression test: a full store delivered a QoS 2 removal with QoS 1, and its duplicate replaced a later value.
+#[test]
+fn a_removal_in_a_full_store_keeps_its_qos() {
+    assert_eq!(run_one(Subject::Mqtt, 1_798_558_979, false).1, None);
+}
+
 #[test]
 fn a_few_mqtt_seeds_run_without_a_violation() {
     let batch = run_seeds(Subject::Mqtt, 1..31, 2, false);

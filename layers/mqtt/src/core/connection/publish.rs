@@ -186,10 +186,11 @@ impl Connection {
         match self.inbound.front() {
             _ if batch.count > 1 => self.inbound.singly = batch.count,
             // A full store accepts the delete of a retained message, but not the empty event that comes with it.
-            // Subscribers get a bare delete with QoS 1. It cannot replace a message of QoS 0, because later messages of
-            // QoS 0 could overtake it.
+            // Subscribers get a bare delete with QoS 1, so it can replace only a message of QoS 1. Later messages of
+            // QoS 0 could overtake it, and a duplicate of it could follow later messages of QoS 2.
             Some(QueuedPacket::Publish(content, Some(_)))
                 if dropped == Dropped::Full
+                    && content.meta.qos == QoS::AtLeastOnce
                     && content.is_removal()
                     && !self.inbound.omits_event =>
             {
