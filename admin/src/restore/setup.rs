@@ -101,6 +101,7 @@ impl<'a> Setup<'a> {
             );
             return Ok(());
         }
+        let mut has_changed_history = false;
         for (id, shard) in shards::each(self.client, self.timeout).await? {
             let failed = shards::failed_in(id);
             let place = id.map(|id| format!(" in {id}")).unwrap_or_default();
@@ -111,6 +112,7 @@ impl<'a> Setup<'a> {
                     .await
                     .map_err(&failed)?;
                 self.progress.message(&format!("the setting {name} is now '{value}'{place}"));
+                has_changed_history |= name == "history_bytes";
             }
             for &serial in self.wanted.revoked.iter().filter(|it| !now.revoked.contains(it)) {
                 Operator::new(&shard)
@@ -118,6 +120,10 @@ impl<'a> Setup<'a> {
                     .await
                     .map_err(&failed)?;
             }
+        }
+        if has_changed_history {
+            // Until the coordinators have learned of the limit, they would let spools publish more than it retains.
+            tokio::time::sleep(super::SETTINGS_DELAY).await;
         }
         Ok(())
     }
