@@ -49,6 +49,9 @@ fn spools_do_not_outrun_a_running_sink() {
     site.fleet.run_ok(&["settings", "set", "history_bytes", "1MiB"]);
     let sink = site.spawn(&site.postgres.url(), &[]);
     sink.wait_for_log("caught up");
+    // Until the coordinator has learned of the setting, it admits writes by the old limit.
+    let limit = || site.fleet.status()["cursors"]["history_bytes_max"].as_u64();
+    wait_until("the limit applies", || limit() == Some(1 << 20));
 
     // The sink is slow for a few seconds, which is long enough for the history to be cut to its limit.
     signal(sink.pid(), "STOP");
