@@ -113,7 +113,7 @@ impl Watches {
 
     /// Checks that a `Compacted` error is justified. Since the watch started, the shard must have compacted its
     /// history, or given away and regained part of the range. The second case counts because a shard keeps history only
-    /// for its latest period of ownership (tenure).
+    /// for its latest period of ownership (tenure). A resumed shard also justifies the error.
     pub(crate) fn compacted(&self, began: usize, shard: ShardId, watched: &Range) -> Verdict {
         // A watch that follows a move can reach the target before the slice does. If the target was ever resumed, it
         // cannot tell that watch from one whose changes it has lost.
