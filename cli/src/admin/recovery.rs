@@ -7,7 +7,7 @@ use quorate_admin::health::{CHECK_NETWORK, Health};
 use quorate_admin::{NoServer, Operator};
 use quorate_protocol::rpc::kv::NodeStatus;
 use quorate_protocol::rpc::registry::{AdminCommand, ServerStatus};
-use quorate_protocol::view::{Members, node_beside};
+use quorate_protocol::view::{Members, Registration, node_beside};
 use quorate_server::rebuild;
 
 use crate::args::Rebuild;
@@ -61,11 +61,15 @@ pub(crate) async fn abandon_data(yes: bool, args: &OperatorArgs) -> Result<Code,
     print_message(&what_is_lost(&server));
     // A new or rebuilt registry has no view yet. It can still need this command, because it may be waiting for nodes
     // that are permanently lost.
-    let waits = server.nodes.values().any(|known| known.counted || known.lost_data);
+    let waits = server.nodes.values().any(Registration::delays_first_view);
     if server.active.is_none() && !waits {
         return Ok(Code::Done);
     }
-    confirm(yes, "Abandon the data of the lost majority and continue?")?;
+    let question = match is_abandoned(&server) {
+        true => "Abandon the data of all nodes that are not running?",
+        false => "Abandon the data of the lost majority and continue?",
+    };
+    confirm(yes, question)?;
     Operator::new(&client)
         .admin(AdminCommand::AbandonData { incarnation: server.incarnation }, timeout)
         .await?;
@@ -216,15 +220,29 @@ async fn node_statuses(
     Ok(statuses)
 }
 
+/// Whether `abandon-data` has already run, and no node has started the new history yet.
+fn is_abandoned(server: &ServerStatus) -> bool {
+    let is_awaited = |known: &Registration| known.floor == Registration::SOME_DATA;
+    server.active.is_none() && server.nodes.values().any(is_awaited)
+}
+
 /// Describes which data `abandon-data` keeps and loses.
 fn what_is_lost(server: &ServerStatus) -> String {
+    if is_abandoned(server) {
+        return format!(
+            "Cluster {} has already abandoned its data, and is waiting for a node that has some. If \
+             you continue, it stops waiting. An empty node can then start the new history, and ALL \
+             writes are LOST. See docs/runbooks/data-lost.md",
+            server.cluster
+        );
+    }
     let members: Members = match &server.active {
         Some(view) => view.members.clone(),
         None => server.nodes.keys().copied().collect(),
     };
     let mut text = format!(
         "Cluster {}, incarnation {}.\nThe cluster restarts as a new incarnation from the data of one \
-         node: the running node with the most data or, if no node is running, the next node that \
+         node: the running node with the most data or, if no running node has data, the next one that \
          starts. All other nodes copy that data and discard their own. The members are:\n",
         server.cluster, server.incarnation
     );
@@ -239,8 +257,8 @@ fn what_is_lost(server: &ServerStatus) -> String {
     }
     let _ = write!(
         text,
-        "Acknowledged writes that the chosen node does not have are LOST; if that node is new or \
-         empty, all writes are lost. A write with an unknown outcome may turn out to have been \
+        "Acknowledged writes that the chosen node does not have are LOST; if no node has data \
+         any more, all writes are lost. A write with an unknown outcome may turn out to have been \
          applied.\n{HISTORY_IS_LOST}\nStart the node with the most data before you continue. If you \
          can still start {} of the members, do that instead, and no data is lost. See \
          docs/runbooks/data-lost.md",

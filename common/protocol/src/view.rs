@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::access::Serial;
 use crate::entry_id::{EntryId, Promise};
-use crate::ids::{DiskId, Epoch, Incarnation, NodeId};
+use crate::ids::{DiskId, Epoch, Incarnation, Index, NodeId};
 use crate::list;
 use crate::quorum;
 
@@ -167,10 +167,19 @@ pub fn node_beside(server: &str) -> Option<String> {
 pub struct Directory(BTreeMap<NodeId, Registration>);
 
 impl Registration {
+    /// The floor of a node that may still hold data after `abandon-data`. It is below every real log position.
+    pub const SOME_DATA: EntryId = EntryId { epoch: Epoch(0), index: Index(1) };
+
     /// Returns whether the node has not registered yet. The first node that registers from its address gets its id.
     #[must_use]
     pub fn is_expected(&self) -> bool {
         self.disk_id == DiskId::default()
+    }
+
+    /// Returns whether a registry without a view must consider this node before it appoints the first coordinator.
+    #[must_use]
+    pub fn delays_first_view(&self) -> bool {
+        self.counted || self.lost_data || self.floor > EntryId::ZERO
     }
 
     /// The address for clients outside the cluster's network.

@@ -19,7 +19,7 @@ use quorate_protocol::invariant;
 use quorate_protocol::rpc::appoint::{AppointRefused, Appointment, Survey};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
-use quorate_protocol::view::{MEMBERS_MAX, Members, View};
+use quorate_protocol::view::{MEMBERS_MAX, Members, Registration, View};
 
 use super::effect::Effect;
 use super::event::{NotAppointed, Silence, SurveyId};
@@ -413,21 +413,48 @@ impl Core {
         self.appoint();
     }
 
+    /// Returns the nodes that may hold data after `abandon-data`, and have not shown in this round that they do not.
+    pub(super) fn awaited_survivors(&self, election: &Election) -> Members {
+        let state = &self.state;
+        let has_none = |node| match election.fitness(node) {
+            Some(Fitness::Fit) => election.position(node) == EntryId::ZERO,
+            Some(Fitness::Replaced) => true,
+            _ => state.directory.is_replaced(node),
+        };
+        let nodes = state.directory.keys().copied();
+        nodes.filter(|node| state.awaits_data_of(*node) && !has_none(*node)).collect()
+    }
+
+    /// Returns the log position that the first coordinator must have reached.
+    fn needed_position(&self, election: &Election) -> EntryId {
+        let directory = &self.state.directory;
+        // After a rebuild, the floors show how much data the most up-to-date node has. Wait for a node whose log
+        // reaches the highest floor.
+        let floors = directory.values().map(|known| known.floor);
+        let floors = floors.filter(|floor| *floor != Registration::SOME_DATA);
+        let awaits_survivor = !self.awaited_survivors(election).is_empty();
+        // Wait for the running node with the most data, even if it has not registered since its restart or if its
+        // appointment has failed. Give up on it, and on the entries that only it holds, after several failures.
+        let waits_for_best = self.failures < WAIT_FOR_BEST_FAILURES_MAX;
+        let is_running = |(node, survey): &(&NodeId, &Survey)| {
+            let has_same_disk = directory.get(node).is_some_and(|it| it.disk_id == survey.disk_id);
+            has_same_disk
+                && matches!(election.fitness(**node), Some(Fitness::Fit | Fitness::Unready))
+        };
+        let held = election.surveys.iter().filter(is_running).map(|(_, survey)| survey.position);
+        let held = held.filter(|_| waits_for_best);
+        let least = if awaits_survivor { Registration::SOME_DATA } else { EntryId::ZERO };
+        floors.chain(held).fold(least, EntryId::max)
+    }
+
     /// Appoints the first coordinator when there is no view: the node with the most up-to-date log, with ties going to
     /// the lowest id. The other nodes that responded become members.
     fn appoint_first(&mut self) {
+        let Some(most) = self.election.as_ref().map(|it| self.needed_position(it)) else { return };
         let Some(election) = &mut self.election else { return };
         let directory = &self.state.directory;
         let fit = election.answered(|it| it == Fitness::Fit);
         let fit = fit.filter(|node| directory.contains_key(&node));
-        // After a rebuild, the floors show how much data the most up-to-date node has. Wait for a node whose log
-        // reaches the highest floor.
-        let floors = directory.values().map(|known| known.floor);
-        // Keep waiting for the node with the most data even if its appointment has failed, because it may only be slow.
-        // Give up on it, and on the entries that only it holds, after several failures.
-        let waits_for_best = self.failures < WAIT_FOR_BEST_FAILURES_MAX;
-        let held = fit.iter().filter(|_| waits_for_best).map(|node| election.position(node));
-        let most = floors.chain(held).max().unwrap_or_default();
         let candidates = fit.filter(|node| !election.tried.contains(&node));
         let first = (candidates.iter())
             .filter(|node| election.position(*node) >= most)

@@ -1,10 +1,10 @@
 //! Proposed views: membership changes, progress, activation, resignations, and the handling of failed proposals.
 
-use quorate_protocol::entry_id::{EntryId, Promise};
+use quorate_protocol::entry_id::Promise;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::registry::{Proposal, RegistryError, Resignation};
 use quorate_protocol::time::Moment;
-use quorate_protocol::view::{MEMBERS_MAX, Members, View};
+use quorate_protocol::view::{MEMBERS_MAX, Members, Registration, View};
 
 use super::election::{Cause, Election};
 use super::state::{Ended, Kind};
@@ -175,7 +175,8 @@ impl Core {
         self.activation = None;
         let state = self.change();
         state.proposed = None;
-        let has_floors = state.directory.values().any(|known| known.floor > EntryId::ZERO);
+        let has_floors =
+            state.directory.values().any(|known| known.floor > Registration::SOME_DATA);
         let begins_incarnation = state.active.is_none() && !has_floors;
         if begins_incarnation && may_have_started {
             state.incarnation = state.incarnation.next();

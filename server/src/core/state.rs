@@ -246,7 +246,7 @@ impl State {
             // The cluster continues with this node's data. The data of the other nodes no longer counts.
             for (id, node) in self.directory.iter_mut() {
                 node.lost_data = false;
-                if *id != first {
+                if *id != first || node.floor == Registration::SOME_DATA {
                     node.floor = EntryId::ZERO;
                 }
             }
@@ -266,15 +266,26 @@ impl State {
         }
     }
 
-    /// Abandons the data: starts a new incarnation without views, floors and marks. Only the nodes that take part in
-    /// the new incarnation will count towards the cluster size.
+    /// Whether the data was abandoned, and an empty node must not start the new history because `node` may return.
+    pub(super) fn awaits_data_of(&self, node: NodeId) -> bool {
+        let floor = self.directory.get(&node).map(|known| known.floor);
+        floor == Some(Registration::SOME_DATA)
+    }
+
+    /// Abandons the data: starts a new incarnation without views and marks. Only the nodes that take part in the new
+    /// incarnation will count towards the cluster size.
+    ///
+    /// The new history may lack any part of the old one, but it starts empty only if no node may have data. If the
+    /// operator abandons the data again while the server waits for such nodes, the server stops waiting.
     pub(crate) fn start_new_incarnation(&mut self) {
+        let is_repeated = self.directory.keys().any(|node| self.awaits_data_of(*node));
         self.incarnation = self.incarnation.next();
         self.active = None;
         self.ended = None;
         self.proposed = None;
         for node in self.directory.values_mut() {
-            node.floor = EntryId::ZERO;
+            let is_given_up = is_repeated || node.is_expected();
+            node.floor = if is_given_up { EntryId::ZERO } else { Registration::SOME_DATA };
             node.lost_data = false;
             node.counted = false;
         }

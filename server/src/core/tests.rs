@@ -205,12 +205,13 @@ impl Runner {
         let mut output = String::new();
         for node in args.rest::<NodeId, Vec<_>>()? {
             let known = self.core.state().directory.get(&node);
+            let floor = known.map(|it| it.floor).filter(|it| *it != Registration::SOME_DATA);
             let survey = Survey {
                 node: (!unregistered).then_some(node),
                 disk_id: disk_id.or(known.map(|known| known.disk_id)).unwrap_or_default(),
                 incarnation,
                 promised,
-                position: position.or(known.map(|known| known.floor)).unwrap_or_default(),
+                position: position.or(floor).unwrap_or_default(),
                 lost_data,
                 leaving,
             };

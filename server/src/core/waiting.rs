@@ -51,6 +51,14 @@ impl Core {
         let members = self.state.members();
         let copies = self.state.copies().needed(&members);
         if election.cause == Cause::Start {
+            let survivors = self.awaited_survivors(election);
+            if !survivors.is_empty() {
+                return format!(
+                    "a node with data to start a new history: {answers}; start or restart {}; if that is \
+                     impossible, run `quorate abandon-data` again to start without any data",
+                    some_of(1, &survivors)
+                );
+            }
             let who =
                 if copies > 1 { format!("{copies} live nodes") } else { "a live node".to_owned() };
             return format!("{who} to start a new history: {answers}");

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Incarnation, NodeId};
+use quorate_protocol::view::Registration;
 use quorate_server::core::state::State;
 
 use super::FirstViolation;
@@ -34,7 +35,7 @@ impl Floors {
             self.wrong.unless(kept, || {
                 format!("the floor of {node} was {before} and is {}", known.floor)
             });
-            let held = known.floor == EntryId::ZERO || durable.held(*node, known.floor);
+            let held = known.floor <= Registration::SOME_DATA || durable.held(*node, known.floor);
             self.wrong.unless(held, || {
                 format!("the floor of {node} is {}, which it never held on disk", known.floor)
             });

@@ -145,12 +145,10 @@ fn may_strike(cluster: &Cluster, disaster: Disaster, survivor: u32) -> bool {
     });
     let members = registry.members();
     let is_member = machines.hosts[&survivor].node().is_some_and(|node| members.contains(node));
-    let is_registered = driver.is_some_and(|driver| driver.node().is_registered());
     match disaster {
         Disaster::Rebuild => has_survivor,
-        // The server would prefer an empty node to one that has not registered since its restart. And one of two
-        // members would continue without an operator.
-        Disaster::Abandon => has_survivor && is_registered && (!is_member || members.len() > 2),
+        // One of two members would continue without an operator.
+        Disaster::Abandon => has_survivor && (!is_member || members.len() > 2),
         Disaster::AbandonAll => registry.settings.shard.is_some(),
         Disaster::Gone => true,
     }

@@ -18,8 +18,7 @@ pub(super) async fn run(world: Rc<World>) {
         let shard = world.draw(|rng| rng.one_of(&world.live_shards()));
         if world.percent(20) {
             partition(&world, shard);
-        } else if matches!(world.at(shard, |cluster| cluster.condition), Condition::Intact { .. }) {
-            // A lost cluster is spared, or an empty node might start the new history in place of the survivor.
+        } else if !matches!(world.at(shard, |cluster| cluster.condition), Condition::Gone) {
             world.at(shard, |cluster| cluster.machines.inject_any_fault());
         }
         world.sleep_up_to(world.plan.fault_pause).await;

@@ -112,7 +112,7 @@ impl World {
         }
         self.abandoning = Some(state.incarnation);
         self.lose_nodes_except(Some(survivor));
-        // Usually reconnect the survivor. If it stays isolated, an empty node can start the new history.
+        // Usually reconnect the survivor. If it stays isolated, the empty nodes must wait for it.
         if self.rng.percent(80) {
             self.net.heal();
         }
@@ -138,6 +138,14 @@ impl World {
         let Some(incarnation) = self.abandoning else { return };
         if self.checks.copies.registry.as_ref().is_some_and(|it| it.incarnation > incarnation) {
             self.abandoning = None;
+            // A survivor that was copying a state has dropped its own from memory. A restart loads it again.
+            let lacks_state = |host: &u32| {
+                let process = self.hosts[host].process.as_ref();
+                process.is_some_and(|it| it.driver.store().is_none())
+            };
+            for host in Vec::from_iter(self.hosts.keys().copied().filter(lacks_state)) {
+                self.kill(host, false);
+            }
             return self.figures.count("data abandoned");
         }
         self.command(&AdminCommand::AbandonData { incarnation });
