@@ -84,12 +84,13 @@ impl Replica {
         self.apply(effects);
     }
 
-    /// Returns whether the log has entries from an earlier coordinator after `append.prev`. Those entries may be the
-    /// reason why the log is full. They are neither applied nor truncated until the current coordinator sends new
-    /// entries.
+    /// Returns whether the log ends with entries of an earlier coordinator that are in doubt. Those entries may be the
+    /// reason why the log is full. They are neither applied nor truncated until the log accepts an entry of the current
+    /// coordinator.
     fn has_older_tail(&self, append: &Append) -> bool {
         let last = self.log.epochs.last();
-        last.index > append.prev.index && last.epoch < append.promise.epoch
+        let is_in_doubt = last.index > append.prev.index || last > append.committed;
+        is_in_doubt && last.epoch < append.promise.epoch
     }
 
     /// Queues a read round if the log holds the round's entry. Otherwise responds with a gap, which confirms nothing.
