@@ -126,6 +126,7 @@ fn bad_shards_are_refused(cluster: &mut Cluster) {
 fn a_move_that_waits_can_be_interrupted_cancelled_and_repeated() {
     let mut cluster = Cluster::start(3, 1);
     fill(&cluster, "a/", 10, 1);
+    cluster.move_prefix("z/", 2);
     // A prepared transaction whose deciding shard is down keeps its lock, so the move waits.
     cluster.fleet_mut(3).kill(0);
     let attempt = Attempt { id: AttemptId(1), home: ShardId(3), born: EntryId::new(1, 1) };

@@ -272,6 +272,25 @@ fn keys_on_their_way_to_a_lost_shard_are_saved() {
 }
 
 #[test]
+fn a_new_shard_gets_no_keys_until_every_shard_knows_of_it() {
+    let mut cluster = start(2, 2);
+    cluster.fleet_mut(2).kill(0);
+    expect(&run(&cluster, &format!("shard add {}", addresses(&cluster, 3))), 0, "added shard 3");
+    let first_move = "shard move 3 --prefix 1/";
+    expect(&run(&cluster, &format!("{first_move} --timeout 1s")), 5, "must know of shard 3");
+    cluster.start_machine(2, 0, &[]);
+    cluster.wait_whole(2);
+    expect(&run(&cluster, first_move), 0, "1 key moved");
+
+    // Shard 2 now has the only map that the replacement of shard 1 is told about.
+    cluster.fleet_mut(1).kill(0);
+    let replace = format!("shard add {} --replaces 1 --yes", addresses(&cluster, 4));
+    expect(&run_at(&cluster, 2, &replace), 0, "quorate shard resume 1");
+    expect(&run_at(&cluster, 2, "shard resume 1 --yes"), 0, "shard 1 now owns");
+    assert_eq!(stdout(&run_at(&cluster, 4, "read 1/k")), "old\n");
+}
+
+#[test]
 fn the_first_shard_is_replaced() {
     let mut cluster = start(2, 1);
     ok(&cluster, "role allow app app/");

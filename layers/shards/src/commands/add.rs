@@ -166,7 +166,7 @@ fn check_empty(node: &NodeStatus) -> Result<(), Failure> {
 
 /// Waits until every node of a cluster has all entries that are committed now. Any one of them may be the only survivor
 /// of a disaster, and must then know which shards exist.
-async fn wait_for_all_nodes(shard: &Shard, timeout: Duration) -> Result<(), Failure> {
+pub(super) async fn wait_for_all_nodes(shard: &Shard, timeout: Duration) -> Result<(), Failure> {
     let deadline = Instant::now() + timeout;
     let committed = shard.report().await?.node.applied;
     loop {

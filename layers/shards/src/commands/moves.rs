@@ -9,6 +9,7 @@ use rustix::process::Signal;
 use serde::Serialize;
 use serde_json::Value as Json;
 
+use super::add::wait_for_all_nodes;
 use super::shards::{POLL_INTERVAL, Report, Shard, ShardReports, Shards};
 use super::{measure, ranges};
 use quorate_cli_common::exit::{Code, Failure};
@@ -80,6 +81,20 @@ pub(super) async fn carry_out(shards: &Shards, range: &Range, to: ShardId) -> Re
     ))
 }
 
+/// Checks that every node of every shard knows of the shard `id`, before that shard gets its first keys. If the first
+/// shard is lost, any of those nodes may have the only map, and a shard that is not in it would be a second owner.
+async fn check_known_everywhere(shards: &Shards, id: ShardId) -> Result<(), Failure> {
+    let why = format!("every shard must know of {id} before it gets its first keys");
+    shards.survey().await.expect_all().map_err(|it| it.hint(&why))?;
+    if !shards.wait_for_map(|map| map.shards.contains_key(&id)).await {
+        return Err(Failure::unavailable(why).hint("run `quorate doctor`, and try again"));
+    }
+    for shard in shards.iter() {
+        wait_for_all_nodes(shard, shards.timeout).await?;
+    }
+    Ok(())
+}
+
 impl<'a> Move<'a> {
     async fn check(shards: &'a Shards, range: &Range, to: ShardId) -> Result<Self, Failure> {
         let target = shards.get(to)?;
@@ -93,6 +108,9 @@ impl<'a> Move<'a> {
         }
         survey.expect(to)?;
         check_owners(&mut survey, range)?;
+        if to != ShardId::FIRST && survey.reports[&to].status.owned.is_empty() {
+            check_known_everywhere(shards, to).await?;
+        }
         let receiver = &survey.reports[&to];
         receiver.expect_ready()?;
         if receiver.status.is_retired {

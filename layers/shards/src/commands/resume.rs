@@ -309,3 +309,26 @@ fn describe(plan: &Plan, id: ShardId, gone: &[ShardId]) -> String {
         commit decision were lost. Watches of these ranges will end, and locks in them may have a \
         second holder."
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_question_names_what_is_lost_outdated_and_deleted() {
+        let prefix = |text: &str| Range::prefix(&text.into());
+        let mut plan = Plan::default();
+        plan.lost = vec![prefix("a/")];
+        plan.outdated = vec![prefix("b/")];
+        plan.dropped = vec![(prefix("c/"), ShardId(1))];
+        let text = describe(&plan, ShardId(2), &[ShardId(3)]);
+        for part in [
+            "usable copy of a/*: these keys are LOST",
+            "copy of b/* is OUTDATED",
+            "shard 1 keeps c/*",
+            "shard 3 will be removed",
+        ] {
+            assert!(text.contains(part), "{text}");
+        }
+    }
+}

@@ -43,7 +43,7 @@ pub enum Obstacle {
 }
 
 /// The effect of resuming one shard.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
     /// The ranges that the shard will own.
     pub owned: Vec<Range>,
