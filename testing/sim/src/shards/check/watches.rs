@@ -113,7 +113,8 @@ impl Watches {
 
     /// Checks that a `Compacted` error is justified. Since the watch started, the shard must have compacted its
     /// history, or given away and regained part of the range. The second case counts because a shard keeps history only
-    /// for its latest period of ownership (tenure). A resumed shard also justifies the error.
+    /// for its latest period of ownership (tenure). The error is also justified if the shard, or the source of a
+    /// move that the watch has followed, was resumed.
     pub(crate) fn compacted(&self, began: usize, shard: ShardId, watched: &Range) -> Verdict {
         // A watch that follows a move can reach the target before the slice does. If the target was ever resumed, it
         // cannot tell that watch from one whose changes it has lost.
@@ -121,7 +122,7 @@ impl Watches {
             return Ok(());
         }
         // A watch may have followed a move that the source then lost. The source's later move does not continue it.
-        if self.events[began..].iter().any(|(_, event)| matches!(event, Event::Resumed)) {
+        if self.has_lost_source(began, watched) {
             return Ok(());
         }
         let mut given = Vec::new();
@@ -134,6 +135,19 @@ impl Watches {
             }
         }
         require(false, WATCHES, || format!("{shard} ends a watch of {watched} without a reason"))
+    }
+
+    /// Whether a shard has given away keys of `watched` since the event `began`, and was resumed after that.
+    fn has_lost_source(&self, began: usize, watched: &Range) -> bool {
+        let mut sources = Vec::new();
+        for (shard, event) in &self.events[began..] {
+            match event {
+                Event::Given(range) if range.overlaps(watched) => sources.push(shard),
+                Event::Resumed if sources.contains(&shard) => return true,
+                _ => {}
+            }
+        }
+        false
     }
 
     pub(super) fn are_complete(&self) -> Verdict {
