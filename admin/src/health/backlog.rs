@@ -14,6 +14,11 @@ const NAMED_MAX: usize = 3;
 /// The percentage of its size limit at which the message log triggers a warning.
 const LOG_PERCENT_MAX: u64 = 80;
 
+/// The remedy for a cursor that is far behind, or has lost changes.
+const LATE_CURSOR: &str = "see `quorate cursor list`. A running reader may only be idle, and reports \
+    any real loss itself. If the cursor has no reader, start the cursor's reader (for quorate.mqtt: \
+    `serve --mqtt`), or run `quorate cursor remove`";
+
 impl Health {
     /// Returns whether any cursor needs attention. If none does, the caller can skip the RPC that fetches the cursor
     /// names.
@@ -88,10 +93,7 @@ impl Health {
                  history reaches {} KiB",
                 state.history_bytes_max >> 10
             ),
-            remedy: "start the cursor's reader (for quorate.mqtt: `serve --mqtt`), raise \
-                history_bytes, or remove the cursor; see `quorate cursor list` and `quorate cursor \
-                remove`"
-                .to_owned(),
+            remedy: format!("{LATE_CURSOR}, or raise history_bytes"),
         })
     }
 
@@ -100,11 +102,10 @@ impl Health {
         let who = self.name_cursors(count, CursorInfo::has_lost);
         let verb = if count == 1 { "has" } else { "have" };
         Some(Warning {
-            what: format!("{who} {verb} lost changes, because the history was full or was discarded"),
-            remedy: "start the cursor's reader (for quorate.mqtt: `serve --mqtt`), which is then \
-                notified of the lost revisions, or remove the cursor; see `quorate cursor list` and \
-                `quorate cursor remove`"
-                .to_owned(),
+            what: format!(
+                "{who} {verb} lost changes, because the history was full or was discarded"
+            ),
+            remedy: LATE_CURSOR.to_owned(),
         })
     }
 

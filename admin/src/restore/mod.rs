@@ -31,7 +31,7 @@ use quorate_protocol::units::counted;
 use quorate_transport::boxed;
 
 use crate::backup::{BackupSetup, SavedCursor, Ttls, left_out, list_missing};
-use crate::{AdminError, ErrorKind, Operator, Progress, shards};
+use crate::{AdminError, ErrorKind, Operator, Progress, SpoolPosition, shards};
 use setup::Setup;
 
 pub use leases::{LeasePlacement, grant_leases};
@@ -134,6 +134,14 @@ pub enum Existing {
     Keep,
 }
 
+/// The result of validating a file.
+struct Contents {
+    /// The number of keys in the file.
+    keys: u64,
+    /// The position keys of the spools in the restored range.
+    spools: Vec<Key>,
+}
+
 /// Counts what the restore did with the keys in the range.
 #[derive(Debug, Default)]
 struct Counts {
@@ -148,7 +156,7 @@ impl Restore<'_> {
     #[boxed(?Send)]
     pub async fn run(&self, opened: &File, file: &Path) -> Result<(), AdminError> {
         let mut checked = RestoreSource::new(opened, file)?;
-        let all = self.validate(&mut checked, file).await?;
+        let Contents { keys: all, spools } = self.validate(&mut checked, file).await?;
         self.check_empty(&self.range).await?;
         let is_new_cluster =
             self.existing != Existing::Overwrite && self.is_empty(&Range::all()).await?;
@@ -171,7 +179,7 @@ impl Restore<'_> {
         self.check_fixed(&settings, "nothing was written").await?;
         let old = old.filter(|_| !self.is_dry_run);
         if let Some(old) = old {
-            self.begin_backup(old, &found.cursors, is_new_cluster).await?;
+            self.begin_backup(old, (&found.cursors, &spools), is_new_cluster).await?;
         }
         let setup = (wants_setup && !self.is_dry_run)
             .then(|| Setup::new(self.client, found, self.timeout, self.progress));
@@ -234,21 +242,26 @@ impl Restore<'_> {
     async fn begin_backup(
         &self,
         old: Revision,
-        saved: &[SavedCursor],
+        (saved, spools): (&[SavedCursor], &[Key]),
         is_new_cluster: bool,
     ) -> Result<(), Error> {
         // A shard has lost its cursors together with its keys, even if clients have written new keys since.
         let wants_cursors = is_new_cluster || self.all || self.shard.is_some();
+        let shards = self.restored_shards()?;
         if wants_cursors {
-            cursors::begin(&self.restored_shards()?, &self.range, self.timeout).await?;
+            cursors::begin(&shards, &self.range, self.timeout).await?;
         }
         if is_new_cluster {
             self.skip_past_backup(old).await?;
         }
-        for range in self.in_shard(&self.range).iter().filter(|_| wants_cursors) {
+        if !wants_cursors {
+            return Ok(());
+        }
+        for range in &self.in_shard(&self.range) {
             cursors::write(self.client, (saved, range), self.timeout, self.progress).await?;
         }
-        Ok(())
+        let restored = (spools, saved, &self.range);
+        cursors::guard_spools(&shards, restored, self.timeout, self.progress).await
     }
 
     /// Returns the parts of `range` that belong to the restored shard, or all of it.
@@ -305,9 +318,13 @@ impl Restore<'_> {
         Ok(())
     }
 
-    /// Reads the whole file, and returns its number of keys. Fails if the cluster would refuse a key of an export. A
+    /// Reads the whole file. Fails if the cluster would refuse a key of an export. A
     /// backup is not checked that way, because it can bring its own limits.
-    async fn validate(&self, source: &mut RestoreSource, file: &Path) -> Result<u64, AdminError> {
+    async fn validate(
+        &self,
+        source: &mut RestoreSource,
+        file: &Path,
+    ) -> Result<Contents, AdminError> {
         let mut patterns = None;
         if matches!(source, RestoreSource::Plain(..)) {
             // An import also works while the registry is down. The coordinator then reports an invalid key later.
@@ -315,8 +332,12 @@ impl Restore<'_> {
             patterns = settings.ok().and_then(|settings| Patterns::compile(&settings).ok());
         }
         let mut count = 0;
+        let mut spools = Vec::new();
         while let Some(put) = source.next_key(file)? {
             count += 1;
+            if self.wants(&put.key) && put.value.as_ref().and_then(SpoolPosition::parse).is_some() {
+                spools.push(put.key.clone());
+            }
             let is_wanted = count > self.skip && self.wants(&put.key);
             if is_wanted && let Some(patterns) = &patterns {
                 let value = put.value.unwrap_or_default();
@@ -330,7 +351,7 @@ impl Restore<'_> {
                 })?;
             }
         }
-        Ok(count)
+        Ok(Contents { keys: count, spools })
     }
 
     fn report(&self, Counts { written, kept, changed }: &Counts, (verb, details): (&str, String)) {

@@ -7,10 +7,10 @@
 use quorate_protocol::access::{AccessError, Name, Principal, encode};
 use quorate_protocol::command::{
     Answer, CommandError, Cursor, CursorChange, CursorError, CursorName, Holdup, Operation, Pace,
-    Pacing, Txn, TxnResult,
+    Pacing, Txn, TxnResult, WatchPosition, WatchScope,
 };
 use quorate_protocol::exact;
-use quorate_protocol::ids::LeaseId;
+use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::time::{Millis, Timestamp};
 
 use crate::Store;
@@ -51,32 +51,55 @@ impl Store {
         if pace == Pace::Unpaced || keys().next().is_none() || self.admits_weakly(txn).is_err() {
             return Ok(());
         }
-        let mut has_cursor = false;
+        let mut is_kept = false;
         for (cursor, pacing, set_at) in self.pacing_cursors() {
             if keys().any(|key| cursor.range.contains(key)) {
-                has_cursor = true;
-                self.check_cursor(cursor, (pacing, set_at), room)?;
+                let needed_after = self.needed_after(&cursor, room);
+                let has_room = self.has_room_after(needed_after, room);
+                if !has_room || pacing == Pacing::Always {
+                    self.check_waited_for(cursor, needed_after, (pacing, set_at), room)?;
+                }
+                is_kept |= has_room;
             }
         }
-        if pace == Pace::NeedsCursor && !has_cursor { Err(Holdup::NoCursor) } else { Ok(()) }
+        if pace == Pace::NeedsCursor && !is_kept { Err(Holdup::NoCursor) } else { Ok(()) }
     }
 
-    fn check_cursor(
+    fn has_room_after(&self, revision: Revision, room: HistoryRoom) -> bool {
+        self.changes.bytes_after(revision) + room.ordered_bytes <= room.bytes_max / 2
+    }
+
+    /// Returns the revision after which a cursor's reader needs the history. A running reader moves its cursor only now
+    /// and then, and does not need the changes of other keys that have arrived since.
+    fn needed_after(&self, cursor: &Cursor, room: HistoryRoom) -> Revision {
+        if self.has_room_after(cursor.revision, room) || !self.is_held(cursor) {
+            return cursor.revision;
+        }
+        let from = WatchPosition { revision: cursor.revision.max(self.oldest()), changes: 0 };
+        match self.changes_after(from, (&cursor.range, WatchScope::Events), 1) {
+            Ok((changes, up_to)) => {
+                changes.first().map_or(up_to.revision, |first| Revision(first.revision.0 - 1))
+            }
+            Err(_) => cursor.revision,
+        }
+    }
+
+    /// Fails if writers must wait for a cursor that needs the history after `needed_after`, and has no room for more.
+    fn check_waited_for(
         &self,
         cursor: Cursor,
+        needed_after: Revision,
         (pacing, set_at): (Pacing, Timestamp),
         room: HistoryRoom,
     ) -> Result<(), Holdup> {
-        let half = room.bytes_max / 2;
-        let has_room = self.changes.bytes_after(cursor.revision) + room.ordered_bytes <= half;
         match pacing {
             Pacing::Always => Err(Holdup::Restore),
-            _ if has_room => Ok(()),
             Pacing::UntilMoved => Err(Holdup::RestoredCursor(cursor.name)),
             Pacing::WhileMoving => {
                 // An idle reader does not move its cursor. If it is running, its time starts when it falls behind.
                 let is_following = self.is_held(&cursor) && cursor.revision >= self.oldest();
-                let behind_at = self.changes.time_beyond(cursor.revision, half).unwrap_or(room.now);
+                let behind_at = self.changes.time_beyond(needed_after, room.bytes_max / 2);
+                let behind_at = behind_at.unwrap_or(room.now);
                 let since = if is_following { behind_at.max(set_at) } else { set_at };
                 match room.now.since(since) < STALLED_AFTER {
                     true => Err(Holdup::Reader(cursor.name)),

@@ -168,7 +168,8 @@ pub enum Pace {
     Unpaced,
     /// The coordinator refuses the change while a pacing cursor holds it back.
     Paced,
-    /// Like `Paced`, but the coordinator also refuses the change if its keys have no pacing cursor.
+    /// Like `Paced`, but the coordinator also refuses the change unless a pacing cursor on its keys has room for it. The
+    /// change therefore waits indefinitely if all their readers have stopped.
     NeedsCursor,
 }
 
@@ -184,7 +185,7 @@ pub enum Holdup {
     RestoredCursor(CursorName),
     #[error("a restore has not finished; see `quorate status`")]
     Restore,
-    #[error("the key has no pacing cursor")]
+    #[error("no pacing cursor would keep the change")]
     NoCursor,
 }
 

@@ -17,7 +17,10 @@ use tokio::time::{Instant, timeout};
 use crate::error::{Error, Fault};
 
 /// The minimum interval between two moves of the cursor, unless the sink is busy. Each move creates a revision.
-const MOVE_INTERVAL: Duration = Duration::from_secs(10);
+const MOVE_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The pause between two attempts to make the cursor a pacing cursor.
+const PACE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The cursor moves at once after the sink has written this many bytes, because spools may be waiting for the move.
 const BUSY_BYTES: usize = 64 << 10;
@@ -48,6 +51,8 @@ pub(crate) struct Cursor {
     may_move_at: Instant,
     /// The time of the next attempt to make the cursor a pacing cursor. `None` once the outcome is known.
     pace_at: Option<Instant>,
+    /// The time since which another reader has held the cursor.
+    refused_since: Option<Instant>,
     has_warned: bool,
 }
 
@@ -63,6 +68,7 @@ impl Cursor {
             written_bytes: 0,
             may_move_at: Instant::now(),
             pace_at: Some(Instant::now()),
+            refused_since: None,
             has_warned: false,
         }
     }
@@ -79,6 +85,11 @@ impl Cursor {
             self.pace().await;
         }
         Ok(())
+    }
+
+    /// Returns the time at which the cursor should move past the changes that the sink has already written, if any.
+    pub(crate) fn move_at(&self) -> Option<Instant> {
+        (self.written_bytes > 0).then_some(self.may_move_at)
     }
 
     fn is_move_due(&self) -> bool {
@@ -101,7 +112,7 @@ impl Cursor {
                 return Ok(None);
             }
             if !cursors.can_pace(MOVE_TIMEOUT).await? {
-                return Ok(Some(Instant::now() + MOVE_INTERVAL));
+                return Ok(Some(Instant::now() + PACE_INTERVAL));
             }
             let change = CursorChange::SetPacing { name: self.name.clone(), paces: true };
             cursors.administer(change, MOVE_TIMEOUT).await.map(|()| None)
@@ -116,13 +127,16 @@ impl Cursor {
                 );
                 None
             }
-            Err(_) => Some(Instant::now() + MOVE_INTERVAL),
+            Err(_) => Some(Instant::now() + PACE_INTERVAL),
         };
     }
 
     async fn move_now(&mut self) -> Result<(), Fault> {
         match self.set().await {
-            Ok(()) => self.has_warned = false,
+            Ok(()) => {
+                self.has_warned = false;
+                self.refused_since = None;
+            }
             Err(ClientError::Refused(Refused::Denied(Denial::NoRight {
                 user,
                 what: what @ Forbidden::ForeignCursor { .. },
@@ -142,10 +156,12 @@ impl Cursor {
                      to write at least one key"
                 ))));
             }
-            // Ignore these errors: either another sink holds the cursor, or there is an outage that the sink's reads
-            // will report.
+            // A sink that was killed holds the cursor until its lease expires.
             Err(ClientError::Failed(CommandError::Cursor(_, CursorError::Held)))
-            | Err(ClientError::Failed(CommandError::NoLease { .. }))
+                if self.refused_since.get_or_insert_with(Instant::now).elapsed()
+                    < 2 * LEASE_TTL => {}
+            // The sink's reads report an outage.
+            Err(ClientError::Failed(CommandError::NoLease { .. }))
             | Err(ClientError::Unavailable { .. } | ClientError::Unknown { .. }) => {}
             Err(error) if !self.has_warned => {
                 self.has_warned = true;
@@ -185,6 +201,8 @@ impl Cursor {
         let moved = self.client.txn_with(txn, ChangeOptions::default().timeout(MOVE_TIMEOUT)).await;
         if matches!(moved, Err(ClientError::Failed(CommandError::NoLease { .. }))) {
             self.lease = None;
+            // Without the lease, the cursor may have been removed, and would then come back as an ordinary cursor.
+            self.pace_at = Some(Instant::now());
         }
         moved?;
         self.at = Some(self.wanted);

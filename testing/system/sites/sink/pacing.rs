@@ -113,6 +113,49 @@ fn no_reading_is_lost_while_a_cluster_is_replaced_and_restored() {
 }
 
 #[test]
+fn spools_wait_after_a_restore_from_a_backup_without_cursors() {
+    let Some(mut site) = Site::start() else { return };
+    site.fleet.run_ok(&["settings", "set", "history_bytes", "1MiB"]);
+    let mut device = spool(&site.fleet, "a");
+    device.write(lines(100));
+    device.wait_for(100, 0);
+    site.fleet.run_ok(&["backup", "backup"]);
+    let url = site.postgres.url();
+    let mut sink = site.spawn(&url, &[]);
+    site.wait_for(READINGS, "100");
+
+    site.fleet.kill(0);
+    device.write(lines(3_000));
+    replace_cluster(&mut site.fleet);
+    assert_eq!(sink.wait(), 2);
+    let restored = stderr(&site.fleet.run(&["restore", "backup"]));
+    wait_until("the spool waits, or has published everything", || {
+        device.log().contains("its reader has not returned") || device.status()["waiting"] == 0
+    });
+    assert_ne!(device.status()["waiting"], 0, "{}", device.log());
+    assert!(restored.contains("`quorate cursor remove quorate.spools`"), "{restored}");
+
+    let sink = site.spawn(&url, &["--adopt-cluster", &named_cluster(&sink.log())]);
+    sink.wait_for_log("caught up");
+    site.fleet.run_ok(&["cursor", "remove", "quorate.spools"]);
+    assert_eq!(device.finish(), 0);
+    site.wait_for(READINGS, "3100");
+}
+
+#[test]
+fn a_new_spool_can_require_a_sink() {
+    let Some(site) = Site::start() else { return };
+    let command = site.fleet.command(&["spool", "sensors/a", "--dir", "a", "--require-sink"]);
+    let mut device = Device::spawn(&site.fleet, "a", command);
+    device.write(lines(10));
+    device.wait_for_log("no sink would receive these lines");
+    device.wait_for(10, 10);
+    let _sink = site.spawn(&site.postgres.url(), &[]);
+    assert_eq!(device.finish(), 0);
+    site.wait_for(READINGS, "10");
+}
+
+#[test]
 fn a_running_sink_exits_when_another_cluster_replaces_its_own() {
     let Some(mut site) = Site::start() else { return };
     let url = site.postgres.url();

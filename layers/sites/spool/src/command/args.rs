@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::builder::FalseyValueParser;
 use clap::{Args, ValueEnum};
 use quorate_protocol::units::{self, SIZES};
 
@@ -45,6 +46,10 @@ pub struct Spool {
     /// The action to take when the spool reaches --bytes-max
     #[arg(long, env = "QUORATE_WHEN_FULL", value_name = "POLICY", default_value = "wait")]
     pub(crate) when_full: WhenFull,
+    /// Keep the lines while the key has no pacing cursor, or all its sinks have stopped and are far
+    /// behind
+    #[arg(long, env = "QUORATE_REQUIRE_SINK", value_parser = FalseyValueParser::new())]
+    pub(crate) require_sink: bool,
     /// Run this command with `sh -c` when the cluster has been unreachable, or has refused
     /// requests, for --offline-after
     #[arg(long, env = "QUORATE_ON_OFFLINE", value_name = "COMMAND")]

@@ -73,7 +73,7 @@ async fn run(args: Spool) -> Result<Code, Failure> {
     let queue = Queue::open(&args.dir, args.bytes_max, warn).map_err(disk_failure(&args.dir))?;
     let shared = Shared::new(args.dir.clone(), queue);
     let client = cluster.client_of(&cluster.addresses)?;
-    let publisher = Publisher::new(shared.clone(), identity, position_key, client, args.timeout);
+    let publisher = Publisher::new(shared.clone(), identity, position_key, client, &args);
     let mut hooks = Hooks::new(args.on_online.clone(), args.on_offline.clone(), args.offline_after);
     let run = SpoolRun {
         shared,

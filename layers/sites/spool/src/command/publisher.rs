@@ -7,12 +7,12 @@
 //!
 //! Every batch is *paced*: the cluster refuses it while a sink is far behind, or a restore is running. Before a restore
 //! begins, the new cluster is empty and would accept anything. So if the spool finds another cluster than before, and
-//! no position key in it, its batches also require a pacing cursor.
+//! no position key in it, its batches also require a pacing cursor. With `--require-sink`, they always do.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_admin::SpoolPosition;
 use quorate_admin::json::{BytesField, to_json};
 use quorate_client::router::command::{
     Compare, Holdup, Operation, Pace, Publish, Put, Range, Relation, Target, Txn,
@@ -22,6 +22,7 @@ use quorate_client::{Client, Error, Revision, Value, device_time};
 use quorate_protocol::ids::ClusterId;
 use serde::Serialize;
 
+use super::args::Spool;
 use super::shared::Shared;
 use crate::files::{self, Identity, REFUSED};
 use crate::queue::Line;
@@ -65,30 +66,6 @@ impl From<Failure> for PublishError {
     }
 }
 
-/// The value of the position key: `IDLnumberCsum`. It contains only letters and digits, because a cluster's value
-/// pattern may require that.
-#[derive(Debug, PartialEq, Eq)]
-struct PublishedPosition {
-    id: String,
-    number: u64,
-    sum: u32,
-}
-
-impl PublishedPosition {
-    fn parse(value: &Value) -> Option<Self> {
-        let (id, rest) = std::str::from_utf8(value.as_bytes()).ok()?.split_once('L')?;
-        let (number, sum) = rest.split_once('C')?;
-        let sum = u32::from_str_radix(sum, 16).ok()?;
-        Some(Self { id: id.to_owned(), number: number.parse().ok()?, sum })
-    }
-}
-
-impl fmt::Display for PublishedPosition {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}L{}C{:08x}", self.id, self.number, self.sum)
-    }
-}
-
 pub(super) struct Publisher {
     shared: Arc<Shared>,
     identity: Identity,
@@ -96,6 +73,8 @@ pub(super) struct Publisher {
     client: Router,
     /// The cluster in the file `cluster`.
     home: Option<ClusterId>,
+    /// The pace in the spool's own cluster.
+    usual_pace: Pace,
     pace: Pace,
     timeout: Duration,
     /// The condition that the position key is unchanged since it was last seen. `None` means that the key must be read.
@@ -124,16 +103,18 @@ impl Publisher {
         identity: Identity,
         position_key: String,
         client: Router,
-        timeout: Duration,
+        args: &Spool,
     ) -> Self {
+        let usual_pace = if args.require_sink { Pace::NeedsCursor } else { Pace::Paced };
         Self {
             client,
             home: files::read_cluster(&shared.dir),
-            pace: Pace::Paced,
+            usual_pace,
+            pace: usual_pace,
             shared,
             identity,
             position_key,
-            timeout,
+            timeout: args.timeout,
             expected: None,
             batch_lines: BATCH_LINES_MAX,
             refused: 0,
@@ -215,7 +196,7 @@ impl Publisher {
     ) -> Result<Option<Value>, Error> {
         let key = self.position_key.as_str();
         let position =
-            PublishedPosition { id: self.identity.id.clone(), number: to.number, sum: to.sum };
+            SpoolPosition { id: self.identity.id.clone(), number: to.number, sum: to.sum };
         let position = Value::from(position.to_string());
         let events = lines.iter().map(|line| {
             Operation::Publish(Publish {
@@ -243,6 +224,15 @@ impl Publisher {
 
     fn explain(&self, error: Error) -> PublishError {
         match error {
+            Error::Refused(Refused::Paced(Holdup::NoCursor))
+                if self.usual_pace == Pace::NeedsCursor =>
+            {
+                PublishError::Held(
+                    "no sink would receive these lines, and --require-sink is set; start a sink, and \
+                     check the columns READER and PACES in `quorate cursor list`"
+                        .to_owned(),
+                )
+            }
             Error::Refused(Refused::Paced(Holdup::NoCursor)) => PublishError::Held(format!(
                 "this is a new cluster, which may not have been restored yet; the spool continues \
                  after `quorate restore`, once a sink paces its key, or after `quorate write {} ''`",
@@ -250,7 +240,7 @@ impl Publisher {
             )),
             // Omit the cursor's name, so that several sinks that take turns cause only one message.
             Error::Refused(Refused::Paced(Holdup::Reader(_))) => {
-                PublishError::Held("a sink is catching up; see `quorate cursor list`".to_owned())
+                PublishError::Held("a sink is catching up or has stopped; see `quorate cursor list`".to_owned())
             }
             Error::Refused(Refused::Paced(why)) => PublishError::Held(why.to_string()),
             error => error.into(),
@@ -259,7 +249,7 @@ impl Publisher {
 
     /// Records that the spool now belongs to the cluster that it has reached.
     async fn settle(&mut self) {
-        self.pace = Pace::Paced;
+        self.pace = self.usual_pace;
         let reached = self.reached();
         if self.home != Some(reached) {
             let dir = self.shared.dir.clone();
@@ -299,7 +289,7 @@ impl Publisher {
             self.follow(0, Mark::default().sum).await?;
             return Ok(found.map_or(Target::Created(Revision(0)), Target::Value));
         };
-        match PublishedPosition::parse(&value) {
+        match SpoolPosition::parse(&value) {
             Some(position) if position.id == self.identity.id => {
                 self.follow(position.number, position.sum).await?;
                 Ok(Target::Value(value))
@@ -365,20 +355,5 @@ impl Publisher {
             "{writer} has written {key}; if that writer has stopped permanently, run `quorate \
              delete {key}`; otherwise give this spool its own --position-key"
         ))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_position_has_a_fixed_form() {
-        let position = PublishedPosition { id: "00c0ffee".to_owned(), number: 17, sum: 0xabc };
-        assert_eq!(position.to_string(), "00c0ffeeL17C00000abc");
-        assert_eq!(PublishedPosition::parse(&position.to_string().into()), Some(position));
-        for other in ["", "21.5", "aLCb", "aL1C"] {
-            assert_eq!(PublishedPosition::parse(&other.into()), None, "{other}");
-        }
     }
 }
