@@ -10,9 +10,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::join_all;
 use futures::{SinkExt as _, TryStreamExt as _};
 use quorate_protocol::ids::ClusterId;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_postgres::{Client, Transaction};
 use tracing::{info, warn};
 
@@ -20,7 +21,7 @@ use crate::database::{self, Stored};
 use crate::error::{Error, Fault};
 use crate::gap::Gap;
 use crate::metrics::Metrics;
-use crate::position::SinkPosition;
+use crate::position::{SinkPosition, Tail};
 use crate::target::DatabaseTarget;
 use crate::timeout::DatabaseTimeout;
 
@@ -39,11 +40,24 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 const IDENTITY: &str = "SELECT concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()), \
     current_database(), 'sink'::regclass::oid)";
 
+/// The longest time for which a silent sibling delays the start of a sink, or an adoption.
+const LOOK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The state of one sibling.
+struct Sighting<'a> {
+    target: &'a DatabaseTarget,
+    stored: Stored,
+    /// The sibling's changes up to our own position.
+    tail: Tail,
+}
+
 /// A sink's siblings.
 pub(crate) struct Siblings {
     ours: DatabaseTarget,
     /// Each sibling, with the problem that was last logged for it.
     all: Vec<(DatabaseTarget, Option<String>)>,
+    /// Whether a sibling may have adopted the cluster more often than our database.
+    may_be_ahead: bool,
     timeout: DatabaseTimeout,
     metrics: Arc<Metrics>,
 }
@@ -56,7 +70,7 @@ impl Siblings {
         metrics: Arc<Metrics>,
     ) -> Self {
         let all = targets.iter().map(|target| (target.clone(), None)).collect();
-        Self { ours, all, timeout, metrics }
+        Self { ours, all, may_be_ahead: true, timeout, metrics }
     }
 
     /// Returns the number of clusters that the siblings have adopted. A new database starts with that number, so that
@@ -90,6 +104,56 @@ impl Siblings {
         outcome
     }
 
+    /// Returns the number of adoptions with which the database adopts `cluster`. A database that was stopped may have
+    /// missed adoptions, and skips their numbers.
+    pub(crate) async fn next_adoption(&self, ours: &Stored, cluster: ClusterId) -> u64 {
+        let next = |theirs: Sighting<'_>| {
+            theirs.stored.position.adoptions() + u64::from(theirs.stored.cluster != cluster)
+        };
+        self.look(ours).await.into_iter().map(next).fold(ours.position.adoptions() + 1, u64::max)
+    }
+
+    /// Returns the number of adoptions for a database whose history the cluster continues. The number rises if a sibling
+    /// has adopted the cluster after a rollback that this database could not notice. Fails if the database has already
+    /// stored changes from after that rollback under the old history's number.
+    pub(crate) async fn missed_adoptions(
+        &mut self,
+        ours: &Stored,
+        tail: Tail,
+    ) -> Result<u64, Fault> {
+        let own = ours.position.adoptions();
+        if !std::mem::take(&mut self.may_be_ahead) {
+            return Ok(own);
+        }
+        let mut ahead = self.look(ours).await;
+        ahead
+            .retain(|it| it.stored.cluster == ours.cluster && it.stored.position.adoptions() > own);
+        let Some(last) = ahead.iter().max_by_key(|it| it.stored.position) else { return Ok(own) };
+        if !ahead.iter().any(|it| it.tail.last == tail.last) {
+            return Err(Fault::Mismatch(format!(
+                "its sibling {} has adopted this cluster more often, and their earlier changes \
+                 differ, so neither can fill the gaps of the other; see \"A site has missed an \
+                 adoption\" in docs/guides/sites.md",
+                last.target
+            )));
+        }
+        info!(sibling = %last.target, "adopting the cluster, as a sibling has");
+        Ok(last.stored.position.adoptions())
+    }
+
+    /// Reads the siblings that respond quickly.
+    async fn look(&self, ours: &Stored) -> Vec<Sighting<'_>> {
+        let read = async |target| {
+            let connection = DatabaseTarget::connect(target, self.timeout).await.ok()?;
+            let stored = Stored::read(&connection.client).await.ok()??;
+            stored.check_prefix(&ours.prefix).ok()?;
+            let tail = database::tail(&connection.client, ours.position).await.ok()?;
+            Some(Sighting { target, stored, tail })
+        };
+        let all = self.all.iter().map(|(target, _)| timeout(LOOK_TIMEOUT, read(target)));
+        join_all(all).await.into_iter().flatten().flatten().collect()
+    }
+
     /// Runs rounds until one fails.
     pub(crate) async fn keep_filling(&mut self) -> Fault {
         let mut pause = PAUSE_MIN;
@@ -104,13 +168,18 @@ impl Siblings {
     }
 
     /// Runs one round. It contacts every sibling even if there is no gap, so that a wrong URL or password shows before
-    /// the sibling is needed. Fails only if a sibling can never be used. Other problems are logged.
+    /// the sibling is needed. Fails if a sibling can never be used, or has adopted the cluster more often. Other
+    /// problems are logged.
     pub(crate) async fn fill(&mut self) -> Result<(), Fault> {
         for at in 0..self.all.len() {
             let outcome = self.fill_from(&self.all[at].0).await;
             let (target, logged) = &mut self.all[at];
             let problem = match outcome.map_err(|fault| blame(target, fault)) {
                 Err(fault @ Fault::Fatal(_)) => return Err(fault),
+                Err(Fault::Overtaken) => {
+                    self.may_be_ahead = true;
+                    return Err(Fault::Overtaken);
+                }
                 Err(Fault::SiblingAway(why)) => Some(why),
                 _ => None,
             };
@@ -181,13 +250,16 @@ async fn compare(own: &Client, sibling: &Client) -> Result<(SinkPosition, bool),
         theirs.ok_or_else(|| unusable("it has no sink tables, or this role cannot see them"))?;
     theirs.check_prefix(&ours.prefix)?;
     let is_comparable = match theirs.cluster == ours.cluster {
+        true if theirs.position.adoptions() > ours.position.adoptions() => {
+            return Err(Fault::Overtaken);
+        }
         true => theirs.position.adoptions() == ours.position.adoptions(),
         // A sibling that has not adopted our cluster yet still has changes of the previous one.
         false => database::has_history(own, theirs.cluster, theirs.position).await?,
     };
     if !is_comparable && theirs.position != SinkPosition::START {
         return Err(unusable(
-            "it follows another cluster, or its sink was not started with the same --adopt-cluster",
+            "it follows another cluster, or its sink has not adopted this one yet",
         ));
     }
     let is_copy = theirs.cursor == ours.cursor && identity(own).await? != identity(sibling).await?;

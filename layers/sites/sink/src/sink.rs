@@ -185,8 +185,13 @@ impl Sink {
                     )));
                 }
                 info!(cluster = %source.cluster, "adopting the cluster");
-                // A database without a position takes its siblings' number, which includes this adoption.
-                source.adoptions += u64::from(stored.position != SinkPosition::START);
+            }
+            // A database without a position has taken its siblings' number, which includes any adoption.
+            if stored.position != SinkPosition::START {
+                source.adoptions = match mismatch {
+                    Some(_) => siblings.next_adoption(&stored, source.cluster).await,
+                    None => siblings.missed_adoptions(&stored, tail).await?,
+                };
             }
             self.begin(&connection, &stored, &source).await?;
             if mismatch.is_none() && source.continues(stored.position) {
@@ -304,11 +309,17 @@ impl Sink {
                 revision = revision.0,
                 "the history starts here; the cluster has no earlier changes"
             );
+        } else if after.history != last.history {
+            warn!(
+                history = last.history,
+                revision = revision.0,
+                "recorded a gap: the cluster has a new history, and the old one may have had more \
+                 changes than this database"
+            );
         } else {
             warn!(
                 after = after.revision.0,
                 last = revision.0,
-                is_new_history = after.history != last.history,
                 "recorded a gap: the cluster no longer has these changes, and only a sibling can \
                  supply them; see --fill-from and the setting history_bytes"
             );
@@ -360,12 +371,13 @@ impl Sink {
                     return Ok(());
                 }
             }
+            let move_at = self.cursor.as_ref().and_then(Cursor::move_at);
             tokio::select! {
                 biased;
                 fault = connection.closed() => return Err(fault),
                 _ = batches.recv_many(&mut received, BATCHES_MAX) => {}
                 () = sleep_until(self.prune_at), if self.config.keep.is_some() => {}
-                () = sleep(CHECK_INTERVAL) => {}
+                () = sleep_until(move_at.unwrap_or(Instant::now() + CHECK_INTERVAL)) => {}
             }
             let (batch, fault) = merge(received.drain(..));
             let written_bytes = batch.as_ref().map_or(0, Batch::bytes);

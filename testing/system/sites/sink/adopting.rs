@@ -30,11 +30,12 @@ fn a_sink_stops_at_a_cluster_that_was_rolled_back_until_it_is_adopted() {
     let data = site.fleet.dir().join("data-0");
     let copy = site.fleet.dir().join("copy");
     let running = site.schema("running");
-    let away = site.schema("away");
+    let [away, unaware, mixed] = ["away", "unaware", "mixed"].map(|it| site.schema(it));
     let write = |fleet: &Fleet, value: &str| {
         fleet.run_ok(&["write", "sensors/a", value, "--timeout", "60s"]);
     };
     write(&site.fleet, "kept");
+    [&unaware, &mixed].into_iter().for_each(|url| site.catch_up(url, &[]));
     site.fleet.kill(0);
     assert!(Command::new("cp").arg("-a").args([&data, &copy]).status().unwrap().success());
     site.fleet.start(0, 1, &[]);
@@ -64,6 +65,14 @@ fn a_sink_stops_at_a_cluster_that_was_rolled_back_until_it_is_adopted() {
         let expected = format!("kept, lost, new history, kept, {}", values.join(", "));
         assert_eq!(story(&site, "away"), expected);
     }
+
+    // These databases were stopped before the copy was made, so only a sibling can tell them of the rollback.
+    site.catch_up(&unaware, &["--fill-from", &away]);
+    assert_eq!(story(&site, "unaware"), story(&site, "away"));
+    site.catch_up(&mixed, &[]);
+    let mut sink = site.spawn(&mixed, &["--fill-from", &away]);
+    assert_eq!(sink.wait(), 2);
+    assert!(sink.log().contains("A site has missed an adoption"), "{}", sink.log());
 }
 
 #[test]
@@ -99,4 +108,29 @@ fn a_database_adopts_a_restored_cluster_and_its_siblings_follow() {
         let keys = format!("SELECT value_text FROM {schema}.current ORDER BY key");
         assert_eq!(site.postgres.query(&keys), "saved\nafter");
     }
+}
+
+#[test]
+fn a_database_that_has_missed_one_of_two_restores_is_filled_from_its_sibling() {
+    let Some(site) = Site::start() else { return };
+    let [first, late] = ["first", "late"].map(|it| site.schema(it));
+    site.apply([put("a", "old")]);
+    [&first, &late].into_iter().for_each(|url| site.catch_up(url, &[]));
+    let adopt = |url: &str, fleet: &Fleet, sibling: &str| {
+        let run = |more: &[&str]| {
+            let mut sink = site.sink(url, &["--once", "--server", &fleet.addresses[0]]);
+            sink.args(["--fill-from", sibling]).args(more).output().unwrap()
+        };
+        let output = run(&["--adopt-cluster", &named_cluster(&stderr(&run(&[])))]);
+        assert!(output.status.success(), "{}", stderr(&output));
+    };
+    let [second, third] = ["second", "third"].map(|value| {
+        let fleet = Fleet::founded(1);
+        fleet.run_ok(&["write", "sensors/a", value]);
+        fleet
+    });
+    adopt(&first, &second, &late);
+    adopt(&first, &third, &late);
+    adopt(&late, &third, &first);
+    assert_eq!(story(&site, "late"), "old, new history, second, new history, third");
 }

@@ -26,7 +26,7 @@ fn the_commands_and_the_sql_of_the_page_work() {
     site.postgres.try_query_at(&url("postgres"), reader).unwrap();
     let table = [(3_600, "30"), (1_200, "21"), (0, "20"), (1_200, "99"), (2_400, "\"broken\"")];
     for (seconds, celsius) in table {
-        site.apply([reading("boiler", NOON + seconds, &format!("{{\"celsius\": {celsius}}}"))]);
+        site.apply([reading("boiler/water", NOON + seconds, &format!("{{\"celsius\": {celsius}}}"))]);
     }
     site.apply([put("boiler/limit", "80")]);
 
@@ -45,7 +45,7 @@ fn the_commands_and_the_sql_of_the_page_work() {
     let users =
         blocks("sh").into_iter().find(|block| block.starts_with("quorate user add sink")).unwrap();
     for line in users.lines() {
-        run_as("root", &line.split_whitespace().skip(1).collect::<Vec<_>>());
+        run_as("root", &line.replace('\'', "").split_whitespace().skip(1).collect::<Vec<_>>());
     }
     run_as("root", &["write", "sensors/boiler/limit", "90"]);
     let sink = ["sink", "postgres", &url("sink"), "--prefix", "sensors/", "--once"];
@@ -53,7 +53,8 @@ fn the_commands_and_the_sql_of_the_page_work() {
     let cursor = site.postgres.try_query_at(&url("reader"), "SELECT cursor FROM sink").unwrap();
     run_as("root", &["cursor", "pace", &cursor]);
     assert!(!run_as("sink", &sink).contains("cursor pace"));
-    run_as("boiler", &["write", "sensors/boiler.spool", "position"]);
+    run_as("boiler", &["write", "sensors/boiler/water.spool", "position"]);
+    run_as("root", &["user", "grant", "boiler", "sink"]);
     let mut other = site.fleet.command(&sink);
     other.args(["--user", "boiler"]).env("QUORATE_PASSWORD", "a long secret");
     let said = stderr(&other.output().unwrap());
