@@ -26,7 +26,11 @@ fn the_commands_and_the_sql_of_the_page_work() {
     site.postgres.try_query_at(&url("postgres"), reader).unwrap();
     let table = [(3_600, "30"), (1_200, "21"), (0, "20"), (1_200, "99"), (2_400, "\"broken\"")];
     for (seconds, celsius) in table {
-        site.apply([reading("boiler/water", NOON + seconds, &format!("{{\"celsius\": {celsius}}}"))]);
+        site.apply([reading(
+            "boiler/water",
+            NOON + seconds,
+            &format!("{{\"celsius\": {celsius}}}"),
+        )]);
     }
     site.apply([put("boiler/limit", "80")]);
 
