@@ -156,6 +156,28 @@ fn resume_keeps_the_newer_copy_when_both_shards_were_rebuilt() {
 }
 
 #[test]
+fn an_outdated_copy_is_saved_and_dropped_so_that_a_newer_backup_can_replace_it() {
+    let mut cluster = start(3, 0);
+    ok(&cluster, "write 2/a/k old");
+    ok(&cluster, "write 2/a/gone old");
+    restart_after(&mut cluster, 2, "cp -a data-0/node before-move");
+    cluster.wait_whole(2);
+    ok(&cluster, "shard move 3 --prefix 2/a/");
+    ok(&cluster, "write 2/a/k new");
+    ok(&cluster, "delete 2/a/gone");
+    ok(&cluster, "backup all.jsonl");
+    cluster.fleet_mut(3).kill(0);
+    restart_after(&mut cluster, 2, "rm -r data-0/* && mv before-move data-0/node");
+    rebuild(&cluster, 2);
+    let resume = "shard resume 2 --replaces 3 --drop-outdated --save dropped --yes --timeout 3s";
+    expect(&run(&cluster, resume), 0, "2/a/* is OUTDATED");
+    assert!(std::fs::read_to_string(cluster.dir().join("dropped")).unwrap().contains("2/a/gone"));
+    ok(&cluster, "restore all.jsonl --shard 2 --missing-only");
+    assert_eq!(ok(&cluster, "read 2/a/k") + &ok(&cluster, "read 2/k"), "new\nold\n");
+    expect(&run(&cluster, "read 2/a/gone"), 1, "");
+}
+
+#[test]
 fn two_lost_shards_are_replaced_and_restored_while_the_other_is_backed_up() {
     let mut cluster = start(3, 1);
     ok(&cluster, "backup all.jsonl");

@@ -104,6 +104,10 @@ pub enum ShardCommand {
         /// quorate-shard-N-dropped-TIME.jsonl]
         #[arg(long, value_name = "FILE")]
         save: Option<PathBuf>,
+        /// Also save and delete the shard's outdated copies of ranges that another shard has lost.
+        /// Use this if you have a backup from after those ranges were moved
+        #[arg(long)]
+        drop_outdated: bool,
         /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,

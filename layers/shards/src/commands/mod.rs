@@ -62,9 +62,17 @@ pub async fn run(
             balance::balance(&open().await?, by, yes, format).await?
         }
         ShardCommand::Remove { shard, into } => remove::remove(&open().await?, shard, into).await?,
-        ShardCommand::Resume { shard, replaces, save, yes } => {
+        ShardCommand::Resume { shard, replaces, save, drop_outdated, yes } => {
             let timeout = args.timeout;
-            Resume { target: &target, timeout, id: shard, gone: replaces }.run(save, yes).await?
+            Resume {
+                target: &target,
+                timeout,
+                id: shard,
+                gone: replaces,
+                drops_outdated: drop_outdated,
+            }
+            .run(save, yes)
+            .await?
         }
     };
     if let Some(data) = output.for_command(format) {

@@ -6,12 +6,15 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use quorate_admin::restore::jump_past;
-use quorate_client::router::ShardId;
-use quorate_client::router::command::{Range, ShardCommand};
+use quorate_client::router::command::{
+    Compare, Get, Operation, Range, Relation, ShardCommand, Target, Txn,
+};
+use quorate_client::router::{ChangeOptions, ReadOptions, ShardId};
+use quorate_client::{Error, Revision};
 use serde::Serialize;
 use serde_json::Value as Json;
 
-use super::shards::{POLL_INTERVAL, Shards};
+use super::shards::{POLL_INTERVAL, Shard, Shards};
 use super::{ranges, remove, save};
 use crate::recovery::resume::{self, Obstacle, Plan, Statuses, Step};
 use quorate_cli_common::connect::ClusterTarget;
@@ -21,12 +24,16 @@ use quorate_cli_common::output::{CommandOutput, Terminal, confirm, print_message
 /// The minimum time to wait for the shards to exchange the map and the users, which they do every few seconds.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 
+const DELETE_PAGE_BYTES: u32 = 256 << 10;
+const DELETE_BATCH_KEYS: usize = 256;
+
 pub(super) struct Resume<'a> {
     pub(super) target: &'a ClusterTarget,
     pub(super) timeout: Duration,
     pub(super) id: ShardId,
     /// The shards that are permanently lost.
     pub(super) gone: Vec<ShardId>,
+    pub(super) drops_outdated: bool,
 }
 
 #[derive(Serialize)]
@@ -69,17 +76,19 @@ impl Resume<'_> {
             return Ok(CommandOutput::done(note, json(None)));
         }
         self.check(&statuses, is_needed)?;
-        print_message(&describe(&shown, id, &self.gone));
+        print_message(&describe(&shown, id, &self.gone, self.drops_outdated));
         confirm(yes, "Continue?")?;
         let plan = self.fence(&shards).await?;
-        if (&plan.owned, &plan.dropped) != (&shown.owned, &shown.dropped) {
+        let effect = |it: &Plan| (it.owned.clone(), it.dropped.clone(), it.outdated.clone());
+        if effect(&plan) != effect(&shown) {
             return Err(keys_have_moved());
         }
         let shard = shards.get(id)?;
-        let saved =
-            save::dropped((shard, own), &plan.owned, save, self.timeout).await.map_err(|it| {
-                it.hint("the shard is unchanged; to save its keys elsewhere, use --save FILE")
-            })?;
+        let unwanted = if self.drops_outdated { &plan.outdated[..] } else { &[] };
+        let kept: Vec<_> = plan.owned.iter().flat_map(|it| ranges::without(it, unwanted)).collect();
+        let saved = save::dropped((shard, own), &kept, save, self.timeout).await.map_err(|it| {
+            it.hint("the shard is unchanged; to save its keys elsewhere, use --save FILE")
+        })?;
         let in_transit = self.save_in_transit(&shards).await?;
         // One survey can miss keys that move between the answers of two shards. Two equal surveys cannot.
         if self.fence(&shards).await? != plan {
@@ -89,11 +98,18 @@ impl Resume<'_> {
             // A previous owner of these keys may have used any revision that a shard knows of.
             let claimed = shards.map.owners.iter().map(|(_, owner)| owner.revision);
             let used = claimed.chain(statuses.values().map(|it| it.revision)).max();
-            jump_past(&shard.client, used.unwrap_or_default(), self.timeout, &Terminal).await?;
+            let used = used.unwrap_or_default();
+            jump_past(&shard.client, used, self.timeout, &Terminal).await?;
             shard.send(ShardCommand::Resume { owned: plan.owned.clone() }).await?;
             if shard.report().await?.status.owned != plan.owned {
                 return Err(needs_new_shard(id));
             }
+            self.delete_unchanged(shard, unwanted, used).await.map_err(|error| {
+                Failure::from(error).hint(
+                    "the shard was resumed, but still has some outdated keys; pause their clients, \
+                     and restore them with --merge",
+                )
+            })?;
         }
         for gone in &self.gone {
             remove::take_out(&shards, *gone).await?;
@@ -124,6 +140,38 @@ impl Resume<'_> {
                 .await;
         }
         Ok(CommandOutput::done(note, json(saved)))
+    }
+
+    /// Deletes the keys in `ranges` that nobody has written since the revision `last`. The shard is already available, so
+    /// each deletion is conditional.
+    async fn delete_unchanged(
+        &self,
+        shard: &Shard,
+        ranges: &[Range],
+        last: Revision,
+    ) -> Result<(), Error> {
+        let mut left = ranges.to_vec();
+        while let Some(range) = left.pop() {
+            let bytes_max = Some(DELETE_PAGE_BYTES);
+            let get = Get { keys_only: true, bytes_max, ..Get::of(range.clone()) };
+            let (page, _) =
+                shard.client.get(get, ReadOptions::default().timeout(self.timeout)).await?;
+            left.extend(page.next.map(|next| range.remaining(next, false)));
+            for items in page.items.chunks(DELETE_BATCH_KEYS) {
+                let deletions = items.iter().map(|item| {
+                    let compare = Compare {
+                        range: Range::Key(item.key.clone()),
+                        relation: Relation::Less,
+                        target: Target::Modified(Revision(last.0 + 1)),
+                    };
+                    let txn = Txn { compares: vec![compare], ..Txn::delete(item.key.clone()) };
+                    Operation::Txn(Box::new(txn))
+                });
+                let options = ChangeOptions::default().timeout(self.timeout);
+                shard.client.txn_with(Txn::of(Vec::from_iter(deletions)), options).await?;
+            }
+        }
+        Ok(())
     }
 
     fn check(&self, statuses: &Statuses, is_needed: bool) -> Result<(), Failure> {
@@ -271,7 +319,7 @@ fn needs_new_shard(id: ShardId) -> Failure {
 }
 
 /// Describes what a plan does, and what is at risk.
-fn describe(plan: &Plan, id: ShardId, gone: &[ShardId]) -> String {
+fn describe(plan: &Plan, id: ShardId, gone: &[ShardId], drops_outdated: bool) -> String {
     let mut text = format!("{id} will own {}.\n", ranges::show_all(&plan.owned));
     if !plan.lost.is_empty() {
         let _ = writeln!(
@@ -283,10 +331,16 @@ fn describe(plan: &Plan, id: ShardId, gone: &[ShardId]) -> String {
         );
     }
     if !plan.outdated.is_empty() {
+        let advice = match drops_outdated {
+            true => "The copy will be saved to a file, and deleted.",
+            false => {
+                "If you have a backup from after that move, answer no, and add --drop-outdated."
+            }
+        };
         let _ = writeln!(
             text,
             "Its copy of {} is OUTDATED: these keys had moved to another shard, which has lost them. \
-             If you have a backup from after that move, delete these keys before you restore it.",
+             {advice}",
             ranges::show_all(&plan.outdated)
         );
     }
@@ -321,7 +375,7 @@ mod tests {
         plan.lost = vec![prefix("a/")];
         plan.outdated = vec![prefix("b/")];
         plan.dropped = vec![(prefix("c/"), ShardId(1))];
-        let text = describe(&plan, ShardId(2), &[ShardId(3)]);
+        let text = describe(&plan, ShardId(2), &[ShardId(3)], false);
         for part in [
             "usable copy of a/*: these keys are LOST",
             "copy of b/* is OUTDATED",
