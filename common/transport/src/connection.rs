@@ -17,7 +17,7 @@ use tokio_util::io::poll_read_buf;
 
 #[cfg(feature = "server")]
 use crate::connection_limit::ConnectionSlot;
-use crate::frame::{self, FrameError};
+use crate::frame::{self, FRAME_BYTES_MAX, FrameError};
 use crate::hello::Hello;
 #[cfg(feature = "server")]
 use crate::rate_limit::RateLimit;
@@ -70,7 +70,10 @@ pub struct Connection<In, Out, S = Socket> {
     write_timeout: Option<Pin<Box<Sleep>>>,
     /// The length of the last received frame.
     pub(crate) last_frame_bytes: usize,
+    frame_bytes_max: usize,
     read_ended: bool,
+    /// Whether the input has ended because the peer broke the protocol.
+    pub(crate) has_invalid_input: bool,
     /// The timer that runs while an incoming frame is incomplete.
     frame_timeout: Option<Pin<Box<Sleep>>>,
     /// The connection's slot in the acceptor's connection limit.
@@ -97,7 +100,9 @@ impl<In, Out, S> Connection<In, Out, S> {
             needs_flush: false,
             write_timeout: None,
             last_frame_bytes: 0,
+            frame_bytes_max: FRAME_BYTES_MAX,
             read_ended: false,
+            has_invalid_input: false,
             frame_timeout: None,
             #[cfg(feature = "server")]
             slot: None,
@@ -113,6 +118,11 @@ impl<In, Out, S> Connection<In, Out, S> {
     #[must_use]
     pub fn peer(&self) -> &Hello {
         &self.peer
+    }
+
+    /// Lowers the limit for the length of incoming frames.
+    pub fn limit_frames(&mut self, bytes_max: usize) {
+        self.frame_bytes_max = bytes_max.min(FRAME_BYTES_MAX);
     }
 
     /// Stops the frame timeout. Call this when our side pauses reading, so that the peer is not timed out for our
@@ -141,6 +151,9 @@ impl<In, Out, S> Connection<In, Out, S> {
     fn finish_frame(&mut self, frame_bytes: usize) {
         self.last_frame_bytes = frame_bytes;
         self.frame_timeout = None;
+        if self.input.is_empty() {
+            shrink(&mut self.input);
+        }
         #[cfg(feature = "server")]
         if let Some(slot) = &self.slot
             && self.held_bytes > 0
@@ -149,11 +162,16 @@ impl<In, Out, S> Connection<In, Out, S> {
         }
     }
 
-    /// Ends the input with an error. After a bad frame, the position of the next one is unknown.
-    fn end_input<M>(&mut self, error: FrameError) -> Poll<Option<Result<M, FrameError>>> {
+    /// Ends the input because of an invalid frame. The position of the next frame is then unknown.
+    pub(crate) fn reject_input(&mut self, error: FrameError) -> FrameError {
+        self.has_invalid_input = true;
+        self.end_input(error)
+    }
+
+    fn end_input(&mut self, error: FrameError) -> FrameError {
         self.read_ended = true;
         self.input = BytesMut::new();
-        Poll::Ready(Some(Err(error)))
+        error
     }
 }
 
@@ -206,63 +224,88 @@ impl<In, Out, S: AsyncWrite + Unpin> Connection<In, Out, S> {
     }
 }
 
-impl<In, Out, S> Stream for Connection<In, Out, S>
-where
-    In: Wire,
-    S: AsyncRead + Unpin,
-{
+impl<In: Wire, Out, S: AsyncRead + Unpin> Connection<In, Out, S> {
+    /// Waits until a whole frame has arrived. `length_max` is given the part that has arrived so far, and returns the
+    /// limit for the frame's length. Returns `None` at the end of the input.
+    pub(crate) fn poll_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+        length_max: impl Fn(&[u8]) -> Result<usize, FrameError>,
+    ) -> Poll<Option<Result<(), FrameError>>> {
+        while !self.read_ended {
+            let end = length_max(&self.input).and_then(|max| frame::end_of_first(&self.input, max));
+            let end = match end {
+                Ok(end) if end <= self.input.len() => return Poll::Ready(Some(Ok(()))),
+                Ok(end) => end,
+                Err(error) => return Poll::Ready(Some(Err(self.reject_input(error)))),
+            };
+            #[cfg(feature = "server")]
+            if !self.try_hold(cx, end) {
+                self.pause_reading();
+                return Poll::Pending;
+            }
+            let error = match self.poll_fill(cx, end - self.input.len()) {
+                Poll::Ready(Ok(true)) => continue,
+                Poll::Ready(Ok(false)) if self.input.is_empty() => break,
+                Poll::Ready(Ok(false)) => {
+                    FrameError("the connection closed in the middle of a frame".to_owned())
+                }
+                Poll::Ready(Err(error)) => error,
+                Poll::Pending if self.input.is_empty() => return Poll::Pending,
+                Poll::Pending => {
+                    ready!(poll_timeout(&mut self.frame_timeout, FRAME_MS_MAX, cx));
+                    FrameError(format!(
+                        "a frame did not arrive completely within {FRAME_MS_MAX} ms; the network \
+                         is too slow or stalled"
+                    ))
+                }
+            };
+            return Poll::Ready(Some(Err(self.end_input(error))));
+        }
+        self.read_ended = true;
+        Poll::Ready(None)
+    }
+
+    /// The bytes that have arrived, starting with the next frame.
+    pub(crate) fn input(&self) -> &[u8] {
+        &self.input
+    }
+
+    /// Decodes the frame that [`poll_frame`](Self::poll_frame) has found.
+    pub(crate) fn decode_frame(&mut self) -> Result<In, FrameError> {
+        let before = self.input.len();
+        let mut stamp = None;
+        let wanted_stamp = self.trace.as_ref().map(|_| &mut stamp);
+        let decoded = with_protocol_version(self.peer.version, || {
+            frame::decode::<In>(&mut self.input, wanted_stamp)
+        });
+        let message = decoded.map_err(|error| self.reject_input(error))?.expect("it is complete");
+        if let Some(trace) = &mut self.trace
+            && let Some(logged) = message.logged()
+        {
+            trace.record_receive(&logged, stamp.as_ref());
+        }
+        self.finish_frame(before - self.input.len());
+        Ok(message)
+    }
+
+    /// Drops the frame that [`poll_frame`](Self::poll_frame) has found.
+    pub(crate) fn skip_frame(&mut self) -> Result<(), FrameError> {
+        let end = frame::end_of_first(&self.input, FRAME_BYTES_MAX)?;
+        self.input.advance(end);
+        self.finish_frame(end);
+        Ok(())
+    }
+}
+
+impl<In: Wire, Out, S: AsyncRead + Unpin> Stream for Connection<In, Out, S> {
     type Item = Result<In, FrameError>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
-        while !this.read_ended {
-            let before = this.input.len();
-            let mut stamp = None;
-            let wanted_stamp = this.trace.as_ref().map(|_| &mut stamp);
-            let decoded = with_protocol_version(this.peer.version, || {
-                frame::decode::<In>(&mut this.input, wanted_stamp)
-            });
-            let missing = match decoded {
-                Ok(Ok(message)) => {
-                    if let Some(trace) = &mut this.trace
-                        && let Some(logged) = message.logged()
-                    {
-                        trace.record_receive(&logged, stamp.as_ref());
-                    }
-                    this.finish_frame(before - this.input.len());
-                    if this.input.is_empty() {
-                        shrink(&mut this.input);
-                    }
-                    return Poll::Ready(Some(Ok(message)));
-                }
-                Ok(Err(missing)) => missing,
-                Err(error) => return this.end_input(error),
-            };
-            #[cfg(feature = "server")]
-            if !this.try_hold(cx, this.input.len() + missing) {
-                this.pause_reading();
-                return Poll::Pending;
-            }
-            match this.poll_fill(cx, missing) {
-                Poll::Ready(Ok(true)) => {}
-                Poll::Ready(Ok(false)) if this.input.is_empty() => this.read_ended = true,
-                Poll::Ready(Ok(false)) => {
-                    let error =
-                        FrameError("the connection closed in the middle of a frame".to_owned());
-                    return this.end_input(error);
-                }
-                Poll::Ready(Err(error)) => return this.end_input(error),
-                Poll::Pending if this.input.is_empty() => return Poll::Pending,
-                Poll::Pending => {
-                    ready!(poll_timeout(&mut this.frame_timeout, FRAME_MS_MAX, cx));
-                    return this.end_input(FrameError(format!(
-                        "a frame did not arrive completely within {FRAME_MS_MAX} ms; the network \
-                         is too slow or stalled"
-                    )));
-                }
-            }
-        }
-        Poll::Ready(None)
+        let length_max = this.frame_bytes_max;
+        let frame = ready!(this.poll_frame(cx, |_| Ok(length_max)));
+        Poll::Ready(frame.map(|arrived| arrived.and_then(|()| this.decode_frame())))
     }
 }
 
@@ -353,7 +396,6 @@ mod tests {
 
     use super::*;
     use crate::connection_limit::{ConnectionLimit, SERVICE_BYTES_MAX, SHARE_BYTES};
-    use crate::frame::FRAME_BYTES_MAX;
     use crate::service::Service;
     use quorate_protocol::access::Principal;
     use quorate_protocol::ids::ClusterId;

@@ -22,7 +22,7 @@ use std::time::Instant;
 
 use quorate_protocol::access::{Name, Principal};
 
-use crate::budget::Budget;
+use crate::budget::{Budget, Held};
 use crate::service::Service;
 use crate::sync::{Mutex, MutexGuard};
 
@@ -50,7 +50,8 @@ pub const SHARE_BYTES: usize = 128 << 10;
 const UNAUTHENTICATED_BYTES_MAX: usize = 8 << 10;
 
 /// The maximum total size of the responses queued for one connection. For a limited user, this applies to all
-/// connections together. Without this limit, a client could request thousands of large values with small requests, read
+/// connections together. It also applies to all unauthenticated clients together, and the connection with the most
+/// unread responses is then closed. Without this limit, a client could request thousands of large values with small requests, read
 /// none of them, and exhaust memory.
 pub const QUEUED_ANSWER_BYTES_MAX: usize = 64 << 20;
 
@@ -145,6 +146,8 @@ struct Usage {
     /// Woken when the connection is evicted, and when the capacity that it waits for may be available.
     waker: Option<Waker>,
     waits_for: Option<LimitScope>,
+    /// The unread responses of an unauthenticated client.
+    unread: Option<Arc<Budget>>,
 }
 
 /// The limit that a waiting connection has reached.
@@ -205,9 +208,25 @@ impl ConnectionLimit {
             idle_since,
             waker: None,
             waits_for: None,
+            unread: None,
         };
         connections.insert(id, usage);
         Some(ConnectionSlot { limit: Arc::clone(self), id })
+    }
+
+    /// Evicts the unauthenticated clients with the most unread responses, until another response of `bytes` fits.
+    fn make_room_for_unauthenticated(&self, bytes: usize) {
+        let mut connections = self.connections();
+        let unread = |(id, usage): (&u64, &Usage)| Some((usage.unread.as_ref()?.held(), *id));
+        let mut holders: Vec<_> = connections.open.iter().filter_map(unread).collect();
+        let mut total = bytes + holders.iter().map(|(held, _)| held).sum::<usize>();
+        while total > QUEUED_ANSWER_BYTES_MAX {
+            // Among equal holders, evict the oldest.
+            let largest = holders.iter_mut().max_by_key(|(held, id)| (*held, Reverse(*id)));
+            let Some((held, id)) = largest.filter(|(held, _)| *held > 0) else { return };
+            total -= std::mem::take(held);
+            connections.remove(*id);
+        }
     }
 
     fn connections(&self) -> MutexGuard<'_, Connections> {
@@ -317,6 +336,27 @@ impl Connections {
     }
 }
 
+/// Limits the total size of a connection's unread responses.
+#[derive(Debug)]
+pub(crate) struct AnswerBudget {
+    pub(crate) own: Arc<Budget>,
+    /// The limit that an unauthenticated client shares with all others.
+    unauthenticated: Option<Arc<ConnectionLimit>>,
+}
+
+impl AnswerBudget {
+    pub(crate) fn new(own: Arc<Budget>) -> Self {
+        Self { own, unauthenticated: None }
+    }
+
+    pub(crate) fn try_hold(&self, bytes: usize) -> Option<Held> {
+        if let Some(limit) = &self.unauthenticated {
+            limit.make_room_for_unauthenticated(bytes);
+        }
+        self.own.try_hold(bytes)
+    }
+}
+
 /// The slot of one connection. The slot is freed when this value is dropped.
 #[derive(Debug)]
 pub(crate) struct ConnectionSlot {
@@ -347,13 +387,22 @@ impl ConnectionSlot {
         }
     }
 
-    /// Returns the budget for this connection's unread responses, if it shares one with other connections.
-    pub(crate) fn shared_answers(&self) -> Option<Arc<Budget>> {
-        let connections = self.limit.connections();
-        let owner = &connections.open.get(&self.id)?.owner;
-        let is_shared =
-            matches!(owner, ConnectionOwner::Limited(_) | ConnectionOwner::Unauthenticated);
-        is_shared.then(|| Arc::clone(&connections.accounts[owner].answers))
+    /// Returns the budget for this connection's unread responses.
+    pub(crate) fn answer_budget(&self) -> AnswerBudget {
+        let connections = &mut *self.limit.connections();
+        let mut answers = AnswerBudget::new(Arc::new(Budget::new(QUEUED_ANSWER_BYTES_MAX)));
+        let Some(usage) = connections.open.get_mut(&self.id) else { return answers };
+        match &usage.owner {
+            ConnectionOwner::Limited(_) => {
+                answers.own = Arc::clone(&connections.accounts[&usage.owner].answers);
+            }
+            ConnectionOwner::Unauthenticated => {
+                usage.unread = Some(Arc::clone(&answers.own));
+                answers.unauthenticated = Some(Arc::clone(&self.limit));
+            }
+            _ => {}
+        }
+        answers
     }
 
     /// Returns whether the connection is allowed to hold `more_bytes` additional bytes. If not, the task is woken when
@@ -488,6 +537,17 @@ mod tests {
         drop(first);
         assert!(second.may_hold(USER_BYTES_MAX, &context()));
         assert!(!take(Principal::Stranger).may_hold(SHARE_BYTES, &context()));
+    }
+
+    #[test]
+    fn the_unauthenticated_client_with_the_most_unread_responses_is_evicted() {
+        let limit = ConnectionLimit::new(9, true);
+        let slots = [(); 3].map(|()| limit.take(Service::Kv, &Principal::Stranger).unwrap());
+        let quarter = QUEUED_ANSWER_BYTES_MAX / 4;
+        let sizes = slots.iter().zip([quarter, 3 * quarter, 1]);
+        let _held =
+            Vec::from_iter(sizes.map(|(it, size)| it.answer_budget().try_hold(size).unwrap()));
+        assert_eq!(slots.each_ref().map(|it| it.is_evicted(&context())), [false, true, false]);
     }
 
     #[test]

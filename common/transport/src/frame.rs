@@ -29,20 +29,23 @@ const LENGTH_BYTES: usize = 4;
 const FLAG_STAMPED: u8 = 1;
 const STAMP_LENGTH_BYTES: usize = 2;
 
+/// The call id of a reply ends within this many bytes from the start of its frame.
+pub(crate) const REPLY_HEAD_BYTES_MAX: usize = STAMP_BYTES_MAX + 32;
+
 /// The reason why a connection ended, or why one message could not be sent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct FrameError(pub(crate) String);
 
 impl FrameError {
-    fn too_long(length: usize) -> Self {
+    fn too_long(length: usize, length_max: usize) -> Self {
         Self(format!(
-            "the frame has {length} bytes or more, and the limit is {FRAME_BYTES_MAX}; send less \
+            "the frame has {length} bytes or more, and the limit is {length_max}; send less \
              data in one message"
         ))
     }
 
-    fn bad(what: impl Display) -> Self {
+    pub(crate) fn bad(what: impl Display) -> Self {
         Self(format!(
             "the peer sent an invalid frame ({what}); check that both ends run compatible releases"
         ))
@@ -75,7 +78,7 @@ pub fn encode<M: Serialize>(
             buffer[start..start + LENGTH_BYTES].copy_from_slice(&length);
             return Ok(());
         }
-        Ok(()) => FrameError::too_long(length),
+        Ok(()) => FrameError::too_long(length, FRAME_BYTES_MAX),
         Err(error) => FrameError(format!("the message cannot be encoded: {error}")),
     };
     buffer.truncate(start);
@@ -108,24 +111,35 @@ pub fn decode<M: DeserializeOwned>(
     buffer: &mut BytesMut,
     stamp: Option<&mut Option<Stamp>>,
 ) -> Result<Result<M, usize>, FrameError> {
-    let Some(length) = buffer.first_chunk::<LENGTH_BYTES>() else {
-        return Ok(Err(LENGTH_BYTES - buffer.len()));
-    };
-    let length = u32::from_le_bytes(*length) as usize;
-    if length > FRAME_BYTES_MAX {
-        return Err(FrameError::too_long(length));
-    }
-    let Some(frame) = buffer.get(LENGTH_BYTES..LENGTH_BYTES + length) else {
-        return Ok(Err(LENGTH_BYTES + length - buffer.len()));
-    };
+    let end = end_of_first(buffer, FRAME_BYTES_MAX)?;
+    let Some(frame) = buffer.get(LENGTH_BYTES..end) else { return Ok(Err(end - buffer.len())) };
     let (stamped, payload) = split(frame)?;
     let message = decode_payload(payload)?;
     if let Some(stamp) = stamp {
         // An unreadable stamp is ignored: tracing must not break connections.
         *stamp = postcard::from_bytes(stamped).ok();
     }
-    buffer.advance(LENGTH_BYTES + length);
+    buffer.advance(end);
     Ok(Ok(message))
+}
+
+/// Returns the offset at which the first frame in `buffer` ends. While the length field is incomplete, returns the end of
+/// that field.
+pub(crate) fn end_of_first(buffer: &[u8], length_max: usize) -> Result<usize, FrameError> {
+    let length = buffer.first_chunk().map_or(0, |length| u32::from_le_bytes(*length) as usize);
+    if length > length_max {
+        return Err(FrameError::too_long(length, length_max));
+    }
+    Ok(LENGTH_BYTES + length)
+}
+
+/// Returns the call id of the [`Reply`](crate::wire::Reply) in the first frame, without decoding its body. Returns `None`
+/// if the id has not arrived, or is malformed.
+pub(crate) fn reply_id(buffer: &[u8]) -> Option<u64> {
+    let end = end_of_first(buffer, FRAME_BYTES_MAX).ok()?.min(buffer.len());
+    let (_, payload) = split(buffer.get(LENGTH_BYTES..end)?).ok()?;
+    let ((_variant, id), _) = postcard::take_from_bytes::<(u32, u64)>(payload).ok()?;
+    Some(id)
 }
 
 /// Splits a frame into its stamp, empty if it has none, and its payload.
@@ -240,7 +254,7 @@ mod tests {
         for length in [FRAME_BYTES_MAX as u32 + 1, u32::MAX] {
             let mut buffer = BytesMut::from(&length.to_le_bytes()[..]);
             let error = decode::<Note>(&mut buffer, None).unwrap_err();
-            assert_eq!(error, FrameError::too_long(length as usize));
+            assert_eq!(error, FrameError::too_long(length as usize, FRAME_BYTES_MAX));
         }
         let mut buffer = BytesMut::from(&(FRAME_BYTES_MAX as u32).to_le_bytes()[..]);
         assert_eq!(decode::<Note>(&mut buffer, None), Ok(Err(FRAME_BYTES_MAX)));

@@ -117,6 +117,8 @@
 //! | unanswered requests of a connection | [`IN_FLIGHT_MAX`], [`IN_FLIGHT_BYTES_MAX`](serve::IN_FLIGHT_BYTES_MAX) | reading stops; the dialer queues its calls, as long as their callers wait |
 //! | requests per second of a client connection | the setting `client_rate` | further requests are read later |
 //! | responses that a client, or all clients of a user, have not read | [`QUEUED_ANSWER_BYTES_MAX`](connection_limit::QUEUED_ANSWER_BYTES_MAX) | further long responses are replaced by an error |
+//! | responses that all unauthenticated clients have not read | the same | the connection with the most is closed |
+//! | a response | one for each request, of at most [`Traced::response_bytes_max`] | the connection ends |
 //! | a call | [`DEADLINE_MS_MAX`](wire::DEADLINE_MS_MAX) | the call times out |
 //! | a dial | [`DIAL_TIMEOUT_MS`](link::DIAL_TIMEOUT_MS) | the dial fails; the next dial waits up to [`REDIAL_MS_MAX`](link::REDIAL_MS_MAX), or [`REDIAL_HEARTBEAT_MS_MAX`](link::REDIAL_HEARTBEAT_MS_MAX) for heartbeats and between servers |
 //!

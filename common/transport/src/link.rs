@@ -17,8 +17,13 @@
 //! was queued, the next call dials again. Calls in flight on the old connection can still get their responses on that
 //! connection.
 //!
+//! The peer is not trusted. A response that nobody has asked for, or that is too long for its request, ends the
+//! connection before its body is read. The link then backs off as after a failed dial.
+//!
 //! tarpc's own channel is not used: it makes a span and a timer for each call, which costs more than the rest of the
 //! call. `docs/internals/performance-design.md` has the figures.
+
+mod in_flight;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -28,8 +33,8 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use futures::Sink;
 use futures::future::BoxFuture;
-use futures::{Sink, Stream};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -43,6 +48,7 @@ use crate::hello::Hello;
 use crate::service::Service;
 use crate::sync::{Mutex, MutexGuard};
 use crate::wire::{Call, DEADLINE_MS_MAX, Reply};
+use in_flight::InFlight;
 use quorate_protocol::ids::DiskId;
 
 /// The timeout of one dial, including the hello.
@@ -328,7 +334,7 @@ impl<Req: Message, Resp: Message> Shared<Req, Resp> {
                 // must not mark the new connection as dead.
                 state.first_unheard = state.queue.keys().next().copied().unwrap_or(state.next_id);
                 let address = self.address.clone();
-                let in_flight = BTreeMap::new();
+                let in_flight = InFlight::new();
                 Some(DialedConnection { connection, address, in_flight, received: 0 })
             }
             Err(why) => {
@@ -445,16 +451,15 @@ fn poll_queue<Req, Resp>(
 struct DialedConnection<Req, Resp> {
     connection: ClientConnection<Req, Resp>,
     address: String,
-    /// The unanswered requests by id, at most [`IN_FLIGHT_MAX`]. An abandoned request is removed only when no older
-    /// request is still waiting, because the acceptor still counts it towards its own limit.
-    in_flight: BTreeMap<u64, Caller<Resp>>,
+    /// The unanswered requests, at most [`IN_FLIGHT_MAX`].
+    in_flight: InFlight<Resp>,
     /// The number of responses received.
     received: u64,
 }
 
 impl<Req: Message, Resp: Message> DialedConnection<Req, Resp> {
     /// Runs the link's calls until the connection ends, or until the peer is unresponsive while a call waits to be
-    /// sent. Returns whether any response was received.
+    /// sent. Returns whether the peer has responded, and has sent nothing invalid.
     async fn run(mut self, link: &Weak<Shared<Req, Resp>>) -> bool {
         self.carry(link).await;
         if let Some(shared) = link.upgrade() {
@@ -471,8 +476,9 @@ impl<Req: Message, Resp: Message> DialedConnection<Req, Resp> {
 
     async fn carry(&mut self, link: &Weak<Shared<Req, Resp>>) {
         if let Err(error) = poll_fn(|cx| self.poll(link, cx)).await {
-            for caller in std::mem::take(&mut self.in_flight).into_values() {
-                let _ = caller.send(Err(CallError::lost(&self.address, error.to_string())));
+            self.in_flight.end_all(Some(&CallError::lost(&self.address, error.to_string())));
+            if self.connection.has_invalid_input {
+                self.received = 0;
             }
         }
     }
@@ -487,22 +493,14 @@ impl<Req: Message, Resp: Message> DialedConnection<Req, Resp> {
     ) -> Poll<Result<(), FrameError>> {
         let before = self.received;
         // Read responses first, because they free capacity for requests.
-        while let Poll::Ready(answer) = Pin::new(&mut self.connection).poll_next(cx)? {
-            let (id, outcome) = match answer {
-                Some(Reply::Done { id, body }) => (id, Ok(body)),
-                Some(Reply::Failed { id, detail, .. }) => {
-                    (id, Err(CallError::lost(&self.address, detail)))
-                }
-                None => {
-                    self.in_flight.clear();
-                    return Poll::Ready(Ok(()));
-                }
-            };
-            self.received += 1;
-            if let Some(caller) = self.in_flight.remove(&id) {
-                // Fails if the caller has stopped waiting.
-                let _ = caller.send(outcome);
+        while let Poll::Ready(frame) =
+            self.connection.poll_frame(cx, |bytes| self.in_flight.length_max(bytes))?
+        {
+            if frame.is_none() {
+                self.in_flight.end_all(None);
+                return Poll::Ready(Ok(()));
             }
+            self.deliver()?;
         }
         if let Some(shared) = link.upgrade() {
             let mut state = shared.state();
@@ -516,15 +514,30 @@ impl<Req: Message, Resp: Message> DialedConnection<Req, Resp> {
             }
             drop(state);
             self.send_all(&shared, cx)?;
-        } else {
-            self.in_flight.retain(|_, caller| caller.poll_closed(cx).is_pending());
-            if self.in_flight.is_empty() {
-                return Pin::new(&mut self.connection).poll_close(cx);
-            }
+        } else if !self.in_flight.poll_has_caller(cx) {
+            self.in_flight.forget_abandoned();
+            return Pin::new(&mut self.connection).poll_close(cx);
         }
         // If the socket buffer is full, the task is woken when it has space again.
         let _ = Pin::new(&mut self.connection).poll_flush(cx)?;
         Poll::Pending
+    }
+
+    /// Passes the response that has arrived to its caller.
+    fn deliver(&mut self) -> Result<(), FrameError> {
+        self.received += 1;
+        let caller = self.in_flight.take(self.connection.input());
+        let Some(caller) = caller.map_err(|error| self.connection.reject_input(error))? else {
+            return self.connection.skip_frame();
+        };
+        let (outcome, result) = match self.connection.decode_frame() {
+            Ok(Reply::Done { body, .. }) => (Ok(body), Ok(())),
+            Ok(Reply::Failed { detail, .. }) => (Err(detail), Ok(())),
+            Err(error) => (Err(error.to_string()), Err(error)),
+        };
+        // Fails if the caller has stopped waiting.
+        let _ = caller.send(outcome.map_err(|why| CallError::lost(&self.address, why)));
+        result
     }
 
     /// Writes queued requests to the output buffer while there is capacity.
@@ -533,13 +546,7 @@ impl<Req: Message, Resp: Message> DialedConnection<Req, Resp> {
         shared: &Shared<Req, Resp>,
         cx: &mut Context<'_>,
     ) -> Result<(), FrameError> {
-        // Remove the oldest abandoned calls, so that calls that the peer never answers do not use up the in-flight
-        // limit.
-        while let Some(oldest) = self.in_flight.first_entry()
-            && oldest.get().is_closed()
-        {
-            oldest.remove();
-        }
+        self.in_flight.forget_abandoned();
         loop {
             let has_room = self.in_flight.len() < IN_FLIGHT_MAX
                 && Pin::new(&mut self.connection).poll_ready(cx)?.is_ready();
@@ -552,9 +559,10 @@ impl<Req: Message, Resp: Message> DialedConnection<Req, Resp> {
             drop(state);
             let left = deadline.saturating_duration_since(Instant::now()).as_millis();
             let deadline_ms = u32::try_from(left).unwrap_or(DEADLINE_MS_MAX);
+            let response_bytes_max = request.response_bytes_max();
             let call = Call::Request { id, deadline_ms, body: request };
             match Pin::new(&mut self.connection).start_send(call) {
-                Ok(()) => drop(self.in_flight.insert(id, caller)),
+                Ok(()) => self.in_flight.insert(id, caller, response_bytes_max),
                 // Nothing was written to the buffer.
                 Err(error) => drop(caller.send(Err(CallError::Unsendable(error)))),
             }

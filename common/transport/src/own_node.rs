@@ -24,6 +24,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
 use crate::budget::{Budget, Held};
+use crate::connection_limit::AnswerBudget;
 use crate::connection_limit::QUEUED_ANSWER_BYTES_MAX;
 use crate::dial::ConnectError;
 use crate::link::CallError;
@@ -252,7 +253,7 @@ impl OwnLink {
 async fn forward(node: OwnNode, mut queued: mpsc::UnboundedReceiver<Queued>) {
     let (sender, mut answered) = mpsc::unbounded_channel();
     let budget = Arc::new(Budget::new(QUEUED_ANSWER_BYTES_MAX));
-    let answers = Arc::new(ReplyQueue { sender, budget });
+    let answers = Arc::new(ReplyQueue { sender, budget: AnswerBudget::new(budget) });
     // A responder always replies, if only with an error, so every caller is eventually removed from this map.
     let mut callers = BTreeMap::new();
     let mut next_id = 0;

@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 use crate::Message;
 use crate::budget::{Budget, Held};
 use crate::connection::ServerConnection;
-use crate::connection_limit::{ConnectionSlot, QUEUED_ANSWER_BYTES_MAX};
+use crate::connection_limit::{AnswerBudget, ConnectionSlot, QUEUED_ANSWER_BYTES_MAX};
 use crate::frame::{FrameError, IN_FLIGHT_MAX};
 use crate::wire::{Call, DEADLINE_MS_MAX, Reply};
 
@@ -55,7 +55,7 @@ pub(crate) struct ReplyQueue<Resp> {
     /// For a connection, this channel never holds more than [`IN_FLIGHT_MAX`] responses.
     pub(crate) sender: mpsc::UnboundedSender<QueuedReply<Resp>>,
     /// Limits the total size of the queued responses.
-    pub(crate) budget: Arc<Budget>,
+    pub(crate) budget: AnswerBudget,
 }
 
 pub(crate) struct QueuedReply<Resp> {
@@ -119,7 +119,7 @@ impl<Resp> Responder<Resp> {
     /// [`QUEUED_ANSWER_BYTES_MAX`] is queued. If not, drop the responder instead of preparing the response.
     #[must_use]
     pub fn has_room(&self) -> bool {
-        self.answers.budget.held() < QUEUED_ANSWER_BYTES_MAX / 2
+        self.answers.budget.own.held() < QUEUED_ANSWER_BYTES_MAX / 2
     }
 
     fn put(&mut self, body: Option<Resp>, long: Option<Held>, is_last: bool) {
@@ -167,8 +167,10 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let (sender, answered) = mpsc::unbounded_channel();
-    let shared = connection.slot.as_ref().and_then(ConnectionSlot::shared_answers);
-    let budget = shared.unwrap_or_else(|| Arc::new(Budget::new(QUEUED_ANSWER_BYTES_MAX)));
+    let budget = match &connection.slot {
+        Some(slot) => slot.answer_budget(),
+        None => AnswerBudget::new(Arc::new(Budget::new(QUEUED_ANSWER_BYTES_MAX))),
+    };
     let answers = Arc::new(ReplyQueue { sender, budget });
     let mut served = ServedConnection {
         connection,

@@ -47,6 +47,11 @@ pub trait Traced {
         0
     }
 
+    /// Returns the maximum length of the response to this request. A longer response ends the connection.
+    fn response_bytes_max(&self) -> usize {
+        crate::frame::FRAME_BYTES_MAX
+    }
+
     /// Writes the remaining fields.
     fn write_fields<'a, 'b>(&self, out: &'a mut Fields<'b>) -> &'a mut Fields<'b> {
         out

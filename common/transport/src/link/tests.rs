@@ -64,3 +64,31 @@ async fn requests_over_the_bound_wait_and_dropped_ones_are_never_sent() {
     drop(link);
     assert!(acceptor.next().await.is_none());
 }
+
+#[tokio::test]
+async fn one_late_response_is_skipped_and_an_unrequested_one_ends_the_connection() {
+    let cluster = KnownCluster::new(ClusterId(1));
+    let mut listener =
+        Listener::bind("127.0.0.1:0", Service::OF_NODE, cluster.clone()).await.unwrap();
+    let address = listener.local_address().unwrap().to_string();
+    let link = Link::<Bytes, u32>::new(address, Service::Kv, cluster);
+    let abandoned = tokio::spawn(link.call(Bytes::new(), TIMEOUT_MAX));
+    // These responses would not decode as numbers.
+    let mut acceptor = listener.accept().await.unwrap().into_connection::<Bytes, Bytes>();
+    let garbage = |id| Reply::Done { id, body: Bytes::from_static(b"garbage") };
+    acceptor.next().await.unwrap().unwrap();
+    abandoned.abort();
+    assert!(abandoned.await.is_err());
+
+    let second = tokio::spawn(link.call(Bytes::new(), TIMEOUT_MAX));
+    acceptor.next().await.unwrap().unwrap();
+    acceptor.send(garbage(0)).await.unwrap();
+    acceptor.send(Reply::Done { id: 1, body: Bytes::new() }).await.unwrap();
+    assert_eq!(second.await.unwrap(), Ok(0));
+
+    let third = tokio::spawn(link.call(Bytes::new(), TIMEOUT_MAX));
+    acceptor.next().await.unwrap().unwrap();
+    acceptor.send(garbage(0)).await.unwrap();
+    let error = third.await.unwrap().unwrap_err().to_string();
+    assert!(error.contains("not a response to any request"), "{error}");
+}

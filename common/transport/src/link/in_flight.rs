@@ -1,0 +1,91 @@
+//! The requests of one connection that have not been answered. They determine which responses the peer may send.
+
+use std::collections::BTreeMap;
+use std::task::Context;
+
+use super::{CallError, Caller};
+use crate::frame::{self, FRAME_BYTES_MAX, FrameError};
+
+pub(super) struct InFlight<Resp> {
+    /// The callers by call id, each with the maximum length of its response.
+    callers: BTreeMap<u64, (Caller<Resp>, usize)>,
+    /// The number of abandoned requests that are no longer in `callers`. Each may still get one response, which is
+    /// skipped.
+    late: usize,
+    late_bytes_max: usize,
+}
+
+impl<Resp> InFlight<Resp> {
+    pub(super) fn new() -> Self {
+        Self { callers: BTreeMap::new(), late: 0, late_bytes_max: 0 }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.callers.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.callers.is_empty()
+    }
+
+    pub(super) fn insert(&mut self, id: u64, caller: Caller<Resp>, response_bytes_max: usize) {
+        self.callers.insert(id, (caller, response_bytes_max));
+    }
+
+    /// Returns the length limit for the response that starts with `bytes`. Fails if nobody has asked for it.
+    pub(super) fn length_max(&self, bytes: &[u8]) -> Result<usize, FrameError> {
+        let Some(id) = frame::reply_id(bytes) else {
+            let is_malformed = bytes.len() >= frame::REPLY_HEAD_BYTES_MAX;
+            return if is_malformed { Err(Self::unrequested()) } else { Ok(FRAME_BYTES_MAX) };
+        };
+        match self.callers.get(&id) {
+            Some((_, bytes_max)) => Ok(*bytes_max),
+            None if self.late > 0 => Ok(self.late_bytes_max),
+            None => Err(Self::unrequested()),
+        }
+    }
+
+    /// Removes and returns the caller of the complete response at the start of `bytes`. Returns `None` for a late
+    /// response.
+    pub(super) fn take(&mut self, bytes: &[u8]) -> Result<Option<Caller<Resp>>, FrameError> {
+        let id = frame::reply_id(bytes).ok_or_else(Self::unrequested)?;
+        let caller = self.callers.remove(&id).map(|(caller, _)| caller);
+        if caller.is_none() {
+            self.late = self.late.checked_sub(1).ok_or_else(Self::unrequested)?;
+            self.late_bytes_max = if self.late == 0 { 0 } else { self.late_bytes_max };
+        }
+        Ok(caller)
+    }
+
+    fn unrequested() -> FrameError {
+        FrameError::bad("it is not a response to any request")
+    }
+
+    /// Removes the oldest abandoned calls, so that calls that the peer never answers do not use up the in-flight limit.
+    /// Later ones stay, because the acceptor still counts them towards its own limit.
+    pub(super) fn forget_abandoned(&mut self) {
+        while let Some(oldest) = self.callers.first_entry()
+            && oldest.get().0.is_closed()
+        {
+            self.late += 1;
+            self.late_bytes_max = self.late_bytes_max.max(oldest.remove().1);
+        }
+    }
+
+    /// Returns whether a caller is still waiting. If so, the task is woken when that caller gives up.
+    pub(super) fn poll_has_caller(&mut self, cx: &mut Context<'_>) -> bool {
+        // Polling the closed ones too could use up the task's cooperative budget in every turn.
+        let mut open = self.callers.values_mut().filter(|(caller, _)| !caller.is_closed());
+        open.any(|(caller, _)| caller.poll_closed(cx).is_pending())
+    }
+
+    /// Ends all calls. Without an error, the callers learn only that the connection was closed.
+    pub(super) fn end_all(&mut self, error: Option<&CallError>) {
+        for (caller, _) in std::mem::take(&mut self.callers).into_values() {
+            if let Some(error) = error {
+                // Fails if the caller has stopped waiting.
+                let _ = caller.send(Err(error.clone()));
+            }
+        }
+    }
+}
