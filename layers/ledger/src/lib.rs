@@ -29,8 +29,10 @@
 //!
 //! * [`mod@format`]: everything that is hashed, signed, stored or sent.
 //! * [`state`]: the state that results from applying the blocks.
+//! * `offers`: blocks from other machines, and when they can be trusted.
 //! * [`core`]: one machine.
 //! * [`caller`]: the client protocol.
+//! * [`survey`]: the status of all machines.
 //! * [`audit`]: replays blocks, and identifies lying machines.
 //! * [`lies`]: wrappers that make an honest machine lie.
 //!
@@ -47,8 +49,10 @@
 
 pub mod format;
 pub mod state;
+mod offers;
 pub mod core;
 pub mod caller;
+pub mod survey;
 pub mod audit;
 pub mod lies;
 mod links;

@@ -13,8 +13,8 @@ use quorate_protocol::seeded::SeededRng;
 use crate::core::Effect;
 use crate::format::{
     Action, Block, Body, Decided, Executed, Found, Gossip, Hash, Header, Height, Message, Outcome,
-    Outcomes, Proposal, PublicKey, Reply, Request, SecretKey, Signature, Statement, Vote, VoteKind,
-    encode,
+    Outcomes, Proposal, PublicKey, Reply, Request, SecretKey, Signature, Statement, TreeHead, Vote,
+    VoteKind, encode,
 };
 use crate::state::State;
 
@@ -226,6 +226,10 @@ impl Liar {
                 status.signature =
                     Statement::TreeHead(status.head).sign(state.file().id(), &self.key);
                 Reply::Status(status)
+            }
+            (Lie::Garbage, Reply::TreeHead(head, _)) => {
+                let head = TreeHead { root: self.garbage(), ..head };
+                Reply::TreeHead(head, Statement::TreeHead(head).sign(state.file().id(), &self.key))
             }
             (Lie::FalseAnswers, Reply::Found { revision, found }) => {
                 Reply::Found { revision, found: falsified(found) }

@@ -5,12 +5,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_protocol::access::Principal;
+use quorate_protocol::command::{Operation, Txn};
 use quorate_protocol::ids::ClusterId;
+use quorate_traces::stamp::STAMP_BYTES_MAX;
 use quorate_traces::{Fields, Level};
+use quorate_transport::frame::FRAME_BYTES_MAX;
 use quorate_transport::sync::Mutex;
 use quorate_transport::{Credentials, KnownCluster, Link, Service, Tls, Traced};
 
-use crate::format::{Ask, Gossip, Hash, Member, PublicKey, Query, Reply, SecretKey, VoteKind};
+use crate::format::{
+    Action, Ask, BLOCK_BYTES_MAX, BLOCKS_AT_ONCE_BYTES, Gossip, Hash, Member, PublicKey, Query,
+    Reply, Request, SecretKey, VoteKind,
+};
+
+/// The maximum length of a call, which is a block with its votes.
+pub(crate) const ASK_BYTES_MAX: usize = BLOCK_BYTES_MAX + MARGIN_BYTES;
+
+/// The space that a frame has for a trace stamp, and for headers and certificates.
+const MARGIN_BYTES: usize = 512 << 10;
+const SHORT_REPLY_BYTES_MAX: usize = STAMP_BYTES_MAX + 512;
 
 /// A machine's only RPC service. The modules without I/O use only the `Ask` and `Reply` types, not the service.
 #[tarpc::service]
@@ -70,6 +83,21 @@ pub(crate) fn known(ledger: &Hash, tls: Arc<Tls>) -> KnownCluster {
     known
 }
 
+/// Returns whether the answer to a request can contain stored values. Assumes so for a long request.
+fn returns_values(request: &Request) -> bool {
+    fn has_reads(txn: &Txn) -> bool {
+        txn.then.iter().chain(&txn.otherwise).any(|operation| match operation {
+            Operation::Put(put) => put.previous,
+            Operation::Delete(delete) => delete.previous,
+            Operation::Txn(inner) => has_reads(inner),
+            Operation::Get(_) => true,
+            _ => false,
+        })
+    }
+    let actions = (request.bytes() < 64 << 10).then(|| request.decode_actions()).flatten();
+    actions.is_none_or(|all| all.iter().any(|it| matches!(it, Action::Txn(txn) if has_reads(txn))))
+}
+
 impl Traced for LedgerRequest {
     fn rpc(&self) -> &'static str {
         let Self::Ask { ask } = self;
@@ -87,9 +115,12 @@ impl Traced for LedgerRequest {
             Ask::Submit { .. } => "ledger.submit",
             Ask::Query { query: Query::StrongRead(_) | Query::WeakRead(..), .. } => "ledger.read",
             Ask::Query { query: Query::Changes(..), .. } => "ledger.watch",
-            Ask::Query { query: Query::Terms(_) | Query::Writers, .. } => "ledger.writers",
+            Ask::Query { query: Query::Terms(_) | Query::Permissions { .. }, .. } => {
+                "ledger.writers"
+            }
             Ask::Status => "ledger.status",
             Ask::Blocks(_) => "ledger.blocks",
+            Ask::TreeHead(_) => "ledger.tree",
         }
     }
 
@@ -108,11 +139,24 @@ impl Traced for LedgerRequest {
         }
     }
 
+    fn response_bytes_max(&self) -> usize {
+        let Self::Ask { ask } = self;
+        match ask {
+            Ask::Tell(_) | Ask::TreeHead(_) => SHORT_REPLY_BYTES_MAX,
+            Ask::Blocks(_) => BLOCKS_AT_ONCE_BYTES + BLOCK_BYTES_MAX + MARGIN_BYTES,
+            Ask::Status | Ask::Query { query: Query::Terms(_), .. } => 2 * MARGIN_BYTES,
+            Ask::Submit { request, .. } if !returns_values(request) => {
+                2 * MARGIN_BYTES + request.bytes()
+            }
+            Ask::Submit { .. } | Ask::Query { .. } => FRAME_BYTES_MAX,
+        }
+    }
+
     fn write_fields<'a, 'b>(&self, out: &'a mut Fields<'b>) -> &'a mut Fields<'b> {
         let Self::Ask { ask } = self;
         match ask {
             Ask::Tell(message) => out.field("block", message.height.0),
-            Ask::Blocks(height) => out.field("block", height.0),
+            Ask::Blocks(height) | Ask::TreeHead(height) => out.field("block", height.0),
             _ => out,
         }
     }

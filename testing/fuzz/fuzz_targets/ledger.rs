@@ -10,12 +10,12 @@ use std::fmt::Debug;
 use libfuzzer_sys::fuzz_target;
 use quorate_fuzz::{choose, ledger};
 use quorate_ledger::audit::Audit;
-use quorate_ledger::core::{CallId, Config, Event, Input, Machine, ROUND_TIMEOUT, Recovered};
+use quorate_ledger::core::{CallId, Config, Event, Input, Machine, ROUND_TIMEOUT, Recovered, Voted};
 use quorate_ledger::format::{
-    Ask, Decided, Evidence, Height, LedgerFile, Outcomes, Receipt, Reply, SecretKey, encode,
+    Ask, Decided, Evidence, Height, LedgerFile, Outcomes, Receipt, Reply, SecretKey, SignedMotion, encode,
     use_toy_signatures,
 };
-use quorate_ledger::state::{Limits, State};
+use quorate_ledger::state::State;
 use quorate_protocol::exact;
 use quorate_protocol::time::Moment;
 use serde::Serialize;
@@ -31,7 +31,7 @@ fn handle(event: Event) {
     let file = ledger::file();
     let key = ledger::key(2);
     let recovered =
-        Recovered { state: State::new(&file, Limits::REAL), log: Vec::new(), evidence: Vec::new() };
+        Recovered { state: ledger::state(), log: Vec::new(), voted: Voted::default(), evidence: Vec::new() };
     let mut machine =
         Machine::new(Moment(0), Config { key, file, round_timeout: ROUND_TIMEOUT }, recovered);
     machine.handle(Moment(1), event);
@@ -40,9 +40,9 @@ fn handle(event: Event) {
 }
 
 /// Applies the actions, and checks that the resulting state can be saved and loaded.
-fn apply(actions: &[u8]) {
-    let mut state = State::new(&ledger::file(), Limits::REAL);
-    let block = ledger::block(&state, actions);
+fn apply(by: u8, actions: &[u8]) {
+    let mut state = ledger::state();
+    let block = ledger::block(&state, by, actions);
     let outcomes = state.apply(&block).answers[0].1.clone();
     decode::<Outcomes>(&outcomes).expect("a client can read the answer");
     assert_eq!(State::load(&state.save()).expect("it was just saved").head(), state.head());
@@ -53,18 +53,18 @@ fuzz_target!(|data: &[u8]| {
     let Some((choice, bytes)) = choose(data) else { return };
     let text = String::from_utf8_lossy(bytes);
     let from = ledger::key(1).public();
-    match choice % 9 {
+    match choice % 10 {
         0 => match decode(bytes) {
             Some(Ask::Tell(message)) => handle(Event::Message { from, message }),
             Some(ask) => handle(Event::Ask { call: CallId(1), ask }),
             None => {}
         },
-        1 => {
-            if let Some(Reply::Blocks(blocks)) = decode(bytes) {
-                handle(Event::Fetched { from, blocks });
-            }
-        }
-        2 => apply(bytes),
+        1 => match decode(bytes) {
+            Some(Reply::Blocks(blocks)) => handle(Event::Fetched { from, blocks }),
+            Some(Reply::NewerFile(amendments)) => drop(ledger::file().extended_by(&amendments)),
+            _ => {}
+        },
+        2 => apply(ledger::WRITER, bytes),
         3 => drop(decode::<Outcomes>(bytes)),
         4 => drop((
             decode::<Decided>(bytes),
@@ -74,7 +74,7 @@ fuzz_target!(|data: &[u8]| {
         5 => drop((State::load(bytes), Audit::load(bytes))),
         6 => {
             if let Ok(file) = LedgerFile::from_json(&text) {
-                assert_eq!(file, ledger::file(), "only the administrator can change a file");
+                assert_eq!(LedgerFile::from_json(&file.to_json()), Ok(file));
             }
         }
         7 => {
@@ -82,6 +82,7 @@ fuzz_target!(|data: &[u8]| {
                 assert_eq!(receipt.to_text(), text);
             }
         }
-        _ => drop(SecretKey::from_text(&text)),
+        8 => drop((SecretKey::from_text(&text), SignedMotion::from_text(&text))),
+        _ => apply(ledger::ADMINISTRATOR, bytes),
     }
 });

@@ -1,15 +1,21 @@
 //! A ledger with known keys.
 
 use bytes::Bytes;
-use quorate_ledger::format::{Block, Body, Height, LedgerFile, Member, Request, SecretKey};
-use quorate_ledger::state::State;
+use quorate_ledger::format::{
+    Action, AdminAction, Administrators, Block, Body, LedgerFile, Member, Motion, Readers, Request,
+    Rights, SecretKey, Setup, SignedMotion, encode,
+};
+use quorate_ledger::state::{Limits, State};
 
-/// Returns a fixed secret key. Keys 1 to 4 belong to the machines, and key 0 to the administrator.
+pub const ADMINISTRATOR: u8 = 0;
+pub const WRITER: u8 = 5;
+
+/// Returns a fixed secret key. Keys 1 to 4 belong to the machines.
 #[must_use]
 pub fn key(number: u8) -> SecretKey {
     thread_local! {
         // Cached, because deriving a key takes longer than running most inputs.
-        static KEYS: [SecretKey; 5] = std::array::from_fn(|at| SecretKey::from_seed([at as u8; 32]));
+        static KEYS: [SecretKey; 6] = std::array::from_fn(|at| SecretKey::from_seed([at as u8; 32]));
     }
     KEYS.with(|keys| keys[usize::from(number)].clone())
 }
@@ -19,14 +25,41 @@ pub fn key(number: u8) -> SecretKey {
 #[must_use]
 pub fn file() -> LedgerFile {
     let member = |number| Member { key: key(number).public(), address: format!("n{number}:4800") };
-    LedgerFile::found("fuzz", &key(0), (1..=4).map(member).collect()).expect("it is valid")
+    let setup = Setup {
+        machines: (1..=4).map(member).collect(),
+        administrators: Administrators::only(key(ADMINISTRATOR).public()),
+        readers: Readers::Anybody,
+    };
+    LedgerFile::found("fuzz", setup).expect("it is valid")
 }
 
-/// The first block, with one request of the administrator.
+/// Returns an approved motion that can follow `state`.
 #[must_use]
-pub fn block(state: &State, actions: &[u8]) -> Block {
-    let writer = key(0).public();
-    let actions = Bytes::copy_from_slice(actions);
-    let body = Body { writer, since: Height(0), anchor: state.tip(), nonce: 1, actions };
-    Block::new(state.header(0), vec![Request::sign(body, state.file().id(), &key(0))])
+pub fn motion(state: &State, action: AdminAction) -> SignedMotion {
+    let motion = Motion { file: state.file().digest(), after: state.last_motion().request, action };
+    SignedMotion::new(motion).approved_by(state.file().id(), &key(ADMINISTRATOR))
+}
+
+/// Returns the state after a first block, which allows [`WRITER`] to write all keys.
+///
+/// # Panics
+/// Never panics, because the writer's name is valid.
+#[must_use]
+pub fn state() -> State {
+    let mut state = State::new(&file(), Limits::REAL);
+    let name = "alice".parse().expect("a name");
+    let rights = Rights { name, prefixes: vec!["".into()], quota_bytes: 1 << 30 };
+    let allow = motion(&state, AdminAction::Allow(key(WRITER).public(), rights));
+    state.apply(&block(&state, ADMINISTRATOR, &encode(&vec![Action::Administer(allow)])));
+    state
+}
+
+/// Returns the block after `state`, with one request that the key `by` has signed.
+#[must_use]
+pub fn block(state: &State, by: u8, actions: &[u8]) -> Block {
+    let writer = key(by).public();
+    let since = state.writers()[&writer].since;
+    let anchor = State::new(state.file(), Limits::REAL).tip();
+    let body = Body { writer, since, anchor, nonce: 1, actions: Bytes::copy_from_slice(actions) };
+    Block::new(state.header(0), vec![Request::sign(body, state.file().id(), &key(by))])
 }

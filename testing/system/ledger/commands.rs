@@ -119,10 +119,13 @@ fn the_commands_on_keys_work_as_at_a_cluster() {
     assert_eq!(parties.ok("list a/"), "a/1\tone\na/3\tthree\n");
     assert_eq!(parties.ok("read a/2 --at 3"), "two\n");
     parties.exits(1, "read a/2", "no such key");
-    assert_eq!(parties.ok("history a/2"), "3\t-\troot\twrite\ta/2\ttwo\n4\t-\troot\tdelete\ta/2\n");
+    assert_eq!(
+        parties.ok("history a/2"),
+        "3\t-\twriter\twrite\ta/2\ttwo\n4\t-\twriter\tdelete\ta/2\n"
+    );
     let watch = parties.command("watch --prefix a/ --after 4 --limit 1").spawn().unwrap();
     parties.ok("delete a/1");
-    assert_eq!(stdout(&watch.wait_with_output().unwrap()), "5\t-\troot\tdelete\ta/1\n");
+    assert_eq!(stdout(&watch.wait_with_output().unwrap()), "5\t-\twriter\tdelete\ta/1\n");
     let expiring = parties.command("txn").arg("write k v --ttl 5s").output().unwrap();
     assert_refused(&expiring, 3, "trusts no machine's clock");
     parties.exits(2, "read a/3 --server 127.0.0.1:1", "--server");
@@ -144,14 +147,14 @@ fn a_writer_has_only_its_prefixes_and_its_quota() {
     let key = parties.ok("keygen alice.key");
     let key = key.trim();
     parties.exits(3, "write a/1 x --identity alice.key", "is not a writer");
-    parties.ok(&format!("allow {key} a/ --name alice --quota 64KiB"));
+    parties.ok(&format!("allow {key} a/ --name alice --quota 100KiB"));
     parties.ok(&format!("allow {key} b/"));
     parties.exits(0, "writers", "keys under 'a/', 'b/'");
     parties.ok("write a/1 x --identity alice.key");
     parties.exits(0, "history a/1", "alice");
     parties.exits(3, "write c/1 x --identity alice.key", "may not change");
     parties.exits(3, "delete --all --identity alice.key", "may not change");
-    parties.exits(3, &format!("allow {key} c/ --identity alice.key"), "requires the administrator");
+    parties.exits(3, &format!("allow {key} c/ --identity alice.key"), "requires an administrator");
     fs::write(parties.dir().join("large"), [b'x'; 40 << 10]).unwrap();
     parties.ok("write b/1 @large --identity alice.key");
     parties.exits(3, "write b/2 @large --identity alice.key", "quota");
@@ -191,7 +194,7 @@ fn a_machine_is_only_who_has_its_key_and_its_votes() {
         fs::read_to_string(&file).unwrap().replace(&parties.address(1), "127.0.0.1:1"),
     )
     .unwrap();
-    parties.exits(2, "read a", "signature does not match");
+    parties.exits(5, "read a --timeout 1s", "0 of 4 machines responded");
 }
 
 #[test]

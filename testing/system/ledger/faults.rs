@@ -1,6 +1,6 @@
 //! Tests each way in which one machine can fail or lie, under load.
 
-use std::fs;
+use std::fs::{self, File};
 use std::path::Path;
 
 use quorate_harness::{stdout, wait_until};
@@ -97,7 +97,7 @@ fn a_machine_is_replaced_under_load() {
     parties.serve(5, &[]);
     wait_until("it follows", || parties.http(5, "/readyz").contains("not a voting member"));
     parties.exits(0, &replace, "is now version 2");
-    parties.exits(0, &replace, "is now version 2");
+    parties.exits(0, &replace, "already has this setup");
     parties.wait_until_well();
     // With machine 1 down, the quorum needs the new machine.
     parties.kill(1);
@@ -114,9 +114,7 @@ fn a_machine_is_replaced_under_load() {
 fn with_two_of_four_down_weak_reads_work_and_the_rest_says_why_not() {
     let mut parties = Parties::start();
     parties.ok("write a 1");
-    wait_until("all have it", || {
-        parties.status()["machines"].as_array().unwrap().iter().all(|it| it["block"] == 1)
-    });
+    parties.wait_for_block(2);
     parties.kill(1);
     parties.signal(2, Signal::STOP);
     assert_eq!(parties.ok("read a --level weak"), "1\n");
@@ -140,4 +138,29 @@ fn status_notices_that_no_block_is_decided() {
     parties.exits(4, "write a 1 --timeout 2s", "may or may not");
     wait_until("the request has waited", || parties.status()["serves"] == false);
     parties.exits(5, "status", "may not be voting");
+}
+
+#[test]
+fn machines_that_have_lost_their_last_block_and_its_votes_do_not_vote_for_another() {
+    let mut parties = Parties::start();
+    // These blocks make the machines shorten their vote logs.
+    fs::write(parties.dir().join("large"), vec![b'x'; 1 << 20]).unwrap();
+    (0..5).for_each(|_| drop(parties.ok("write large @large")));
+    parties.ok("write a first");
+    parties.wait_for_block(7);
+    assert!(fs::metadata(parties.data(1).join("votes")).unwrap().len() < 4 << 20);
+
+    (1..=4).for_each(|number| parties.kill(number));
+    for number in 1..=3 {
+        flip(&parties.data(number).join("blocks"), 0);
+        let votes = parties.data(number).join("votes");
+        // The header ends after about 150 bytes.
+        File::options().write(true).open(votes).unwrap().set_len(200).unwrap();
+        parties.serve(number, &[]);
+    }
+    wait_until("they wait", || parties.http(1, "/readyz").contains("has lost blocks"));
+    assert!(!parties.run("cancel --timeout 2s").status.success());
+    parties.serve(4, &[]);
+    wait_until("they have the real blocks", || stdout(&parties.run("read a")) == "first\n");
+    parties.exits(0, "audit", "are valid");
 }

@@ -6,8 +6,8 @@ use futures::future::join_all;
 use quorate_client::Revision;
 use quorate_client::router::command::{Get, Operation, Range, Txn};
 use quorate_harness::{TIMEOUT, wait_until};
-use quorate_ledger::format::{Action, Failure, Outcome};
-use quorate_ledger::{Committed, Error, Ledger, LedgerFile, Options, Receipt, SecretKey};
+use quorate_ledger::format::{Action, AdminAction, Failure, Outcome};
+use quorate_ledger::{Committed, Error, Ledger, LedgerFile, Options, Receipt};
 
 use crate::load::{STRONG, block_on};
 use crate::parties::Parties;
@@ -38,8 +38,9 @@ fn an_unknown_outcome_stays_unknown_until_a_resend_is_answered_and_is_applied_on
     block_on(async {
         let first = ledger.write("a", "1", brief).await;
         let Err(Error::Unknown { request, .. }) = first else { panic!("{first:?}") };
-        let founders = ledger.file().members().map(|(_, member)| member.clone()).collect();
-        let other = LedgerFile::found("other", &SecretKey::generate(), founders).unwrap();
+        let other =
+            LedgerFile::found("other", ledger.file().setup_after(&AdminAction::Cancel).unwrap());
+        let other = other.unwrap();
         for client in [&ledger, &Ledger::new(other, None)] {
             let again = client.resend(request.clone(), brief).await;
             assert!(

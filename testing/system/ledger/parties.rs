@@ -20,7 +20,16 @@ pub(crate) struct Parties {
 }
 
 impl Parties {
+    /// Starts a ledger with one administrator. Its first block allows `writer.key` to write everything.
     pub(crate) fn start() -> Self {
+        let parties = Self::found(|_| "--identity administrator.key".to_owned());
+        let writer = parties.ok("keygen writer.key");
+        parties.ok(&format!("allow {}  --name writer --quota 1TiB", writer.trim()));
+        parties
+    }
+
+    /// Starts a ledger without writers. `options` returns the options of `init`.
+    pub(crate) fn found(options: impl FnOnce(&Self) -> String) -> Self {
         let mut parties = Self {
             dir: tempfile::tempdir().unwrap(),
             ports: BTreeMap::new(),
@@ -28,7 +37,7 @@ impl Parties {
         };
         run_ok(parties.dir(), &["ledger", "keygen", "administrator.key"]);
         let members: Vec<_> = (1..=4).map(|number| parties.keygen(number)).collect();
-        parties.ok(&format!("init test {}", members.join(" ")));
+        parties.ok(&format!("init test {} {}", members.join(" "), options(&parties)));
         (1..=4).for_each(|number| parties.serve(number, &[]));
         parties.wait_until_well();
         parties
@@ -88,6 +97,21 @@ impl Parties {
         self.machines.get_mut(&number).unwrap().kill();
     }
 
+    /// Stops all machines, changes each one's directory, and starts them again. `change` also gets a path for a copy.
+    pub(crate) fn restart_all(&mut self, change: impl Fn(&Path, &Path)) {
+        (1..=4).for_each(|number| self.kill(number));
+        (1..=4).for_each(|number| {
+            change(&self.data(number), &self.data(number).with_extension("old"));
+        });
+        (1..=4).for_each(|number| self.serve(number, &[]));
+    }
+
+    pub(crate) fn wait_for_block(&self, height: u64) {
+        wait_until("all have the block", || {
+            self.status()["machines"].as_array().unwrap().iter().all(|it| it["block"] == height)
+        });
+    }
+
     pub(crate) fn signal(&self, number: u8, signal: Signal) {
         self.machines[&number].process().signal(signal);
     }
@@ -104,11 +128,15 @@ impl Parties {
         page
     }
 
-    /// Builds a `quorate ledger` command that runs as the administrator, unless `line` specifies another key.
+    /// Builds a `quorate ledger` command that runs as the writer or the administrator, unless `line` specifies another
+    /// key. Two spaces stand for an empty argument.
     pub(crate) fn command(&self, line: &str) -> Command {
         let mut command = quorate(self.dir(), &["ledger"]);
         command.args(line.split(' '));
-        command.env("QUORATE_LEDGER", "ledger.json").env("QUORATE_IDENTITY", "administrator.key");
+        let administrative = ["allow", "revoke", "replace", "readers", "cancel", "status", "audit"];
+        let is_administrative = administrative.iter().any(|word| line.starts_with(word));
+        let key = if is_administrative { "administrator.key" } else { "writer.key" };
+        command.env("QUORATE_LEDGER", "ledger.json").env("QUORATE_IDENTITY", key);
         command
     }
 
@@ -151,12 +179,12 @@ impl Parties {
         });
     }
 
-    /// The library's client, as the administrator.
+    /// The library's client, as the writer.
     pub(crate) fn ledger(&self) -> Ledger {
         let read = |name| fs::read_to_string(self.dir().join(name)).unwrap();
         Ledger::new(
             LedgerFile::from_json(&read("ledger.json")).unwrap(),
-            SecretKey::from_text(&read("administrator.key")),
+            SecretKey::from_text(&read("writer.key")),
         )
     }
 }

@@ -22,14 +22,23 @@ fn a_receipt_says_what_it_proves() {
     parties.exits(0, "verify read", r#"at revision 2, "a" existed with the value "1""#);
     parties.exits(0, "verify absent", r#""b" did not exist"#);
     parties.exits(0, "verify weak", "This is a weak receipt");
+    for (line, code) in [
+        ("written --expect a=1", 0),
+        ("read --expect a=1", 0),
+        ("written --expect a=2", 6),
+        ("written --expect a=1 --expect b=1", 6),
+        ("absent --expect b=", 6),
+    ] {
+        parties.exits(code, &format!("verify {line}"), "");
+    }
     parties.exits(2, "write a 2 --receipt no/such/directory", "cannot write");
     parties.exits(2, "write a 2 --receipt administrator.key", "is not a receipt");
     parties.exits(1, "read a", "");
 
     let path = parties.dir().join("written");
-    fs::write(&path, fs::read_to_string(&path).unwrap().replace("block 1", "block 2")).unwrap();
+    fs::write(&path, fs::read_to_string(&path).unwrap().replace("block 2", "block 3")).unwrap();
     parties.exits(3, "verify written", "proves nothing");
-    parties.exits(0, "audit --receipt read", "checked the whole ledger: 4 blocks");
+    parties.exits(0, "audit --receipt read", "checked the whole ledger: 5 blocks");
     parties.ok("write a 3");
     parties.exits(0, "audit", "checked 1 block since the last audit");
 
@@ -45,7 +54,9 @@ fn a_receipt_says_what_it_proves() {
     parties.exits(0, "verify unmet", r#"did not hold: "a" = "2""#);
     parties.ok(&format!("allow {}", parties.ok("keygen reader.key").trim()));
     parties.exits(3, "write a 4 --identity reader.key --receipt refused", "may not change");
-    parties.exits(0, "verify refused", "the request was refused, and changed nothing");
+    parties.exits(0, "verify refused", "this action was refused, and changed nothing");
+    parties.exits(6, "verify refused --expect a=4", "does NOT prove");
+    parties.exits(6, "verify unmet --expect a=4", "does NOT prove");
 }
 
 #[test]
@@ -99,11 +110,7 @@ fn a_verifier_of_go_accepts_receipts_and_no_changed_one() {
 fn the_audit_finds_a_ledger_that_goes_back_and_names_who_has_signed_both_sides() {
     let mut parties = Parties::start();
     let restart = |parties: &mut Parties, change: &dyn Fn(&Path, &Path)| {
-        for number in 1..=4 {
-            parties.kill(number);
-            change(&parties.data(number), &parties.data(number).with_extension("old"));
-        }
-        (1..=4).for_each(|number| parties.serve(number, &[]));
+        parties.restart_all(change);
         parties.wait_until_well();
     };
     parties.ok("write owner nobody");
@@ -156,11 +163,12 @@ fn the_audit_finds_a_fork_that_undoes_a_replacement() {
 #[test]
 fn the_one_machine_that_was_not_rolled_back_is_not_taken_for_a_liar() {
     let mut parties = Parties::start();
+    parties.wait_for_block(1);
     (1..=3).for_each(|number| {
         copy_dir(&parties.data(number), &parties.data(number).with_extension("old"));
     });
     parties.ok("write a one");
-    wait_until("n4 has it", || parties.status()["machines"][3]["block"] == 1);
+    wait_until("n4 has it", || parties.status()["machines"][3]["block"] == 2);
     (1..=4).for_each(|number| parties.kill(number));
     for number in 1..=3 {
         copy_dir(&parties.data(number).with_extension("old"), &parties.data(number));
@@ -170,4 +178,47 @@ fn the_one_machine_that_was_not_rolled_back_is_not_taken_for_a_liar() {
     parties.serve(4, &[]);
     wait_until("n4 says so", || parties.status()["machines"][3]["state"] == "forked");
     parties.exits(3, "audit", "the ledger has forked");
+}
+
+#[test]
+fn the_audit_notices_a_rewritten_past_of_the_same_height_with_fewer_requests() {
+    let mut parties = Parties::start();
+    parties.wait_for_block(1);
+    parties.restart_all(copy_dir);
+    parties.ok("bench --duration 500ms --warmup 0 --clients 16");
+    parties.ok("write owner alice --receipt lost");
+    let report: serde_json::Value = serde_json::from_str(&parties.ok("audit --json")).unwrap();
+    let blocks = report["blocks"].as_u64().unwrap();
+    assert!(report["requests"].as_u64().unwrap() > blocks, "{report}");
+
+    parties.restart_all(|data, old| copy_dir(old, data));
+    (1..blocks).for_each(|_| drop(parties.ok("write owner bob")));
+    parties.wait_for_block(blocks);
+    parties.exits(3, "audit", "broken");
+    parties.exits(3, "audit --audit-state new --receipt lost", "does not contain the receipt");
+    parties.exits(3, "renew lost", "does not contain this receipt");
+}
+
+#[test]
+fn the_log_has_every_change_and_every_motion_that_the_audit_has_verified() {
+    let parties = Parties::start();
+    parties.exits(2, "log", "run `quorate ledger audit` first");
+    for line in ["write a/1 one", "write b two", "audit", "delete --prefix a/", "cancel", "audit"] {
+        parties.ok(line);
+    }
+    parties.ok("write a/1 unverified");
+    let fields = |line: &str| {
+        let without_author = |line: &str| {
+            let fields = line.split('\t').enumerate().filter(|(at, _)| *at != 2);
+            Vec::from_iter(fields.map(|(_, field)| field.split(' ').next().unwrap())).join(" ")
+        };
+        Vec::from_iter(parties.ok(line).lines().map(without_author))
+    };
+    let expected = ["1 - motion allow", "2 2 write a/1 one", "4 4 delete a/1", "5 - motion cancel"];
+    assert_eq!(fields("log a/1"), expected);
+    assert_eq!(parties.ok("log --json").lines().count(), 5);
+
+    fs::remove_file(parties.dir().join("ledger.json.audit.log")).unwrap();
+    parties.exits(0, "audit", "checked the whole ledger");
+    assert_eq!(fields("log --prefix a/").last().unwrap(), "6 5 write a/1 unverified");
 }

@@ -9,7 +9,7 @@ use quorate_cli_common::local::{LEDGER_FILE, data_flag};
 use quorate_ledger::{CallError, Error, Ledger, LedgerFile, SecretKey};
 
 use crate::args::LedgerArgs;
-use crate::files::{LOCAL_IDENTITY, read_file, read_identity};
+use crate::files::{LOCAL_ADMINISTRATOR, LOCAL_WRITER, read_file, read_identity};
 
 /// The ledger file and identity to use: those given by `--ledger` and `--identity`, or by default those of `quorate
 /// ledger up`.
@@ -24,6 +24,14 @@ pub(crate) struct FoundLedger {
 
 impl FoundLedger {
     pub(crate) fn require(args: &LedgerArgs) -> Result<Self, Failure> {
+        Self::with_local_key(args, LOCAL_WRITER)
+    }
+
+    pub(crate) fn for_administrator(args: &LedgerArgs) -> Result<Self, Failure> {
+        Self::with_local_key(args, LOCAL_ADMINISTRATOR)
+    }
+
+    fn with_local_key(args: &LedgerArgs, key: &str) -> Result<Self, Failure> {
         let (path, local) = match &args.ledger {
             Some(path) => (path.clone(), None),
             None => (data_dir().join(LEDGER_FILE), Some(data_dir())),
@@ -34,7 +42,7 @@ impl FoundLedger {
                  ledger up`",
             ));
         }
-        let identity = args.identity.clone().or_else(|| Some(local.as_ref()?.join(LOCAL_IDENTITY)));
+        let identity = args.identity.clone().or_else(|| Some(local.as_ref()?.join(key)));
         Ok(Self { file: read_file(&path)?, path, identity, local })
     }
 

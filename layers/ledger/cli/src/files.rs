@@ -9,11 +9,12 @@ use quorate_ledger::{LedgerFile, SecretKey};
 use tempfile::NamedTempFile;
 
 use quorate_cli_common::exit::Failure;
-use quorate_ledger::format::RECEIPT_MARK;
+use quorate_ledger::format::SignedMotion;
 
-/// The name of the key file that commands use to sign requests to a local ledger. The file is in the data directory of
-/// `quorate ledger up`.
-pub(crate) const LOCAL_IDENTITY: &str = "administrator.key";
+/// The key files that commands use to sign requests to a local ledger. They are in the data directory of `quorate ledger
+/// up`.
+pub(crate) const LOCAL_WRITER: &str = "writer.key";
+pub(crate) const LOCAL_ADMINISTRATOR: &str = "administrator.key";
 
 pub(crate) fn read_file(path: &Path) -> Result<LedgerFile, Failure> {
     let shown = path.display();
@@ -24,6 +25,15 @@ pub(crate) fn read_file(path: &Path) -> Result<LedgerFile, Failure> {
     })?;
     LedgerFile::from_json(&text)
         .map_err(|why| Failure::usage(format!("{shown} is not a valid ledger file: {why}")))
+}
+
+pub(crate) fn read_motion(path: &Path) -> Result<SignedMotion, Failure> {
+    let shown = path.display();
+    let bytes =
+        fs::read(path).map_err(|why| Failure::usage(format!("cannot read {shown}: {why}")))?;
+    SignedMotion::from_text(&String::from_utf8_lossy(&bytes)).ok_or_else(|| {
+        Failure::usage(format!("{shown} is not a motion, or is damaged; --out creates a motion"))
+    })
 }
 
 pub(crate) fn read_identity(path: &Path) -> Result<SecretKey, Failure> {
@@ -53,6 +63,21 @@ pub(crate) struct NewFile {
 impl NewFile {
     pub(crate) fn public(path: &Path) -> Result<Self, Failure> {
         Self::with_mode(path, 0o644)
+    }
+
+    /// Like [`public`](Self::public), but overwrites only an empty file or one that starts with `mark`, so that a mistyped
+    /// path cannot destroy a secret key. `kind` names such a file.
+    pub(crate) fn replacing(path: &Path, mark: &str, kind: &str) -> Result<Self, Failure> {
+        let file = Self::public(path)?;
+        let mut start = Vec::new();
+        let _ =
+            File::open(path).and_then(|old| old.take(mark.len() as u64).read_to_end(&mut start));
+        if path.metadata().is_ok_and(|old| old.len() > 0) && start != mark.as_bytes() {
+            let why =
+                format!("{} already exists and is not {kind}; choose another file", path.display());
+            return Err(Failure::usage(why));
+        }
+        Ok(file)
     }
 
     pub(crate) fn secret(path: &Path) -> Result<Self, Failure> {
@@ -86,22 +111,4 @@ impl NewFile {
         };
         save().map_err(Failure::cannot(format!("write {}", path.display())))
     }
-}
-
-/// Creates the file for a receipt. Refuses to overwrite a non-empty file that is not a receipt, so that a mistyped path
-/// cannot destroy a secret key.
-pub(crate) fn new_receipt(path: &Path) -> Result<NewFile, Failure> {
-    let file = NewFile::public(path)?;
-    let mut start = Vec::new();
-    let _ = File::open(path)
-        .and_then(|old| old.take(RECEIPT_MARK.len() as u64).read_to_end(&mut start));
-    let is_other =
-        path.metadata().is_ok_and(|old| old.len() > 0) && start != RECEIPT_MARK.as_bytes();
-    if is_other {
-        return Err(Failure::usage(format!(
-            "{} already exists and is not a receipt; choose another file",
-            path.display()
-        )));
-    }
-    Ok(file)
 }

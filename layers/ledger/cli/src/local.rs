@@ -1,7 +1,8 @@
 //! The files and processes of a ledger on this machine.
 //!
 //! ```text
-//! DIR/ledger.json, administrator.key      the ledger file, and the key that signs local commands
+//! DIR/ledger.json                         the ledger file
+//! DIR/administrator.key, writer.key       the keys that sign local commands
 //! DIR/machine-1, machine-1.log, ...       data and logs
 //! ```
 
@@ -15,7 +16,7 @@ use quorate_cli_common::local::LEDGER_FILE;
 use quorate_cli_common::local::process::Process;
 use quorate_cli_common::local::runtime::RuntimeFile;
 use quorate_cli_common::output::print_message;
-use quorate_ledger::format::{Member, Seat};
+use quorate_ledger::format::{Administrators, Member, Readers, Seat, Setup};
 use quorate_ledger::shell::make_key;
 use quorate_ledger::{LedgerFile, SecretKey};
 use quorate_local::cluster::Cluster;
@@ -24,7 +25,7 @@ use quorate_protocol::ids::NodeId;
 
 use crate::args::{LEDGER_PORT, LocalDir};
 use crate::connect::stopped;
-use crate::files::{LOCAL_IDENTITY, NewFile, read_file};
+use crate::files::{LOCAL_ADMINISTRATOR, LOCAL_WRITER, NewFile, read_file};
 
 /// Returns the directory of a local ledger. Fails for a directory without a ledger file, because that directory may
 /// hold a cluster.
@@ -48,15 +49,18 @@ pub(crate) fn found(dir: &Path, machines: u32) -> Result<LedgerFile, Failure> {
         founders.push(Member { key, address });
     }
     let administrator = SecretKey::generate();
-    let file = LedgerFile::found("local", &administrator, founders).map_err(Failure::usage)?;
-    NewFile::secret(&dir.join(LOCAL_IDENTITY))?.save(administrator.to_text())?;
+    let administrators = Administrators::only(administrator.public());
+    let setup = Setup { machines: founders, administrators, readers: Readers::Anybody };
+    let file = LedgerFile::found("local", setup).map_err(Failure::usage)?;
+    NewFile::secret(&dir.join(LOCAL_ADMINISTRATOR))?.save(administrator.to_text())?;
+    NewFile::secret(&dir.join(LOCAL_WRITER))?.save(SecretKey::generate().to_text())?;
     NewFile::public(&dir.join(LEDGER_FILE))?.save(file.to_json())?;
     Ok(file)
 }
 
 /// Returns an explanation if the machine in `seat` is a replacement, and therefore not managed in this directory.
 pub(crate) fn replaced(file: &LedgerFile, seat: Seat) -> Option<String> {
-    let member = file.member(seat).filter(|it| file.as_of(1).seat_of(&it.key).is_none())?;
+    let member = file.member(seat).filter(|it| file.first().seat_of(&it.key).is_none())?;
     Some(format!(
         "{seat}  {}  is a replacement; start it with `quorate ledger serve`",
         member.address

@@ -38,8 +38,9 @@ pub(crate) fn serve(args: LedgerServe) -> Result<Code, Failure> {
     if let Some(address) = &args.http {
         let port = Port::open(&with_port(address, quorate_http::PORT), "--http")?;
         let report = server.reporter();
+        let quorum = file.strong_quorum();
         process.spawn("http", move || async move {
-            match serve_gauges(port.into_listener()?, move || gauges(&report())).await {}
+            match serve_gauges(port.into_listener()?, move || gauges(&report(), quorum)).await {}
         })?;
     }
     if let Some(lie) = args.lie {
@@ -63,13 +64,13 @@ fn address(given: Option<&str>, member: Option<&Member>) -> Result<String, Failu
         (Some(given), _) => Ok(with_port(given, port)),
         (None, Some(Member { address, .. })) if is_loopback(address) => Ok(address.clone()),
         _ => Err(Failure::usage(
-            "specify where to listen, such as --listen 0.0.0.0; anybody who can reach the port \
-             can read all keys",
+            "specify where to listen, such as --listen 0.0.0.0; unless the ledger lists its \
+             readers, anybody who can reach the port can read all keys",
         )),
     }
 }
 
-fn gauges(Report { status, failed_rounds, replays }: &Report) -> Gauges {
+fn gauges(Report { status, failed_rounds, replays }: &Report, quorum: usize) -> Gauges {
     let waits = match status {
         None => Some("the machine is replaying its blocks"),
         Some(status) if status.has_seen_fork => Some("the ledger has forked"),
@@ -77,7 +78,7 @@ fn gauges(Report { status, failed_rounds, replays }: &Report) -> Gauges {
             Some("the machine is not a voting member, or has lost blocks and is fetching them")
         }
         Some(status) if status.is_behind => Some("the machine is catching up"),
-        Some(status) if usize::from(status.hears) + 1 < status.file.strong_quorum() => {
+        Some(status) if usize::from(status.hears) + 1 < quorum => {
             Some("the machine is connected to too few others to decide a block")
         }
         Some(status) if status.is_stalled => {
@@ -124,8 +125,8 @@ fn gauges(Report { status, failed_rounds, replays }: &Report) -> Gauges {
             ),
             (
                 "file_number",
-                "Version of the ledger file: the number of replacements plus one.",
-                status.file.number().into(),
+                "Version of the ledger file: the number of amendments plus one.",
+                status.amendments.file_number().into(),
             ),
             (
                 "proven_liars",

@@ -10,9 +10,9 @@ use quorate_cli_common::logging;
 use quorate_cli_common::output::print_message;
 use quorate_cli_common::process::block_on;
 use quorate_cli_common::signals::{self, Signals};
-use quorate_ledger::client::SurveyedMachine;
-use quorate_ledger::format::Status;
-use quorate_ledger::{Ledger, LedgerFile};
+use quorate_ledger::format::{AdminAction, Motion, Rights, SignedMotion, Status};
+use quorate_ledger::survey::SurveyedMachine;
+use quorate_ledger::{Error, Ledger, LedgerFile, Options, PublicKey, SecretKey};
 use quorate_local::cluster::{ASK_TIMEOUT, Cluster};
 use quorate_local::{control, ports};
 use quorate_protocol::units::counted;
@@ -21,7 +21,7 @@ use tokio::time::Instant;
 
 use crate::args::LedgerUp;
 use crate::connect::check_running;
-use crate::files::{LOCAL_IDENTITY, read_file, read_identity};
+use crate::files::{LOCAL_ADMINISTRATOR, LOCAL_WRITER, read_file, read_identity};
 use crate::local;
 
 /// The interval between checks for machines that have exited.
@@ -128,8 +128,9 @@ async fn start(cluster: &mut Cluster, args: &LedgerUp) -> Result<(), Failure> {
             counted(file.liars_max(), "faulty machine")
         ));
     }
-    let identity = cluster.dir.join(LOCAL_IDENTITY);
-    let ledger = Ledger::new(file, Some(read_identity(&identity)?));
+    let identity = cluster.dir.join(LOCAL_WRITER);
+    let administrator = read_identity(&cluster.dir.join(LOCAL_ADMINISTRATOR))?;
+    let ledger = Ledger::new(file, Some(administrator.clone()));
     let honest = cluster.runtime.nodes.len().saturating_sub(cluster.runtime.lies.len());
     let deadline = Instant::now() + SERVE_TIMEOUT;
     let is_ready =
@@ -143,6 +144,10 @@ async fn start(cluster: &mut Cluster, args: &LedgerUp) -> Result<(), Failure> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+    let writer = read_identity(&identity)?.public();
+    if let Err(why) = allow_first_writer(&ledger, &administrator, writer).await {
+        print_message(&format!("warning: the local key may not be allowed to write: {why}"));
+    }
     if args.detach {
         cluster.runtime.supervisor = None;
         cluster.runtime.write(&cluster.dir)?;
@@ -154,6 +159,25 @@ async fn start(cluster: &mut Cluster, args: &LedgerUp) -> Result<(), Failure> {
         file.display()
     ));
     Ok(())
+}
+
+/// Allows the local key to write everything, if the ledger has had no motion yet.
+async fn allow_first_writer(
+    ledger: &Ledger,
+    administrator: &SecretKey,
+    writer: PublicKey,
+) -> Result<(), Error> {
+    let options = Options::default();
+    let after = ledger.permissions(options).await?.last_motion.request;
+    let file = ledger.file();
+    if after != *file.id() {
+        return Ok(());
+    }
+    let name = "local".parse().expect("it is a name");
+    let rights = Rights { name, prefixes: vec!["".into()], quota_bytes: u64::MAX };
+    let motion = Motion { file: file.digest(), after, action: AdminAction::Allow(writer, rights) };
+    let signed = SignedMotion::new(motion).approved_by(file.id(), administrator);
+    ledger.administer(signed, options.timeout).await.map(drop)
 }
 
 fn open_file(cluster: &Cluster, args: &LedgerUp) -> Result<LedgerFile, Failure> {

@@ -26,7 +26,7 @@ use quorate_protocol::time::{Millis, Moment};
 pub use session::LedgerSession;
 
 use crate::format::{
-    Action, Ask, Body, Executed, Failure, Found, Height, Outcome, PublicKey, Query,
+    Action, Ask, Body, Denial, Executed, Failure, Found, Height, Outcome, PublicKey, Query,
     REQUEST_BYTES_MAX, Receipt, Refusal, Reply, Request, Seat, WatchQuery, encode,
 };
 use tally::ReplyTally;
@@ -55,7 +55,8 @@ pub enum Task {
     Resend(Request, Strength),
     Read(Txn, Strength),
     Watch(WatchQuery),
-    Writers,
+    /// Lists the writers. Only the weak variant reports their usage.
+    Permissions(Strength),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,13 +73,20 @@ pub enum CallError {
     #[error("this request needs a writer's key; specify its file with --identity")]
     NoIdentity,
     #[error(
-        "the key {0} is not a writer; the administrator can add it with `quorate ledger allow`"
+        "the key {0} is not a writer; the administrators can add it with `quorate ledger allow`"
     )]
     NotWriter(PublicKey),
     #[error(
-        "this key has used up its quota; the administrator can raise it with `quorate ledger allow --quota`"
+        "this key has used up its quota; the administrators can raise it with `quorate ledger allow --quota`"
     )]
     OverQuota,
+    #[error(
+        "an administrator's key cannot write, and gets no receipts; use the key of a writer, which \
+         `quorate ledger allow` adds"
+    )]
+    Administrator,
+    #[error(transparent)]
+    Denied(Denial),
     #[error("a ledger request can have at most {} MiB; split it", REQUEST_BYTES_MAX >> 20)]
     TooLarge,
     #[error("the machines rejected the request as invalid")]
@@ -138,7 +146,7 @@ impl Call {
         let stage = match &task {
             Task::Submit(..) => CallStage::Terms,
             Task::Resend(request, _) => CallStage::Submit(request.clone()),
-            Task::Read(..) | Task::Watch(_) | Task::Writers => CallStage::Query,
+            Task::Read(..) | Task::Watch(_) | Task::Permissions(_) => CallStage::Query,
         };
         Self {
             stage,
@@ -149,7 +157,9 @@ impl Call {
             nonce,
             rounds: 0,
             floor: at_least.max(session.revision()),
-            cannot_order: session.identity().is_none(),
+            cannot_order: session
+                .identity()
+                .is_none_or(|key| session.file().is_administrator(&key.public())),
             wake_at: Moment(0),
         }
     }
@@ -223,7 +233,9 @@ impl Call {
         match &self.task {
             Task::Submit(actions, _) => encode(actions).into(),
             Task::Read(txn, _) => encode(&vec![Action::Txn(txn.clone())]).into(),
-            Task::Resend(..) | Task::Watch(_) | Task::Writers => unreachable!("these sign nothing"),
+            Task::Resend(..) | Task::Watch(_) | Task::Permissions(_) => {
+                unreachable!("these sign nothing")
+            }
         }
     }
 
@@ -235,7 +247,10 @@ impl Call {
                 Query::WeakRead(txn.clone(), at.map(|at| at.max(self.floor)))
             }
             Task::Watch(watch) => Query::Changes(watch.clone(), at),
-            Task::Writers | Task::Submit(..) | Task::Resend(..) => Query::Writers,
+            Task::Permissions(strength) => {
+                Query::Permissions { with_usage: *strength == Strength::Weak }
+            }
+            Task::Submit(..) | Task::Resend(..) => unreachable!("these are no queries"),
         }
     }
 
@@ -257,9 +272,8 @@ impl Call {
             // The terms need a strong quorum. With a smaller quorum, a lagging machine and a lying machine could agree
             // on an expired anchor.
             (CallStage::Terms, _) => return session.file().strong_quorum(),
-            (_, Task::Writers) => Strength::Strong,
             (_, Task::Submit(_, strength) | Task::Resend(_, strength)) => *strength,
-            (_, Task::Read(_, strength)) => *strength,
+            (_, Task::Read(_, strength) | Task::Permissions(strength)) => *strength,
             (_, Task::Watch(_)) => Strength::Weak,
         };
         match strength == Strength::Weak {
@@ -285,17 +299,20 @@ impl Call {
         }
         self.tally.hear(from, reply.as_ref().err());
         let ended = match reply {
-            Ok(Reply::NewerFile(file)) => {
-                session.hear_of_file(from, file);
+            Ok(Reply::NewerFile(amendments)) => {
+                session.hear_of_file(from, &amendments);
                 None
             }
+            Ok(Reply::Denied(why)) => self.count_denial(session, from, why),
             Ok(Reply::Executed(executed)) => self.count_executed(session, from, executed),
             Ok(Reply::Refused(why)) => self.count_refusal(session, from, why),
             Ok(Reply::Found { revision, found }) => {
                 self.tally.note_revision(from, revision);
                 self.count_found(session, now, from, found)
             }
-            Ok(Reply::Later | Reply::Heard | Reply::Status(_) | Reply::Blocks(_)) | Err(_) => None,
+            Ok(Reply::Later | Reply::Heard | Reply::Status(_))
+            | Ok(Reply::Blocks(_) | Reply::TreeHead(..))
+            | Err(_) => None,
         };
         self.hurry(session, now);
         ended
@@ -349,6 +366,22 @@ impl Call {
         Some(Ok(CallResult::Ordered(receipt)))
     }
 
+    /// Counts a denial. It needs a strong quorum, because a lagging machine may not know of a new reader yet.
+    fn count_denial(
+        &mut self,
+        session: &LedgerSession,
+        from: Seat,
+        why: Denial,
+    ) -> Option<Result<CallResult, CallError>> {
+        if self.tally.count(from, &(3u8, why)).len() < session.file().strong_quorum() {
+            return None;
+        }
+        Some(Err(match self.request().filter(|_| !self.is_read()) {
+            Some(_) => CallError::Unknown(why.to_string()),
+            None => CallError::Denied(why),
+        }))
+    }
+
     /// Counts a refusal. `f + 1` equal refusals are enough, because at least one comes from an honest machine, and a
     /// refusal is final.
     fn count_refusal(
@@ -367,11 +400,12 @@ impl Call {
                 self.enter(CallStage::Terms);
                 return None;
             }
-            Refusal::OverQuota | Refusal::Expired | Refusal::Forgotten(_) if self.is_read() => {
+            Refusal::Invalid => CallError::Invalid,
+            _ if self.is_read() => {
                 self.read_unordered();
                 return None;
             }
-            Refusal::Invalid => CallError::Invalid,
+            Refusal::Administrator => CallError::Administrator,
             Refusal::OverQuota => CallError::OverQuota,
             Refusal::Expired => CallError::Unknown("the request has expired".to_owned()),
             Refusal::Forgotten(height) => CallError::Forgotten(height),
@@ -463,7 +497,7 @@ impl Call {
             why += "\n\
                  during concurrent writes, a strong read may have to be ordered in a block, which \
                  needs a writer's key with remaining quota";
-        } else if !matches!(self.task, Task::Writers)
+        } else if !matches!(self.task, Task::Permissions(_))
             && quorum > file.weak_quorum()
             && answering >= file.weak_quorum()
         {

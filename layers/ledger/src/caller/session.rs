@@ -6,7 +6,8 @@ use quorate_protocol::ids::Revision;
 use quorate_protocol::time::{Millis, Moment};
 
 use crate::format::{
-    Anchor, Height, LedgerFile, PublicKey, Seat, SecretKey, Signature, Statement, TreeHead,
+    Amendments, Anchor, Height, LedgerFile, PublicKey, Seat, SecretKey, Signature, Statement,
+    TreeHead,
 };
 
 /// The time for which fetched terms are reused. The anchor in the terms takes far longer to expire.
@@ -59,20 +60,25 @@ impl LedgerSession {
     }
 
     /// Records a ledger file reported by a machine, and adopts the newest file that `f + 1` machines have reached. The
-    /// administrator's signature on a file is not enough, because it does not prove that the replacement was included
+    /// administrators' signatures on a file are not enough, because they do not prove that the amendment was included
     /// in a block.
-    pub fn hear_of_file(&mut self, from: Seat, file: LedgerFile) {
-        if !file.extends(&self.file) {
-            return;
-        }
+    pub fn hear_of_file(&mut self, from: Seat, amendments: &Amendments) {
+        let Some(file) = self.file.extended_by(amendments) else { return };
         self.newer_files.insert(from, file);
         let heard = || self.newer_files.values();
         let is_vouched_for = |file: &&LedgerFile| {
             heard().filter(|other| other.extends(file)).count() >= self.file.weak_quorum()
         };
         let newest = heard().filter(is_vouched_for).max_by_key(|file| file.number());
-        if let Some(newest) = newest.filter(|it| it.number() > self.file.number()) {
-            self.file = newest.clone();
+        if let Some(newest) = newest.cloned() {
+            self.adopt(&newest);
+        }
+    }
+
+    /// Changes to a file that `f + 1` machines have confirmed, if it is newer.
+    pub(crate) fn adopt(&mut self, file: &LedgerFile) {
+        if file.number() > self.file.number() && file.extends(&self.file) {
+            self.file = file.clone();
             self.newer_files.clear();
         }
     }

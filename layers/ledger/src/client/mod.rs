@@ -3,13 +3,11 @@
 //! The submodules are:
 //! * `error`: the error type.
 //! * `reads`: lists and watches.
-//! * `survey`: collects the status of all machines, and detects lying machines.
-//! * `auditor`: fetches the blocks for an [`Audit`](crate::audit::Audit).
+//! * `administration`: motions, surveys, audits and the renewal of receipts.
 
 mod error;
 mod reads;
-mod survey;
-mod auditor;
+mod administration;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,15 +21,13 @@ use quorate_protocol::time::Moment;
 use quorate_transport::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until};
 
-pub use auditor::{AuditReport, Finding};
+pub use administration::Renewal;
 pub use error::Error;
 pub use reads::{Changes, Listing};
-pub use survey::{LedgerSurvey, SurveyedMachine};
 
 use crate::caller::{Call, CallError, CallResult, LedgerSession, Strength, Task};
 use crate::format::{
-    Action, Failure, Found, LedgerFile, Outcome, PublicKey, Receipt, Request, Seat, SecretKey,
-    Writer,
+    Action, Failure, Found, LedgerFile, Outcome, Receipt, Request, Seat, SecretKey,
 };
 use crate::links::Links;
 use error::MISMATCH;
@@ -144,7 +140,8 @@ impl Ledger {
     }
 
     /// Sends the request of an [`Error::Unknown`] again. The request is applied at most once, and the receipt describes
-    /// its first execution. Any client of the same ledger can resend the request, even a client without an identity.
+    /// its first execution. Any client of the same ledger can resend the request. It needs a listed key only if the
+    /// request exceeds 64 KiB, or the ledger lists its readers.
     ///
     /// The outcome stays unknown if too few machines answer, or if they no longer remember the request.
     pub async fn resend(&self, request: Request, options: Options) -> Result<Receipt, Error> {
@@ -191,14 +188,6 @@ impl Ledger {
     #[must_use]
     pub fn changes(&self, range: Range, after: Revision) -> Changes {
         Changes::new(self.clone(), range, after)
-    }
-
-    /// Returns the keys that are allowed to sign requests, including the administrator's key.
-    pub async fn writers(&self, timeout: Duration) -> Result<Vec<(PublicKey, Writer)>, Error> {
-        match self.run(Task::Writers, timeout).await? {
-            CallResult::Found(Found::Writers(writers), _) => Ok(writers),
-            _ => Err(Error::mismatch()),
-        }
     }
 
     async fn order(&self, task: Task, timeout: Duration) -> Result<Receipt, Error> {

@@ -10,10 +10,7 @@ use quorate_protocol::time::Millis;
 
 use super::{Error, Ledger, Options};
 use crate::caller::{CallError, CallResult, Task};
-use crate::format::{Found, WatchQuery};
-
-/// The approximate size of one page of a list.
-const PAGE_BYTES: u32 = 1 << 20;
+use crate::format::{Found, PAGE_BYTES, WatchQuery};
 
 /// The maximum time that a machine waits for new changes before it responds to a long poll.
 const POLL_WAIT: Millis = Millis(10_000);

@@ -1,29 +1,15 @@
 //! Handles the calls of clients.
 
-use quorate_protocol::time::{Millis, Moment};
-
 use super::Machine;
 use super::event::{CallId, Effect};
 use crate::format::{
-    Action, Ask, Block, Executed, Found, Height, Query, Refusal, Reply, Request, Signature,
-    Statement, Status, TreeHead, WatchQuery,
+    Ask, Block, Decided, Executed, Height, Query, Refusal, Reply, Request, Signature, Statement,
+    Status, TreeHead,
 };
 use crate::state::Eligibility;
 
-/// The maximum number of waiting watches. When another watch arrives, the oldest watch returns early.
-const WATCHERS_MAX: usize = 1_024;
-const WATCH_WAIT_MAX: Millis = Millis(30_000);
-
 /// The number of round timeouts without a new block after which the status reports a stall.
 const STALL_TIMEOUTS: u64 = 8;
-
-/// A watch that waits for a change. Its position advances past the changes of other keys.
-#[derive(Debug)]
-pub(super) struct Watcher {
-    call: CallId,
-    query: WatchQuery,
-    until: Moment,
-}
 
 impl Machine {
     pub(super) fn answer(&mut self, call: CallId, ask: Ask) {
@@ -38,9 +24,18 @@ impl Machine {
             Ask::Status => Some(Reply::Status(Box::new(self.status()))),
             // The shell converts these calls into other events. They reach this branch only if an unauthenticated
             // client pretends to be a machine.
-            Ask::Tell(_) | Ask::Blocks(_) => Some(Reply::Later),
+            Ask::Tell(_) | Ask::Blocks(_) | Ask::TreeHead(_) => Some(Reply::Later),
         };
         self.effects.extend(reply.map(|reply| Effect::Reply { call, reply }));
+    }
+
+    pub(super) fn answer_with_blocks(&mut self, call: CallId, ask: &Ask, blocks: Vec<Decided>) {
+        let Ask::TreeHead(height) = *ask else { return self.reply(call, Reply::Blocks(blocks)) };
+        // Each block has the tree of its predecessor, which this machine has checked.
+        let newest = (height == self.state.tip().height).then(|| self.state.head());
+        let head = newest.or_else(|| blocks.first().map(|next| next.block.tree));
+        let reply = head.map_or(Reply::Later, |head| Reply::TreeHead(head, self.sign_head(head)));
+        self.reply(call, reply);
     }
 
     pub(super) fn reply(&mut self, call: CallId, reply: Reply) {
@@ -52,7 +47,7 @@ impl Machine {
     fn refuse_file(&self, theirs: u32) -> Option<Reply> {
         let ours = self.state.file();
         if theirs < ours.number() {
-            return Some(Reply::NewerFile(ours.clone()));
+            return Some(Reply::NewerFile(ours.amendments().clone()));
         }
         let is_member = ours.seat_of(&self.config.key.public()).is_some();
         (theirs > ours.number() || !is_member).then_some(Reply::Later)
@@ -83,6 +78,7 @@ impl Machine {
             return Err(Reply::Refused(Refusal::Invalid).into());
         }
         self.pool.insert(self.now, request);
+        self.progress += 1;
         Ok(())
     }
 
@@ -122,9 +118,8 @@ impl Machine {
     /// Replies to the calls that were waiting for this block. The block has already been applied.
     pub(super) fn settle_calls(&mut self, block: &Block, is_new_file: bool) {
         if is_new_file {
-            let watchers = std::mem::take(&mut self.watchers).into_iter().map(|it| it.call);
-            for call in self.pool.detach_all().into_iter().chain(watchers) {
-                self.reply(call, Reply::NewerFile(self.state.file().clone()));
+            for call in self.pool.detach_all() {
+                self.reply(call, Reply::NewerFile(self.state.file().amendments().clone()));
             }
         }
         for (at, request) in block.requests().iter().enumerate() {
@@ -139,18 +134,13 @@ impl Machine {
                 self.reply(call, reply);
             }
         }
-        for watcher in std::mem::take(&mut self.watchers) {
-            self.watch(watcher);
-        }
     }
 
     fn query(&mut self, call: CallId, query: Query) -> Option<Reply> {
         let revision = self.state.store().revision();
         let found = match query {
             Query::Terms(key) => Some(self.state.terms(&key)),
-            Query::Writers => {
-                Some(Found::Writers(self.state.writers().clone().into_iter().collect()))
-            }
+            Query::Permissions { with_usage } => Some(self.state.permissions(with_usage)),
             Query::StrongRead(_) if self.may_be_replaced() => return Some(Reply::Later),
             Query::StrongRead(txn) => self.state.read(&txn, None),
             Query::WeakRead(_, Some(at)) | Query::Changes(_, Some(at)) if at > revision => {
@@ -158,11 +148,7 @@ impl Machine {
             }
             Query::WeakRead(txn, at) => self.state.read(&txn, at),
             Query::Changes(query, Some(until)) => Some(self.state.changes(&query, Some(until))),
-            Query::Changes(query, None) => {
-                let until = self.now + query.wait.min(WATCH_WAIT_MAX);
-                self.watch(Watcher { call, query, until });
-                return None;
-            }
+            Query::Changes(query, None) => Some(self.watch(call, query)?),
         };
         Some(
             found
@@ -173,36 +159,14 @@ impl Machine {
     /// Returns whether other machines might already be using a newer ledger file. If they are, their quorums might not
     /// intersect this machine's quorums (INV-20).
     fn may_be_replaced(&self) -> bool {
-        let Some(voting) = &self.voting else { return true };
-        let requests = voting.precommitted().flat_map(Block::requests);
-        let own = requests.filter(|it| it.writer == *self.state.file().administrator());
-        own.filter_map(Request::decode_actions).flatten().any(|it| matches!(it, Action::Replace(_)))
+        self.voting.is_none() || self.precommitted_amendment().is_some()
     }
 
-    /// Replies to a watch if it has changes, or if its wait has timed out.
-    fn watch(&mut self, mut watcher: Watcher) {
-        let revision = self.state.store().revision();
-        match self.state.changes(&watcher.query, None) {
-            Found::Changes(changes, up_to)
-                if changes.is_empty() && up_to.revision >= revision && self.now < watcher.until =>
-            {
-                watcher.query.after = up_to;
-                self.watchers.push_back(watcher);
-            }
-            found => self.reply(watcher.call, Reply::Found { revision, found }),
-        }
-        if self.watchers.len() > WATCHERS_MAX
-            && let Some(oldest) = self.watchers.pop_front()
-        {
-            self.watch(Watcher { until: self.now, ..oldest });
-        }
-    }
-
-    pub(super) fn end_watches(&mut self) {
-        let (ended, waiting) =
-            std::mem::take(&mut self.watchers).into_iter().partition(|it| it.until <= self.now);
-        self.watchers = waiting;
-        ended.into_iter().for_each(|watcher| self.watch(watcher));
+    /// Returns a request with an amendment from a block that this machine has precommitted.
+    pub(super) fn precommitted_amendment(&self) -> Option<&Request> {
+        let requests = self.voting.as_ref()?.precommitted().flat_map(Block::requests);
+        let mut own = requests.filter(|it| self.state.file().is_administrator(&it.writer));
+        own.find(|it| it.motion().is_some_and(|it| it.motion.action.amends_file()))
     }
 
     pub fn status(&mut self) -> Status {
@@ -214,7 +178,7 @@ impl Machine {
         let is_long_ago =
             |since| self.now.since(since) >= self.config.round_timeout.times(STALL_TIMEOUTS);
         Status {
-            file: state.file().clone(),
+            amendments: state.file().amendments().clone(),
             height: state.tip().height,
             head,
             signature,

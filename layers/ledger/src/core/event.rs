@@ -16,9 +16,26 @@ pub enum Event {
     /// The result of an [`Effect::Fetch`]. Every fetch produces exactly one such event. `blocks` is empty if the call
     /// failed.
     Fetched { from: PublicKey, blocks: Vec<Decided> },
-    /// A call that asks for blocks ([`Ask::Blocks`]). The shell reads the requested blocks from disk, and passes them
-    /// in this event instead of passing the call itself.
-    Loaded { call: CallId, blocks: Vec<Decided> },
+    /// A call that [needs stored blocks](Ask::blocks_needed). The shell reads them from disk, and sends this event
+    /// instead of `Ask`.
+    Loaded { call: CallId, ask: Ask, blocks: Vec<Decided> },
+}
+
+/// The place of a machine's last signature.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Voted {
+    pub height: Height,
+    /// The number of inputs at that height that the machine had logged.
+    pub inputs: u32,
+}
+
+impl Voted {
+    /// Returns whether a vote log has everything that the signature depends on.
+    #[must_use]
+    pub fn is_covered_by(&self, log: &[(Height, Input)]) -> bool {
+        log.iter().filter(|(height, _)| *height >= self.height).count() >= self.inputs as usize
+            || log.iter().any(|(height, _)| *height > self.height)
+    }
 }
 
 /// An action for the shell to perform. The shell completes all writes of a batch, blocks first, before it sends
@@ -27,10 +44,10 @@ pub enum Event {
 pub enum Effect {
     /// Append the block durably to the block file.
     Keep(Decided),
-    /// Append the input to the vote log. Inputs are no longer needed once the block at their height is stored.
+    /// Append the input to the vote log. The inputs of the last height with a signature must be kept.
     Log(Height, Input),
-    /// Make the vote log durable, because this machine has signed something.
-    Sync,
+    /// This machine has signed something. Make the vote log durable, and then store the place separately.
+    Sync(Voted),
     /// Store the evidence, and pass it back to the machine at the next start.
     Accuse(Evidence),
     Send {

@@ -19,10 +19,27 @@ pub(super) struct Intake {
     pub(super) evidence: Vec<Evidence>,
 }
 
+enum Novelty {
+    New,
+    Known,
+    Forged,
+}
+
 impl Intake {
     /// Returns the votes that are ready for the voting library, and buffers the votes for future rounds.
-    pub(super) fn votes(&mut self, voting: &Voting, votes: Vec<Vote>) -> Vec<Vote> {
-        let mut all: Vec<_> = votes.into_iter().filter(|it| self.is_new(voting, it)).collect();
+    pub(super) fn votes(&mut self, voting: &Voting, votes: &[Vote]) -> Vec<Vote> {
+        let mut all = Vec::new();
+        for (at, vote) in votes.iter().enumerate() {
+            // An honest machine sends only valid votes, of at most two rounds. Ignore the rest of any other message,
+            // because signatures are expensive to check.
+            let is_surplus = votes[..at].iter().filter(|it| it.seat == vote.seat).count() >= 4;
+            match self.novelty(voting, vote) {
+                _ if is_surplus => break,
+                Novelty::Forged => break,
+                Novelty::New => all.push(*vote),
+                Novelty::Known => {}
+            }
+        }
         all.extend(std::mem::take(&mut self.votes).into_values());
         let mut present: BTreeMap<u32, BTreeSet<Seat>> = BTreeMap::new();
         for vote in &all {
@@ -38,18 +55,19 @@ impl Intake {
         all
     }
 
-    fn is_new(&mut self, voting: &Voting, vote: &Vote) -> bool {
+    fn novelty(&mut self, voting: &Voting, vote: &Vote) -> Novelty {
         let early = self.votes.get(&(vote.seat, vote.kind)).filter(|it| it.round == vote.round);
         let known = voting.vote(vote.round, vote.kind, vote.seat).or(early).copied();
         let height = voting.height();
-        if known.is_some_and(|it| it.block == vote.block) || !vote.is_signed(height, voting.file())
-        {
-            return false;
+        match known {
+            Some(first) if first.block == vote.block => Novelty::Known,
+            _ if !vote.is_signed(height, voting.file()) => Novelty::Forged,
+            Some(first) => {
+                self.accuse(voting, vote.seat, [first.signed(height), vote.signed(height)]);
+                Novelty::Known
+            }
+            None => Novelty::New,
         }
-        if let Some(first) = known {
-            self.accuse(voting, vote.seat, [first.signed(height), vote.signed(height)]);
-        }
-        known.is_none()
     }
 
     pub(super) fn polka(&mut self, voting: &Voting, polka: Polka) -> Option<Input> {

@@ -12,7 +12,7 @@
 //! * `pool`: the requests that wait for a block.
 //! * `peers`: the state of the other machines.
 //! * `order`: messages, timers and proposals.
-//! * `calls`: the calls of clients.
+//! * `access`, `calls`, `watches`: the calls of clients.
 //!
 //! An idle ledger waits in round 0 with no timer, and makes no empty blocks.
 
@@ -23,24 +23,26 @@ mod intake;
 mod pool;
 mod peers;
 mod order;
+mod access;
 mod calls;
+mod watches;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use quorate_protocol::time::{Millis, Moment};
 
-pub use event::{CallId, Effect, Event};
+pub use event::{CallId, Effect, Event, Voted};
 pub use voting::{Input, Timer};
 
 use crate::format::{
-    Decided, Evidence, Height, LedgerFile, PublicKey, Reply, SecretKey, Signature, TreeHead,
+    Decided, Evidence, Height, LedgerFile, PublicKey, SecretKey, Signature, TreeHead,
 };
 use crate::state::{BlockError, State};
-use calls::Watcher;
 use intake::Intake;
 use peers::Peers;
 use pool::Pool;
 use voting::Voting;
+use watches::Watchers;
 
 /// The default time that the first round waits for a proposal.
 pub const ROUND_TIMEOUT: Millis = Millis(500);
@@ -48,8 +50,8 @@ pub const ROUND_TIMEOUT: Millis = Millis(500);
 #[derive(Clone, Debug)]
 pub struct Config {
     pub key: SecretKey,
-    /// The ledger file given by the operator. If this file is newer than the file in the state, the addresses of the
-    /// other machines come from this file.
+    /// The ledger file given by the operator. If this file is newer than the file in the state, it determines the other
+    /// machines.
     pub file: LedgerFile,
     pub round_timeout: Millis,
 }
@@ -59,6 +61,7 @@ pub struct Config {
 pub struct Recovered {
     pub state: State,
     pub log: Vec<(Height, Input)>,
+    pub voted: Voted,
     pub evidence: Vec<Evidence>,
 }
 
@@ -66,21 +69,24 @@ pub struct Recovered {
 pub struct Machine {
     config: Config,
     state: State,
-    /// The rounds of the current height. `None` if this machine is not in the ledger file, or has not yet reached the
-    /// height in `resume`.
+    /// The rounds of the current height. `None` if this machine is not in the ledger file, has not yet reached the height
+    /// in `resume`, or is catching up on blocks from before a replacement.
     voting: Option<Voting>,
     intake: Intake,
-    /// The last height in the vote log, with the inputs for that height. Set only if this machine has lost blocks below
-    /// that height. The machine does not vote until it reaches that height again, because it may already have voted on
-    /// the lost blocks.
+    /// The lowest height at which this machine may vote, with its logged inputs. Set only until the machine reaches that
+    /// height. It may already have voted below, on blocks or with inputs that it has lost.
     resume: Option<(Height, Vec<Input>)>,
+    /// The number of logged inputs at the current height.
+    inputs: u32,
+    /// Increases whenever consensus advances: see [`progress`](Self::progress).
+    progress: u64,
     /// The start times of this round's running timers.
     timers: BTreeMap<(u32, Timer), Moment>,
     /// The arrival time of the first input for this height.
     busy_since: Option<Moment>,
     pool: Pool,
     peers: Peers,
-    watchers: VecDeque<Watcher>,
+    watchers: Watchers,
     /// The evidence against lying machines, one piece per key.
     evidence: BTreeMap<PublicKey, Evidence>,
     has_seen_fork: bool,
@@ -94,8 +100,11 @@ pub struct Machine {
 impl Machine {
     #[must_use]
     pub fn new(now: Moment, config: Config, recovered: Recovered) -> Self {
-        let Recovered { state, mut log, evidence } = recovered;
-        let last = log.iter().map(|(height, _)| *height).max().unwrap_or_default();
+        let Recovered { state, mut log, voted, evidence } = recovered;
+        let last = match voted.is_covered_by(&log) {
+            true => log.iter().map(|(height, _)| *height).max().unwrap_or_default(),
+            false => voted.height.next(),
+        };
         log.retain(|(height, _)| *height == last);
         let mut machine = Self {
             config,
@@ -103,11 +112,13 @@ impl Machine {
             voting: None,
             intake: Intake::default(),
             resume: Some((last, log.into_iter().map(|(_, input)| input).collect())),
+            inputs: 0,
+            progress: 0,
             timers: BTreeMap::new(),
             busy_since: None,
             pool: Pool::default(),
             peers: Peers::default(),
-            watchers: VecDeque::new(),
+            watchers: Watchers::new(),
             evidence: evidence.into_iter().map(|it| (it.key, it)).collect(),
             has_seen_fork: false,
             signed_head: None,
@@ -137,6 +148,13 @@ impl Machine {
         if given.extends(self.state.file()) { given } else { self.state.file() }
     }
 
+    /// Returns a number that increases with each new vote, proposal, request or block. An event that leaves it unchanged
+    /// has achieved nothing.
+    #[must_use]
+    pub fn progress(&self) -> u64 {
+        self.progress
+    }
+
     pub fn handle(&mut self, now: Moment, event: Event) {
         self.now = now;
         match event {
@@ -145,8 +163,8 @@ impl Machine {
                 self.receive(&from, message);
             }
             Event::Ask { call, ask } => self.answer(call, ask),
-            Event::Fetched { from, blocks } => self.catch_up(&from, blocks),
-            Event::Loaded { call, blocks } => self.reply(call, Reply::Blocks(blocks)),
+            Event::Fetched { from, blocks } => self.catch_up(from, blocks),
+            Event::Loaded { call, ask, blocks } => self.answer_with_blocks(call, &ask, blocks),
         }
         self.take_due();
     }
@@ -178,7 +196,7 @@ impl Machine {
     }
 
     fn update_peers(&mut self) {
-        let members = self.state.file().members().chain(self.newest_file().members());
+        let members = self.newest_file().members();
         let own = self.config.key.public();
         let keys: Vec<_> = members.map(|(_, it)| it.key).filter(|key| *key != own).collect();
         self.peers.set(self.now, &keys);
@@ -190,47 +208,57 @@ impl Machine {
         self.intake = Intake::default();
         self.timers.clear();
         self.busy_since = None;
-        if self.resume.as_ref().is_some_and(|(at, _)| *at > height) {
+        self.inputs = 0;
+        // Votes under a file with retired keys may be forged, and the height is already decided (INV-21).
+        let is_superseded = self.state.file().has_retired_keys(self.newest_file());
+        if is_superseded || self.resume.as_ref().is_some_and(|(at, _)| *at > height) {
             return;
         }
         self.voting = Voting::begin(&self.state, &self.config.key);
         let Some((_, log)) = self.resume.take().filter(|(at, _)| *at == height) else { return };
+        self.inputs = log.len() as u32;
         for input in log {
             self.run(height, input);
         }
     }
 
     /// Verifies and applies blocks fetched from an untrusted machine.
-    fn catch_up(&mut self, from: &PublicKey, blocks: Vec<Decided>) {
+    fn catch_up(&mut self, from: PublicKey, blocks: Vec<Decided>) {
         let before = self.state.next_height();
-        for decided in blocks {
-            if decided.block.height < self.state.next_height() {
+        self.peers.offers.insert(from, blocks);
+        loop {
+            let newest = self.newest_file().clone();
+            let Some((sender, decided)) = self.peers.offers.next(&self.state, &newest) else {
+                break;
+            };
+            let Err(error) = self.state.check_decided(&decided) else {
+                self.commit(decided);
                 continue;
-            }
-            match self.state.check_decided(&decided) {
-                Ok(()) => self.commit(decided),
-                Err(validation_error) => {
-                    self.has_seen_fork |= validation_error == BlockError::OtherChain;
-                    self.effects.extend(
-                        (validation_error == BlockError::OtherRoot).then_some(Effect::Diverged),
-                    );
-                    break;
-                }
-            }
+            };
+            self.peers.offers.remove(&sender);
+            self.has_seen_fork |= error == BlockError::OtherChain;
+            self.effects.extend((error == BlockError::OtherRoot).then_some(Effect::Diverged));
         }
-        self.peers.end_fetch(self.now, from, self.state.next_height() > before);
+        self.peers.end_fetch(self.now, &from, self.state.next_height() > before);
     }
 
     fn commit(&mut self, decided: Decided) {
         let file_before = self.state.file().number();
+        let motion_before = self.state.last_motion();
+        let revision_before = self.state.store().revision();
         let block = decided.block.clone();
         self.effects.push(Effect::Keep(decided));
+        self.progress += 1;
         self.state.apply(&block);
         let is_new_file = self.state.file().number() != file_before;
         if is_new_file {
             self.update_peers();
         }
         self.settle_calls(&block, is_new_file);
+        match self.state.last_motion() == motion_before {
+            true => self.wake_watches(revision_before),
+            false => self.wake_all_watches(),
+        }
         self.peers.postpone_fetch(self.now);
         self.begin_height();
     }

@@ -3,7 +3,7 @@
 use quorate_protocol::time::Millis;
 
 use super::Machine;
-use super::event::Effect;
+use super::event::{Effect, Voted};
 use super::voting::{Input, Output, Timer, Voting};
 use crate::format::{
     Block, Gossip, Hash, Height, MACHINES_MAX, Message, Polka, Proposal, PublicKey, Vote, VoteKind,
@@ -31,7 +31,7 @@ impl Machine {
             }
             Gossip::Votes(votes, polka) => {
                 self.take_polka(height, polka);
-                self.take_votes(height, votes);
+                self.take_votes(height, &votes);
             }
         }
     }
@@ -40,7 +40,7 @@ impl Machine {
     pub(super) fn take_due(&mut self) {
         loop {
             let height = self.state.next_height();
-            self.take_votes(height, Vec::new());
+            self.take_votes(height, &[]);
             let voting = self.voting.as_ref();
             if let Some(proposal) = voting.and_then(|voting| self.intake.due_proposal(voting)) {
                 self.take_proposal(height, proposal);
@@ -59,7 +59,7 @@ impl Machine {
         }
     }
 
-    fn take_votes(&mut self, height: Height, votes: Vec<Vote>) {
+    fn take_votes(&mut self, height: Height, votes: &[Vote]) {
         let Some(voting) = at(&self.voting, height) else { return };
         let votes = self.intake.votes(voting, votes);
         self.keep_evidence();
@@ -96,6 +96,8 @@ impl Machine {
         self.keep_evidence();
         if at(&self.voting, height).is_some() {
             self.effects.push(Effect::Log(height, input.clone()));
+            self.inputs += 1;
+            self.progress += 1;
             self.run(height, input);
         }
     }
@@ -111,7 +113,8 @@ impl Machine {
         for output in outputs {
             match output {
                 Output::Broadcast(gossip) => {
-                    self.effects.push(Effect::Sync);
+                    let voted = Voted { height: self.state.next_height(), inputs: self.inputs };
+                    self.effects.push(Effect::Sync(voted));
                     self.broadcast(&gossip);
                 }
                 Output::Decided(decided) => self.commit(decided),
@@ -173,6 +176,13 @@ impl Machine {
 
     /// Proposes a block if it is our turn, and fires the expired timers.
     pub(super) fn run_timers(&mut self) {
+        // Strong reads wait while an amendment is precommitted. Holding its request keeps the rounds going, even if only
+        // a lying proposer ever had it.
+        if self.pool.is_empty()
+            && let Some(request) = self.precommitted_amendment().cloned()
+        {
+            self.pool.insert(self.now, &request);
+        }
         while let Some(input) = self.due_input() {
             self.log_and_run(self.state.next_height(), input);
             self.take_due();

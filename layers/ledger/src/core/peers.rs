@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use quorate_protocol::time::{Millis, Moment};
 
 use crate::format::{Gossip, Height, Message, PublicKey};
+use crate::offers::Offers;
 
 pub(super) const HEARTBEAT_INTERVAL: Millis = Millis(200);
 
@@ -31,6 +32,7 @@ pub(super) struct Peers {
     /// The machine that served the last fetch. Fetches rotate among the machines, so that a deliberately slow machine
     /// cannot stall the catch-up.
     fetched_last: Option<PublicKey>,
+    pub(super) offers: Offers,
 }
 
 #[derive(Debug)]
@@ -118,7 +120,8 @@ impl Peers {
     fn sources(&self, now: Moment, height: Height, quorum: usize) -> Vec<PublicKey> {
         let hears_too_few = self.beyond(now, Height(0)) < quorum;
         let sources = self.peers.iter().filter(|(_, it)| hears_too_few || it.height > height);
-        sources.filter(|(_, it)| !it.is_fetching).map(|(key, _)| *key).collect()
+        let sources = sources.filter(|(key, it)| !it.is_fetching && !self.offers.contains(key));
+        sources.map(|(key, _)| *key).collect()
     }
 
     /// Returns the time at which [`begin_fetch`](Self::begin_fetch) next has work to do.
@@ -147,7 +150,7 @@ impl Peers {
         if let Some(peer) = self.peers.get_mut(key) {
             peer.is_fetching = false;
         }
-        if was_useful {
+        if was_useful || self.offers.contains(key) {
             self.fetch_at = now;
         }
     }

@@ -1,11 +1,13 @@
-//! Runs the golden scripts in `testscripts`: four machines, a spare (`n5`) and clients, on a network without delay.
+//! Runs the golden scripts in `testscripts`: four machines, two spares (`n5`, `n6`) and clients, on a network without delay.
 //!
 //! ```text
 //! write KEY VALUE | read KEY | allow | revoke | replace SEAT     starts a call; by=alice, weak=, to="1,2"
 //! resend             sends the last signed request again, to n1
 //! run MS             advances time, and prints blocks, evidence and call results; votes= also prints votes
 //! drop KIND          drops prevotes, precommits, proposals or all messages until `heal`; from="1,2" to=3
-//! kill N | start N   start takes blocks=COUNT to lose later blocks, and full= for a state with different results
+//! kill N | start N   start takes blocks=COUNT to lose later blocks, and full= for a state with different results,
+//!                    damaged=COUNT to lose the last records of the vote log, and newest= for the newest ledger file
+//! forge N KEY...     makes N send a first block that these keys have certified
 //! lie N HOW | status
 //! ```
 
@@ -18,16 +20,18 @@ use quorate_protocol::command::{Txn, TxnResult};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::time::{Millis, Moment};
 
-use super::{CallId, Config, Effect, Event, Input, Machine, ROUND_TIMEOUT, Recovered};
+use super::{CallId, Config, Effect, Event, Input, Machine, ROUND_TIMEOUT, Recovered, Voted};
 use crate::caller::{Call, CallResult, LedgerSession, Strength, Task};
 use crate::format::{
-    Action, Ask, Decided, Found, Gossip, Height, LedgerFile, Member, Outcome, PublicKey, Reply,
-    Request, Rights, Seat, SecretKey, VoteKind,
+    Action, AdminAction, Administrators, Ask, Block, Body, Certificate, Decided, Found, Gossip,
+    Header, Height, LedgerFile, Member, Motion, Outcome, PublicKey, Readers, Reply, Request,
+    Rights, Seat, SecretKey, Setup, SignedMotion, Statement, VoteKind,
 };
 use crate::lies::Liar;
 use crate::state::{Limits, State};
 
-const SPARE: u8 = 5;
+const HOSTS: u8 = 6;
+const WRITER: u8 = 7;
 const ADMINISTRATOR: u8 = 8;
 const ALICE: u8 = 9;
 
@@ -44,12 +48,24 @@ fn member(number: u8) -> Member {
     Member { key: key(number).public(), address: format!("n{number}") }
 }
 
+fn approve(state: &State, action: AdminAction) -> SignedMotion {
+    let motion = Motion { file: state.file().digest(), after: state.last_motion().request, action };
+    SignedMotion::new(motion).approved_by(state.file().id(), &key(ADMINISTRATOR))
+}
+
+fn allow(number: u8, name: &str, prefix: &str, quota_bytes: u64) -> AdminAction {
+    let rights = Rights { name: name.parse().unwrap(), prefixes: vec![prefix.into()], quota_bytes };
+    AdminAction::Allow(key(number).public(), rights)
+}
+
 #[derive(Default)]
 struct Host {
     machine: Option<Machine>,
     liar: Option<Liar>,
     blocks: Vec<Decided>,
     log: Vec<(Height, Input)>,
+    voted: Voted,
+    forged: Option<Vec<Decided>>,
 }
 
 /// The party that waits for a reply.
@@ -90,15 +106,19 @@ struct Stage {
 
 impl Stage {
     fn new() -> Self {
-        let file =
-            LedgerFile::found("test", &key(ADMINISTRATOR), (1..=4).map(member).collect()).unwrap();
+        let setup = Setup {
+            machines: (1..=4).map(member).collect(),
+            administrators: Administrators::only(key(ADMINISTRATOR).public()),
+            readers: Readers::Anybody,
+        };
+        let file = LedgerFile::found("test", setup).unwrap();
         let session = |by| (by, LedgerSession::new(file.clone(), Some(key(by))));
         let mut stage = Self {
-            sessions: [ADMINISTRATOR, ALICE].map(session).into(),
+            sessions: [WRITER, ADMINISTRATOR, ALICE].map(session).into(),
             file,
-            numbers: (1..=SPARE).map(|number| (key(number).public(), number)).collect(),
+            numbers: (1..=HOSTS).map(|number| (key(number).public(), number)).collect(),
             now: Moment(0),
-            hosts: (1..=SPARE).map(|number| (number, Host::default())).collect(),
+            hosts: (1..=HOSTS).map(|number| (number, Host::default())).collect(),
             clients: Vec::new(),
             askers: Vec::new(),
             queue: VecDeque::new(),
@@ -107,17 +127,52 @@ impl Stage {
             shows_votes: false,
             lines: Vec::new(),
         };
-        (1..=4).for_each(|number| stage.start(number, Limits::REAL));
+        (1..=4).for_each(|number| stage.start(number, Limits::REAL, stage.file.clone()));
         stage
     }
 
-    fn start(&mut self, number: u8, limits: Limits) {
-        let host = self.hosts.get_mut(&number).unwrap();
+    /// Returns the state at block 0. It already has one writer, so that the scripts need no block for that.
+    fn first_state(&self, limits: Limits) -> State {
         let mut state = State::new(&self.file, limits);
+        let motion = approve(&state, allow(WRITER, "writer", "", u64::MAX));
+        let writer = key(ADMINISTRATOR).public();
+        let body = Body {
+            writer,
+            since: Height(0),
+            anchor: state.tip(),
+            nonce: 0,
+            actions: Vec::new().into(),
+        };
+        let request = Request::sign(body, self.file.id(), &key(ADMINISTRATOR));
+        state.administer(Height(0), &request, motion).unwrap();
+        state
+    }
+
+    fn newest_state(&self) -> &State {
+        let states = self.hosts.values().filter_map(|host| Some(host.machine.as_ref()?.state()));
+        states.max_by_key(|state| state.next_height()).unwrap()
+    }
+
+    /// Makes a host send a copy of the first block that was never decided.
+    fn forge(&mut self, number: u8, keys: &[u8]) {
+        let host = self.hosts.get_mut(&number).unwrap();
+        let real = &host.blocks[0].block;
+        let block = Block::new(Header { round: 9, ..**real }, real.requests().to_vec());
+        let kind = VoteKind::Precommit;
+        let vote =
+            Statement::Vote { height: Height(1), round: 9, kind, block: Some(*block.hash()) };
+        let signatures = keys.iter().map(|it| (Seat(*it), vote.sign(self.file.id(), &key(*it))));
+        let precommits = Certificate { round: 9, signatures: signatures.collect() };
+        host.forged = Some(vec![Decided { block, precommits }]);
+    }
+
+    fn start(&mut self, number: u8, limits: Limits, file: LedgerFile) {
+        let mut state = self.first_state(limits);
+        let host = self.hosts.get_mut(&number).unwrap();
         host.blocks.iter().for_each(|decided| _ = state.apply(&decided.block));
-        let config =
-            Config { key: key(number), file: self.file.clone(), round_timeout: ROUND_TIMEOUT };
-        let recovered = Recovered { state, log: host.log.clone(), evidence: Vec::new() };
+        let config = Config { key: key(number), file, round_timeout: ROUND_TIMEOUT };
+        let recovered =
+            Recovered { state, log: host.log.clone(), voted: host.voted, evidence: Vec::new() };
         host.machine = Some(Machine::new(self.now, config, recovered));
     }
 
@@ -145,9 +200,10 @@ impl Stage {
                 self.reply(to, call, Err("it is down".to_owned()));
             }
             Ask::Blocks(height) => {
-                let blocks =
-                    self.hosts[&to].blocks.iter().skip(height.0 as usize - 1).cloned().collect();
-                self.queue.push_back((to, Event::Loaded { call, blocks }));
+                let Host { blocks, forged, .. } = &self.hosts[&to];
+                let blocks = forged.as_ref().unwrap_or(blocks).iter().skip(height.0 as usize - 1);
+                let blocks = blocks.cloned().collect();
+                self.queue.push_back((to, Event::Loaded { call, ask, blocks }));
             }
             ask => self.queue.push_back((to, Event::Ask { call, ask })),
         }
@@ -214,7 +270,7 @@ impl Stage {
             Effect::Log(height, input) => {
                 self.hosts.get_mut(&number).unwrap().log.push((height, input));
             }
-            Effect::Sync => {}
+            Effect::Sync(voted) => self.hosts.get_mut(&number).unwrap().voted = voted,
             Effect::Accuse(evidence) => {
                 self.say(Some(number), format!("n{} has {evidence}", self.numbers[&evidence.key]));
             }
@@ -266,7 +322,7 @@ impl Stage {
     fn run_for(&mut self, time: Millis) {
         let end = self.now + time;
         while self.now <= end {
-            (1..=SPARE).for_each(|number| self.step(number, None));
+            (1..=HOSTS).for_each(|number| self.step(number, None));
             self.drive_clients();
             while let Some((number, event)) = self.queue.pop_front() {
                 self.step(number, Some(event));
@@ -277,27 +333,25 @@ impl Stage {
 
     fn begin(&mut self, command: &str, args: &mut Args<'_>) -> ScriptResult<()> {
         let strength = if args.flag("weak") { Strength::Weak } else { Strength::Strong };
-        let by = if args.text("by").is_some() { ALICE } else { ADMINISTRATOR };
+        let by = match command {
+            _ if args.text("by").is_some() => ALICE,
+            "write" | "read" => WRITER,
+            _ => ADMINISTRATOR,
+        };
         let only = args.key_as("to", list)?;
         let words: Vec<String> = args.rest()?;
         let submit = |action| Task::Submit(vec![action], strength);
+        let state = self.newest_state();
+        let administer = |action| submit(Action::Administer(approve(state, action)));
         let task = match (command, &words[..]) {
             ("write", [key, value]) => submit(Action::Txn(Txn::put(key.as_str(), value.as_str()))),
             ("read", [key]) => Task::Read(Txn::get(key.as_str()), strength),
-            ("allow", [prefix, quota]) => {
-                let rights = Rights {
-                    name: "alice".parse()?,
-                    prefixes: vec![prefix.as_str().into()],
-                    quota_bytes: quota.parse()?,
-                };
-                submit(Action::Allow(key(ALICE).public(), rights))
+            ("allow", [prefix, quota]) => administer(allow(ALICE, "alice", prefix, quota.parse()?)),
+            ("revoke", []) => administer(AdminAction::Revoke(key(ALICE).public())),
+            ("replace", [seat]) => {
+                let member = member(4 + state.file().number() as u8);
+                administer(AdminAction::Replace { seat: seat.parse()?, member })
             }
-            ("revoke", []) => submit(Action::Revoke(key(ALICE).public())),
-            ("replace", [seat]) => submit(Action::Replace(self.file.replacement(
-                seat.parse()?,
-                member(SPARE),
-                &key(ADMINISTRATOR),
-            ))),
             _ => return Err(format!("there is no command {command} with these words").into()),
         };
         let call =
@@ -308,14 +362,14 @@ impl Stage {
     }
 
     fn status(&mut self) {
-        for number in 1..=SPARE {
+        for number in 1..=HOSTS {
             let Some(machine) = &mut self.hosts.get_mut(&number).unwrap().machine else { continue };
             let status = machine.status();
             let proposers = machine.state().proposers();
             let round =
                 status.round.map_or("does not vote".to_owned(), |round| format!("round {round}"));
             let height = status.height;
-            let file = status.file.number();
+            let file = status.amendments.file_number();
             self.say(
                 Some(number),
                 format!("block {height}, file {file}, {round}, proposers {}", seats(proposers)),
@@ -348,13 +402,18 @@ impl Runner for Stage {
             "start" => {
                 let kept = args.key("blocks")?;
                 let is_full = args.flag("full");
+                let lost_inputs = args.key("damaged")?.unwrap_or(0);
+                let file =
+                    if args.flag("newest") { self.newest_state().file() } else { &self.file };
+                let file = file.clone();
                 let number = args.take()?;
-                self.hosts.get_mut(&number).unwrap().blocks.truncate(kept.unwrap_or(usize::MAX));
-                self.start(
-                    number,
-                    if is_full { Limits { state_bytes: 0, ..Limits::REAL } } else { Limits::REAL },
-                );
+                let host = self.hosts.get_mut(&number).unwrap();
+                host.blocks.truncate(kept.unwrap_or(usize::MAX));
+                host.log.truncate(host.log.len() - lost_inputs);
+                let state_bytes = if is_full { 0 } else { Limits::REAL.state_bytes };
+                self.start(number, Limits { state_bytes, ..Limits::REAL }, file);
             }
+            "forge" => self.forge(args.take()?, &args.rest::<u8, Vec<_>>()?),
             "lie" => {
                 let number = args.take()?;
                 let lie = args.take::<String>()?.parse()?;

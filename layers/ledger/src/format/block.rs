@@ -1,7 +1,7 @@
 //! Blocks, and the signatures that decide them.
 
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use quorate_protocol::list;
 use serde::{Deserialize, Serialize};
@@ -12,6 +12,7 @@ use super::ids::{Height, Seat};
 use super::keys::{SecretKey, Signature};
 use super::request::Request;
 use super::statement::{Signed, Statement, VoteKind};
+use super::tree::TreeHead;
 
 pub const BLOCK_REQUESTS_MAX: usize = 1_024;
 pub const BLOCK_BYTES_MAX: usize = 4 << 20;
@@ -21,8 +22,8 @@ pub struct Header {
     pub height: Height,
     /// The hash of the previous block.
     pub previous: Hash,
-    /// The root of the Merkle tree after the previous block.
-    pub root: Hash,
+    /// The Merkle tree after the previous block.
+    pub tree: TreeHead,
     /// The round in which this block was first proposed.
     pub round: u32,
 }
@@ -35,23 +36,25 @@ struct Contents {
 }
 
 /// A block: its header, requests and hash. Cheap to clone.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(try_from = "Contents", into = "Contents")]
-pub struct Block(Arc<(Header, Vec<Request>, Hash)>);
+pub struct Block(Arc<(Header, Vec<Request>, OnceLock<Hash>)>);
 
 impl Block {
     #[must_use]
     pub fn new(header: Header, requests: Vec<Request>) -> Self {
-        let header_bytes = encode(&header);
-        let mut parts = vec![&b"quorate ledger block\0"[..], &header_bytes];
-        parts.extend(requests.iter().flat_map(|it| [&it.id().0[..], &it.signature().0]));
-        let hash = Hash::of(&parts);
-        Self(Arc::new((header, requests, hash)))
+        Self(Arc::new((header, requests, OnceLock::new())))
     }
 
+    /// Returns the block's hash. It is computed on first use, so that decoding stays cheap.
     #[must_use]
     pub fn hash(&self) -> &Hash {
-        &self.0.2
+        self.0.2.get_or_init(|| {
+            let header_bytes = encode(&**self);
+            let mut parts = vec![&b"quorate ledger block\0"[..], &header_bytes];
+            parts.extend(self.requests().iter().flat_map(|it| [&it.id().0[..], &it.signature().0]));
+            Hash::of(&parts)
+        })
     }
 
     #[must_use]
@@ -64,6 +67,14 @@ impl Block {
         self.requests().iter().map(Request::bytes).sum()
     }
 }
+
+impl PartialEq for Block {
+    fn eq(&self, other: &Self) -> bool {
+        self.hash() == other.hash()
+    }
+}
+
+impl Eq for Block {}
 
 impl Deref for Block {
     type Target = Header;

@@ -5,6 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use curve25519_dalek::edwards::CompressedEdwardsY;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -70,6 +71,14 @@ impl SecretKey {
 }
 
 impl PublicKey {
+    /// Returns whether the key is the canonical encoding of a point on the curve, and is not of small order. Anybody can
+    /// sign for a key of small order.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        let point = CompressedEdwardsY(self.0).decompress();
+        point.is_some_and(|point| !point.is_small_order() && point.compress().0 == self.0)
+    }
+
     pub(super) fn verifies(&self, bytes: &[u8], signature: &Signature) -> bool {
         match toy_signature(self, bytes) {
             Some(toy) => toy == *signature,
@@ -108,7 +117,10 @@ impl FromStr for PublicKey {
     fn from_str(text: &str) -> Result<Self, String> {
         let wrong =
             "a public key must have 64 hexadecimal digits, as printed by `quorate ledger keygen`";
-        from_hex(text).map(Self).ok_or_else(|| wrong.to_owned())
+        let key = from_hex(text).map(Self).ok_or_else(|| wrong.to_owned())?;
+        let invalid =
+            "this is not a valid Ed25519 public key; copy it again from `quorate ledger keygen`";
+        if key.is_valid() { Ok(key) } else { Err(invalid.to_owned()) }
     }
 }
 

@@ -1,5 +1,5 @@
 //! The network messages. TLS authenticates the sender, and ties each reply to its call. Every list has a maximum
-//! length.
+//! length. Decoding a message computes no hash and verifies no signature.
 
 use bytes::Bytes;
 use quorate_protocol::command::{
@@ -11,10 +11,11 @@ use quorate_protocol::time::Millis;
 use serde::{Deserialize, Serialize};
 
 use super::block::{Decided, Polka, Proposal, Vote};
-use super::file::{LedgerFile, MACHINES_MAX};
+use super::file::{Amendments, MACHINES_MAX};
 use super::hash::Hash;
 use super::ids::Height;
 use super::keys::{PublicKey, Signature};
+use super::motion::{ADMINISTRATORS_MAX, LastMotion};
 use super::request::{Anchor, Request, WRITERS_MAX, Writer};
 use super::statement::Evidence;
 use super::tree::TreeHead;
@@ -22,6 +23,9 @@ use super::tree::TreeHead;
 /// The maximum number of blocks in one reply, and the size at which a reply takes no further blocks.
 pub const BLOCKS_AT_ONCE_MAX: usize = 256;
 pub const BLOCKS_AT_ONCE_BYTES: usize = 1 << 20;
+
+/// The approximate size of one page of a list, or of the changes of a watch.
+pub const PAGE_BYTES: u32 = 1 << 20;
 
 /// The maximum number of requests that a machine forwards in one message.
 pub const FORWARDED_MAX: usize = 16;
@@ -74,6 +78,20 @@ pub enum Ask {
     Status,
     /// Requests a batch of blocks, starting at this height.
     Blocks(Height),
+    /// Requests the machine's signature on the tree after this block.
+    TreeHead(Height),
+}
+
+impl Ask {
+    /// Returns the first height and the maximum number of the stored blocks that the reply needs, if any.
+    #[must_use]
+    pub fn blocks_needed(&self) -> Option<(Height, usize)> {
+        match *self {
+            Self::Blocks(first) => Some((first, BLOCKS_AT_ONCE_MAX)),
+            Self::TreeHead(height) => Some((height.next(), 1)),
+            Self::Tell(_) | Self::Submit { .. } | Self::Query { .. } | Self::Status => None,
+        }
+    }
 }
 
 /// A read-only question, which a machine answers without including it in a block.
@@ -81,7 +99,9 @@ pub enum Ask {
 pub enum Query {
     /// Requests the terms (anchor and `since` height) that a writer with this key must include in a signed request.
     Terms(PublicKey),
-    Writers,
+    Permissions {
+        with_usage: bool,
+    },
     StrongRead(Txn),
     /// A weak read. If a revision is given and the transaction has no conditions, the machine reads at that revision.
     WeakRead(Txn, Option<Revision>),
@@ -103,10 +123,11 @@ pub struct WatchQuery {
 pub enum Reply {
     /// The reply to `Tell`.
     Heard,
-    /// The machine is behind, busy, or not a member. Ask again.
+    /// The machine is behind, busy, or not a member, or a waiting watch has changes. Ask again.
     Later,
-    /// The machine has applied a replacement that the caller's file lacks.
-    NewerFile(LedgerFile),
+    Denied(Denial),
+    /// The machine has applied an amendment that the caller's file lacks.
+    NewerFile(Amendments),
     Executed(Executed),
     Refused(Refusal),
     /// The reply to a query. Only `found` must be equal across machines. `revision` is the machine's newest revision.
@@ -116,6 +137,19 @@ pub enum Reply {
     },
     Status(Box<Status>),
     Blocks(#[serde(deserialize_with = "list::at_most::<_, _, BLOCKS_AT_ONCE_MAX>")] Vec<Decided>),
+    TreeHead(TreeHead, Signature),
+}
+
+/// The reason why a machine does not answer a caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Denial {
+    #[error(
+        "only listed keys may read this ledger; --identity is missing, or its key is not \
+         listed. The administrators can list a key with `quorate ledger allow`"
+    )]
+    NotReader,
+    #[error("without a listed key, a read can have only one key, or one page of a list")]
+    Expensive,
 }
 
 /// One machine's contribution to a receipt: the outcomes of a request, their inclusion proof, and the machine's
@@ -136,12 +170,14 @@ pub struct Executed {
 /// The reason why a request will not be included in any later block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// The request's signature or anchor is invalid. After `Invalid`, `Outdated` or `OverQuota`, it is certain that the
+    /// The request's signature or anchor is invalid. Except after `Expired` and `Forgotten`, it is certain that the
     /// request was not applied.
     Invalid,
     /// The writer's permissions have changed since the request was signed.
     Outdated,
     OverQuota,
+    /// An administrator has signed something other than a motion.
+    Administrator,
     /// The request's anchor is too old. The machines no longer know whether the request was applied.
     Expired,
     /// The request was applied in this block, but its answer is no longer kept.
@@ -151,10 +187,11 @@ pub enum Refusal {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Found {
     /// `since` is `None` if the key is not a writer.
-    Terms { anchor: Anchor, since: Option<Height> },
-    Writers(
-        #[serde(deserialize_with = "list::at_most::<_, _, WRITERS_MAX>")] Vec<(PublicKey, Writer)>,
-    ),
+    Terms {
+        anchor: Anchor,
+        since: Option<Height>,
+    },
+    Permissions(Permissions),
     /// The result of a read, and the revision at which it was read.
     Read(Revision, Result<TxnResult, CommandError>),
     Changes(
@@ -165,10 +202,18 @@ pub enum Found {
     Compacted(Revision),
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Permissions {
+    /// The keys that may sign requests, including the administrators.
+    #[serde(deserialize_with = "list::at_most::<_, _, { WRITERS_MAX + ADMINISTRATORS_MAX }>")]
+    pub writers: Vec<(PublicKey, Writer)>,
+    pub last_motion: LastMotion,
+}
+
 /// The status that a machine reports. Only the tree head is signed, so the other fields prove nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
-    pub file: LedgerFile,
+    pub amendments: Amendments,
     /// The height of the machine's last block.
     pub height: Height,
     pub head: TreeHead,

@@ -20,7 +20,7 @@ use super::statement::Statement;
 use super::tree::TreeHead;
 
 /// The first line of every receipt.
-pub const RECEIPT_MARK: &str = "quorate receipt 1";
+pub const RECEIPT_MARK: &str = "quorate receipt 2";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Receipt {
@@ -42,8 +42,8 @@ pub enum BadReceipt {
     #[error("the file is not a receipt that this release can read, or it was modified")]
     Malformed,
     #[error(
-        "the receipt's line endings were changed; each line must end with a single LF, so \
-         transfer the receipt as a file"
+        "the receipt was truncated, or its line endings were changed; each line must end with a \
+         single LF, so transfer the receipt as a file"
     )]
     LineEnds,
     #[error("the writer has not signed this request")]
@@ -54,6 +54,11 @@ pub enum BadReceipt {
     Signature(Seat),
     #[error("too few machines signed the receipt to guarantee that one of them is honest")]
     TooFew,
+    #[error(
+        "your ledger file does not list enough of its signers; run `quorate ledger update`, and try \
+         again"
+    )]
+    UnknownSigners,
     #[error("the receipt belongs to another ledger")]
     OtherLedger,
 }
@@ -90,13 +95,17 @@ impl Receipt {
             return Err(BadReceipt::OtherLedger);
         }
         // If the receipt's file is newer than the trusted file, count only the machines that the trusted file lists.
-        // The administrator alone can sign a newer file, so that file proves nothing.
+        // The administrators alone can sign a newer file, so that file proves nothing.
         let counts = |seat: &Seat| {
             trusted.extends(&self.file) || trusted.seat_of(&self.key(*seat)).is_some()
         };
         let signers: Vec<_> =
             self.signatures.iter().map(|(seat, _)| *seat).filter(counts).collect();
-        if signers.len() < trusted.weak_quorum() { Err(BadReceipt::TooFew) } else { Ok(signers) }
+        match trusted.weak_quorum() {
+            needed if signers.len() >= needed => Ok(signers),
+            needed if self.signatures.len() >= needed => Err(BadReceipt::UnknownSigners),
+            _ => Err(BadReceipt::TooFew),
+        }
     }
 
     /// Returns the signers that have been replaced since they signed. Their keys may have leaked, because a leaked key
@@ -110,12 +119,16 @@ impl Receipt {
         signers.filter(|seat| is_retired(self.key(*seat))).collect()
     }
 
-    /// Returns whether `f + 1` of the signers are still machines of the ledger.
+    /// Returns whether enough of the signers are still machines of the ledger. That is `f + 1` at first, and `2f + 1`
+    /// once a machine has been replaced: a liar with a retired key can mislead the honest machines that have missed the
+    /// replacement, and there may be `f` of those.
     #[must_use]
     pub fn stands_alone(&self, present: &LedgerFile) -> bool {
         let signers =
             self.signatures.iter().filter(|(seat, _)| present.seat_of(&self.key(*seat)).is_some());
-        signers.count() >= present.weak_quorum()
+        let has_retired_keys = present.first().has_retired_keys(present);
+        signers.count()
+            >= if has_retired_keys { present.strong_quorum() } else { present.weak_quorum() }
     }
 
     /// Returns one outcome for each action. The list is empty only if more than `f` machines have lied.

@@ -1,19 +1,17 @@
 //! Signed requests, and the permissions of the writers that sign them.
 
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use quorate_protocol::access::Name;
 use quorate_protocol::command::Txn;
-use quorate_protocol::record::Key;
 use quorate_protocol::{exact, list};
 use serde::{Deserialize, Serialize};
 
-use super::file::Replacement;
 use super::hash::{Hash, encode};
 use super::ids::Height;
 use super::keys::{PublicKey, SecretKey, Signature};
+use super::motion::{Rights, SignedMotion};
 use super::statement::Statement;
 
 /// The maximum size of a request's encoded actions.
@@ -22,8 +20,8 @@ pub const ACTIONS_MAX: usize = 4_096;
 
 pub const WRITERS_MAX: usize = 4_096;
 
-/// The maximum number of prefixes per writer.
-pub const PREFIXES_MAX: usize = 16;
+/// The maximum size of an encoded motion with its approvals.
+const MOTION_BYTES_MAX: usize = 16 << 10;
 
 /// The fixed size charged for each request in addition to its actions. The size is enough to store a block that
 /// contains only that request, with a certificate from four machines.
@@ -53,21 +51,8 @@ pub struct Body {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
     Txn(Txn),
-    /// Sets all permissions of a key. Only the administrator is allowed to use `Allow`, `Revoke` and `Replace`.
-    Allow(PublicKey, Rights),
-    Revoke(PublicKey),
-    Replace(Replacement),
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rights {
-    /// The writer's name in the history.
-    pub name: Name,
-    /// The key prefixes under which the writer is allowed to write.
-    #[serde(deserialize_with = "list::at_most::<_, _, PREFIXES_MAX>")]
-    pub prefixes: Vec<Key>,
-    /// The maximum total number of bytes that the writer's requests can add to the blocks over the ledger's lifetime.
-    pub quota_bytes: u64,
+    /// Only an administrator may submit a motion, and only as the single action of a request.
+    Administer(SignedMotion),
 }
 
 /// A key that is allowed to sign requests.
@@ -80,21 +65,21 @@ pub struct Writer {
 }
 
 /// A request body with a signature, which has not necessarily been verified. Cheap to clone.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(try_from = "(Body, Signature)", into = "(Body, Signature)")]
-pub struct Request(Arc<(Body, Signature, Hash)>);
+pub struct Request(Arc<(Body, Signature, OnceLock<Hash>)>);
 
 impl Request {
     #[must_use]
     pub fn sign(body: Body, ledger: &Hash, key: &SecretKey) -> Self {
         let id = Hash::of(&[&encode(&body)]);
-        Self(Arc::new((body, Statement::Request(id).sign(ledger, key), id)))
+        Self(Arc::new((body, Statement::Request(id).sign(ledger, key), id.into())))
     }
 
-    /// Returns the hash of the request's body.
+    /// Returns the hash of the request's body. It is computed on first use, so that decoding stays cheap.
     #[must_use]
     pub fn id(&self) -> &Hash {
-        &self.0.2
+        self.0.2.get_or_init(|| Hash::of(&[&encode(&self.0.0)]))
     }
 
     #[must_use]
@@ -120,7 +105,25 @@ impl Request {
         struct List(#[serde(deserialize_with = "list::at_most::<_, _, ACTIONS_MAX>")] Vec<Action>);
         exact::decode(&self.actions).map(|List(actions)| actions)
     }
+
+    /// Returns the motion, if that is the request's only action.
+    #[must_use]
+    pub fn motion(&self) -> Option<SignedMotion> {
+        let is_short = self.actions.len() <= MOTION_BYTES_MAX;
+        match <[_; 1]>::try_from(is_short.then(|| self.decode_actions())??) {
+            Ok([Action::Administer(motion)]) => Some(motion),
+            _ => None,
+        }
+    }
 }
+
+impl PartialEq for Request {
+    fn eq(&self, other: &Self) -> bool {
+        **self == **other && self.signature() == other.signature()
+    }
+}
+
+impl Eq for Request {}
 
 impl Deref for Request {
     type Target = Body;
@@ -137,8 +140,7 @@ impl TryFrom<(Body, Signature)> for Request {
         if body.actions.len() > REQUEST_BYTES_MAX {
             return Err("a request is too long");
         }
-        let id = Hash::of(&[&encode(&body)]);
-        Ok(Self(Arc::new((body, signature, id))))
+        Ok(Self(Arc::new((body, signature, OnceLock::new()))))
     }
 }
 

@@ -20,10 +20,8 @@ pub enum VoteKind {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Statement {
-    /// The first ledger file, signed by the administrator.
-    Founding,
-    /// The hash of a replacement and of the preceding signature, signed by the administrator.
-    Replacement(Hash),
+    /// The id of a motion, signed by an administrator.
+    Motion(Hash),
     /// The id of a request, signed by a writer.
     Request(Hash),
     Proposal {
@@ -62,7 +60,7 @@ impl Statement {
                 let root = BASE64_STANDARD.encode(root.0);
                 format!("quorate-ledger/{ledger}\n{size}\n{root}\n").into_bytes()
             }
-            _ => [b"quorate ledger 1\0", &ledger.0[..], &encode(self)].concat(),
+            _ => [b"quorate ledger 2\0", &ledger.0[..], &encode(self)].concat(),
         }
     }
 

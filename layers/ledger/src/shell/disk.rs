@@ -4,13 +4,14 @@
 //! key          the machine's secret key and, after the first start, the ledger that it belongs to
 //! blocks       every decided block with its certificate; never truncated
 //! votes        the consensus inputs of the newest heights, which keep the machine from voting twice
+//! voted        the place of the machine's last signature in `votes`
 //! checkpoint   the state after some block; used only to speed up a restart
-//! ledger.json  the newest ledger file, after a replacement; locates the other machines if blocks are lost
+//! ledger.json  the newest ledger file, after an amendment; determines the other machines if blocks are lost
 //! evidence     proof of misbehaviour by other machines
 //! ```
 //!
-//! Lost or damaged blocks are fetched again from the other machines. The file `votes` cannot be fetched in that way. If
-//! `votes` is lost, the machine's key can no longer be used.
+//! Lost or damaged blocks are fetched again from the other machines. The files `votes` and `voted` cannot be fetched in
+//! that way. If one of them is missing, the machine's key can no longer be used.
 
 use std::fs::{self, File};
 use std::io;
@@ -22,26 +23,22 @@ use quorate_protocol::exact;
 use tracing::{info, warn};
 
 use super::records::{self, Read};
+use super::votes::{VOTES, VoteLog};
 use crate::core::{Effect, Recovered};
 use crate::format::{
-    BLOCKS_AT_ONCE_BYTES, BLOCKS_AT_ONCE_MAX, Decided, Hash, Height, LedgerFile, PublicKey,
-    SecretKey, encode,
+    BLOCKS_AT_ONCE_BYTES, Decided, Hash, Height, LedgerFile, PublicKey, SecretKey, encode,
 };
 use crate::state::{Limits, State};
 
 const OWNER: DirectoryOwner = DirectoryOwner { role: "ledger machine", file: KEY, lock: "lock" };
 const KEY: &str = "key";
 const BLOCKS: &str = "blocks";
-const VOTES: &str = "votes";
 const CHECKPOINT: &str = "checkpoint";
 const FILE: &str = "ledger.json";
 const EVIDENCE: &str = "evidence";
 
 /// The number of blocks between two entries of the offset index.
 const INDEX_STEP: u64 = 64;
-
-/// The size above which the vote log is emptied at the end of a height.
-const VOTES_BYTES: u64 = 4 << 20;
 
 /// The minimum number of bytes appended to the block file between two checkpoints. If the last checkpoint is larger,
 /// its size is the minimum instead.
@@ -66,7 +63,7 @@ pub enum DiskError {
     )]
     OtherLedger(PathBuf),
     #[error(
-        "{0} is missing or belongs to another machine, so this key might vote twice; give the \
+        "{0} or its companion `voted` is missing or damaged, so this key might vote twice; give the \
          machine a new directory and key, and run `quorate ledger replace`"
     )]
     VotesLost(PathBuf),
@@ -99,16 +96,11 @@ pub(super) struct Disk {
     dir: PathBuf,
     _lock: File,
     blocks: RecordFile,
-    votes: RecordFile,
-    /// The offset of the first input in `votes`. A header before it identifies the ledger and the key, so the file is
-    /// never empty.
-    votes_start: u64,
+    votes: VoteLog,
     evidence: RecordFile,
     index: Vec<u64>,
     /// The height of the last stored block.
     height: Height,
-    /// The newest height in `votes`.
-    voted: Height,
     /// The next checkpoint is due when `blocks` has this length.
     checkpoint_at: u64,
     saving: Option<JoinHandle<()>>,
@@ -130,33 +122,25 @@ impl Disk {
         let open =
             |name| RecordFile::recover(&dir.join(name)).map_err(DirError::at(&dir.join(name)));
         let blocks = open(BLOCKS)?;
-        let mut votes = open(VOTES)?;
         let evidence = open(EVIDENCE)?;
         if bound_to.is_empty() {
-            let mut bind = || {
-                votes.truncate(0)?;
-                records::append(&mut votes, &binding);
-                votes.sync()?;
-                quorate_disk::sync(dir)?;
+            let bind = || {
+                VoteLog::create(dir, &binding)?;
                 quorate_disk::replace(dir, KEY, (key.to_text() + &binding).as_bytes())
             };
             bind().map_err(DirError::at(dir))?;
         }
         quorate_disk::sync(dir).map_err(DirError::at(dir))?;
-        let votes_start = match records::read::<String>(&votes, 0).map_err(DirError::at(dir))? {
-            Read::Record(first, next) if first == binding => next,
-            _ => return Err(DiskError::VotesLost(dir.join(VOTES))),
-        };
+        let votes = VoteLog::open(dir, &binding).map_err(DirError::at(dir))?;
+        let votes = votes.ok_or_else(|| DiskError::VotesLost(dir.join(VOTES)))?;
         let disk = Self {
             dir: dir.to_owned(),
             _lock: lock,
             blocks,
             votes,
-            votes_start,
             evidence,
             index: Vec::new(),
             height: Height(0),
-            voted: Height(0),
             checkpoint_at: 0,
             saving: None,
         };
@@ -200,16 +184,8 @@ impl Disk {
             self.blocks.copy_tail(at, &aside)?;
             self.blocks.truncate(at)?;
         }
-        let length = self.votes.end();
-        let log: Vec<(Height, _)> = records::read_all(&mut self.votes, self.votes_start)?;
-        if self.votes.end() < length {
-            warn!(
-                "the end of the vote file is incomplete or damaged; this is harmless after a \
-                 crash, but otherwise replace this machine"
-            );
-        }
-        self.voted = log.iter().map(|(height, _)| *height).max().unwrap_or_default();
-        Ok(Recovered { state, log, evidence: records::read_all(&mut self.evidence, 0)? })
+        let (log, voted) = self.votes.recover()?;
+        Ok(Recovered { state, log, voted, evidence: records::read_all(&mut self.evidence, 0)? })
     }
 
     /// Returns the checkpoint's state and the offset of the next block, or `None` if there is no checkpoint that
@@ -256,17 +232,14 @@ impl Disk {
     }
 
     /// Reads a batch of blocks starting at `from`. Returns `None` if one of them is damaged.
-    pub(super) fn load(&self, from: Height) -> io::Result<Option<Vec<Decided>>> {
+    pub(super) fn load(&self, from: Height, count_max: usize) -> io::Result<Option<Vec<Decided>>> {
         let mut blocks = Vec::new();
         let mut bytes = 0;
         if !(Height(1)..=self.height).contains(&from) {
             return Ok(Some(blocks));
         }
         let Some(mut at) = self.offset_of(from)? else { return Ok(None) };
-        while at < self.blocks.end()
-            && blocks.len() < BLOCKS_AT_ONCE_MAX
-            && bytes < BLOCKS_AT_ONCE_BYTES
-        {
+        while at < self.blocks.end() && blocks.len() < count_max && bytes < BLOCKS_AT_ONCE_BYTES {
             let Read::Record(decided, next) = records::read::<Decided>(&self.blocks, at)? else {
                 return Ok(None);
             };
@@ -292,23 +265,15 @@ impl Disk {
         }
         self.blocks.sync()?;
         self.evidence.sync()?;
-        if self.voted <= self.height && self.votes.end() > VOTES_BYTES {
-            self.votes.truncate(self.votes_start)?;
-        }
-        let mut has_signed = false;
+        let mut signed = None;
         for effect in effects {
             match effect {
-                Effect::Log(height, input) if *height > self.height => {
-                    self.voted = *height;
-                    records::append(&mut self.votes, &(height, input));
-                }
-                // Sync even if this batch logged no input, because after a restart the inputs of this height are
-                // already in the file.
-                Effect::Sync => has_signed = self.voted > self.height,
+                Effect::Log(height, input) => self.votes.append(*height, input),
+                Effect::Sync(voted) => signed = Some(*voted),
                 _ => {}
             }
         }
-        if has_signed { self.votes.sync() } else { self.votes.write() }
+        self.votes.write(signed)
     }
 
     pub(super) fn is_checkpoint_due(&self) -> bool {

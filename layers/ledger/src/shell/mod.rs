@@ -2,24 +2,27 @@
 //! thread.
 //!
 //! The submodules are:
-//! * `records`, `disk`: the machine's files.
+//! * `records`, `votes`, `disk`: the machine's files.
 //! * `inbox`: decides which caller is served next.
 //! * `runner`: the dedicated thread.
 
 mod records;
+mod votes;
 mod disk;
 mod inbox;
 mod runner;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use quorate_protocol::access::{Principal, Proof, Serial};
 use quorate_protocol::ids::DiskId;
 use quorate_protocol::time::Millis;
+use quorate_transport::connection::READ_CHUNK_BYTES;
 use quorate_transport::{Accepted, Listener, Service, Tls, serve_channel};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -30,10 +33,13 @@ pub use runner::Report;
 use crate::core::Config;
 use crate::format::{Ask, LedgerFile, PublicKey, Query};
 use crate::lies::{Liar, Lie};
-use crate::links::{LedgerRequest, Links, known};
+use crate::links::{ASK_BYTES_MAX, LedgerRequest, Links, known};
 use disk::Disk;
-use inbox::{Inbox, Queue};
-use runner::{Arrival, Runner, Shared};
+use inbox::{Inbox, Queue, Source};
+use runner::{Arrival, Runner, Shared, WaitingCall};
+
+/// The time that is charged to another machine if its connection fails, as it does after an invalid frame.
+const FAILED_CONNECTION_COST: Duration = Duration::from_millis(10);
 
 /// A machine whose directory is open.
 #[derive(Debug)]
@@ -101,12 +107,14 @@ impl Server {
         };
         let mut thread = tokio::task::spawn_blocking(|| runner.run());
         let mut connections = JoinSet::new();
+        let mut last_connection = 0;
         let mut stop = std::pin::pin!(stop);
         let ended = loop {
             tokio::select! {
                 // A rejection affects only one connection, and is recorded in the audit log.
                 accepted = listener.accept() => if let Ok(accepted) = accepted {
-                    connections.spawn(serve(accepted, Arc::clone(&shared)));
+                    last_connection += 1;
+                    connections.spawn(serve(accepted, last_connection, Arc::clone(&shared)));
                 },
                 Some(_) = connections.join_next() => {}
                 ended = &mut thread => break ended,
@@ -120,52 +128,68 @@ impl Server {
     }
 }
 
-fn first_half(key: &[u8; 32]) -> [u8; 16] {
-    *key.first_chunk().expect("it has 32 bytes")
-}
-
 /// Maps a key to a principal. Each machine and each writer is a separate user with its own resource limits. All unknown
 /// keys share one principal, because anybody can generate new keys.
+///
+/// The user's name holds the first half of the key, and its serial the second: see [`key_of`].
 fn principal(shared: &Shared, key: &[u8; 32]) -> Principal {
-    let half = first_half(key);
-    match queue_of(shared, &half) {
-        Queue::Machine(known) | Queue::Writer(known) if known.0 == *key => {
-            let name = format!("{known:.32}").parse().expect("hexadecimal digits are a name");
-            Principal::user(name, Proof::Certificate(Serial(half)))
-        }
-        _ => Principal::Stranger,
+    let key = PublicKey(*key);
+    if shared.queue_of(Some(&key)) == Queue::Unauthenticated {
+        return Principal::Stranger;
+    }
+    let name = format!("{key:.32}").parse().expect("hexadecimal digits are a name");
+    let serial = Serial(*key.0.last_chunk().expect("it has 32 bytes"));
+    Principal::user(name, Proof::Certificate(serial))
+}
+
+fn key_of(principal: &Principal) -> Option<PublicKey> {
+    let Principal::User(user) = principal else { return None };
+    let Proof::Certificate(Serial(second)) = user.proof else { return None };
+    let first = u128::from_str_radix(user.name.as_str(), 16).ok()?.to_be_bytes();
+    [first, second].concat().try_into().ok().map(PublicKey)
+}
+
+/// Returns the part of an address that one client cannot choose freely.
+fn network_of(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        address @ IpAddr::V4(_) => address,
     }
 }
 
-fn queue_of(shared: &Shared, half: &[u8; 16]) -> Queue {
-    let keys = shared.keys.read();
-    keys.get(half).copied().unwrap_or(Queue::Unauthenticated)
-}
-
-async fn serve(accepted: Accepted, shared: Arc<Shared>) {
-    let half = match accepted.peer() {
-        Principal::User(user) if let Proof::Certificate(Serial(half)) = user.proof => Some(half),
-        _ => None,
-    };
-    let serving =
-        serve_channel(accepted.into_connection(), |LedgerRequest::Ask { ask }, responder| {
-            let queue = half.map_or(Queue::Unauthenticated, |half| queue_of(&shared, &half));
-            let (queue, arrival) = match (queue, ask) {
-                (Queue::Machine(from), Ask::Tell(message)) => {
-                    (queue, Arrival::Message(from, message, responder))
-                }
-                (Queue::Machine(key), ask) => (Queue::Writer(key), Arrival::Call(ask, responder)),
+async fn serve(accepted: Accepted, connection: u64, shared: Arc<Shared>) {
+    let key = key_of(accepted.peer());
+    let source = Source { address: Some(network_of(accepted.address().ip())), connection };
+    let machine = Some(shared.queue_of(key.as_ref())).filter(|it| matches!(it, Queue::Machine(_)));
+    // A machine must not escape its time budget by reconnecting.
+    while let Some(end) = machine.and_then(|queue| shared.inbox.rests_until(queue)) {
+        tokio::time::sleep_until(end.into()).await;
+    }
+    let mut connection = accepted.into_connection();
+    // The transport has no memory for the long frames of unauthenticated clients, so they would wait forever.
+    connection.limit_frames(if key.is_some() { ASK_BYTES_MAX } else { READ_CHUNK_BYTES });
+    let serving = serve_channel(connection, |LedgerRequest::Ask { ask }, responder| {
+        let queue = match shared.queue_of(key.as_ref()) {
+            Queue::Machine(key) if !matches!(ask, Ask::Tell(_)) => Queue::MachineCalls(key),
+            queue => queue,
+        };
+        let arrival = match (queue, ask) {
+            (Queue::Machine(from), Ask::Tell(message)) => {
+                Arrival::Message(from, message, responder)
+            }
+            (_, ask) => {
                 // The caller's key may have been added to the ledger since the caller connected. Close the connection
                 // after the reply, so that the key is looked up again when the caller reconnects.
-                (_, ask @ Ask::Tell(_))
-                | (Queue::Unauthenticated, ask @ Ask::Query { query: Query::Terms(_), .. }) => {
-                    (queue, Arrival::LastCall(ask, responder))
-                }
-                (_, ask) => (queue, Arrival::Call(ask, responder)),
-            };
-            shared.inbox.push(queue, arrival);
-        });
+                let asks_for_terms = matches!(ask, Ask::Query { query: Query::Terms(_), .. });
+                let is_last = matches!(ask, Ask::Tell(_)) || (key.is_none() && asks_for_terms);
+                Arrival::Call(key, ask, WaitingCall { queue, responder, is_last })
+            }
+        };
+        shared.inbox.push(queue, source, arrival);
+    });
     if let Err(error) = serving.await {
         tracing::debug!(%error, "a connection has failed");
+        machine.into_iter().for_each(|queue| shared.inbox.charge(queue, FAILED_CONNECTION_COST));
     }
+    shared.inbox.forget(source);
 }

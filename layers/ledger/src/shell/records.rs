@@ -12,7 +12,7 @@ use quorate_protocol::exact;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::format::{BLOCK_BYTES_MAX, encode};
+use crate::format::{self, BLOCK_BYTES_MAX};
 
 const BODY_BYTES_MAX: usize = 2 * BLOCK_BYTES_MAX;
 
@@ -68,10 +68,12 @@ pub(super) fn read_all<T: DeserializeOwned>(
     Ok(all)
 }
 
-pub(super) fn append(file: &mut RecordFile, record: &impl Serialize) {
-    let body = encode(record);
+pub(super) fn encode(record: &impl Serialize) -> Vec<u8> {
+    let body = format::encode(record);
     assert!(body.len() <= BODY_BYTES_MAX, "no record is much larger than a block");
-    file.append(&(body.len() as u32).to_le_bytes());
-    file.append(&crc32c::crc32c(&body).to_le_bytes());
-    file.append(&body);
+    [&(body.len() as u32).to_le_bytes()[..], &crc32c::crc32c(&body).to_le_bytes(), &body].concat()
+}
+
+pub(super) fn append(file: &mut RecordFile, record: &impl Serialize) {
+    file.append(&encode(record));
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
+use postcard::ser_flavors::Size;
 use quorate_protocol::time::Moment;
 use quorate_transport::Responder;
 use quorate_transport::sync::Mutex;
@@ -16,7 +17,7 @@ use tokio::sync::Semaphore;
 use tracing::{debug, error, info, warn};
 
 use super::disk::Disk;
-use super::inbox::{Inbox, Queue};
+use super::inbox::{Handled, Inbox, Queue, Source};
 use crate::core::{CallId, Config, Effect, Event, Machine};
 use crate::format::{Ask, Decided, Height, LedgerFile, Member, Message, PublicKey, Reply, Status};
 use crate::lies::Liar;
@@ -27,24 +28,52 @@ use crate::links::{LedgerResponse, Links};
 const SENDS_MAX: usize = 256;
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The maximum size of a reply after which the connection is closed. No budget counts such a reply.
+const LAST_REPLY_BYTES_MAX: usize = 1 << 10;
+
 const STATUS_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug)]
 pub(super) enum Arrival {
-    Call(Ask, Responder<LedgerResponse>),
-    /// A call whose connection is closed after the reply.
-    LastCall(Ask, Responder<LedgerResponse>),
+    /// A call, with the caller's key if the ledger knew it when the caller connected.
+    Call(Option<PublicKey>, Ask, WaitingCall),
     Message(PublicKey, Message, Responder<LedgerResponse>),
     Fetched(PublicKey, Vec<Decided>),
+}
+
+impl Arrival {
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Call(.., WaitingCall { responder, .. }) | Self::Message(.., responder) => {
+                responder.request_bytes()
+            }
+            Self::Fetched(_, blocks) => blocks.iter().map(|it| it.block.bytes()).sum(),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct WaitingCall {
+    /// The queue that pays for the reply.
+    pub(super) queue: Queue,
+    pub(super) responder: Responder<LedgerResponse>,
+    /// Whether the connection is closed after the reply.
+    pub(super) is_last: bool,
 }
 
 /// The state shared between the network thread and the machine's thread.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) inbox: Inbox<Arrival>,
-    /// The keys of machines and writers, indexed by their first 16 bytes.
-    pub(super) keys: RwLock<BTreeMap<[u8; 16], Queue>>,
+    /// The keys of machines and writers.
+    pub(super) keys: RwLock<BTreeMap<PublicKey, Queue>>,
     pub(super) report: Mutex<Report>,
+}
+
+impl Shared {
+    pub(super) fn queue_of(&self, key: Option<&PublicKey>) -> Queue {
+        key.and_then(|key| self.keys.read().get(key).copied()).unwrap_or(Queue::Unauthenticated)
+    }
 }
 
 /// A machine's status, for metrics and health checks.
@@ -68,8 +97,8 @@ pub(super) struct Runner {
     pub(super) runtime: Handle,
     pub(super) started: Instant,
     pub(super) sends: BTreeMap<PublicKey, Arc<Semaphore>>,
-    /// The calls that wait for a reply. The flag is set if the connection must be closed after the reply.
-    pub(super) calls: BTreeMap<CallId, (Responder<LedgerResponse>, bool)>,
+    /// The calls that wait for a reply.
+    pub(super) calls: BTreeMap<CallId, WaitingCall>,
     pub(super) last_call: u64,
 }
 
@@ -126,6 +155,7 @@ impl Runner {
         let shared = Arc::clone(&self.shared);
         let mut status_at = Instant::now();
         let mut file_number = 0;
+        let mut last_motion = machine.state().last_motion();
         self.publish_keys(machine);
         loop {
             let wake_at = self.started + Duration::from_micros(machine.wake_at().0);
@@ -133,22 +163,27 @@ impl Runner {
             let mut damage = Ok(None);
             for queue in queues {
                 shared.inbox.serve(queue, |arrival| {
+                    let bytes = arrival.bytes();
+                    let before = machine.progress();
                     if let Ok(None) = damage {
                         damage = self.take(machine, arrival);
                     }
+                    Handled { bytes, was_useful: machine.progress() > before }
                 });
             }
             let effects = machine.advance(self.now());
+            if last_motion != machine.state().last_motion() {
+                last_motion = machine.state().last_motion();
+                self.publish_keys(machine);
+            }
             if let Some(end) = self.carry_out(machine, effects)?.or(damage?) {
                 return Ok(end);
             }
             if file_number != machine.state().file().number() {
                 file_number = machine.state().file().number();
                 self.log_seat(machine.state().file());
-                if self.config.file != *machine.newest_file() {
-                    self.config.file = machine.newest_file().clone();
-                    self.disk.save_file(&self.config.file)?;
-                }
+                self.config.file = machine.newest_file().clone();
+                self.disk.save_file(&self.config.file)?;
             }
             if self.disk.is_checkpoint_due() {
                 self.disk.save_checkpoint(machine.save());
@@ -186,7 +221,6 @@ impl Runner {
     }
 
     fn take(&mut self, machine: &mut Machine, arrival: Arrival) -> io::Result<Option<LoopExit>> {
-        let is_last = matches!(arrival, Arrival::LastCall(..));
         let event = match arrival {
             Arrival::Message(from, message, responder) => {
                 responder.send(LedgerResponse::Ask(Reply::Heard));
@@ -194,21 +228,26 @@ impl Runner {
             }
             Arrival::Fetched(from, blocks) => Event::Fetched { from, blocks },
             // Drop the call if the caller has given up, or is not reading its replies.
-            Arrival::Call(_, responder)
+            Arrival::Call(.., WaitingCall { responder, .. })
                 if responder.deadline() < Instant::now() || !responder.has_room() =>
             {
                 return Ok(None);
             }
-            Arrival::Call(ask, responder) | Arrival::LastCall(ask, responder) => {
+            Arrival::Call(caller, ask, waiting) => {
+                if let Some(why) = machine.denial(caller.as_ref(), &ask) {
+                    // Close the connection, in case the key has been allowed since the caller connected.
+                    self.reply(WaitingCall { is_last: true, ..waiting }, Reply::Denied(why));
+                    return Ok(None);
+                }
                 self.last_call += 1;
                 let call = CallId(self.last_call);
-                self.calls.insert(call, (responder, is_last));
-                match ask {
-                    Ask::Blocks(height) => match self.disk.load(height)? {
-                        Some(blocks) => Event::Loaded { call, blocks },
+                self.calls.insert(call, waiting);
+                match ask.blocks_needed() {
+                    Some((first, count_max)) => match self.disk.load(first, count_max)? {
+                        Some(blocks) => Event::Loaded { call, ask, blocks },
                         None => return Ok(Some(LoopExit::Damaged)),
                     },
-                    ask => Event::Ask { call, ask },
+                    None => Event::Ask { call, ask },
                 }
             }
         };
@@ -230,12 +269,11 @@ impl Runner {
             match effect {
                 Effect::Send { to, message } => self.send(machine, to, message),
                 Effect::Fetch { from, height } => self.fetch(machine, from, height),
-                Effect::Reply { call, reply } => match self.calls.remove(&call) {
-                    Some((responder, true)) => responder.send_and_close(LedgerResponse::Ask(reply)),
-                    Some((responder, false)) => responder.send(LedgerResponse::Ask(reply)),
-                    None => unreachable!("each call gets one reply"),
-                },
-                Effect::Keep(decided) => self.note_block(machine, &decided),
+                Effect::Reply { call, reply } => {
+                    let waiting = self.calls.remove(&call).expect("each call gets one reply");
+                    self.reply(waiting, reply);
+                }
+                Effect::Keep(decided) => self.note_block(&decided),
                 Effect::Accuse(evidence) => {
                     let seat = machine.state().file().seat_ever_of(&evidence.key);
                     warn!(
@@ -244,28 +282,34 @@ impl Runner {
                     );
                 }
                 Effect::Diverged => end = Some(LoopExit::Diverged),
-                Effect::Log(..) | Effect::Sync => {}
+                Effect::Log(..) | Effect::Sync(_) => {}
             }
         }
         Ok(end)
     }
 
-    fn note_block(&self, machine: &Machine, Decided { block, precommits }: &Decided) {
+    fn reply(&self, WaitingCall { queue, responder, is_last }: WaitingCall, reply: Reply) {
+        let bytes = postcard::serialize_with_flavor(&reply, Size::default()).unwrap_or_default();
+        self.shared.inbox.charge_reply(queue, bytes);
+        match is_last && bytes <= LAST_REPLY_BYTES_MAX {
+            true => responder.send_and_close(LedgerResponse::Ask(reply)),
+            false => responder.send(LedgerResponse::Ask(reply)),
+        }
+    }
+
+    fn note_block(&self, Decided { block, precommits }: &Decided) {
         debug!(height = %block.height, round = precommits.round, requests = block.requests().len(), "decided");
         if precommits.round > 0 {
             self.update_report(|report| report.failed_rounds += u64::from(precommits.round));
         }
-        let administrator = machine.state().file().administrator();
-        if block.requests().iter().any(|request| request.writer == *administrator) {
-            self.publish_keys(machine);
-        }
     }
 
     fn publish_keys(&self, machine: &Machine) {
-        let writers = machine.state().writers().keys().map(|key| (key, Queue::Writer(*key)));
-        let machines = members(machine).map(|it| (&it.key, Queue::Machine(it.key)));
-        let keys = writers.chain(machines).map(|(key, queue)| (super::first_half(&key.0), queue));
-        *self.shared.keys.write() = keys.collect();
+        let administrators = &machine.newest_file().administrators().keys;
+        let writers = machine.state().writers().keys().chain(administrators);
+        let writers = writers.map(|key| (*key, Queue::Writer(*key)));
+        let machines = members(machine).map(|it| (it.key, Queue::Machine(it.key)));
+        *self.shared.keys.write() = writers.chain(machines).collect();
     }
 
     fn send(&mut self, machine: &Machine, to: PublicKey, message: Message) {
@@ -287,13 +331,15 @@ impl Runner {
         self.runtime.spawn(essential("a call for blocks", async move {
             let blocks =
                 if let Ok(Reply::Blocks(blocks)) = call.await { blocks } else { Vec::new() };
-            shared.inbox.push(Queue::Machine(from), Arrival::Fetched(from, blocks));
+            shared.inbox.push(
+                Queue::Machine(from),
+                Source::default(),
+                Arrival::Fetched(from, blocks),
+            );
         }));
     }
 }
 
-/// Returns the machines of the newest ledger file, followed by the machines of the file in the state. A search by key
-/// therefore finds the newest address first.
 fn members(machine: &Machine) -> impl Iterator<Item = &Member> {
-    machine.newest_file().members().chain(machine.state().file().members()).map(|(_, it)| it)
+    machine.newest_file().members().map(|(_, it)| it)
 }

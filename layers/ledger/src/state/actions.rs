@@ -1,19 +1,18 @@
-//! Executes the requests of a block.
+//! Executes the requests of a block, and charges their cost to their writers.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_protocol::access::{Author, Name, Principal, Proof, Serial};
-use quorate_protocol::command::{Answer, Command, Range, SCANNED_BYTES_MAX, Txn};
+use quorate_protocol::command::{Answer, Command, Operation, Range, SCANNED_BYTES_MAX, Txn};
 use quorate_protocol::entry::Entry;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Index, LeaseId};
 use quorate_store::ApplyResult;
 
-use super::State;
+use super::{RECORD_BYTES, State};
 use crate::format::{
-    Action, Block, Failure, Hash, Height, Outcome, Outcomes, PublicKey, Request, Rights,
-    WRITERS_MAX, Writer, encode,
+    Action, Block, Failure, Hash, Height, Outcome, Outcomes, PublicKey, Request, Writer, encode,
 };
 
 /// The maximum size of one writer's answers in one block. Once a writer reaches this size, its further actions in the
@@ -21,13 +20,27 @@ use crate::format::{
 /// transaction.
 const ANSWER_BYTES_OF_WRITER_MAX: usize = 4 << 20;
 
-const PREFIX_BYTES_MAX: usize = 256;
+/// The amount of scanning that costs one byte of quota. The largest scan costs 8 MiB.
+const SCANNED_PER_QUOTA_BYTE: u64 = 64;
+
+/// The amount by which a writer may exceed its quota within a block, because the cost of an action is known only after
+/// it has run.
+const OVERDRAFT_BYTES: u64 = 1 << 20;
 
 /// The resources that a writer has used in one block.
 #[derive(Default)]
 struct Share {
     answer_bytes: usize,
     scanned: u64,
+}
+
+/// A put without a value copies the old value into the history and the audit's log, at a cost that no quota would pay.
+fn has_put_without_value(txn: &Txn) -> bool {
+    txn.then.iter().chain(&txn.otherwise).any(|operation| match operation {
+        Operation::Put(put) => put.value.is_none(),
+        Operation::Txn(inner) => has_put_without_value(inner),
+        _ => false,
+    })
 }
 
 impl State {
@@ -42,70 +55,51 @@ impl State {
     }
 
     fn run_request(&mut self, height: Height, request: &Request, share: &mut Share) -> Outcomes {
-        if let Some(writer) = self.chain.writers.get_mut(&request.writer) {
-            writer.used_bytes += request.bytes() as u64;
-        }
+        let writer = &request.writer;
+        self.charge(writer, request.bytes() as u64);
         let Some(actions) = request.decode_actions() else {
             return Outcomes(vec![Outcome::Failed(Failure::Malformed)]);
         };
         let mut outcomes = Vec::new();
         for action in actions {
             let scanned_before = self.store.scanned();
+            let memory_before = self.store.live_bytes();
             let is_spent = share.answer_bytes >= ANSWER_BYTES_OF_WRITER_MAX
                 || share.scanned >= SCANNED_BYTES_MAX;
-            let outcome = match is_spent {
-                true => Err(Failure::Busy),
-                false => self.run_action(height, &request.writer, action),
+            let outcome = match action {
+                _ if is_spent => Err(Failure::Busy),
+                Action::Txn(txn) => self.run_txn(writer, txn),
+                Action::Administer(motion) => self.administer(height, request, motion),
             };
             let outcome = outcome.unwrap_or_else(Outcome::Failed);
-            share.scanned += self.store.scanned() - scanned_before;
-            share.answer_bytes += encode(&outcome).len();
+            let scanned = self.store.scanned() - scanned_before;
+            let answer_bytes = encode(&outcome).len();
+            let memory = self.store.live_bytes().saturating_sub(memory_before);
+            share.scanned += scanned;
+            share.answer_bytes += answer_bytes;
+            self.charge(writer, scanned / SCANNED_PER_QUOTA_BYTE + (answer_bytes + memory) as u64);
             outcomes.push(outcome);
         }
         Outcomes(outcomes)
     }
 
-    fn run_action(
-        &mut self,
-        height: Height,
-        writer: &PublicKey,
-        action: Action,
-    ) -> Result<Outcome, Failure> {
-        let administrator = *self.file().administrator();
-        match action {
-            Action::Txn(txn) => return self.run_txn(writer, txn),
-            _ if *writer != administrator => return Err(Failure::NotAdministrator),
-            Action::Allow(key, _) | Action::Revoke(key) if key == administrator => {
-                return Err(Failure::BadWriter);
-            }
-            Action::Allow(key, rights) => self.allow(height, key, rights)?,
-            Action::Revoke(key) => drop(self.chain.writers.remove(&key).ok_or(Failure::NoWriter)?),
-            Action::Replace(replacement) => {
-                let next = self.file().with(replacement);
-                self.chain.file = next.map_err(|_| Failure::BadReplacement)?;
-            }
+    fn charge(&mut self, writer: &PublicKey, bytes: u64) {
+        if let Some(writer) = self.chain.writers.get_mut(writer) {
+            writer.used_bytes += bytes;
         }
-        Ok(Outcome::Done)
-    }
-
-    fn allow(&mut self, height: Height, key: PublicKey, rights: Rights) -> Result<(), Failure> {
-        let writers = &mut self.chain.writers;
-        let old = writers.get(&key);
-        let has_room = old.is_some() || writers.len() < WRITERS_MAX;
-        let is_taken = writers.iter().any(|(its, it)| *its != key && it.rights.name == rights.name);
-        if !has_room || is_taken || rights.prefixes.iter().any(|it| it.len() > PREFIX_BYTES_MAX) {
-            return Err(Failure::BadWriter);
-        }
-        let used_bytes = old.map_or(0, |it| it.used_bytes);
-        writers.insert(key, Writer { rights, since: height, used_bytes });
-        Ok(())
     }
 
     fn run_txn(&mut self, writer: &PublicKey, txn: Txn) -> Result<Outcome, Failure> {
         // An earlier request in this block may have revoked the writer.
-        let rights = &self.chain.writers.get(writer).ok_or(Failure::NoWriter)?.rights;
-        if txn.validation_error().is_some() {
+        let Writer { rights, used_bytes, .. } =
+            self.chain.writers.get(writer).ok_or(Failure::NoWriter)?;
+        if txn.validation_error().is_some() || has_put_without_value(&txn) {
             return Err(Failure::Malformed);
+        }
+        let new_keys = if txn.grows() { txn.count() as u64 } else { 0 };
+        let bytes_max = rights.quota_bytes.saturating_add(OVERDRAFT_BYTES);
+        if used_bytes + new_keys * RECORD_BYTES > bytes_max {
+            return Err(Failure::OverQuota);
         }
         for footprint in txn.footprints() {
             let range = &*footprint.range;

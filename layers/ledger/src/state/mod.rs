@@ -3,6 +3,7 @@
 //! The code is divided as follows:
 //! * This file: validates the next block, and records the necessary data about earlier blocks.
 //! * `actions`: executes one action.
+//! * `motions`: executes one motion of the administrators.
 //! * `turns`: chooses the proposers.
 //! * `queries`: answers read-only questions, which are not ordered.
 //!
@@ -10,23 +11,22 @@
 //! the audit.
 
 mod actions;
+mod motions;
 mod turns;
 mod queries;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use quorate_protocol::access::Name;
 use quorate_protocol::command::Command;
 use quorate_protocol::exact;
-use quorate_protocol::ids::Revision;
-use quorate_protocol::record::Key;
 use quorate_store::{Loading, Store};
 use serde::{Deserialize, Serialize};
 
 use crate::format::{
     Anchor, BLOCK_BYTES_MAX, BLOCK_REQUESTS_MAX, Block, Decided, Frontier, Growth, Hash, Header,
-    Height, LedgerFile, PublicKey, Refusal, Request, Rights, Seat, TreeHead, Writer, encode, leaf,
+    Height, LastMotion, LedgerFile, PublicKey, Refusal, Request, Seat, TreeHead, Writer, encode,
+    leaf,
 };
 use turns::Turns;
 
@@ -42,7 +42,7 @@ pub struct Limits {
     pub pass_over_blocks: u64,
     /// The maximum size of all keys and values. Beyond it, only reads and deletes succeed.
     pub state_bytes: u64,
-    /// The maximum total size of the recent blocks whose changes the history keeps.
+    /// The maximum size of the changes in the history. Those of the last block are always kept.
     pub history_bytes: u64,
     /// The maximum size of the recent answers that are kept for retries.
     pub answers_bytes: u64,
@@ -59,7 +59,7 @@ impl Limits {
     };
 }
 
-/// The memory overhead that is counted for each change in the history, and for each request in the stored answers.
+/// The memory overhead that is assumed for a new key, and counted for each request in the stored answers.
 const RECORD_BYTES: u64 = 256;
 
 #[derive(Debug)]
@@ -77,40 +77,17 @@ struct Chain {
     tip: Anchor,
     tree: Frontier,
     turns: Turns,
-    /// All writers, including the administrator.
+    /// All writers, including the administrators.
     writers: BTreeMap<PublicKey, Writer>,
+    last_motion: LastMotion,
     anchors: VecDeque<Anchor>,
     /// The requests applied in the last `window_blocks` blocks, by id. `seen_in` lists the same requests by block.
     seen: BTreeMap<u128, Height>,
     seen_in: VecDeque<Vec<u128>>,
     /// The answers of the most recent consecutive blocks.
-    applied: Bounded<Applied>,
-    /// The revision after each block that is still in the history.
-    history: Bounded<Revision>,
+    applied: VecDeque<Applied>,
+    applied_bytes: u64,
     bytes: u64,
-}
-
-/// A queue with a limit on its total size, which evicts the oldest items. The newest item is always kept.
-#[derive(Debug, Serialize, Deserialize)]
-struct Bounded<T> {
-    items: VecDeque<(T, u64)>,
-    bytes: u64,
-}
-
-impl<T> Bounded<T> {
-    const EMPTY: Self = Self { items: VecDeque::new(), bytes: 0 };
-
-    /// Appends an item, evicting old items as needed. Returns the newest evicted item.
-    fn push(&mut self, item: T, bytes: u64, bytes_max: u64) -> Option<T> {
-        let mut dropped = None;
-        self.bytes += bytes;
-        while let Some((old, bytes)) = self.items.pop_front_if(|_| self.bytes > bytes_max) {
-            self.bytes -= bytes;
-            dropped = Some(old);
-        }
-        self.items.push_back((item, bytes));
-        dropped
-    }
 }
 
 /// The answers of one block.
@@ -120,6 +97,14 @@ pub struct Applied {
     /// The id of each request, and its encoded outcomes.
     pub answers: Vec<(Hash, Bytes)>,
     pub growth: Growth,
+}
+
+impl Applied {
+    fn bytes(&self) -> u64 {
+        let answers = self.answers.iter().map(|(_, it)| it.len() as u64 + RECORD_BYTES);
+        // The tree's peaks take about as much memory as four requests.
+        answers.sum::<u64>() + 4 * RECORD_BYTES
+    }
 }
 
 /// Whether a request is eligible for the next block. The signature is checked separately.
@@ -160,24 +145,24 @@ impl State {
     #[must_use]
     pub fn new(file: &LedgerFile, limits: Limits) -> Self {
         let tip = Anchor { height: Height(0), hash: *file.id() };
-        let rights =
-            Rights { name: Name::root(), prefixes: vec![Key::default()], quota_bytes: u64::MAX };
-        let administrator = Writer { rights, since: Height(0), used_bytes: 0 };
         let chain = Chain {
             limits,
-            file: file.as_of(1),
+            file: file.first(),
             tip,
             tree: Frontier::default(),
             turns: Turns::default(),
-            writers: BTreeMap::from([(*file.administrator(), administrator)]),
+            writers: BTreeMap::new(),
+            last_motion: LastMotion { id: *file.id(), request: *file.id() },
             anchors: VecDeque::from([tip]),
             seen: BTreeMap::new(),
             seen_in: VecDeque::new(),
-            applied: Bounded::EMPTY,
-            history: Bounded::EMPTY,
+            applied: VecDeque::new(),
+            applied_bytes: 0,
             bytes: 0,
         };
-        Self { store: Store::new(), chain }
+        let mut state = Self { store: Store::new(), chain };
+        state.refill_administrators(Height(0));
+        state
     }
 
     /// Returns the ledger file in effect for the next block.
@@ -212,6 +197,11 @@ impl State {
         &self.chain.writers
     }
 
+    #[must_use]
+    pub fn last_motion(&self) -> LastMotion {
+        self.chain.last_motion
+    }
+
     /// Returns the total size of all requests so far.
     #[must_use]
     pub fn chain_bytes(&self) -> u64 {
@@ -228,15 +218,15 @@ impl State {
     #[must_use]
     pub fn header(&self, round: u32) -> Header {
         let previous = self.chain.tip.hash;
-        Header { height: self.next_height(), previous, root: self.head().root, round }
+        Header { height: self.next_height(), previous, tree: self.head(), round }
     }
 
     /// The answers of a block, if they are still kept.
     #[must_use]
     pub fn applied(&self, height: Height) -> Option<&Applied> {
-        let kept = &self.chain.applied.items;
-        let at = height.0.checked_sub(kept.front()?.0.height.0)?;
-        kept.get(usize::try_from(at).ok()?).map(|(applied, _)| applied)
+        let kept = &self.chain.applied;
+        let at = height.0.checked_sub(kept.front()?.height.0)?;
+        kept.get(usize::try_from(at).ok()?)
     }
 
     #[must_use]
@@ -258,6 +248,9 @@ impl State {
         else {
             return Eligibility::Refused(Refusal::Outdated);
         };
+        if self.file().is_administrator(&request.writer) && request.motion().is_none() {
+            return Eligibility::Refused(Refusal::Administrator);
+        }
         match writer.rights.quota_bytes.saturating_sub(writer.used_bytes) {
             quota_left if quota_left >= request.bytes() as u64 => Eligibility::Open { quota_left },
             _ => Eligibility::Refused(Refusal::OverQuota),
@@ -304,7 +297,7 @@ impl State {
         if (block.height, block.previous) != (ours.height, ours.previous) {
             return Err(BlockError::OtherChain);
         }
-        if block.root == ours.root { Ok(()) } else { Err(BlockError::OtherRoot) }
+        if block.tree == ours.tree { Ok(()) } else { Err(BlockError::OtherRoot) }
     }
 
     /// Applies the next block, which must have been decided.
@@ -318,17 +311,20 @@ impl State {
         let growth = self.chain.tree.grow(answers.iter().map(|(id, it)| leaf(height, id, it)));
         self.remember(block);
 
-        let revision = self.store.revision();
-        let bytes = block.bytes() as u64 + (revision.0 - revision_before.0) * RECORD_BYTES;
-        if let Some(revision) = self.chain.history.push(revision, bytes, limits.history_bytes) {
+        // Only changes take space in the history, so requests that fail push nothing out of it.
+        let revision = self.store.oldest_within(limits.history_bytes).min(revision_before);
+        if revision > self.store.oldest() {
             self.command(None, Command::Compact { revision });
         }
         self.store.free_history();
 
-        let bytes: u64 = answers.iter().map(|(_, it)| it.len() as u64 + RECORD_BYTES).sum();
-        let applied = Applied { height, answers, growth };
-        // The tree's peaks take about as much memory as four requests.
-        self.chain.applied.push(applied, bytes + 4 * RECORD_BYTES, limits.answers_bytes);
+        let new = Applied { height, answers, growth };
+        let Chain { applied, applied_bytes, .. } = &mut self.chain;
+        *applied_bytes += new.bytes();
+        while let Some(old) = applied.pop_front_if(|_| *applied_bytes > limits.answers_bytes) {
+            *applied_bytes -= old.bytes();
+        }
+        applied.push_back(new);
         self.applied(height).expect("the last block stays")
     }
 

@@ -7,16 +7,22 @@ use quorate_protocol::command::{
 use quorate_protocol::ids::Revision;
 
 use super::State;
-use crate::format::{Found, PublicKey, WatchQuery};
-
-/// The approximate maximum size of one answer to a watch.
-const CHANGES_BYTES: usize = 1 << 20;
+use crate::format::{Found, PAGE_BYTES, Permissions, PublicKey, WatchQuery};
 
 impl State {
     #[must_use]
     pub fn terms(&self, key: &PublicKey) -> Found {
         let anchor = *self.chain.anchors.back().expect("the window has an anchor");
         Found::Terms { anchor, since: self.chain.writers.get(key).map(|writer| writer.since) }
+    }
+
+    #[must_use]
+    pub fn permissions(&self, with_usage: bool) -> Found {
+        let mut writers = Vec::from_iter(self.chain.writers.clone());
+        if !with_usage {
+            writers.iter_mut().for_each(|(_, writer)| writer.used_bytes = 0);
+        }
+        Found::Permissions(Permissions { writers, last_motion: self.chain.last_motion })
     }
 
     /// Reads at revision `at` if possible, and otherwise at the newest revision. Returns `None` if the transaction is
@@ -46,7 +52,7 @@ impl State {
             return Found::Changes(Vec::new(), watch.after);
         }
         let scope = if watch.with_events { WatchScope::Events } else { WatchScope::Changes };
-        match self.store.changes_after(watch.after, (&watch.range, scope), CHANGES_BYTES) {
+        match self.store.changes_after(watch.after, (&watch.range, scope), PAGE_BYTES as usize) {
             Ok((mut changes, up_to)) => {
                 changes.retain(|change| change.revision <= end.revision);
                 if !watch.with_previous {

@@ -1,13 +1,13 @@
 //! The seed inputs of the `ledger` fuzz target. The first byte selects the decoder.
 
-use quorate_fuzz::ledger::{block, file, key};
+use quorate_fuzz::ledger::{WRITER, block, file, key, motion, state};
 use quorate_ledger::audit::Audit;
 use quorate_ledger::core::Input;
 use quorate_ledger::format::{
-    Action, Ask, Certificate, Decided, Gossip, Height, Member, Message, Polka, Proposal, Query,
-    Receipt, Reply, Rights, Seat, Signature, Statement, Vote, VoteKind, encode, use_toy_signatures,
+    Action, AdminAction, Ask, Certificate, Decided, Gossip, Height, Member, Message, Polka, Proposal, Query,
+    Receipt, Reply, Seat, Signature, Statement, Vote, VoteKind, encode, use_toy_signatures,
 };
-use quorate_ledger::state::{Limits, State};
+use quorate_ledger::state::Limits;
 use quorate_protocol::command::Txn;
 
 use crate::Seeds;
@@ -15,22 +15,15 @@ use crate::Seeds;
 pub(crate) fn all(seeds: &Seeds) {
     use_toy_signatures(true);
     let file = file();
-    let height = Height(1);
-    let rights = Rights {
-        name: "alice".parse().expect("a name"),
-        prefixes: vec!["a".into()],
-        quota_bytes: 1_000,
-    };
-    let moved = Member { key: key(1).public(), address: "other:1".to_owned() };
-    let actions = encode(&vec![
-        Action::Txn(Txn::put("a", "1")),
-        Action::Txn(Txn::get("a")),
-        Action::Txn(Txn::delete("a")),
-        Action::Allow(key(3).public(), rights),
-        Action::Replace(file.replacement(Seat(1), moved, &key(0))),
-    ]);
-    let mut state = State::new(&file, Limits::REAL);
-    let block = block(&state, &actions);
+    let height = Height(2);
+    let mut state = state();
+    let member = Member { key: key(1).public(), address: "other:1".to_owned() };
+    let replacement = motion(&state, AdminAction::Replace { seat: Seat(1), member });
+    let amended = file.clone().with(replacement.clone()).expect("the motion is approved");
+    let administration = encode(&vec![Action::Administer(replacement.clone())]);
+    let txns = [Txn::put("a", "1"), Txn::get("a"), Txn::delete("a")];
+    let actions = encode(&Vec::from(txns.map(Action::Txn)));
+    let block = block(&state, WRITER, &actions);
     let vote = |kind, seat| {
         let vote = Vote {
             seat: Seat(seat),
@@ -72,8 +65,10 @@ pub(crate) fn all(seeds: &Seeds) {
         (0, encode(&Ask::Submit { file: 1, request })),
         (0, encode(&Ask::Query { file: 1, query: Query::WeakRead(Txn::get("a"), None) })),
         (1, encode(&Reply::Blocks(vec![decided.clone()]))),
-        (1, encode(&Reply::NewerFile(state.file().clone()))),
+        (1, encode(&Reply::NewerFile(amended.amendments().clone()))),
         (2, actions),
+        (9, administration),
+        (8, replacement.to_text().into_bytes()),
         (3, receipt.outcomes.to_vec()),
         (4, encode(&decided)),
         (4, encode(&(height, Input::Proposal { proposal, is_valid: true }))),

@@ -1,7 +1,9 @@
 //! A simulated ledger client and its workload.
 
 use quorate_ledger::caller::{Call, LedgerSession, Strength, Task};
-use quorate_ledger::format::{Action, Receipt, Rights, Seat, SecretKey, WatchQuery};
+use quorate_ledger::format::{
+    Action, AdminAction, Hash, Motion, Receipt, Rights, SecretKey, SignedMotion, WatchQuery,
+};
 use quorate_protocol::command::{
     Compare, Get, Operation, Range, Relation, Target, Txn, WatchPosition,
 };
@@ -9,12 +11,12 @@ use quorate_protocol::ids::Revision;
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
 
-use super::plan::{Plan, member};
+use super::plan::{Plan, Scenario};
 use crate::rng::RngExt;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
-    /// First authorizes the writers. Then writes, changes their permissions, and replaces a machine.
+    /// First authorizes the writers. Then changes their permissions, and replaces machines.
     Administrator,
     Writer,
     /// A read-only client without a signing key.
@@ -35,8 +37,10 @@ pub(super) struct Caller {
     /// The number of calls that the client has left to make, or `None` while faults are still being injected.
     pub(super) calls_left: Option<u32>,
     pub(super) last_receipt: Option<Receipt>,
-    pub(super) has_allowed: bool,
-    has_replaced: bool,
+    /// The number of writers that an administrator has authorized.
+    pub(super) allowed: usize,
+    /// The last motion, if an administrator has just asked for it.
+    pub(super) last_motion: Option<Hash>,
 }
 
 #[derive(Debug)]
@@ -63,8 +67,8 @@ impl Caller {
             watched: WatchPosition { revision: Revision(1), changes: 0 },
             calls_left: None,
             last_receipt: None,
-            has_allowed: false,
-            has_replaced: false,
+            allowed: 0,
+            last_motion: None,
         }
     }
 
@@ -75,28 +79,20 @@ impl Caller {
         let submit = |txn| Task::Submit(vec![Action::Txn(txn)], strength);
         let all = || Range::prefix(&"k".into());
         match (self.role, rng.below(100)) {
-            _ if plan.forks => Task::Submit(vec![Action::Txn(put)], Strength::Strong),
-            (Role::Administrator, _) if !self.has_allowed => Task::Submit(
-                (0..plan.writers.len()).map(|at| allow(plan, at, u64::MAX)).collect(),
-                Strength::Strong,
-            ),
-            (Role::Administrator, ..25) if plan.replaces && !self.has_replaced => {
-                self.has_replaced = true;
-                let seat = Seat(rng.between(1, plan.file.machines() as u64) as u8);
-                let (spare, _) = plan.machines.last().expect("there is a spare");
-                let replacement = plan.file.replacement(seat, member(spare), &plan.administrator);
-                Task::Submit(vec![Action::Replace(replacement)], strength)
+            (Role::Administrator, _) if let Some(after) = self.last_motion.take() => {
+                let strength = if self.has_duties(plan) { Strength::Strong } else { strength };
+                Task::Submit(vec![Action::Administer(self.next_motion(rng, plan, after))], strength)
             }
-            (Role::Administrator, 25..35) => {
-                let at = rng.below(plan.writers.len() as u64) as usize;
-                let mut actions = vec![allow(plan, at, rng.one_of(&[4_000, u64::MAX, u64::MAX]))];
-                actions.extend(rng.percent(20).then(|| Action::Revoke(plan.writers[at].public())));
-                Task::Submit(actions, strength)
+            (Role::Administrator, chance) if chance < 30 || self.has_duties(plan) => {
+                Task::Permissions(Strength::Strong)
+            }
+            (Role::Writer, _) if plan.scenario == Scenario::Fork => {
+                Task::Submit(vec![Action::Txn(put)], Strength::Strong)
             }
             (Role::Writer, ..2) => submit(Txn::put("forbidden", "value")),
-            (Role::Writer | Role::Administrator, ..40) => submit(put),
-            (Role::Writer | Role::Administrator, 40..50) => submit(Txn::delete(key.as_str())),
-            (Role::Writer | Role::Administrator, 50..58) => {
+            (Role::Writer, ..40) => submit(put),
+            (Role::Writer, 40..50) => submit(Txn::delete(key.as_str())),
+            (Role::Writer, 50..58) => {
                 let range = Range::Key(key.into());
                 let target = Target::Modified(self.seen);
                 submit(Txn {
@@ -115,11 +111,43 @@ impl Caller {
             }),
         }
     }
+
+    /// Whether an administrator has not yet authorized all writers, or must replace machines before their keys leak.
+    pub(super) fn has_duties(&self, plan: &Plan) -> bool {
+        let must_replace = plan.scenario == Scenario::Leak && self.next_replacement(plan).is_some();
+        self.allowed < plan.writers.len() || must_replace
+    }
+
+    fn next_replacement(&self, plan: &Plan) -> Option<AdminAction> {
+        let file = self.session.file();
+        let (seat, member) = plan.replacements.get(file.number() as usize - 1)?.clone();
+        Some(AdminAction::Replace { seat, member })
+    }
+
+    fn next_motion(&self, rng: &mut SeededRng, plan: &Plan, after: Hash) -> SignedMotion {
+        let file = self.session.file();
+        let at = rng.below(plan.writers.len() as u64) as usize;
+        let has_duties = self.has_duties(plan);
+        let action = match (rng.below(100), self.next_replacement(plan)) {
+            _ if self.allowed < plan.writers.len() => allow(plan, self.allowed, u64::MAX),
+            (chance, Some(replacement)) if chance < 50 || has_duties => replacement,
+            _ if plan.scenario == Scenario::Fork => AdminAction::Cancel,
+            (..80, _) => allow(plan, at, rng.one_of(&[4_000, u64::MAX, u64::MAX])),
+            (80..90, _) => AdminAction::Revoke(plan.writers[at].public()),
+            _ => AdminAction::Cancel,
+        };
+        // Some motions lack an approval.
+        let lacking = usize::from(!has_duties && rng.percent(10));
+        let approvals = usize::from(file.administrators().threshold) - lacking;
+        let unsigned = SignedMotion::new(Motion { file: file.digest(), after, action });
+        let approvers = plan.administrators.iter().take(approvals);
+        approvers.fold(unsigned, |motion, key| motion.approved_by(file.id(), key))
+    }
 }
 
-fn allow(plan: &Plan, at: usize, quota_bytes: u64) -> Action {
+fn allow(plan: &Plan, at: usize, quota_bytes: u64) -> AdminAction {
     let name = format!("writer{at}").parse().expect("a name");
-    Action::Allow(
+    AdminAction::Allow(
         plan.writers[at].public(),
         Rights { name, prefixes: vec!["k".into()], quota_bytes },
     )

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_ledger::caller::{CallResult, Strength, Task};
 use quorate_ledger::core::{Effect, Input};
 use quorate_ledger::format::{
-    Action, Decided, Failure, Found, Gossip, Hash, Height, LedgerFile, Message, Outcome, PublicKey,
-    Receipt, Request, Statement, Vote, VoteKind,
+    Action, AdminAction, Decided, Failure, Found, Gossip, Hash, Height, LastMotion, LedgerFile,
+    Message, Outcome, PublicKey, Receipt, Request, SignedMotion, Statement, Vote, VoteKind,
 };
 use quorate_protocol::command::Txn;
 use quorate_protocol::ids::Revision;
@@ -24,11 +24,15 @@ type Said = (PublicKey, Option<VoteKind>, Option<Hash>);
 #[derive(Debug)]
 pub(super) struct Checks {
     pub(super) violation: Option<Violation>,
-    /// Whether to check. Checks are disabled in a run that is expected to fork.
-    is_on: bool,
+    /// Whether to check. Checks are disabled once more than `f` machines are faulty.
+    pub(super) is_on: bool,
     honest: BTreeSet<PublicKey>,
     /// The ledger's file as of the last block.
     pub(super) file: LedgerFile,
+    /// The block with that file's last amendment.
+    pub(super) amended_at: usize,
+    /// The motions that have taken their place in the chain, in order.
+    motions: Vec<LastMotion>,
     pub(super) blocks: Vec<Decided>,
     model: Model,
     /// Maps the hash of each signed request to the client call that it belongs to.
@@ -52,12 +56,14 @@ impl Checks {
             is_on,
             honest,
             file: file.clone(),
+            amended_at: 0,
+            motions: vec![LastMotion { id: *file.id(), request: *file.id() }],
             blocks: Vec::new(),
             model: Model::new(),
             signed: BTreeMap::new(),
             applied: BTreeMap::new(),
             refused: BTreeSet::new(),
-            writers: BTreeSet::from([*file.administrator()]),
+            writers: BTreeSet::new(),
             said: BTreeMap::new(),
             strong_revision: Revision(0),
         }
@@ -81,7 +87,7 @@ impl Checks {
     pub(super) fn note_refused(&mut self, call: u128) {
         self.refused.insert(call);
         let is_applied = self.applied.contains_key(&call);
-        self.unless(!is_applied, "refusals", || {
+        self.unless(!is_applied || !self.is_on, "refusals", || {
             format!("call {call:x} was refused, and is in a block")
         });
     }
@@ -210,12 +216,28 @@ impl Checks {
                     return Some(self.model.apply(&txn));
                 }
                 Action::Txn(_) => {}
-                Action::Allow(key, _) => drop(self.writers.insert(key)),
-                Action::Revoke(key) => drop(self.writers.remove(&key)),
-                Action::Replace(replacement) => self.file = self.file.with(replacement).ok()?,
+                Action::Administer(signed) => self.administer(*request.id(), signed),
             }
         }
         None
+    }
+
+    fn administer(&mut self, request: Hash, signed: SignedMotion) {
+        let is_approved = signed.approvals.len() >= self.file.administrators().threshold.into();
+        let is_next = self.motions.last().is_some_and(|it| it.request == signed.motion.after);
+        if !is_approved || !is_next || signed.motion.file != self.file.digest() {
+            return;
+        }
+        self.motions.push(LastMotion { id: signed.motion.id(), request });
+        match signed.motion.action {
+            AdminAction::Allow(key, _) => drop(self.writers.insert(key)),
+            AdminAction::Revoke(key) => drop(self.writers.remove(&key)),
+            AdminAction::Cancel => {}
+            _ => {
+                self.file = self.file.clone().with(signed).expect("the workload's are valid");
+                self.amended_at = self.blocks.len();
+            }
+        }
     }
 
     /// Checks a call that succeeded. `floors` holds the minimum revision of a strong response, and the minimum revision
@@ -246,6 +268,9 @@ impl Checks {
             (Task::Watch(watch), CallResult::Found(Found::Compacted(oldest), _)) => {
                 (None, *oldest > watch.after.revision)
             }
+            (Task::Permissions(_), CallResult::Found(Found::Permissions(found), _)) => {
+                (None, self.motions.contains(&found.last_motion))
+            }
             _ => (None, false),
         };
         self.unless(is_true, "answers", || format!("{task:?} has got {done:?}"));
@@ -267,8 +292,15 @@ impl Checks {
             Receipt::verify(&receipt.to_text()).is_ok_and(|it| it.signers(&self.file).is_ok());
         self.unless(is_sound, "receipts", || format!("it does not verify: {receipt:?}"));
         let Some((height, expected)) = self.applied.get(&call) else { return (None, false) };
+        let has_place = receipt
+            .request
+            .motion()
+            .map(|it| self.motions.iter().any(|last| last.id == it.motion.id()));
         let seen = match receipt.decode_outcomes().pop() {
             Some(Outcome::Txn(result)) => Some(Seen::of(&result)),
+            // An equal motion may have taken its place in another request.
+            Some(Outcome::Failed(Failure::Superseded | Failure::NotApproved)) => None,
+            _ if has_place == Some(false) => return (None, false),
             Some(Outcome::Done | Outcome::Failed(Failure::Denied(_) | Failure::NoWriter)) => None,
             _ => return (None, false),
         };

@@ -2,12 +2,15 @@
 
 use quorate_ledger::format::VoteKind;
 
+use super::check::Checks;
+use super::host::Host;
 use super::plan::Conduct;
 use super::world::{Weather, World};
 use crate::rng::RngExt;
 
 impl World {
     pub(super) fn cause_fault(&mut self) {
+        self.mistreat_disks();
         let host = self.rng.below(self.hosts.len() as u64) as usize;
         let name = match self.rng.below(100) {
             ..10 => {
@@ -48,10 +51,36 @@ impl World {
                 self.weather.torn_permille = 30;
                 return;
             }
+            76..80 => {
+                self.crash(host, 100, 500);
+                self.hosts[host].damage_votes(self.rng.below(100));
+                "damaged votes"
+            }
+            80..83 => return drop(self.audit(&[])),
             _ => return self.heal(),
         };
         self.trace.log(|| format!("{} fault: {name}; {:?}", self.scheduler.now(), self.weather));
         self.figures.fault(name);
+    }
+
+    /// Copies and restores the disks of the machines that are rolled back, and gives stopped machines the newest file.
+    fn mistreat_disks(&mut self) {
+        let Checks { file, amended_at, .. } = &self.checks;
+        let has_file = |host: &&Host| {
+            let is_member = file.seat_of(&host.key.public()).is_some();
+            is_member && host.conduct == Conduct::Honest && host.disk.blocks.len() >= *amended_at
+        };
+        // A machine with the newest file catches up only from `f + 1` machines that have it.
+        let is_spread = self.hosts.iter().filter(has_file).count() >= file.weak_quorum();
+        let newest = is_spread.then(|| file.clone());
+        for at in 0..self.hosts.len() {
+            match (self.hosts[at].conduct, self.rng.below(4), &newest) {
+                (Conduct::RollsBack, 0, _) => self.hosts[at].copy_disk(),
+                (Conduct::RollsBack, 1, _) => self.roll_back(at),
+                (_, 2, Some(file)) => self.hosts[at].file = file.clone(),
+                _ => {}
+            }
+        }
     }
 
     /// Partitions the network into two sides. The two machines of a twin pair end up on opposite sides.
@@ -72,7 +101,7 @@ impl World {
             let hosts = self.hosts.iter_mut().filter(|host| host.conduct == conduct);
             hosts.zip([0, 1].into_iter().cycle()).for_each(|(host, side)| host.side = side);
         }
-        self.callers[1].side = 1;
+        self.callers[2].side = 1;
     }
 
     pub(super) fn heal(&mut self) {

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use quorate_ledger::audit::{Audit, Claim};
-use quorate_ledger::format::{Decided, use_toy_signatures};
+use quorate_ledger::audit::Audit;
+use quorate_ledger::format::{Claim, Decided, Height, use_toy_signatures};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::Millis;
 
-use super::plan::{Conduct, Plan};
+use super::disasters::AWAY;
+use super::host::Host;
+use super::plan::{Conduct, Plan, Scenario};
 use super::world::World;
 use crate::rng::RngExt;
 use crate::world::Outcome;
@@ -18,6 +20,7 @@ const REAL_SIGNATURES_EVERY: u64 = 100;
 /// After the network heals, all requests must get a response within this time. It is long because the protocol's
 /// timeouts have grown during the faults.
 const CALM_MS_MAX: u64 = 90_000;
+const WAIT_FOR_VOTERS_MS: u64 = 5_000;
 const STEP_MS: u64 = 250;
 
 pub(crate) fn run(seed: u64, is_traced: bool) -> Outcome {
@@ -27,17 +30,19 @@ pub(crate) fn run(seed: u64, is_traced: bool) -> Outcome {
     world.trace.log(|| format!("{:?}", world.plan));
     for (_, conduct) in &world.plan.machines {
         match conduct {
-            Conduct::Honest => {}
+            Conduct::Honest | Conduct::RollsBack => {}
             Conduct::Twins => world.figures.fault("twins"),
             Conduct::Lies(lie) => world.figures.fault(lie.name()),
         }
     }
-    if world.plan.forks {
-        fork(&mut world);
-    } else {
-        storm(&mut world);
-        calm(&mut world);
-        audit(&mut world);
+    match world.plan.scenario {
+        Scenario::Fork => fork(&mut world),
+        scenario => {
+            storm(&mut world);
+            if calm(&mut world, 3) == Calm::Reached {
+                finish(&mut world, scenario);
+            }
+        }
     }
     use_toy_signatures(false);
     world.figures.entries = world.checks.blocks.len() as u64;
@@ -47,7 +52,11 @@ pub(crate) fn run(seed: u64, is_traced: bool) -> Outcome {
 
 fn storm(world: &mut World) {
     let mut left = world.plan.faults_ms;
+    let copy_at = world.rng.below(left);
     while left > 0 {
+        if world.plan.scenario == Scenario::Rollback && left > copy_at {
+            world.hosts.iter_mut().for_each(Host::copy_disk);
+        }
         let pause = world.rng.between(20, 600).min(left);
         world.run_for(Millis(pause));
         world.cause_fault();
@@ -55,37 +64,89 @@ fn storm(world: &mut World) {
     }
 }
 
+#[derive(PartialEq, Eq)]
+enum Calm {
+    Reached,
+    /// The run has failed, or more than `f` machines are faulty or have lost their votes for the current block.
+    Stuck,
+}
+
 /// Heals the network, and checks that every honest request gets a response and that all honest machines end with the
 /// same blocks.
-fn calm(world: &mut World) {
-    world.heal();
-    for host in world.hosts.iter_mut().filter(|it| it.conduct != Conduct::Honest) {
-        host.side = if world.plan.liars_leave { u8::MAX } else { 0 };
+fn calm(world: &mut World, calls: u32) -> Calm {
+    if calls > 0 {
+        world.heal();
+        for host in world.hosts.iter_mut().filter(|it| it.conduct != Conduct::Honest) {
+            host.side = if world.plan.liars_leave { AWAY } else { 0 };
+        }
     }
-    world.callers.iter_mut().for_each(|caller| caller.calls_left = Some(3));
+    world.callers.iter_mut().for_each(|caller| caller.calls_left = Some(calls));
+    world.wake_callers();
     let is_done = |world: &World| {
-        let mut honest = world.hosts.iter().filter(|it| it.conduct == Conduct::Honest);
+        let mut honest =
+            world.hosts.iter().filter(|it| it.conduct == Conduct::Honest && it.side == 0);
         world.callers.iter().all(|it| it.calls_left == Some(0) && it.pending.is_none())
-            && honest.all(|it| it.blocks.len() == world.checks.blocks.len())
+            && honest.all(|it| it.disk.blocks.len() == world.checks.blocks.len())
     };
-    for _ in 0..CALM_MS_MAX / STEP_MS {
-        if is_done(world) || world.checks.violation.is_some() {
-            return;
+    for step in 0..CALM_MS_MAX / STEP_MS {
+        if world.checks.violation.is_some() {
+            return Calm::Stuck;
+        } else if is_done(world) {
+            return Calm::Reached;
+        } else if step * STEP_MS > WAIT_FOR_VOTERS_MS && has_too_few_voters(world) {
+            world.figures.count("waits rather than vote twice");
+            return Calm::Stuck;
         }
         world.run_for(Millis(STEP_MS));
     }
-    let heights: Vec<_> = world.hosts.iter().map(|host| host.blocks.len()).collect();
+    let heights: Vec<_> = world.hosts.iter().map(|host| host.disk.blocks.len()).collect();
     let waiting: Vec<_> =
         world.callers.iter().filter_map(|it| Some(&it.pending.as_ref()?.task)).collect();
     world.checks.unless(false, "liveness", || {
         format!("the heights are {heights:?}; unanswered: {waiting:?}")
     });
+    Calm::Stuck
+}
+
+/// Whether the honest machines cannot decide the next block alone, because some of them have lost their votes for it.
+fn has_too_few_voters(world: &World) -> bool {
+    let file = &world.checks.file;
+    let next = Height(world.checks.blocks.len() as u64 + 1);
+    let is_member = |host: &&Host| file.seat_of(&host.key.public()).is_some();
+    let honest = world.hosts.iter().filter(is_member).filter(|it| it.conduct == Conduct::Honest);
+    honest.filter(|host| !host.has_lost_votes_for(next)).count() < file.strong_quorum()
+}
+
+fn finish(world: &mut World, scenario: Scenario) {
+    match scenario {
+        Scenario::Rollback => return world.roll_back_most(),
+        Scenario::Leak => {
+            while world.callers[0].has_duties(&world.plan) {
+                if calm(world, 2) == Calm::Stuck {
+                    return;
+                }
+            }
+            world.leak_retired_keys();
+            // The audit must start at block 0.
+            world.audited = None;
+            if calm(world, 0) == Calm::Stuck {
+                return;
+            }
+        }
+        Scenario::Ordinary | Scenario::Fork => {}
+    }
+    let receipts = Vec::from_iter(world.callers.iter().filter_map(|it| it.last_receipt.clone()));
+    let is_confirmed = world.audit(&receipts).is_some();
+    world.checks.unless(is_confirmed, "audit", || "too few machines confirm it".to_owned());
+    if world.checks.file.number() > 1 {
+        world.figures.count("replacement");
+    }
 }
 
 /// Audits blocks against the last receipt of each client.
 fn audit_of(world: &World, blocks: &[Decided]) -> Result<Audit, String> {
     let mut audit = Audit::new(&world.plan.file, world.plan.limits);
-    let receipts = world.callers.iter().filter_map(|caller| caller.last_receipt.as_ref());
+    let receipts = world.callers[1..].iter().filter_map(|caller| caller.last_receipt.as_ref());
     receipts.flat_map(Claim::of).for_each(|claim| audit.compare(claim));
     for decided in blocks {
         audit.take(decided).map_err(|validation_error| {
@@ -95,30 +156,25 @@ fn audit_of(world: &World, blocks: &[Decided]) -> Result<Audit, String> {
     Ok(audit)
 }
 
-fn audit(world: &mut World) {
-    let audit = audit_of(world, &world.checks.blocks);
-    let is_clean =
-        audit.as_ref().is_ok_and(|it| it.contradicted().len() == 0 && it.open().count() == 0);
-    world.checks.unless(is_clean, "audit", || format!("{:?}", audit.map(|it| it.liars())));
-    if world.checks.file.number() > 1 {
-        world.figures.count("replacement");
-    }
-}
-
 /// Checks that, with `f + 1` liars, both sides of a partition issue strong receipts, and that the audit identifies
 /// exactly the liars.
 fn fork(world: &mut World) {
     // Keep the second twin of each pair unreachable until the split, because an earlier fork could leave one side too
     // small.
     let twins = world.hosts.iter_mut().filter(|host| host.conduct == Conduct::Twins);
-    twins.skip(1).step_by(2).for_each(|host| host.side = u8::MAX);
+    twins.skip(1).step_by(2).for_each(|host| host.side = AWAY);
+    while world.callers[0].has_duties(&world.plan) && world.scheduler.now().0 < CALM_MS_MAX * 1_000
+    {
+        world.run_for(Millis(STEP_MS));
+    }
+    world.callers[0].calls_left = Some(0);
     world.run_for(Millis(world.plan.faults_ms / 10));
     world.split_evenly();
     // Skip the blocks that were in progress at the split, because they can still be the same on both sides.
-    let common = world.hosts.iter().map(|host| host.blocks.len() as u64).max().unwrap_or(0) + 2;
+    let common =
+        world.hosts.iter().map(|host| host.disk.blocks.len() as u64).max().unwrap_or(0) + 2;
     let has_forked = |world: &World| {
-        world
-            .callers
+        world.callers[1..]
             .iter()
             .all(|it| it.last_receipt.as_ref().is_some_and(|it| it.height.0 > common))
     };
@@ -127,10 +183,11 @@ fn fork(world: &mut World) {
             world.run_for(Millis(STEP_MS));
         }
     }
-    let size = |at: &usize| world.callers[*at].last_receipt.as_ref().map(|it| it.head.size);
+    let size = |at: &usize| world.callers[*at + 1].last_receipt.as_ref().map(|it| it.head.size);
     let longer = [0, 1].into_iter().max_by_key(size).expect("there are two") as u8;
     let hosts = world.hosts.iter().filter(|host| host.side == longer);
-    let blocks = &hosts.max_by_key(|host| host.blocks.len()).expect("each side has hosts").blocks;
+    let blocks =
+        &hosts.max_by_key(|host| host.disk.blocks.len()).expect("each side has hosts").disk.blocks;
     let named = audit_of(world, blocks).map(|audit| BTreeSet::from_iter(audit.liars()));
     let twins = world.hosts.iter().filter(|host| host.conduct == Conduct::Twins);
     let twins: BTreeSet<_> = twins.map(|host| host.key.public()).collect();

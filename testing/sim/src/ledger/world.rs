@@ -1,8 +1,12 @@
 //! The events of a run, and the shells around machines and clients.
 
+use std::collections::BTreeSet;
+
 use quorate_ledger::caller::{Call, CallError, CallResult, Task};
 use quorate_ledger::core::{CallId, Effect, Event, Machine};
-use quorate_ledger::format::{Ask, Found, Gossip, Message, PublicKey, Reply, Seat, VoteKind};
+use quorate_ledger::format::{
+    Ask, Found, Gossip, Message, Outcome, PublicKey, Reply, Seat, VoteKind,
+};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
@@ -10,7 +14,7 @@ use quorate_protocol::time::{Millis, Moment};
 use super::caller::{Caller, Pending, Role};
 use super::check::Checks;
 use super::host::{Asker, Host};
-use super::plan::{Conduct, Plan};
+use super::plan::{Conduct, Plan, Scenario};
 use crate::figures::Figures;
 use crate::network::{Chance, Delay, Network};
 use crate::rng::RngExt;
@@ -51,6 +55,11 @@ pub(super) struct World {
     pub(super) hosts: Vec<Host>,
     pub(super) callers: Vec<Caller>,
     pub(super) weather: Weather,
+    /// The machines whose key or disk an attacker or an operator has touched.
+    pub(super) touched: BTreeSet<PublicKey>,
+    /// The state of the last audit that succeeded.
+    pub(super) audited: Option<Vec<u8>>,
+    audit_reply: Option<Reply>,
     pub(super) checks: Checks,
     pub(super) figures: Figures,
     pub(super) trace: Trace,
@@ -61,19 +70,20 @@ impl World {
         let mut hosts = Vec::new();
         for (key, conduct) in &plan.machines {
             let copies = if *conduct == Conduct::Twins { 2 } else { 1 };
-            hosts.extend((0..copies).map(|_| Host::new(key, *conduct, rng.next_u64())));
+            hosts.extend((0..copies).map(|_| Host::new(key, *conduct, &plan.file, rng.next_u64())));
         }
-        let mut callers = vec![Caller::new(&plan, Role::Administrator, Some(&plan.administrator))];
-        if plan.forks {
-            callers.push(Caller::new(&plan, Role::Administrator, Some(&plan.administrator)));
-        } else {
-            callers
-                .extend(plan.writers.iter().map(|key| Caller::new(&plan, Role::Writer, Some(key))));
-            callers.push(Caller::new(&plan, Role::Reader, None));
-        }
-        let honest =
-            hosts.iter().filter(|it| it.conduct == Conduct::Honest).map(|it| it.key.public());
-        let checks = Checks::new(&plan.file, honest.collect(), !plan.forks);
+        let forks = plan.scenario == Scenario::Fork;
+        let mut callers =
+            vec![Caller::new(&plan, Role::Administrator, plan.administrators.first())];
+        let writers = plan.writers.iter().take(if forks { 2 } else { usize::MAX });
+        callers.extend(writers.map(|key| Caller::new(&plan, Role::Writer, Some(key))));
+        callers.extend((!forks).then(|| Caller::new(&plan, Role::Reader, None)));
+        let keys_of = |is_honest| {
+            let hosts = hosts.iter().filter(|it| (it.conduct == Conduct::Honest) == is_honest);
+            hosts.map(|it| it.key.public()).collect()
+        };
+        let checks = Checks::new(&plan.file, keys_of(true), !forks);
+        let touched = keys_of(false);
         let mut world = Self {
             plan,
             rng,
@@ -81,14 +91,36 @@ impl World {
             hosts,
             callers,
             weather: Weather::default(),
+            touched,
+            audited: None,
+            audit_reply: None,
             checks,
             figures: Figures { seeds: 1, ..Figures::default() },
             trace: Trace::new(is_traced),
         };
         (0..world.hosts.len())
             .for_each(|host| world.scheduler.schedule(Moment(0), Happening::Start(host)));
-        (0..world.callers.len()).for_each(|caller| world.wake_caller(caller, Moment(1_000)));
+        world.wake_callers();
         world
+    }
+
+    pub(super) fn wake_callers(&mut self) {
+        let soon = self.scheduler.now() + Millis(1);
+        (0..self.callers.len()).for_each(|caller| self.wake_caller(caller, soon));
+    }
+
+    /// Calls a machine for the audit, without any delay.
+    pub(super) fn ask_now(&mut self, key: &PublicKey, ask: Ask) -> Option<Reply> {
+        let to = *self.hosts_of(key, 0).first()?;
+        self.audit_reply = None;
+        self.happen(Happening::Ask { to, asker: Asker::Audit, ask });
+        self.step(to, None);
+        let mut reply = self.audit_reply.take()?;
+        // A forger claims the longest chain, so that the audit asks it first.
+        if let (Reply::Status(status), Some(_)) = (&mut reply, &self.hosts[to].forged) {
+            status.height = status.height.plus(5);
+        }
+        Some(reply)
     }
 
     /// Runs for the given time, or until a violation occurs.
@@ -131,17 +163,25 @@ impl World {
             }
             Happening::Ask { to, asker, ask } => {
                 let call = CallId(self.scheduler.next_serial());
-                let most = self.rng.between(1, 20) as usize;
+                let most = match asker {
+                    Asker::Audit => usize::MAX,
+                    _ => self.rng.between(1, 20) as usize,
+                };
                 let host = &mut self.hosts[to];
                 host.calls.insert(call, asker);
-                let event = match ask {
-                    Ask::Blocks(height) => {
-                        let blocks = host.blocks.iter().skip(height.0 as usize - 1).take(most);
-                        Event::Loaded { call, blocks: blocks.cloned().collect() }
+                let event = match ask.blocks_needed() {
+                    Some((first, count_max)) => {
+                        let forged = host.forged.as_ref().filter(|_| matches!(ask, Ask::Blocks(_)));
+                        let blocks = forged.unwrap_or(&host.disk.blocks).iter();
+                        let blocks = blocks.skip(first.0 as usize - 1).take(most.min(count_max));
+                        Event::Loaded { call, ask, blocks: blocks.cloned().collect() }
                     }
-                    ask => Event::Ask { call, ask },
+                    None => Event::Ask { call, ask },
                 };
                 self.step(to, Some(event));
+            }
+            Happening::Reply { asker: Asker::Audit, .. } => {
+                unreachable!("it gets its reply at once")
             }
             Happening::Reply { asker: Asker::Host { host, fetch }, from, reply } => {
                 if self.hosts[host].fetches.remove(&fetch).is_some() {
@@ -200,6 +240,7 @@ impl World {
         let side = match asker {
             Asker::Caller { caller, .. } => self.callers[caller].side,
             Asker::Host { host, .. } => self.hosts[host].side,
+            Asker::Audit => return self.audit_reply = reply.ok(),
         };
         let from = self.hosts[host].key.public();
         self.transmit((self.hosts[host].side, side), Happening::Reply { asker, from, reply });
@@ -228,7 +269,7 @@ impl World {
         let is_torn = self.rng.permille(self.weather.torn_permille);
         if !host.write(&effects, if is_torn { self.rng.below(4) as usize } else { usize::MAX }) {
             let key = host.key.public();
-            let kept = host.blocks.len() as u64;
+            let kept = host.disk.blocks.len() as u64;
             let durable = effects
                 .iter()
                 .filter(|it| matches!(it, Effect::Keep(it) if it.block.height.0 <= kept));
@@ -281,11 +322,12 @@ impl World {
                     )
                 });
                 if self.rng.percent(3) {
-                    self.hosts[at].checkpoint = self.hosts[at].machine.as_mut().map(Machine::save);
+                    self.hosts[at].disk.checkpoint =
+                        self.hosts[at].machine.as_mut().map(Machine::save);
                 }
             }
             Effect::Accuse(_) => self.figures.count("evidence"),
-            Effect::Log(..) | Effect::Sync | Effect::Diverged => {}
+            Effect::Log(..) | Effect::Sync(_) | Effect::Diverged => {}
         }
     }
 
@@ -362,7 +404,9 @@ impl World {
                 |host: &&Host| caller.session.file().seat_ever_of(&host.key.public()) == Some(seat);
             let lies =
                 self.hosts.iter().filter(has_seat).any(|host| host.conduct != Conduct::Honest);
-            self.checks.unless(lies, "evidence", || format!("a client suspects the honest {seat}"));
+            self.checks.unless(lies || !self.checks.is_on, "evidence", || {
+                format!("a client suspects the honest {seat}")
+            });
             self.figures.count("false answer noticed");
         }
         match ended {
@@ -376,8 +420,11 @@ impl World {
                         } else {
                             "receipt"
                         });
+                        caller.allowed += usize::from(receipt.decode_outcomes() == [Outcome::Done]);
                         caller.last_receipt = Some(receipt);
-                        caller.has_allowed = true;
+                    }
+                    CallResult::Found(Found::Permissions(found), _) => {
+                        caller.last_motion = Some(found.last_motion.request);
                     }
                     CallResult::Found(Found::Changes(_, up_to), _) => caller.watched = up_to,
                     CallResult::Found(Found::Compacted(oldest), _) => {
@@ -396,7 +443,7 @@ impl World {
             Err(error) => {
                 self.figures.count("refused");
                 self.checks.unless(
-                    error != CallError::Invalid || self.plan.forks,
+                    error != CallError::Invalid || !self.checks.is_on,
                     "answers",
                     || format!("{task:?} is invalid"),
                 );

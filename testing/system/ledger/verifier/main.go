@@ -25,10 +25,16 @@ import (
 type member struct{ Key string }
 
 type ledger struct {
-	Founders     []member
-	Replacements []struct {
-		Seat   int
-		Member member
+	Founding   struct{ Machines []member }
+	Amendments []struct {
+		Motion struct {
+			Action struct {
+				Replace *struct {
+					Seat   int
+					Member member
+				}
+			}
+		}
 	}
 }
 
@@ -42,11 +48,13 @@ func must[T any](value T, err error) T {
 func verifiers(path string) []note.Verifier {
 	var file ledger
 	must(0, json.Unmarshal(must(os.ReadFile(path)), &file))
-	for _, replacement := range file.Replacements {
-		file.Founders[replacement.Seat-1] = replacement.Member
+	for _, amendment := range file.Amendments {
+		if replace := amendment.Motion.Action.Replace; replace != nil {
+			file.Founding.Machines[replace.Seat-1] = replace.Member
+		}
 	}
 	var all []note.Verifier
-	for at, machine := range file.Founders {
+	for at, machine := range file.Founding.Machines {
 		key := must(note.NewEd25519VerifierKey(fmt.Sprintf("n%d", at+1), must(hex.DecodeString(machine.Key))))
 		all = append(all, must(note.NewVerifier(key)))
 	}

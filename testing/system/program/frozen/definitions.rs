@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::path::PathBuf;
 
 use quorate_protocol::since::PROTOCOL_VERSION;
 
@@ -82,7 +83,10 @@ fn what_is_sent_or_stored_is_defined_as_when_the_protocol_got_its_version() {
     let mut found = BTreeSet::new();
     for name in FOLDERS {
         let files = sources(&root().join(name));
-        for file in files.iter().filter(|it| !it.iter().any(|part| part == "tests")) {
+        // The ledger is experimental, and its formats have test vectors of their own.
+        let is_frozen =
+            |file: &&PathBuf| !file.iter().any(|part| part == "tests" || part == "ledger");
+        for file in files.iter().filter(is_frozen) {
             let text = fs::read_to_string(file).unwrap();
             found.extend(definitions(&text).iter().map(|it| format!("{it}\n")));
         }

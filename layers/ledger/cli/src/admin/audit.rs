@@ -1,22 +1,22 @@
 //! `ledger audit`.
 
 use std::collections::BTreeSet;
-use std::io;
-use std::path::Path;
 
-use quorate_ledger::audit::Audit;
-use quorate_ledger::client::{AuditReport, Finding};
-use quorate_ledger::format::{Hash, Height};
+use quorate_ledger::audit::{AuditPlan, AuditReport, Finding, Progress};
+use quorate_ledger::state::Limits;
 use quorate_ledger::{LedgerFile, PublicKey};
 use quorate_protocol::units::counted;
 use serde::Serialize;
 
-use super::verify;
+use super::audit_files::AuditFiles;
+use super::{log, verify};
 use crate::args::LedgerAudit;
 use crate::connect::{FoundLedger, failure};
-use crate::files::NewFile;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{CommandOutput, progress, progress_bar};
+
+/// The number of blocks between two updates of the progress bar.
+const PROGRESS_BLOCKS: u64 = 256;
 
 #[derive(Serialize)]
 struct AuditJson<'a> {
@@ -32,26 +32,35 @@ struct AuditJson<'a> {
 pub(super) async fn audit(args: &LedgerAudit) -> Result<CommandOutput, Failure> {
     let found = FoundLedger::require(&args.options.which)?;
     let ledger = found.connect()?;
-    let path = args.audit_state.clone().unwrap_or_else(|| found.path.with_added_extension("audit"));
-    let earlier = read_state(&path, &found.file)?;
-    let next = NewFile::public(&path);
-    let next = next.map_err(|it| {
-        it.hint("use --audit-state to choose the file in which the audit saves its progress")
-    })?;
     let receipts =
         args.receipt.iter().map(|it| Ok(verify::read(it, &found.file).map_err(Failure::usage)?.0));
     let receipts = receipts.collect::<Result<Vec<_>, Failure>>()?;
-    let show = |done: Height, all: Height| {
-        progress_bar(done.0, all.0.max(done.0), "blocks");
+    let files = AuditFiles::of(&found, args.state.audit_state.as_deref());
+    let (mut writer, earlier) = files.begin(&found.file)?;
+    let starts_over = writer.has_lost_log;
+    let plan = AuditPlan { earlier, starts_over, receipts: &receipts, limits: Limits::REAL };
+    let record = |step| match step {
+        Progress::Begin(after) => writer.restart(after),
+        Progress::Block { height, of, entries } => {
+            entries.iter().for_each(|entry| writer.append(&log::line(entry)));
+            if height.0.is_multiple_of(PROGRESS_BLOCKS) {
+                progress_bar(height.0, of.0.max(height.0), "blocks");
+            }
+        }
     };
-    let report = ledger.audit(earlier, &receipts, args.options.timeout, show).await;
+    let report = ledger.audit(plan, args.options.timeout, record).await;
     progress("");
-    let report = report.map_err(|error| failure(quorate_ledger::Error::NotApplied(error)))?;
+    let report = report.map_err(failure)?;
     let is_broken = report.is_broken();
+    let is_doubted_only = report.findings.iter().all(|it| match it {
+        Finding::LacksReceipt(height) => {
+            !receipts.iter().any(|it| it.height == *height && it.stands_alone(&ledger.file()))
+        }
+        other => other.blamed().is_some(),
+    });
     let AuditReport { mut audit, from, findings } = report;
     if !is_broken {
-        let state = audit.save();
-        next.save([&Hash::of(&[&state]).0[..], &state].concat())?;
+        writer.save(&mut audit)?;
     }
     let state = audit.state();
     let file = ledger.file();
@@ -67,7 +76,7 @@ pub(super) async fn audit(args: &LedgerAudit) -> Result<CommandOutput, Failure> 
     }];
     let found: Vec<_> = findings.iter().map(|finding| describe(finding, &file)).collect();
     lines.extend(found.iter().cloned());
-    if !findings.iter().any(|it| matches!(it, Finding::LacksReceipt(_))) {
+    if !is_broken {
         lines.extend(
             args.receipt
                 .iter()
@@ -75,6 +84,12 @@ pub(super) async fn audit(args: &LedgerAudit) -> Result<CommandOutput, Failure> 
         );
     }
     let (code, verdict, words) = match (is_broken, findings.is_empty()) {
+        (true, _) if is_doubted_only => (
+            Code::Refused,
+            "broken",
+            "a receipt is not in the ledger; too few of the current machines have signed it, so it \
+             may have been forged with retired keys",
+        ),
         (true, _) => (
             Code::Refused,
             "broken",
@@ -107,32 +122,6 @@ pub(super) async fn audit(args: &LedgerAudit) -> Result<CommandOutput, Failure> 
     Ok(CommandOutput { code, ..CommandOutput::text(lines.join("\n"), json) })
 }
 
-/// Reads the saved audit state. Fails if the file is damaged. Silently starting over would discard the record of what
-/// the ledger has already signed.
-fn read_state(path: &Path, file: &LedgerFile) -> Result<Option<Audit>, Failure> {
-    let wrong = |why: &str| {
-        Failure::usage(format!(
-            "cannot use {}: {why}; delete it to start over, or choose another file with \
-             --audit-state",
-            path.display()
-        ))
-    };
-    let bytes = match std::fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        read => read.map_err(|error| wrong(&error.to_string()))?,
-    };
-    let whole =
-        bytes.split_first_chunk().filter(|(hash, state)| Hash(**hash) == Hash::of(&[state]));
-    let audit = whole
-        .and_then(|(_, state)| Audit::load(state))
-        .ok_or_else(|| wrong("it is damaged, or is not an audit state file"))?;
-    if audit.state().file().id() == file.id() {
-        Ok(Some(audit))
-    } else {
-        Err(wrong("it belongs to another ledger"))
-    }
-}
-
 fn describe(finding: &Finding, file: &LedgerFile) -> String {
     let name = |key: &PublicKey| match file.seat_ever_of(key) {
         Some(seat) if file.seat_of(key).is_none() => format!("the former {seat} ({key:.16})"),
@@ -140,8 +129,8 @@ fn describe(finding: &Finding, file: &LedgerFile) -> String {
         None => format!("{key:.16}"),
     };
     match finding {
-        Finding::FalseBlock(seat, height) => {
-            format!("{seat} sent a block {height} that was never decided")
+        Finding::FalseBlock(key, height) => {
+            format!("{} sent a block {height} that was never decided", name(key))
         }
         Finding::OtherHistory(key) => {
             format!("{} signed a history that contradicts these blocks", name(key))
@@ -154,7 +143,7 @@ fn describe(finding: &Finding, file: &LedgerFile) -> String {
             format!("proof against {}: it has {evidence}", name(&evidence.key))
         }
         Finding::LacksReceipt(height) => {
-            format!("these blocks contradict the receipt for block {height}")
+            format!("the ledger does not contain the receipt for block {height}")
         }
         Finding::BrokenBlock(height, validation_error) => {
             format!("block {height} was decided, but {validation_error}")
@@ -165,8 +154,8 @@ fn describe(finding: &Finding, file: &LedgerFile) -> String {
         ),
         Finding::RolledBack(height) => {
             format!(
-                "most machines are missing block {height}, although an earlier audit or a \
-                 receipt includes it; they were rolled back"
+                "the machines no longer have the block {height} that an earlier audit has verified; \
+                 they were rolled back"
             )
         }
     }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_ledger::client::{LedgerSurvey, SurveyedMachine};
 use quorate_ledger::format::{Evidence, Height, Status};
+use quorate_ledger::survey::{LedgerSurvey, SurveyedMachine};
 use quorate_ledger::{Ledger, PublicKey};
 use quorate_protocol::units::counted;
 use serde::Serialize;
@@ -27,6 +27,7 @@ pub(crate) async fn status(args: &LedgerStatus) -> Result<Code, Failure> {
 async fn show(ledger: &Ledger, timeout: Duration, format: Format) -> Result<(), Failure> {
     let given = ledger.file().number();
     let survey = ledger.survey(timeout).await;
+    survey.check_access().map_err(Failure::refused)?;
     let file = &survey.file;
     let height = survey.vouched().map(|(height, _)| height);
     let states: Vec<_> =
@@ -97,9 +98,9 @@ fn state(
         (.., Ok(status)) if status.has_seen_fork => {
             ("forked", "it reports that the other machines have a different history".to_owned())
         }
-        (.., Ok(status)) if status.hears == 0 && status.file.number() < survey.file.number() => {
-            let why = "if it does not catch up, restart it with the current ledger file: it may \
-                have outdated addresses of the other machines";
+        (.., Ok(status)) if status.amendments.file_number() < survey.file.number() => {
+            let why = "it has an old ledger file; if it does not catch up, restart it with the \
+                current one";
             ("behind", why.to_owned())
         }
         (.., Ok(status))

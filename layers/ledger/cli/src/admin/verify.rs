@@ -1,4 +1,4 @@
-//! `ledger verify`: checks a receipt, and says in words what it proves.
+//! `ledger verify` checks a receipt, and says in words what it proves. `ledger renew` has it signed again.
 
 use std::path::Path;
 
@@ -7,14 +7,18 @@ use quorate_client::Revision;
 use quorate_client::router::command::{
     Compare, Get, GetResult, Operation, OperationResult, Range, Relation, Target, Txn,
 };
+use quorate_ledger::client::Renewal;
 use quorate_ledger::format::{Action, Outcome, Seat};
 use quorate_ledger::{LedgerFile, PublicKey, Receipt};
 use quorate_protocol::units::counted;
 use serde::Serialize;
 use serde_json::Value as Json;
 
+use super::describe;
+use super::expectation::unproven;
 use crate::args::LedgerOptions;
-use crate::connect::FoundLedger;
+use crate::connect::{FoundLedger, failure};
+use crate::files::NewFile;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::CommandOutput;
 
@@ -33,7 +37,9 @@ pub(super) fn read(path: &Path, trusted: &LedgerFile) -> Result<(Receipt, Vec<Se
 }
 
 #[derive(Serialize)]
-struct ReceiptJson {
+struct ReceiptJson<'a> {
+    /// The keys of `--expect` whose values the receipt does not prove.
+    unmet: Vec<&'a str>,
     valid: bool,
     strong: bool,
     retired: Vec<String>,
@@ -46,7 +52,11 @@ struct ReceiptJson {
     facts: Vec<Json>,
 }
 
-pub(super) fn verify(path: &Path, options: &LedgerOptions) -> Result<CommandOutput, Failure> {
+pub(super) fn verify(
+    path: &Path,
+    expected: &[(String, String)],
+    options: &LedgerOptions,
+) -> Result<CommandOutput, Failure> {
     let found = FoundLedger::require(&options.which);
     let file = found
         .map_err(|it| {
@@ -57,7 +67,7 @@ pub(super) fn verify(path: &Path, options: &LedgerOptions) -> Result<CommandOutp
         })?
         .file;
     let (receipt, signers) = read(path, &file)?;
-    let is_strong = signers.len() >= file.strong_quorum();
+    let is_strong = signers.len() >= file.strong_quorum() && receipt.stands_alone(&file);
     let mut facts = Facts::default();
     let actions = receipt.request.decode_actions().unwrap_or_default();
     let outcomes = receipt.decode_outcomes();
@@ -67,12 +77,11 @@ pub(super) fn verify(path: &Path, options: &LedgerOptions) -> Result<CommandOutp
     let names = |seats: &[Seat]| seats.iter().map(Seat::to_string).collect::<Vec<_>>();
     let writer = receipt.request.writer;
     let retired = names(&receipt.retired(&file));
-    let role = if writer == *file.administrator() { " (the administrator)" } else { "" };
     let liars = file.liars_max();
     let stands_alone = receipt.stands_alone(&file);
     let mut text = format!(
         "{}: signed by {} of the {} machines of the ledger '{}', file version {} ({})\n\
-         block {} contains a request signed by the key {writer}{role}:\n\
+         block {} contains a request signed by the key {writer}:\n\
          {}",
         if stands_alone { "valid" } else { "doubtful" },
         names(&signers).join(", "),
@@ -91,8 +100,8 @@ pub(super) fn verify(path: &Path, options: &LedgerOptions) -> Result<CommandOutp
     }
     text += &match is_strong {
         _ if !stands_alone => {
-            "If retired keys have leaked, this receipt may be forged. Check it with `quorate \
-             ledger audit --receipt`."
+            "Too few of the current machines have signed. If the key of a replaced machine has leaked, \
+             this receipt may be forged. `quorate ledger renew` has the current machines confirm it."
                 .to_owned()
         }
         true => format!(
@@ -112,7 +121,20 @@ pub(super) fn verify(path: &Path, options: &LedgerOptions) -> Result<CommandOutp
              The receipt refers to a newer ledger file than yours, so only the machines in both \
              files count; run `quorate ledger update`.";
     }
+    let unmet = unproven(expected, &actions, &outcomes);
+    for key in &unmet {
+        text += &format!(
+            "\nThe receipt does NOT prove the expected value of {}.",
+            quoted(key.as_bytes())
+        );
+    }
+    let code = match stands_alone {
+        _ if !unmet.is_empty() => Code::Unmet,
+        true => Code::Done,
+        false => Code::Degraded,
+    };
     let json = ReceiptJson {
+        unmet,
         valid: stands_alone,
         strong: is_strong,
         retired,
@@ -124,8 +146,31 @@ pub(super) fn verify(path: &Path, options: &LedgerOptions) -> Result<CommandOutp
         signers: names(&signers),
         facts: facts.json,
     };
-    let code = if stands_alone { Code::Done } else { Code::Degraded };
     Ok(CommandOutput { code, ..CommandOutput::text(text, json) })
+}
+
+#[derive(Serialize)]
+struct RenewedJson {
+    block: u64,
+    signers: Vec<String>,
+}
+
+pub(super) async fn renew(path: &Path, options: &LedgerOptions) -> Result<CommandOutput, Failure> {
+    let found = FoundLedger::require(&options.which)?;
+    let (receipt, _) = read(path, &found.file)?;
+    let new = NewFile::public(path)?;
+    let renewal = found.connect()?.renew(&receipt, options.timeout).await.map_err(failure)?;
+    let Renewal::Renewed(renewed) = renewal else {
+        return Err(Failure::refused(format!(
+            "the ledger does not contain this receipt, so it is forged or the ledger was rewritten; \
+             keep it, and run `quorate ledger audit --receipt {}`",
+            path.display()
+        )));
+    };
+    new.save(renewed.to_text())?;
+    let signers: Vec<_> = renewed.signatures.iter().map(|(seat, _)| seat.to_string()).collect();
+    let note = format!("{} is now signed by {}", path.display(), signers.join(", "));
+    Ok(CommandOutput::done(note, RenewedJson { block: renewed.height.0, signers }))
 }
 
 /// The facts that a receipt proves about a request, one per line.
@@ -142,11 +187,9 @@ struct Facts {
 
 #[derive(Serialize)]
 #[serde(tag = "fact", rename_all = "snake_case")]
-enum Fact<'a> {
+enum Fact {
     Failed { why: String },
-    Allowed { writer: &'a PublicKey },
-    Revoked { writer: &'a PublicKey },
-    Replaced { machine: String },
+    Motion { action: String },
     Conditions { held: bool, conditions: Vec<String> },
     Deleted { revision: u64, range: String, count: u64 },
     ReadBetweenChanges { range: String },
@@ -175,7 +218,7 @@ impl Facts {
             (_, Outcome::Failed(why)) => {
                 self.add(
                     &format!(
-                        "the request was refused, and changed nothing: {}",
+                        "this action was refused, and changed nothing: {}",
                         why.to_string().escape_debug()
                     ),
                     Fact::Failed { why: why.to_string() },
@@ -187,19 +230,11 @@ impl Facts {
                 self.txn(txn, result.succeeded, &result.results);
             }
             (Action::Txn(_), Outcome::Done) => {}
-            (Action::Allow(key, _), _) => {
+            (Action::Administer(signed), _) => {
+                let action = describe::action(&signed.motion.action);
                 self.add(
-                    &format!("the request set the permissions of {key}"),
-                    Fact::Allowed { writer: key },
-                );
-            }
-            (Action::Revoke(key), _) => {
-                self.add(&format!("the request revoked {key}"), Fact::Revoked { writer: key });
-            }
-            (Action::Replace(it), _) => {
-                self.add(
-                    &format!("the request replaced {}", it.seat),
-                    Fact::Replaced { machine: it.seat.to_string() },
+                    &format!("the ledger applied the motion to {action}"),
+                    Fact::Motion { action },
                 );
             }
         }

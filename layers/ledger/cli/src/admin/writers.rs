@@ -1,40 +1,39 @@
 //! `ledger allow`, `revoke` and `writers`.
 
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::output::{CommandOutput, escaped, size, table};
 use quorate_client::Key;
-use quorate_ledger::format::{Action, PREFIXES_MAX, PublicKey, Rights, Writer};
+use quorate_ledger::format::{
+    self, AdminAction, PREFIX_BYTES_MAX, PREFIXES_MAX, PublicKey, Rights, Writer,
+};
+use quorate_ledger::{Options, Strength};
 use quorate_protocol::access::Name;
 use serde::Serialize;
 
-use super::administer;
-use crate::args::LedgerOptions;
+use super::describe;
+use super::motions::Administration;
+use crate::args::{LedgerOptions, MotionOptions};
 use crate::connect::{FoundLedger, failure};
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::{CommandOutput, escaped, size, table};
 
-const QUOTA_BYTES: u64 = 1 << 30;
+/// The default quota. It is well below the limit on the state, so that one writer cannot fill the state.
+const QUOTA_BYTES: u64 = 128 << 20;
 
 pub(super) async fn allow(
     key: PublicKey,
     prefixes: &[String],
     (name, quota): (Option<Name>, Option<u64>),
-    options: &LedgerOptions,
+    options: &MotionOptions,
 ) -> Result<CommandOutput, Failure> {
-    let ledger = FoundLedger::require(&options.which)?.connect()?;
-    let writers = ledger.writers(options.timeout).await.map_err(failure)?;
-    if key == *ledger.file().administrator() {
+    let administration = Administration::open(&options.ledger).await?;
+    let writers = &administration.permissions.writers;
+    if administration.file().is_administrator(&key) {
         return Err(Failure::refused(
-            "that is the administrator's key, which already has all permissions",
+            "that is an administrator's key, which cannot write; create another with `quorate \
+             ledger keygen`",
         ));
     }
-    if let Some((other, _)) =
-        writers.iter().find(|(its, it)| *its != key && Some(&it.rights.name) == name.as_ref())
-    {
-        return Err(Failure::refused(format!(
-            "the key {other:.16} already has that name; choose another name"
-        )));
-    }
-    let old = writers.into_iter().find(|(its, _)| *its == key);
-    let mut rights = old.map(|(_, writer)| writer.rights).unwrap_or_else(|| Rights {
+    let old = writers.iter().find(|(its, _)| *its == key);
+    let mut rights = old.map(|(_, writer)| writer.rights.clone()).unwrap_or_else(|| Rights {
         name: format!("{key:.8}").parse().expect("hexadecimal digits are a name"),
         prefixes: Vec::new(),
         quota_bytes: QUOTA_BYTES,
@@ -44,99 +43,70 @@ pub(super) async fn allow(
     rights.prefixes.extend(prefixes.iter().map(|prefix| Key::from(prefix.as_str())));
     rights.prefixes.sort();
     rights.prefixes.dedup();
-    if rights.prefixes.len() > PREFIXES_MAX {
-        return Err(Failure::usage(format!(
-            "a writer can have at most {PREFIXES_MAX} prefixes; use fewer, shorter prefixes"
+    let has_name = |(its, it): &&(PublicKey, Writer)| *its != key && it.rights.name == rights.name;
+    if let Some((other, _)) = writers.iter().find(has_name) {
+        return Err(Failure::refused(format!(
+            "the key {other:.16} already has that name; choose another with --name"
         )));
     }
-    administer(&ledger, Action::Allow(key, rights.clone()), options).await?;
-    Ok(describe(&key, &rights))
-}
-
-#[derive(Serialize)]
-struct RevokedJson {
-    key: PublicKey,
-    revoked: bool,
+    if rights.prefixes.len() > PREFIXES_MAX || prefixes.iter().any(|it| it.len() > PREFIX_BYTES_MAX)
+    {
+        return Err(Failure::usage(format!(
+            "a writer can have at most {PREFIXES_MAX} prefixes of up to {PREFIX_BYTES_MAX} bytes; use \
+             fewer, shorter prefixes"
+        )));
+    }
+    administration.propose(AdminAction::Allow(key, rights), options.out.as_deref(), false).await
 }
 
 pub(super) async fn revoke(
     writer: &str,
     prefixes: &[String],
-    options: &LedgerOptions,
+    options: &MotionOptions,
 ) -> Result<CommandOutput, Failure> {
-    let ledger = FoundLedger::require(&options.which)?.connect()?;
-    let is_named = |(key, it): &(PublicKey, Writer)| {
-        writer.parse() == Ok(*key) || it.rights.name.as_str() == writer
+    let administration = Administration::open(&options.ledger).await?;
+    let given: Option<PublicKey> = writer.parse().ok();
+    let is_named =
+        |(key, it): &&(PublicKey, Writer)| given == Some(*key) || it.rights.name.as_str() == writer;
+    let action = match (administration.permissions.writers.iter().find(is_named), given) {
+        (Some((key, _)), _) if administration.file().is_administrator(key) => {
+            return Err(Failure::refused(
+                "that is an administrator's key; remove it with `quorate ledger administrators`",
+            ));
+        }
+        // Submit the motion even if the key is not a writer, because an earlier `allow` may still be on its way.
+        (Some((key, _)), _) if prefixes.is_empty() => AdminAction::Revoke(*key),
+        (None, Some(key)) if prefixes.is_empty() => AdminAction::Revoke(key),
+        (Some((key, it)), _) => AdminAction::Allow(*key, without(it.rights.clone(), prefixes)?),
+        (None, _) => {
+            return Err(Failure::refused(format::Failure::NoWriter).hint(
+                "if an `allow` has timed out or was never submitted, run `quorate ledger cancel`, so \
+                 that it cannot take effect later",
+            ));
+        }
     };
-    let found = ledger.writers(options.timeout).await.map_err(failure)?.into_iter().find(is_named);
-    let (key, Writer { mut rights, .. }) =
-        found.ok_or_else(|| Failure::refused(quorate_ledger::format::Failure::NoWriter))?;
-    if key == *ledger.file().administrator() {
-        return Err(Failure::refused("the administrator's key cannot be revoked"));
-    }
-    if prefixes.is_empty() {
-        administer(&ledger, Action::Revoke(key), options).await?;
-        return Ok(CommandOutput::done(
-            format!("{} is no longer a writer", rights.name),
-            RevokedJson { key, revoked: true },
-        ));
-    }
+    administration.propose(action, options.out.as_deref(), false).await
+}
+
+fn without(mut rights: Rights, prefixes: &[String]) -> Result<Rights, Failure> {
     for prefix in prefixes {
         let at = rights.prefixes.iter().position(|it| it.as_bytes() == prefix.as_bytes());
         let lacks = || {
+            let has = describe::prefixes(&rights);
             Failure::refused(format!(
-                "{} has no prefix '{prefix}'; it has {}",
-                rights.name,
-                list_prefixes(&rights)
+                "{} has no prefix '{prefix}'; it may write {has}",
+                rights.name
             ))
         };
         let at = at.ok_or_else(lacks)?;
         rights.prefixes.remove(at);
     }
-    administer(&ledger, Action::Allow(key, rights.clone()), options).await?;
-    Ok(describe(&key, &rights))
+    Ok(rights)
 }
 
 #[derive(Serialize)]
 struct WritersJson<'a> {
     writers: Vec<WriterJson<'a>>,
-}
-
-pub(super) async fn list(options: &LedgerOptions) -> Result<CommandOutput, Failure> {
-    let mut writers = FoundLedger::require(&options.which)?
-        .connect()?
-        .writers(options.timeout)
-        .await
-        .map_err(failure)?;
-    writers.sort_by(|(_, one), (_, other)| one.rights.name.cmp(&other.rights.name));
-    let mut rows = vec![["NAME", "KEY", "USED", "QUOTA", "MAY WRITE"].map(str::to_owned)];
-    let mut all = Vec::new();
-    for (key, Writer { rights, used_bytes, .. }) in &writers {
-        let quota = if rights.quota_bytes == u64::MAX {
-            "none".to_owned()
-        } else {
-            size(rights.quota_bytes)
-        };
-        rows.push([
-            rights.name.to_string(),
-            key.to_string(),
-            size(*used_bytes),
-            quota,
-            list_prefixes(rights),
-        ]);
-        all.push(WriterJson { used_bytes: Some(*used_bytes), ..writer_json(key, rights) });
-    }
-    Ok(CommandOutput::text(table(&rows).trim_end(), WritersJson { writers: all }))
-}
-
-fn describe(key: &PublicKey, rights: &Rights) -> CommandOutput {
-    let note = format!(
-        "{} may write {}, with a quota of {}",
-        rights.name,
-        list_prefixes(rights),
-        size(rights.quota_bytes)
-    );
-    CommandOutput::done(note, writer_json(key, rights))
 }
 
 #[derive(Serialize)]
@@ -145,25 +115,37 @@ struct WriterJson<'a> {
     key: PublicKey,
     prefixes: Vec<String>,
     quota_bytes: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    used_bytes: Option<u64>,
+    used_bytes: u64,
 }
 
-fn writer_json<'a>(
-    key: &PublicKey,
-    Rights { name, prefixes, quota_bytes }: &'a Rights,
-) -> WriterJson<'a> {
-    let prefixes: Vec<_> = prefixes.iter().map(|it| escaped(it.as_bytes())).collect();
-    let quota_bytes = (*quota_bytes != u64::MAX).then_some(*quota_bytes);
-    WriterJson { name: name.as_str(), key: *key, prefixes, quota_bytes, used_bytes: None }
-}
-
-fn list_prefixes(rights: &Rights) -> String {
-    let shown: Vec<_> =
-        rights.prefixes.iter().map(|it| format!("'{}'", escaped(it.as_bytes()))).collect();
-    match rights.prefixes.first() {
-        None => "nothing".to_owned(),
-        Some(first) if first.is_empty() => "all keys".to_owned(),
-        Some(_) => format!("keys under {}", shown.join(", ")),
+pub(super) async fn list(options: &LedgerOptions) -> Result<CommandOutput, Failure> {
+    let ledger = FoundLedger::require(&options.which)?.connect()?;
+    // The permissions must be current. The usage changes with every write, and may be slightly old.
+    let strong = Options::strong(options.timeout);
+    let mut writers = ledger.permissions(strong).await.map_err(failure)?.writers;
+    let weak = Options { strength: Strength::Weak, ..strong };
+    let usage = ledger.permissions(weak).await.map_err(failure)?.writers;
+    writers.retain(|(key, _)| !ledger.file().is_administrator(key));
+    writers.sort_by(|(_, one), (_, other)| one.rights.name.cmp(&other.rights.name));
+    let mut rows = vec![["NAME", "KEY", "USED", "QUOTA", "MAY WRITE"].map(str::to_owned)];
+    let mut all = Vec::new();
+    for (key, Writer { rights, .. }) in &writers {
+        let used = usage.iter().find(|(its, _)| its == key);
+        let used_bytes = used.map_or(0, |(_, writer)| writer.used_bytes);
+        rows.push([
+            rights.name.to_string(),
+            key.to_string(),
+            size(used_bytes),
+            describe::quota(rights),
+            describe::prefixes(rights),
+        ]);
+        all.push(WriterJson {
+            name: rights.name.as_str(),
+            key: *key,
+            prefixes: rights.prefixes.iter().map(|it| escaped(it.as_bytes())).collect(),
+            quota_bytes: Some(rights.quota_bytes).filter(|bytes| *bytes != u64::MAX),
+            used_bytes,
+        });
     }
+    Ok(CommandOutput::text(table(&rows).trim_end(), WritersJson { writers: all }))
 }

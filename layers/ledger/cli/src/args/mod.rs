@@ -1,19 +1,20 @@
 //! The command-line arguments.
 
 mod data;
+mod admin;
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::builder::FalseyValueParser;
 use clap::{Args, Parser, Subcommand};
 use quorate_cli_common::args::{Child, DATA_DEFAULT, Format, OutputArgs, Tracing, parse_timeout};
-use quorate_ledger::format::{Member, PublicKey, Seat};
+use quorate_ledger::format::Seat;
 use quorate_ledger::lies::Lie;
-use quorate_protocol::access::Name;
-use quorate_protocol::units::{self, SIZES};
 
+pub(crate) use admin::{
+    AdminCommand, LedgerAudit, LedgerInit, LedgerLog, MotionCommand, MotionOptions,
+};
 pub(crate) use data::{Bench, Conditions, DataCommand, Keys, List, Watch, Workload};
 
 const EXAMPLES: &str = "Examples:
@@ -72,102 +73,6 @@ pub(crate) enum Command {
     Bench(Bench),
 }
 
-#[derive(Debug, Subcommand)]
-pub(crate) enum AdminCommand {
-    /// Generate a secret key, and print its public key
-    #[command(
-        after_help = "Examples:\n  quorate ledger keygen alice.key\n  quorate ledger keygen --data /var/lib/quorate-ledger"
-    )]
-    Keygen {
-        /// The file for the secret key of a writer or the administrator. If the file exists, its
-        /// public key is printed
-        #[arg(required_unless_present = "data")]
-        file: Option<PathBuf>,
-        /// Generate a machine's key, and store it in this data directory
-        #[arg(long, env = "QUORATE_DATA", value_name = "DIR")]
-        data: Option<PathBuf>,
-        #[command(flatten)]
-        output: OutputArgs,
-    },
-    /// Create the ledger file of a new ledger, as its administrator. The file contains no secrets;
-    /// give a copy to every party
-    #[command(
-        after_help = "Example:\n  quorate ledger init releases KEY1@a.example KEY2@b.example KEY3@c.example KEY4@d.example \\\n    --identity administrator.key --ledger ledger.json"
-    )]
-    Init {
-        /// A human-readable name for the ledger
-        name: String,
-        /// The public key and address of each of the 4, 7, 10, 13 or 16 machines. The default port
-        /// is 4800
-        #[arg(value_name = "KEY@ADDR", required = true, value_parser = parse_member)]
-        machines: Vec<Member>,
-        #[command(flatten)]
-        options: LedgerOptions,
-    },
-    /// Allow a key to write under additional prefixes. A key without prefixes can only have its
-    /// reads ordered in blocks
-    Allow {
-        /// The public key, as printed by `ledger keygen`
-        key: PublicKey,
-        /// The prefixes; '' means all keys
-        #[arg(value_name = "PREFIX")]
-        prefixes: Vec<String>,
-        /// The name of this writer in the history [default: the start of the key]
-        #[arg(long)]
-        name: Option<Name>,
-        /// The total size that this writer's requests may ever add to the blocks [default:
-        /// unchanged, or 1GiB for a new writer]
-        #[arg(long, value_name = "SIZE", value_parser = parse_size)]
-        quota: Option<u64>,
-        #[command(flatten)]
-        options: LedgerOptions,
-    },
-    /// Revoke some of a writer's prefixes, or all its permissions if no prefix is given
-    Revoke {
-        /// The writer's public key or name
-        writer: String,
-        #[arg(value_name = "PREFIX")]
-        prefixes: Vec<String>,
-        #[command(flatten)]
-        options: LedgerOptions,
-    },
-    /// List the keys that may write, with their prefixes and quotas
-    Writers(LedgerOptions),
-    /// Replace a machine with a new one, or change its address
-    ///
-    /// First start the new machine with `ledger serve` and the current ledger file. It fetches all
-    /// blocks, and waits until it is added. This command overwrites the file in --ledger with the
-    /// new version.
-    Replace {
-        /// The number of the machine to replace, such as 2 or n2
-        #[arg(value_name = "MACHINE")]
-        seat: Seat,
-        /// The public key and the address of the new machine
-        #[arg(value_name = "KEY@ADDR", value_parser = parse_member)]
-        member: Member,
-        /// Replace the machine even if the new one is not responding, or has not caught up
-        #[arg(long)]
-        force: bool,
-        #[command(flatten)]
-        options: LedgerOptions,
-    },
-    /// Update the ledger file after a machine was replaced
-    Update(LedgerOptions),
-    /// Verify a receipt offline, and show what it proves. Exits with 3 if it is invalid, and with 7
-    /// if too many of its signers have since been replaced
-    Verify {
-        receipt: PathBuf,
-        #[command(flatten)]
-        options: LedgerOptions,
-    },
-    /// Replay all blocks, and check every signature and result
-    ///
-    /// The audit continues where the previous one stopped, so it detects a ledger that has
-    /// rewritten its history. Exits with 0 if it finds no problem, 7 if a machine has lied but the
-    /// ledger is intact, 3 if the ledger's integrity is broken, and 5 if too few machines respond.
-    Audit(LedgerAudit),
-}
-
 /// The default port of a ledger's machine.
 pub(crate) const LEDGER_PORT: u16 = 4_800;
 
@@ -177,7 +82,8 @@ pub(crate) struct LedgerArgs {
     /// The ledger file [default: the file of `quorate ledger up`, if it was run in this directory]
     #[arg(long, env = "QUORATE_LEDGER", value_name = "FILE")]
     pub(crate) ledger: Option<PathBuf>,
-    /// Sign requests with the secret key in this file. Reads need no key
+    /// Sign requests with the secret key in this file. Reads need a key only if the ledger lists its
+    /// readers
     #[arg(long, env = "QUORATE_IDENTITY", value_name = "FILE")]
     pub(crate) identity: Option<PathBuf>,
 }
@@ -244,8 +150,7 @@ pub(crate) struct LedgerServe {
     /// The machine's data directory, which contains the key from `ledger keygen --data`
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR")]
     pub(crate) data: PathBuf,
-    /// The address to listen on, such as 0.0.0.0. Anybody who can reach it can read all keys
-    /// [default: the machine's address in the ledger file, if that is a loopback address]
+    /// The address to listen on, such as 0.0.0.0 [default: the machine's address in the ledger file, if that is a loopback address]
     #[arg(long, env = "QUORATE_LISTEN", value_name = "ADDR")]
     pub(crate) listen: Option<String>,
     /// Serve health checks and Prometheus metrics on this address, such as 127.0.0.1:4780
@@ -270,19 +175,6 @@ pub(crate) struct LedgerServe {
     pub(crate) child: Child,
 }
 
-#[derive(Debug, Args)]
-pub(crate) struct LedgerAudit {
-    /// The file in which the audit saves its progress [default: the ledger file's name, with .audit
-    /// appended]
-    #[arg(long, env = "QUORATE_AUDIT_STATE", value_name = "FILE")]
-    pub(crate) audit_state: Option<PathBuf>,
-    /// Also check that the ledger matches this receipt. May be repeated
-    #[arg(long, value_name = "FILE")]
-    pub(crate) receipt: Vec<PathBuf>,
-    #[command(flatten)]
-    pub(crate) options: LedgerOptions,
-}
-
 fn lies() -> String {
     let lines = Lie::ALL.map(|(_, name, what)| format!("\n  {name:14} {what}"));
     format!("Faults that --lie can simulate:{}", lines.concat())
@@ -292,21 +184,6 @@ fn parse_lie(text: &str) -> Result<(Seat, Lie), String> {
     let (seat, lie) =
         text.split_once('=').ok_or("specify a machine and a fault, such as 2=equivocate")?;
     Ok((seat.parse()?, lie.parse()?))
-}
-
-fn parse_member(text: &str) -> Result<Member, String> {
-    let (key, address) = text.split_once('@').ok_or("use the form PUBLIC_KEY@ADDRESS")?;
-    let has_port = address.rsplit_once(':').is_some_and(|(_, port)| !port.ends_with(']'));
-    let address = if has_port { address.to_owned() } else { format!("{address}:{LEDGER_PORT}") };
-    let address = quorate_client::parse_address(&address).map_err(|why| why.to_string())?;
-    if address.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_unspecified()) {
-        return Err("use the address at which the other machines can reach this machine".to_owned());
-    }
-    Ok(Member { key: key.parse()?, address })
-}
-
-fn parse_size(text: &str) -> Result<u64, &'static str> {
-    units::parse(text, SIZES).ok_or("use a size such as 64MiB or 2GiB")
 }
 
 #[cfg(test)]

@@ -11,25 +11,32 @@ mod ranges;
 use quorate_cli_common::data::statements::Statements;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::logging;
-use quorate_cli_common::output::{CommandOutput, print_data, print_error};
+use quorate_cli_common::output::{CommandOutput, print_data, print_error, print_message};
+use quorate_ledger::format::RECEIPT_MARK;
 
 use crate::args::DataCommand;
 use crate::connect::FoundLedger;
-use crate::files::new_receipt;
+use crate::files::NewFile;
 use session::CommandSession;
 
 pub(crate) async fn run(command: DataCommand) -> Result<Code, Failure> {
     let (request, receipt) = command.request();
     let _trace = logging::trace_only("client", &request.tracing);
+    let found = FoundLedger::require(&request.ledger.which)?;
     let mut session = CommandSession {
-        ledger: FoundLedger::require(&request.ledger.which)?.connect()?,
+        ledger: found.connect()?,
         options: request.options(),
         format: request.format(),
-        receipt_file: receipt.map(|path| new_receipt(path)).transpose()?,
+        receipt_file: receipt
+            .map(|path| NewFile::replacing(path, RECEIPT_MARK, "a receipt"))
+            .transpose()?,
     };
     let is_raw = matches!(command, DataCommand::Read { raw: true, .. });
     let output = answer(&mut session, command).await;
     session.warn_of_false_answers();
+    if found.file.has_retired_keys(&session.ledger.file()) {
+        print_message("warning: a machine has been replaced; run `quorate ledger update`");
+    }
     let Some(mut output) = output? else { return Ok(Code::Done) };
     let data = if is_raw { output.data.take() } else { output.for_command(session.format) };
     data.map(print_data).transpose()?;

@@ -45,9 +45,11 @@ fn range_of(keys: &Keys) -> Range {
     }
 }
 
-/// Reads the first key of a range. The result also contains the newest revision.
+/// Reads the key at the start of a range. The result also contains the newest revision.
 async fn first(session: &CommandSession, range: Range) -> Result<TxnResult, Failure> {
-    session.query(Txn::of([Operation::Get(Get { limit: Some(1), ..Get::of(range) })])).await
+    let key =
+        if range.first().is_empty() { range.first().successor() } else { range.first().clone() };
+    session.query(Txn::get(key)).await
 }
 
 pub(super) async fn history(session: &CommandSession, keys: &Keys) -> Result<(), Failure> {
@@ -62,7 +64,7 @@ pub(super) async fn history(session: &CommandSession, keys: &Keys) -> Result<(),
                 print_data(change_lines(&happened, session.format))?;
             }
             Err(Error::Unreadable(dropped @ CommandError::Compacted { oldest })) => {
-                print_message(&dropped.to_string());
+                print_message(&format!("{dropped}; `quorate ledger log` has the full history"));
                 changes = session.ledger.changes(range_of(keys), oldest);
             }
             Err(error) => return Err(failure(error)),
@@ -154,7 +156,8 @@ pub(super) async fn import(
         }
         all += 1;
     }
-    if !merge && first(session, Range::all()).await?.item().is_some() {
+    let any = Txn::of([Operation::Get(Get { limit: Some(1), ..Get::of(Range::all()) })]);
+    if !merge && session.query(any).await?.item().is_some() {
         return Err(Failure::refused(
             "this ledger already has keys, so nothing was written\n\
              add --merge to overwrite keys with the same name and keep the others",

@@ -7,14 +7,26 @@ use futures::future::join_all;
 use quorate_protocol::command::{Get, Operation, Range, Txn};
 use quorate_protocol::ids::Revision;
 
-use super::Ledger;
-use crate::audit::Claim;
+use crate::caller::{CallError, LedgerSession};
 use crate::format::{
-    Ask, Evidence, Found, Height, LedgerFile, Member, PublicKey, Query, Reply, Seat, Status,
+    Ask, Claim, Denial, Evidence, Found, Height, LedgerFile, Member, PublicKey, Query, Reply, Seat,
+    Status,
 };
 
 /// The number of keys that the survey reads from every machine in order to compare the answers.
 const PROBED_KEYS: u32 = 8;
+
+/// The connection of a survey or an audit to the machines. The simulator implements it without sockets.
+pub trait Machines {
+    /// Calls a machine. If there is no reply, returns the reason as the error.
+    fn call(&self, member: &Member, ask: Ask) -> impl Future<Output = Result<Reply, String>>;
+
+    /// Returns the time since some fixed moment.
+    fn now(&self) -> Duration;
+
+    /// Gives lagging machines a moment to catch up.
+    fn pause(&self) -> impl Future<Output = ()>;
+}
 
 #[derive(Clone, Debug)]
 pub struct LedgerSurvey {
@@ -40,6 +52,16 @@ pub struct SurveyedMachine {
 impl LedgerSurvey {
     pub fn statuses(&self) -> impl Iterator<Item = (&SurveyedMachine, &Status)> {
         self.machines.iter().filter_map(|it| Some((it, it.status.as_ref().ok()?)))
+    }
+
+    /// Fails if the machines do not let this client read the ledger.
+    pub fn check_access(&self) -> Result<(), CallError> {
+        let denial = Denial::NotReader.to_string();
+        let denying = self.machines.iter().filter(|it| it.status.as_ref().err() == Some(&denial));
+        match denying.count() >= self.file.weak_quorum() {
+            true => Err(CallError::Denied(Denial::NotReader)),
+            false => Ok(()),
+        }
     }
 
     /// Returns the highest value that `f + 1` machines have reached. At least one of those machines is honest.
@@ -79,24 +101,23 @@ impl LedgerSurvey {
             };
         }
     }
-}
 
-impl Ledger {
-    /// Surveys all machines. A survey makes a few calls to each machine, and `timeout` applies to each call.
-    pub async fn survey(&self, timeout: Duration) -> LedgerSurvey {
-        let mut survey = self.statuses(timeout).await;
-        while survey.file != self.file() {
-            survey = self.statuses(timeout).await;
+    /// Surveys the machines of `file`, or of the newest file that they lead to.
+    pub async fn take(machines: &impl Machines, file: &LedgerFile) -> Self {
+        let mut session = LedgerSession::new(file.clone(), None);
+        let mut survey = Self::collect(machines, &mut session).await;
+        while survey.file != *session.file() {
+            survey = Self::collect(machines, &mut session).await;
         }
         survey.compare_heads();
-        self.probe(&mut survey, timeout).await;
+        survey.probe(machines).await;
         survey
     }
 
-    async fn statuses(&self, timeout: Duration) -> LedgerSurvey {
-        let file = self.file();
+    async fn collect(links: &impl Machines, session: &mut LedgerSession) -> Self {
+        let file = session.file().clone();
         let ask = async |(seat, member): (Seat, &Member)| {
-            let status = match self.shared.links.call(member, Ask::Status, timeout).await {
+            let status = match links.call(member, Ask::Status).await {
                 Ok(Reply::Status(status)) => Ok(*status),
                 Ok(_) => Err("it responds, but does not return its status".to_owned()),
                 Err(why) => Err(why),
@@ -110,38 +131,36 @@ impl Ledger {
             let holds =
                 |it: &&Evidence| file.seat_ever_of(&it.key).is_some() && it.holds(file.id());
             evidence.extend(status.evidence.iter().filter(holds).map(|it| (it.key, it.clone())));
-            let mut session = self.session();
             // A seat identifies a machine only within one ledger file, so stop once the session has moved to a newer
             // file.
             if *session.file() == file {
-                session.hear_of_file(*seat, status.file.clone());
+                session.hear_of_file(*seat, &status.amendments);
             }
         }
-        LedgerSurvey { file, machines, evidence }
+        Self { file, machines, evidence }
     }
 
     /// Asks all machines for the same keys at the same revision.
-    async fn probe(&self, survey: &mut LedgerSurvey, timeout: Duration) {
-        let Some((_, at)) = survey.vouched() else { return };
+    async fn probe(&mut self, links: &impl Machines) {
+        let Some((_, at)) = self.vouched() else { return };
         let get =
             Get { limit: Some(PROBED_KEYS), bytes_max: Some(64 << 10), ..Get::of(Range::all()) };
         let query = Query::WeakRead(Txn::of([Operation::Get(get)]), Some(at));
-        let ask = Ask::Query { file: survey.file.number(), query };
+        let ask = Ask::Query { file: self.file.number(), query };
         let probe = async |machine: &SurveyedMachine| {
             machine.status.as_ref().ok()?;
-            match self.shared.links.call(&machine.member, ask.clone(), timeout).await {
+            match links.call(&machine.member, ask.clone()).await {
                 Ok(Reply::Found { found, .. }) => Some(found),
                 _ => None,
             }
         };
-        let answers: Vec<Option<Found>> = join_all(survey.machines.iter().map(probe)).await;
+        let answers: Vec<Option<Found>> = join_all(self.machines.iter().map(probe)).await;
         let count = |found: &Found| answers.iter().flatten().filter(|it| *it == found).count();
-        let Some(agreed) =
-            answers.iter().flatten().find(|it| count(it) >= survey.file.weak_quorum())
+        let Some(agreed) = answers.iter().flatten().find(|it| count(it) >= self.file.weak_quorum())
         else {
             return;
         };
-        for (machine, answer) in survey.machines.iter_mut().zip(&answers) {
+        for (machine, answer) in self.machines.iter_mut().zip(&answers) {
             // A machine whose history no longer reaches back to `at` answers at its newest revision.
             let is_newer = matches!(answer, Some(Found::Read(revision, _)) if *revision > at);
             if answer.as_ref().is_some_and(|it| it != agreed) && !is_newer {

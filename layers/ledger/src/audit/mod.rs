@@ -3,46 +3,23 @@
 //! The audit verifies every certificate, every writer's signature and every root. It also compares the tree heads that
 //! machines have signed with the tree that the audit builds. A machine that has signed two incompatible tree heads has
 //! provably lied, no matter how many other machines lie.
+//!
+//! * This file: the replay.
+//! * `log`: the changes and motions of a verified block.
+//! * `run`: one whole audit, with its findings.
+
+mod log;
+mod run;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::exact;
-use serde::{Deserialize, Serialize};
 
-use crate::format::{
-    Decided, Frontier, Hash, LedgerFile, PublicKey, Receipt, Signature, Statement, TreeHead, encode,
-};
+pub use log::{LogEntry, LogEvent};
+pub use run::{AuditPlan, AuditReport, Finding, Progress, run};
+
+use crate::format::{Claim, Decided, Frontier, Hash, LedgerFile, PublicKey, TreeHead, encode};
 use crate::state::{BlockError, Limits, State};
-
-/// A tree head with a machine's valid signature.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Claim {
-    pub head: TreeHead,
-    pub key: PublicKey,
-    signature: Signature,
-}
-
-impl Claim {
-    /// Returns `None` if the signature is invalid.
-    #[must_use]
-    pub fn new(
-        ledger: &Hash,
-        key: PublicKey,
-        head: TreeHead,
-        signature: Signature,
-    ) -> Option<Self> {
-        let is_signed = Statement::TreeHead(head).is_signed(ledger, &key, &signature);
-        is_signed.then_some(Self { head, key, signature })
-    }
-
-    /// Returns the claims in a verified receipt.
-    #[must_use]
-    pub fn of(receipt: &Receipt) -> Vec<Self> {
-        let claim =
-            |&(seat, signature)| Self { head: receipt.head, key: receipt.key(seat), signature };
-        receipt.signatures.iter().map(claim).collect()
-    }
-}
 
 #[derive(Debug)]
 pub struct Audit {
@@ -94,16 +71,17 @@ impl Audit {
     }
 
     /// Checks and applies the next block.
-    pub fn take(&mut self, decided: &Decided) -> Result<(), BlockError> {
+    pub fn take(&mut self, decided: &Decided) -> Result<Vec<LogEntry>, BlockError> {
         self.state.check_decided(decided)?;
         self.state.check(&decided.block, |_| false)?;
+        let before = self.state.store().revision();
         let growth = &self.state.apply(&decided.block).growth;
         let reached = self.open.extract_if(.., |claim| claim.head.size <= growth.head.size);
         let roots = reached.filter_map(|claim| Some((claim, growth.root_at(claim.head.size)?)));
         for (claim, root) in roots.collect::<Vec<_>>() {
             self.judge(claim, root);
         }
-        Ok(())
+        Ok(log::entries(&self.state, &decided.block, before))
     }
 
     fn judge(&mut self, claim: Claim, root: Hash) {
