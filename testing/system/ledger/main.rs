@@ -9,5 +9,8 @@ mod load;
 mod commands;
 mod library;
 mod receipts;
+mod administration;
 mod faults;
+mod hostile;
+mod attacks;
 mod upgrade;
