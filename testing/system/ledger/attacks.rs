@@ -1,13 +1,14 @@
 //! Attacks on the transport, by a hostile machine and by clients without a key.
 
 use std::fs;
+use std::time::Duration;
 
 use futures::{SinkExt as _, StreamExt as _};
 use quorate_client::Revision;
 use quorate_client::router::command::{Get, Operation, Range, Txn, WatchPosition};
 use quorate_harness::wait_until;
 use quorate_ledger::format::{Ask, Denial, Query, Reply, Seat, WatchQuery};
-use quorate_ledger::{CallError, Error, Ledger, SecretKey};
+use quorate_ledger::{CallError, Error, Ledger, Options, SecretKey};
 use quorate_protocol::time::Millis;
 use quorate_transport::wire;
 
@@ -53,14 +54,16 @@ fn clients_that_never_read_do_not_shut_out_the_readers_without_a_key() {
         let mut connections = Vec::new();
         for (_, member) in file.members().flat_map(|it| [it; 12]) {
             let mut connection = dial(&file, &SecretKey::generate(), member).await.unwrap();
-            for id in 0..20 {
+            for id in 0..30 {
                 connection.send(call(id, ask.clone())).await.unwrap();
             }
             connections.push(connection);
         }
+        // A longer timeout would outlast the attack, because the machines close stalled connections eventually.
+        let options = Options::strong(Duration::from_secs(15));
         // The connections take turns, so the attacker's calls have all been served after this many reads.
-        for _ in 0..12 {
-            assert!(reader.read("large", STRONG).await.unwrap().is_some());
+        for _ in 0..30 {
+            assert!(reader.read("large", options).await.unwrap().is_some());
         }
         let all = Txn::of([Operation::Get(Get::of(Range::all()))]);
         let denied = Error::NotApplied(CallError::Denied(Denial::Expensive));
