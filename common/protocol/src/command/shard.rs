@@ -113,6 +113,8 @@ pub enum ShardCommand {
     /// Sent by a shard recovery task to the first shard: the machines of `shard` have changed in this epoch. An operator
     /// sends it to the other shards when the first shard has moved to a new cluster.
     Relocate { shard: ShardId, site: Site, epoch: Epoch },
+    /// Sent by an operator before `Resume`: deletes the outdated keys of a range. Only a suspended shard does that.
+    Discard { range: Range },
 }
 
 /// The next slice of a move.
@@ -184,7 +186,7 @@ impl ShardCommand {
             }
             Self::Reserve(_) | Self::Give(_) | Self::Take(_) | Self::Drop { .. } => true,
             Self::Suspend { .. } => true,
-            Self::Fence { .. } | Self::Relocate { .. } => false,
+            Self::Fence { .. } | Self::Relocate { .. } | Self::Discard { .. } => false,
             Self::Prepare { .. }
             | Self::Commit { .. }
             | Self::Order { .. }
@@ -197,7 +199,10 @@ impl ShardCommand {
     #[must_use]
     pub fn since_version(&self) -> u32 {
         match self {
-            Self::Suspend { .. } | Self::Fence { .. } | Self::Relocate { .. } => 2,
+            Self::Suspend { .. }
+            | Self::Fence { .. }
+            | Self::Relocate { .. }
+            | Self::Discard { .. } => 2,
             _ => 1,
         }
     }
@@ -239,7 +244,7 @@ impl ShardCommand {
             Self::Take(_) => "shard.take",
             Self::Drop { .. } => "shard.drop",
             Self::Claim { .. } | Self::Sync { .. } | Self::Relocate { .. } => "shard.map",
-            Self::Suspend { .. } | Self::Fence { .. } => "shard.admin",
+            Self::Suspend { .. } | Self::Fence { .. } | Self::Discard { .. } => "shard.admin",
             Self::Order { .. } | Self::Cancel { .. } | Self::Add { .. } => "shard.admin",
             Self::Retire | Self::Remove { .. } | Self::Resume { .. } => "shard.admin",
         }

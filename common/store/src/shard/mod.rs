@@ -240,6 +240,7 @@ impl Store {
             }
             ShardCommand::Sync { you, map, users } => self.sync(you, map, users, at, origin),
             ShardCommand::Resume { owned } => self.resume(&owned, at, origin),
+            ShardCommand::Discard { range } => self.discard(&range, origin),
             ShardCommand::Suspend { id } => self.suspend_as(id, at, origin),
             ShardCommand::Fence { from, number } => {
                 self.shard_mut().map(|it| it.fence(from, number))

@@ -160,6 +160,18 @@ impl Store {
         self.get(&get, self.revision, &mut Budget::default())
     }
 
+    /// Deletes the keys of a range, unless the shard is available and clients may have written them.
+    pub(super) fn discard(
+        &mut self,
+        range: &Range,
+        origin: &Origin,
+    ) -> Result<Answer, CommandError> {
+        if self.shard()?.head.is_suspended && !self.remove_range(range, origin).is_empty() {
+            self.revision = self.revision.next();
+        }
+        Ok(Answer::Done)
+    }
+
     /// Makes this shard own exactly these ranges, and deletes the keys of all other ranges.
     pub(super) fn resume(
         &mut self,

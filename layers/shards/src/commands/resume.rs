@@ -6,15 +6,12 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use quorate_admin::restore::jump_past;
-use quorate_client::router::command::{
-    Compare, Get, Operation, Range, Relation, ShardCommand, Target, Txn,
-};
-use quorate_client::router::{ChangeOptions, ReadOptions, ShardId};
-use quorate_client::{Error, Revision};
+use quorate_client::router::ShardId;
+use quorate_client::router::command::{Range, ShardCommand};
 use serde::Serialize;
 use serde_json::Value as Json;
 
-use super::shards::{POLL_INTERVAL, Shard, Shards};
+use super::shards::{POLL_INTERVAL, Shards};
 use super::{ranges, remove, save};
 use crate::recovery::resume::{self, Obstacle, Plan, Statuses, Step};
 use quorate_cli_common::connect::ClusterTarget;
@@ -23,9 +20,6 @@ use quorate_cli_common::output::{CommandOutput, Terminal, confirm, print_message
 
 /// The minimum time to wait for the shards to exchange the map and the users, which they do every few seconds.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
-
-const DELETE_PAGE_BYTES: u32 = 256 << 10;
-const DELETE_BATCH_KEYS: usize = 256;
 
 pub(super) struct Resume<'a> {
     pub(super) target: &'a ClusterTarget,
@@ -95,21 +89,17 @@ impl Resume<'_> {
             return Err(keys_have_moved());
         }
         if is_needed {
+            for range in unwanted {
+                shard.send(ShardCommand::Discard { range: range.clone() }).await?;
+            }
             // A previous owner of these keys may have used any revision that a shard knows of.
             let claimed = shards.map.owners.iter().map(|(_, owner)| owner.revision);
             let used = claimed.chain(statuses.values().map(|it| it.revision)).max();
-            let used = used.unwrap_or_default();
-            jump_past(&shard.client, used, self.timeout, &Terminal).await?;
+            jump_past(&shard.client, used.unwrap_or_default(), self.timeout, &Terminal).await?;
             shard.send(ShardCommand::Resume { owned: plan.owned.clone() }).await?;
             if shard.report().await?.status.owned != plan.owned {
                 return Err(needs_new_shard(id));
             }
-            self.delete_unchanged(shard, unwanted, used).await.map_err(|error| {
-                Failure::from(error).hint(
-                    "the shard was resumed, but still has some outdated keys; pause their clients, \
-                     and restore them with --merge",
-                )
-            })?;
         }
         for gone in &self.gone {
             remove::take_out(&shards, *gone).await?;
@@ -140,38 +130,6 @@ impl Resume<'_> {
                 .await;
         }
         Ok(CommandOutput::done(note, json(saved)))
-    }
-
-    /// Deletes the keys in `ranges` that nobody has written since the revision `last`. The shard is already available, so
-    /// each deletion is conditional.
-    async fn delete_unchanged(
-        &self,
-        shard: &Shard,
-        ranges: &[Range],
-        last: Revision,
-    ) -> Result<(), Error> {
-        let mut left = ranges.to_vec();
-        while let Some(range) = left.pop() {
-            let bytes_max = Some(DELETE_PAGE_BYTES);
-            let get = Get { keys_only: true, bytes_max, ..Get::of(range.clone()) };
-            let (page, _) =
-                shard.client.get(get, ReadOptions::default().timeout(self.timeout)).await?;
-            left.extend(page.next.map(|next| range.remaining(next, false)));
-            for items in page.items.chunks(DELETE_BATCH_KEYS) {
-                let deletions = items.iter().map(|item| {
-                    let compare = Compare {
-                        range: Range::Key(item.key.clone()),
-                        relation: Relation::Less,
-                        target: Target::Modified(Revision(last.0 + 1)),
-                    };
-                    let txn = Txn { compares: vec![compare], ..Txn::delete(item.key.clone()) };
-                    Operation::Txn(Box::new(txn))
-                });
-                let options = ChangeOptions::default().timeout(self.timeout);
-                shard.client.txn_with(Txn::of(Vec::from_iter(deletions)), options).await?;
-            }
-        }
-        Ok(())
     }
 
     fn check(&self, statuses: &Statuses, is_needed: bool) -> Result<(), Failure> {
