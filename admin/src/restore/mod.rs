@@ -201,7 +201,10 @@ impl Restore<'_> {
                     counted(done, "key")
                 ),
             };
-            self.restore_batch((puts, &ttls), limits_hold, &hint, &mut counts).await
+            let mut puts = puts;
+            // Each repetition leaves out the keys that clients have created.
+            while !self.restore_batch((&mut puts, &ttls), limits_hold, &hint, &mut counts).await? {}
+            Ok::<_, AdminError>(())
         };
         RestoreSource::new(opened, file)?
             .write_batches(file, self.skip, all, self.progress, write)
@@ -369,17 +372,18 @@ impl Restore<'_> {
         }
     }
 
-    /// Restores the keys of a batch that are in the range and are allowed to be written.
+    /// Restores the keys of a batch that are in the range and are allowed to be written, and removes the other keys from
+    /// the batch. Returns `false`, and writes nothing, if a client has created one of the keys meanwhile.
     async fn restore_batch(
         &self,
-        (mut puts, ttls): (Vec<Put>, &Ttls),
+        (puts, ttls): (&mut Vec<Put>, &Ttls),
         limits_hold: Instant,
         resume: &str,
         counts: &mut Counts,
-    ) -> Result<(), AdminError> {
+    ) -> Result<bool, AdminError> {
         let failed = |error| AdminError::from(error).hint(resume);
         puts.retain(|put| self.wants(&put.key));
-        let existing = self.read_existing(&puts).await.map_err(failed)?;
+        let existing = self.read_existing(puts).await.map_err(failed)?;
         // A key that still has its lease and value may be a held lock. Rewriting the key would break the lock.
         let stays = |put: &Put| {
             existing.get(&put.key).is_some_and(|item| {
@@ -389,8 +393,8 @@ impl Restore<'_> {
             })
         };
         counts.kept += puts.extract_if(.., |put| stays(put)).count() as u64;
-        counts.written += puts.len() as u64;
         if self.is_dry_run {
+            counts.written += puts.len() as u64;
             let differs = |put: &&Put| {
                 existing.get(&put.key).is_some_and(|it| Some(&it.value) != put.value.as_ref())
             };
@@ -398,12 +402,12 @@ impl Restore<'_> {
                 counts.changed += 1;
                 self.progress.message(&format!("would overwrite {}", put.key));
             }
-            return Ok(());
+            return Ok(true);
         }
         if puts.is_empty() {
-            return Ok(());
+            return Ok(true);
         }
-        grant_leases(self.client, (&puts, ttls), LeasePlacement::WithKeys, self.timeout)
+        grant_leases(self.client, (puts, ttls), LeasePlacement::WithKeys, self.timeout)
             .await
             .map_err(failed)?;
         let is_missing = |put: &Put| Compare {
@@ -413,7 +417,18 @@ impl Restore<'_> {
         };
         let compares =
             puts.iter().filter(|_| self.existing == Existing::Keep).map(is_missing).collect();
-        self.write_batch((puts, compares), limits_hold, resume).await
+        match self.write_batch((puts.clone(), compares), limits_hold, resume).await {
+            Ok(()) => counts.written += puts.len() as u64,
+            Err(error)
+                if self.existing == Existing::Keep
+                    && matches!(*error.kind, ErrorKind::Refused(_)) =>
+            {
+                let has_new_key = !self.read_existing(puts).await.map_err(failed)?.is_empty();
+                return if has_new_key { Ok(false) } else { Err(error) };
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(true)
     }
 
     /// Reads the current items for the keys in `puts`. Skips a key if its current item cannot affect what the restore

@@ -178,6 +178,29 @@ fn an_outdated_copy_is_saved_and_dropped_so_that_a_newer_backup_can_replace_it()
 }
 
 #[test]
+fn a_restore_of_the_missing_keys_continues_while_a_client_creates_them() {
+    let cluster = start(1, 0);
+    let client = cluster.client(1);
+    let key = |number: u32| format!("k/{number:03}");
+    cluster.block_on(async {
+        for number in 0..400 {
+            client.write(key(number), "old").await.unwrap();
+        }
+    });
+    ok(&cluster, "backup all.jsonl");
+    ok(&cluster, "delete --prefix k/");
+    let mut restore = cluster.command(&["restore", "all.jsonl", "--missing-only"]);
+    let mut restore = restore.current_dir(cluster.dir()).spawn().unwrap();
+    let mut written = 0;
+    while restore.try_wait().unwrap().is_none() && written < 400 {
+        cluster.block_on(client.write(key(written), "new")).unwrap();
+        written += 1;
+    }
+    assert!(restore.wait_with_output().unwrap().status.success());
+    assert_eq!(ok(&cluster, "list k/").matches("new").count(), written as usize);
+}
+
+#[test]
 fn two_lost_shards_are_replaced_and_restored_while_the_other_is_backed_up() {
     let mut cluster = start(3, 1);
     ok(&cluster, "backup all.jsonl");
