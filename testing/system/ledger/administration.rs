@@ -57,6 +57,7 @@ fn three_of_four_administrators_allow_a_writer_and_replace_one_of_themselves() {
     }
     pass(&parties, "cancel", ["b", "c", "d"]);
     parties.exits(3, "submit late --identity b.key", "draft it again");
+    parties.exits(3, "sign late --yes --identity d.key", "draft it again");
 
     fs::copy(parties.dir().join("ledger.json"), parties.dir().join("old.json")).unwrap();
     let keys = ["administrator", "b", "c", "e"].map(|name| keygen(&parties, name)).join(",");

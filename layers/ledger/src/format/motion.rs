@@ -120,7 +120,7 @@ impl Motion {
 pub struct LastMotion {
     pub id: Hash,
     /// The id of the request that carried the motion. The next motion must name it. Unlike the motion's id, it depends on
-    /// the approvals, so nobody can collect approvals in advance for the successor of a future motion.
+    /// the approvals, so a motion's successor cannot be drafted before the motion is approved.
     pub request: Hash,
 }
 

@@ -44,7 +44,7 @@ pub(crate) async fn run(command: AdminCommand) -> Result<Code, Failure> {
         AdminCommand::Writers(options) => (writers::list(options).await, &options.output),
         AdminCommand::Motion(command) => (draft(command).await, &command.options().ledger.output),
         AdminCommand::Sign { motion, yes, options } => {
-            (motions::sign(motion, *yes, options), &options.output)
+            (motions::sign(motion, *yes, options).await, &options.output)
         }
         AdminCommand::Submit { motions, force, options } => {
             (motions::submit(motions, *force, options).await, &options.output)

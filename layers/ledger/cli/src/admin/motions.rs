@@ -252,7 +252,25 @@ pub(super) fn show(path: &Path, options: &LedgerOptions) -> Result<CommandOutput
     Ok(CommandOutput { data: Some(text.into()), ..output(String::new(), &signed, &file, false) })
 }
 
-pub(super) fn sign(
+/// Fails if a motion does not follow the last one that the ledger has applied. Its drafter could otherwise chain it behind
+/// an approved motion that it has not submitted yet.
+async fn check_is_next(signed: &SignedMotion, found: &FoundLedger) -> Result<(), Failure> {
+    let ask =
+        async { found.connect().ok()?.permissions(Options::strong(SURVEY_TIMEOUT)).await.ok() };
+    match ask.await {
+        Some(it) if it.last_motion.request == signed.motion.after => Ok(()),
+        Some(_) => Err(Failure::refused(format::Failure::Superseded)),
+        None => {
+            print_message(
+                "warning: the ledger is unreachable; approve this motion only if you know that no \
+                 other approved motion is waiting to be submitted",
+            );
+            Ok(())
+        }
+    }
+}
+
+pub(super) async fn sign(
     path: &Path,
     yes: bool,
     options: &LedgerOptions,
@@ -262,6 +280,7 @@ pub(super) fn sign(
     let signed = read_motion(path)?;
     check(&signed, file, path)?;
     let key = administrator(&found, file)?;
+    check_is_next(&signed, &found).await?;
     let new = NewFile::public(path)?;
     print_message(&describe::motion(&signed, file));
     confirm(yes, "Approve this motion?")?;

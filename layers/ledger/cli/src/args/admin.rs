@@ -51,7 +51,7 @@ pub(crate) enum AdminCommand {
     Writers(LedgerOptions),
     #[command(flatten)]
     Motion(MotionCommand),
-    /// Approve a motion as an administrator, without a network
+    /// Approve a motion as an administrator. This also works without a network
     Sign {
         /// The file from --out. Your approval is added to it
         motion: PathBuf,
