@@ -67,7 +67,15 @@ fn a_few_seeds_run_without_a_violation() {
         seen("age of an observer checked") > 30 && seen("copied by an observer") > 10,
         "{figures}"
     );
-    assert!(seen("applied entries abandoned") > 2 && seen("older history kept") > 0, "{figures}");
+    assert!(seen("applied entries abandoned") > 2, "{figures}");
+}
+
+/// About one seed in seventy has a running observer that copies the state of a recovered cluster.
+#[test]
+fn an_observer_keeps_the_history_from_before_a_recovery() {
+    let batch = run_seeds(Subject::Cluster, 201..221, 2, false);
+    assert!(batch.failed.is_empty());
+    assert!(batch.figures.events.contains_key("older history kept"), "{}", batch.figures);
 }
 
 #[test]
