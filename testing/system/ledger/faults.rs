@@ -105,6 +105,7 @@ fn a_machine_is_replaced_under_load() {
 
     parties.ok("write late 1 --receipt late --ledger old.json");
     parties.exits(0, "verify late --ledger old.json", "refers to a newer ledger file");
+    parties.ok("renew early");
     parties.exits(0, "verify early", "valid");
     parties.exits(0, "update --ledger old.json", "to version 2");
     parties.exits(0, "audit --receipt early --receipt late", "are valid");
