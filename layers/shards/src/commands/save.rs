@@ -70,14 +70,14 @@ fn mismatch() -> Failure {
     Failure::unavailable("the response does not match the request")
 }
 
-/// Saves all keys of a suspended shard that are outside the ranges that it will own.
+/// Saves all keys of a suspended shard that are outside the ranges in `kept`.
 pub(super) async fn dropped(
     (shard, status): (&Shard, &ShardStatus),
-    owned: &[Range],
+    kept: &[Range],
     path: Option<PathBuf>,
     timeout: Duration,
 ) -> Result<Option<PathBuf>, Failure> {
-    let mut left = ranges::without(&Range::all(), owned);
+    let mut left = ranges::without(&Range::all(), kept);
     let drops_copy = || left.iter().any(|it| !ranges::within(it, &status.owned).is_empty());
     if status.recovery.rules == 0 && drops_copy() {
         return Err(Failure::refused(format!(
