@@ -114,8 +114,10 @@ impl Liar {
                     falsified.push(Effect::Reply { call, reply: self.falsify_reply(state, reply) });
                 }
                 effect => {
-                    if let Effect::Keep(decided) = &effect {
-                        remember(&mut self.requests, decided.block.requests()[0].clone());
+                    if let Effect::Keep(decided) = &effect
+                        && let Some(request) = decided.block.requests().first()
+                    {
+                        remember(&mut self.requests, request.clone());
                     }
                     falsified.push(effect);
                 }
@@ -171,15 +173,16 @@ impl Liar {
             Lie::Garbage => header.previous = self.garbage(),
             Lie::Zero => header.height = Height(0),
             Lie::Equivocate if self.rng.below(2) == 0 => match requests.len() {
-                1 => header.round += 1,
+                0 | 1 => header.round += 1,
                 _ => requests.rotate_left(1),
             },
             Lie::Censor => requests.retain(|request| request.writer.0[0] % 4 == 0),
-            Lie::Forge => requests[0] = forged(&requests[0]),
+            Lie::Forge if !requests.is_empty() => requests[0] = forged(&requests[0]),
             Lie::Replay => requests.extend(self.requests.back().cloned()),
             _ => {}
         }
-        (!requests.is_empty()).then(|| Block::new(header, requests))
+        let is_censored = requests.is_empty() && !block.requests().is_empty();
+        (!is_censored).then(|| Block::new(header, requests))
     }
 
     fn falsify_vote(&mut self, state: &State, to: &PublicKey, height: Height, vote: Vote) -> Vote {

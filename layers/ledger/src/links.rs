@@ -119,8 +119,8 @@ impl Traced for LedgerRequest {
                 "ledger.writers"
             }
             Ask::Status => "ledger.status",
-            Ask::Blocks(_) => "ledger.blocks",
-            Ask::TreeHead(_) => "ledger.tree",
+            Ask::Blocks { .. } => "ledger.blocks",
+            Ask::TreeHead { .. } => "ledger.tree",
         }
     }
 
@@ -142,8 +142,8 @@ impl Traced for LedgerRequest {
     fn response_bytes_max(&self) -> usize {
         let Self::Ask { ask } = self;
         match ask {
-            Ask::Tell(_) | Ask::TreeHead(_) => SHORT_REPLY_BYTES_MAX,
-            Ask::Blocks(_) => BLOCKS_AT_ONCE_BYTES + BLOCK_BYTES_MAX + MARGIN_BYTES,
+            Ask::Tell(_) | Ask::TreeHead { .. } => SHORT_REPLY_BYTES_MAX,
+            Ask::Blocks { .. } => BLOCKS_AT_ONCE_BYTES + BLOCK_BYTES_MAX + MARGIN_BYTES,
             Ask::Status | Ask::Query { query: Query::Terms(_), .. } => 2 * MARGIN_BYTES,
             Ask::Submit { request, .. } if !returns_values(request) => {
                 2 * MARGIN_BYTES + request.bytes()
@@ -156,7 +156,9 @@ impl Traced for LedgerRequest {
         let Self::Ask { ask } = self;
         match ask {
             Ask::Tell(message) => out.field("block", message.height.0),
-            Ask::Blocks(height) | Ask::TreeHead(height) => out.field("block", height.0),
+            Ask::Blocks { first: height, .. } | Ask::TreeHead { height, .. } => {
+                out.field("block", height.0)
+            }
             _ => out,
         }
     }

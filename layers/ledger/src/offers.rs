@@ -2,7 +2,8 @@
 //!
 //! A block normally proves itself by its certificate. But the keys of replaced machines may have leaked, and a
 //! certificate from before a replacement can then be forged. Such a block counts only if `f + 1` machines of the newest
-//! ledger file have sent it (INV-21). A forged block is therefore never applied, and nothing has to be undone.
+//! ledger file have sent it (INV-21). A machine that such keys may have misled sends no blocks (INV-22). A forged block is
+//! therefore never applied, and nothing has to be undone.
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -43,10 +43,21 @@ pub struct SurveyedMachine {
     pub seat: Seat,
     pub member: Member,
     /// The machine's status, or the reason why there is none.
-    pub status: Result<Status, String>,
+    pub status: Result<Status, NoStatus>,
     /// A description of an inconsistency in this machine's responses, or `None` if the survey found none. A response is
     /// inconsistent if it contradicts `f + 1` other machines, or another response of the same machine.
     pub differs: Option<&'static str>,
+}
+
+/// The reason why a survey lacks the status of a machine.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NoStatus {
+    #[error("{0}")]
+    Unreachable(String),
+    #[error("{0}")]
+    Denied(Denial),
+    #[error("it responds, but does not return its status")]
+    OtherReply,
 }
 
 impl LedgerSurvey {
@@ -56,7 +67,7 @@ impl LedgerSurvey {
 
     /// Fails if the machines do not let this client read the ledger.
     pub fn check_access(&self) -> Result<(), CallError> {
-        let denial = Denial::NotReader.to_string();
+        let denial = NoStatus::Denied(Denial::NotReader);
         let denying = self.machines.iter().filter(|it| it.status.as_ref().err() == Some(&denial));
         match denying.count() >= self.file.weak_quorum() {
             true => Err(CallError::Denied(Denial::NotReader)),
@@ -77,12 +88,16 @@ impl LedgerSurvey {
         self.vouched_by(|it| it.height).zip(self.vouched_by(|it| it.revision))
     }
 
-    /// Returns the reported tree heads that have valid signatures.
+    /// Returns the reported tree heads that have valid signatures. Leaves out the machines that still trust a retired key,
+    /// because that key may have misled an honest machine (INV-22).
     pub fn claims(&self) -> impl Iterator<Item = Claim> {
         let claim = |(it, status): (&SurveyedMachine, &Status)| {
             Claim::new(self.file.id(), it.member.key, status.head, status.signature)
         };
-        self.statuses().filter_map(claim)
+        let since = self.file.keys_since();
+        self.statuses()
+            .filter(move |(_, it)| it.amendments.file_number() >= since)
+            .filter_map(claim)
     }
 
     fn compare_heads(&mut self) {
@@ -91,7 +106,11 @@ impl LedgerSurvey {
             claims.iter().filter(|it| it.head == claim.head).count() >= self.file.weak_quorum()
         };
         let vouched: Vec<_> = claims.iter().filter(is_vouched_for).map(|it| it.head).collect();
-        for machine in self.machines.iter_mut().filter(|it| it.status.is_ok()) {
+        let since = self.file.keys_since();
+        let is_current = |status: &Status| status.amendments.file_number() >= since;
+        for machine in
+            self.machines.iter_mut().filter(|it| it.status.as_ref().is_ok_and(is_current))
+        {
             machine.differs = match claims.iter().find(|claim| claim.key == machine.member.key) {
                 None => Some("its signature is invalid"),
                 Some(Claim { head, .. }) => {
@@ -119,8 +138,9 @@ impl LedgerSurvey {
         let ask = async |(seat, member): (Seat, &Member)| {
             let status = match links.call(member, Ask::Status).await {
                 Ok(Reply::Status(status)) => Ok(*status),
-                Ok(_) => Err("it responds, but does not return its status".to_owned()),
-                Err(why) => Err(why),
+                Ok(Reply::Denied(why)) => Err(NoStatus::Denied(why)),
+                Ok(_) => Err(NoStatus::OtherReply),
+                Err(why) => Err(NoStatus::Unreachable(why)),
             };
             SurveyedMachine { seat, member: member.clone(), status, differs: None }
         };

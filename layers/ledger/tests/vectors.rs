@@ -376,8 +376,8 @@ impl Machines for WithSlowMachine {
                 status.height = if at == 0 { Height(u64::MAX) } else { status.height };
                 Reply::Status(Box::new(status))
             }
-            Ask::TreeHead(_) => Reply::TreeHead(status.head, status.signature),
-            Ask::Blocks(first) => {
+            Ask::TreeHead { .. } => Reply::TreeHead(status.head, status.signature),
+            Ask::Blocks { first, .. } => {
                 let later = self.blocks.iter().skip(first.0 as usize - 1);
                 if at == 0 && later.len() >= BLOCKS_AT_ONCE_MAX {
                     self.now.set(self.now() + Duration::from_secs(9));
@@ -416,5 +416,19 @@ fn the_audit_turns_away_from_a_slow_machine() {
     let machines = WithSlowMachine { machines, blocks, now: Cell::default() };
     let plan = AuditPlan { earlier: None, starts_over: false, receipts: &[], limits: Limits::REAL };
     let report = audit::run(&machines, &file, plan, drop).now_or_never().unwrap().unwrap();
-    assert_eq!((report.findings, machines.now().as_secs()), (vec![], 9));
+    assert_eq!((report.findings, machines.now.take().as_secs()), (vec![], 9));
+
+    // An earlier audit has seen another first block, so this audit replays the blocks twice.
+    let mut earlier = Audit::new(&file, Limits::REAL);
+    let other = motion(earlier.state(), allow(key(ALICE).public(), "", 1), &[7, 8]);
+    let other = request(earlier.state(), ADMINISTRATOR, &[other]);
+    earlier.take(&decide(earlier.state(), vec![other])).unwrap();
+    let plan = AuditPlan {
+        earlier: Some(earlier),
+        starts_over: true,
+        receipts: &[],
+        limits: Limits::REAL,
+    };
+    let report = audit::run(&machines, &file, plan, drop).now_or_never().unwrap().unwrap();
+    assert_eq!((report.is_broken(), machines.now().as_secs()), (true, 18));
 }

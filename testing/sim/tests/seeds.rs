@@ -178,7 +178,10 @@ fn a_few_seeds_of_a_ledger_run_without_a_violation() {
     }
     let figures = &batch.figures;
     assert!(figures.acknowledged > 1_000 && figures.reads > 1_000, "{figures}");
-    for event in ["evidence", "false answer noticed", "fork named", "read ordered", "replacement"] {
+    let misled = "audit beside a misled machine";
+    for event in
+        ["evidence", "false answer noticed", "fork named", "read ordered", "replacement", misled]
+    {
         assert!(figures.events.contains_key(event), "{event}: {figures}");
     }
 }

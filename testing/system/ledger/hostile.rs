@@ -225,7 +225,9 @@ impl Attacker {
                     let Call::Request { id, body: Rpc::Ask(ask), .. } = peer.next().await?.ok()?;
                     let reply = match (attack, ask) {
                         (Attack::OversizedReplies, _) => self.blocks(Height(1), 7),
-                        (Attack::ExpensiveReplies, Ask::Blocks(height)) => self.blocks(height, 1),
+                        (Attack::ExpensiveReplies, Ask::Blocks { first, .. }) => {
+                            self.blocks(first, 1)
+                        }
                         (Attack::ExpensiveReplies, Ask::Submit { .. } | Ask::Query { .. }) => {
                             newer_file()
                         }
@@ -264,7 +266,9 @@ impl Attacker {
         let signature = Signature([1; 64]);
         let gossip = match (self.attack, number % 3) {
             (Attack::ExpensiveCalls, 0) => return Ask::Status,
-            (Attack::ExpensiveCalls | Attack::SlowCalls, _) => return Ask::Blocks(Height(1)),
+            (Attack::ExpensiveCalls | Attack::SlowCalls, _) => {
+                return Ask::Blocks { keys_since: 1, first: Height(1) };
+            }
             (Attack::OversizedMessages, _) => Gossip::Requests(vec![self.request.clone(); 14]),
             (Attack::ExpensiveMessages, 0) => Gossip::Requests(vec![self.request.clone(); 2]),
             (Attack::ExpensiveMessages, 1) => {

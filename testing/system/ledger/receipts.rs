@@ -157,7 +157,7 @@ fn the_audit_finds_a_fork_that_undoes_a_replacement() {
     }
     (1..=4).for_each(|number| parties.serve(number, &[]));
     (0..6).for_each(|_| drop(parties.ok("write a 2")));
-    parties.exits(3, "audit", "the ledger has forked");
+    parties.exits(3, "audit", "they were rolled back");
 }
 
 #[test]

@@ -12,8 +12,8 @@ use futures::future::join_all;
 use super::{Audit, LogEntry};
 use crate::caller::CallError;
 use crate::format::{
-    Ask, BLOCKS_AT_ONCE_BYTES, BLOCKS_AT_ONCE_MAX, Claim, Evidence, Height, LedgerFile, PublicKey,
-    Receipt, Reply, TreeHead,
+    Ask, BLOCKS_AT_ONCE_BYTES, BLOCKS_AT_ONCE_MAX, Claim, Decided, Evidence, Height, LedgerFile,
+    PublicKey, Receipt, Reply, TreeHead,
 };
 use crate::offers::Offers;
 use crate::state::{BlockError, Limits};
@@ -24,6 +24,9 @@ const CONFIRMATION_ROUNDS: u32 = 20;
 
 /// The time that the audit waits for one machine's blocks in total, before it turns to the next machine.
 const TURN: Duration = Duration::from_secs(5);
+
+/// A generous time for sending one block, which is about twice the time that its replay takes.
+const BLOCK_TIME: Duration = Duration::from_millis(1);
 
 /// The inputs of one run.
 #[derive(Debug)]
@@ -115,13 +118,15 @@ pub async fn run(
     mut progress: impl FnMut(Progress),
 ) -> Result<AuditReport, CallError> {
     let AuditPlan { earlier, starts_over, receipts, limits } = plan;
-    let known = earlier.as_ref().map(|it| it.state().file()).filter(|it| it.extends(file));
+    let known =
+        earlier.as_ref().map(|it| it.state().confirmed_file()).filter(|it| it.extends(file));
     let survey = LedgerSurvey::take(machines, known.unwrap_or(file)).await;
     survey.check_access()?;
     let mut claims: Vec<_> = survey.claims().chain(receipts.iter().flat_map(Claim::of)).collect();
     claims.extend(earlier.iter().flat_map(Audit::confirmed));
     let audited = earlier.as_ref().map(|it| (it.state().tip().height, it.state().head()));
-    let run = Run { machines, survey: &survey, claims, receipts, audited };
+    let audited_keys = earlier.as_ref().map_or(1, |it| it.state().confirmed_file().keys_since());
+    let run = Run { machines, survey: &survey, claims, receipts, audited, audited_keys };
     // A receipt for an already audited block needs that block's root, so start over at block 0.
     let is_later = |it: &Receipt| audited.is_some_and(|(_, head)| it.head.size >= head.size);
     let continued = earlier.filter(|_| !starts_over && receipts.iter().all(is_later));
@@ -130,9 +135,11 @@ pub async fn run(
         run.replay(continued.unwrap_or_else(fresh), TURN, &mut progress).await;
     if report.is_broken() {
         // The machines may follow a different branch of a fork than the earlier audit did, or than each other. Replay
-        // the longest branch from block 0, to find out which machines signed both branches.
+        // the longest branch from block 0, to find out which machines signed both branches. A change of source may leave
+        // that branch, so each source gets enough time to send the whole ledger.
+        let blocks = u32::try_from(report.audit.state().tip().height.0).unwrap_or(u32::MAX);
         let mut broken = std::mem::take(&mut report.findings);
-        report = run.replay(fresh(), Duration::MAX, &mut progress).await.0;
+        report = run.replay(fresh(), TURN + BLOCK_TIME * blocks, &mut progress).await.0;
         broken.retain(|it| it.breaks_the_ledger() && !report.findings.contains(it));
         report.findings.extend(broken);
     }
@@ -154,6 +161,8 @@ struct Run<'a, M> {
     receipts: &'a [Receipt],
     /// The last block and the tree of the earlier audit.
     audited: Option<(Height, TreeHead)>,
+    /// The [`keys_since`](LedgerFile::keys_since) of the earlier audit's ledger file.
+    audited_keys: u32,
 }
 
 /// The current machines that have signed a tree for the audit's last block.
@@ -167,6 +176,14 @@ impl<M: Machines> Run<'_, M> {
     /// The newest block that `f + 1` machines have.
     fn end(&self) -> Height {
         self.survey.vouched_by(|status| status.height).unwrap_or_default()
+    }
+
+    async fn blocks(&self, source: &SurveyedMachine, first: Height) -> Option<Vec<Decided>> {
+        let ask = Ask::Blocks { keys_since: self.survey.file.keys_since(), first };
+        let Ok(Reply::Blocks(blocks)) = self.machines.call(&source.member, ask).await else {
+            return None;
+        };
+        Some(blocks)
     }
 
     /// Returns the report, and the number of machines that have confirmed it.
@@ -210,9 +227,9 @@ impl<M: Machines> Run<'_, M> {
                 continue;
             }
             let asked_at = self.machines.now();
-            let reply = self.machines.call(&source.member, Ask::Blocks(first)).await;
+            let reply = self.blocks(source, first).await;
             let waited = waited + self.machines.now().saturating_sub(asked_at);
-            let Ok(Reply::Blocks(blocks)) = reply else { continue };
+            let Some(blocks) = reply else { continue };
             let Some(last) = blocks.last().map(|it| it.block.height) else { continue };
             let bytes: usize = blocks.iter().map(|decided| decided.block.bytes()).sum();
             if !blocks.iter().map(|it| it.block.height.0).eq(first.0..=last.0) {
@@ -250,7 +267,8 @@ impl<M: Machines> Run<'_, M> {
     async fn confirm(&self, audit: &mut Audit) -> Confirmations {
         let file = &self.survey.file;
         let ours = audit.state().head();
-        let ask = Ask::TreeHead(audit.state().tip().height);
+        let ask =
+            Ask::TreeHead { keys_since: file.keys_since(), height: audit.state().tip().height };
         let mut found = Confirmations::default();
         let mut lagging: Vec<_> = self.survey.statuses().map(|(it, _)| &it.member).collect();
         for _ in 0..CONFIRMATION_ROUNDS {
@@ -320,7 +338,12 @@ impl<M: Machines> Run<'_, M> {
         let lacks = |head: &TreeHead| {
             !audit.has_confirmed(head) && (has_all || head.size <= audit.state().head().size)
         };
-        let lost = self.audited.filter(|(height, head)| ends_before(*height) || lacks(head));
+        let files = self.survey.statuses().map(|(_, status)| status.amendments.file_number());
+        let outdated = files.filter(|number| *number < self.audited_keys).count();
+        let has_lost_replacement = outdated >= self.survey.file.strong_quorum();
+        let lost = self
+            .audited
+            .filter(|(height, head)| has_lost_replacement || ends_before(*height) || lacks(head));
         let lacked = self.receipts.iter().filter(|receipt| lacks(&receipt.head));
         let findings = lacked.map(|receipt| Finding::LacksReceipt(receipt.height));
         findings.chain(lost.map(|(height, _)| Finding::RolledBack(height))).collect()
@@ -358,8 +381,7 @@ impl<M: Machines> Run<'_, M> {
     /// the only copy of the original branch.
     async fn has_two_sides(&self) -> bool {
         let decided_at = async |source: &SurveyedMachine, height| {
-            let reply = self.machines.call(&source.member, Ask::Blocks(height)).await;
-            let Ok(Reply::Blocks(blocks)) = reply else { return None };
+            let blocks = self.blocks(source, height).await?;
             let first = blocks.into_iter().next().filter(|it| it.block.height == height)?;
             first.is_certified(&self.survey.file).then(|| *first.block.hash())
         };

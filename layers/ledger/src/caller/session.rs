@@ -76,7 +76,7 @@ impl LedgerSession {
     }
 
     /// Changes to a file that `f + 1` machines have confirmed, if it is newer.
-    pub(crate) fn adopt(&mut self, file: &LedgerFile) {
+    pub fn adopt(&mut self, file: &LedgerFile) {
         if file.number() > self.file.number() && file.extends(&self.file) {
             self.file = file.clone();
             self.newer_files.clear();

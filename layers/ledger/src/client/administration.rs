@@ -23,10 +23,7 @@ struct Remote<'a> {
 
 impl Machines for Remote<'_> {
     async fn call(&self, member: &Member, ask: Ask) -> Result<Reply, String> {
-        match self.ledger.shared.links.call(member, ask, self.timeout).await {
-            Ok(Reply::Denied(why)) => Err(why.to_string()),
-            reply => reply,
-        }
+        self.ledger.shared.links.call(member, ask, self.timeout).await
     }
 
     fn now(&self) -> Duration {
@@ -90,7 +87,7 @@ impl Ledger {
             audit::run(&Remote { ledger: self, timeout }, &self.file(), plan, progress).await;
         let report = report.map_err(Error::NotApplied)?;
         if !report.is_broken() {
-            self.session().adopt(report.audit.state().file());
+            self.session().adopt(report.audit.state().confirmed_file());
         }
         Ok(report)
     }
@@ -103,7 +100,8 @@ impl Ledger {
         let file = &survey.file;
         let machines = Remote { ledger: self, timeout };
         let ask = async |seat: Seat, member: &Member| {
-            let reply = machines.call(member, Ask::TreeHead(receipt.height)).await;
+            let ask = Ask::TreeHead { keys_since: file.keys_since(), height: receipt.height };
+            let reply = machines.call(member, ask).await;
             let Ok(Reply::TreeHead(head, signature)) = reply else { return None };
             Claim::new(file.id(), member.key, head, signature).map(|_| (head, (seat, signature)))
         };

@@ -24,17 +24,23 @@ impl Machine {
             Ask::Status => Some(Reply::Status(Box::new(self.status()))),
             // The shell converts these calls into other events. They reach this branch only if an unauthenticated
             // client pretends to be a machine.
-            Ask::Tell(_) | Ask::Blocks(_) | Ask::TreeHead(_) => Some(Reply::Later),
+            Ask::Tell(_) | Ask::Blocks { .. } | Ask::TreeHead { .. } => Some(Reply::Later),
         };
         self.effects.extend(reply.map(|reply| Effect::Reply { call, reply }));
     }
 
     pub(super) fn answer_with_blocks(&mut self, call: CallId, ask: &Ask, blocks: Vec<Decided>) {
-        let Ask::TreeHead(height) = *ask else { return self.reply(call, Reply::Blocks(blocks)) };
-        // Each block has the tree of its predecessor, which this machine has checked.
-        let newest = (height == self.state.tip().height).then(|| self.state.head());
-        let head = newest.or_else(|| blocks.first().map(|next| next.block.tree));
-        let reply = head.map_or(Reply::Later, |head| Reply::TreeHead(head, self.sign_head(head)));
+        let confirmed = self.state.confirmed_file().number();
+        let reply = match *ask {
+            Ask::Blocks { keys_since, .. } if keys_since <= confirmed => Reply::Blocks(blocks),
+            Ask::TreeHead { keys_since, height } if keys_since <= confirmed => {
+                // Each block has the tree of its predecessor, which this machine has checked.
+                let newest = (height == self.state.tip().height).then(|| self.state.head());
+                let head = newest.or_else(|| blocks.first().map(|next| next.block.tree));
+                head.map_or(Reply::Later, |head| Reply::TreeHead(head, self.sign_head(head)))
+            }
+            _ => Reply::Later,
+        };
         self.reply(call, reply);
     }
 
@@ -45,12 +51,13 @@ impl Machine {
     /// Returns a refusal unless the caller's ledger file is the current one and lists this machine. This ensures that
     /// any two quorums are drawn from the same set of machines.
     fn refuse_file(&self, theirs: u32) -> Option<Reply> {
-        let ours = self.state.file();
+        let ours = self.state.confirmed_file();
         if theirs < ours.number() {
             return Some(Reply::NewerFile(ours.amendments().clone()));
         }
         let is_member = ours.seat_of(&self.config.key.public()).is_some();
-        (theirs > ours.number() || !is_member).then_some(Reply::Later)
+        let is_current = theirs == ours.number() && !self.state.needs_confirmation();
+        (!is_current || !is_member).then_some(Reply::Later)
     }
 
     fn submit(&mut self, call: CallId, request: &Request) -> Option<Reply> {
@@ -116,10 +123,10 @@ impl Machine {
     }
 
     /// Replies to the calls that were waiting for this block. The block has already been applied.
-    pub(super) fn settle_calls(&mut self, block: &Block, is_new_file: bool) {
-        if is_new_file {
+    pub(super) fn settle_calls(&mut self, block: &Block, file_before: u32) {
+        if let Some(refusal) = self.refuse_file(file_before) {
             for call in self.pool.detach_all() {
-                self.reply(call, Reply::NewerFile(self.state.file().amendments().clone()));
+                self.reply(call, refusal.clone());
             }
         }
         for (at, request) in block.requests().iter().enumerate() {
@@ -178,7 +185,7 @@ impl Machine {
         let is_long_ago =
             |since| self.now.since(since) >= self.config.round_timeout.times(STALL_TIMEOUTS);
         Status {
-            amendments: state.file().amendments().clone(),
+            amendments: state.confirmed_file().amendments().clone(),
             height: state.tip().height,
             head,
             signature,

@@ -54,10 +54,10 @@ pub enum Effect {
         to: PublicKey,
         message: Message,
     },
-    /// Ask a machine for blocks from this height on.
+    /// Ask a machine for blocks.
     Fetch {
         from: PublicKey,
-        height: Height,
+        ask: Ask,
     },
     Reply {
         call: CallId,

@@ -14,7 +14,7 @@
 //! * `order`: messages, timers and proposals.
 //! * `access`, `calls`, `watches`: the calls of clients.
 //!
-//! An idle ledger waits in round 0 with no timer, and makes no empty blocks.
+//! An idle ledger waits in round 0 with no timer. The only empty block is the one that confirms a replacement.
 
 mod event;
 mod library;
@@ -35,7 +35,7 @@ pub use event::{CallId, Effect, Event, Voted};
 pub use voting::{Input, Timer};
 
 use crate::format::{
-    Decided, Evidence, Height, LedgerFile, PublicKey, SecretKey, Signature, TreeHead,
+    Ask, Decided, Evidence, Height, LedgerFile, PublicKey, SecretKey, Signature, TreeHead,
 };
 use crate::state::{BlockError, State};
 use intake::Intake;
@@ -182,7 +182,8 @@ impl Machine {
         let height = self.state.next_height();
         let quorum = self.state.file().weak_quorum();
         if let Some(from) = self.peers.begin_fetch(now, height, quorum) {
-            self.effects.push(Effect::Fetch { from, height });
+            let ask = Ask::Blocks { keys_since: self.newest_file().keys_since(), first: height };
+            self.effects.push(Effect::Fetch { from, ask });
         }
         std::mem::take(&mut self.effects)
     }
@@ -250,11 +251,10 @@ impl Machine {
         self.effects.push(Effect::Keep(decided));
         self.progress += 1;
         self.state.apply(&block);
-        let is_new_file = self.state.file().number() != file_before;
-        if is_new_file {
+        if self.state.file().number() != file_before {
             self.update_peers();
         }
-        self.settle_calls(&block, is_new_file);
+        self.settle_calls(&block, file_before);
         match self.state.last_motion() == motion_before {
             true => self.wake_watches(revision_before),
             false => self.wake_all_watches(),

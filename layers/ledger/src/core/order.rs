@@ -195,10 +195,12 @@ impl Machine {
         // Do not start voting while this machine lags, because the current height is already decided. If the disk was
         // rolled back, the machine would even vote at this height a second time.
         let is_behind = self.peers.beyond(self.now, voting.height()) >= voting.file().weak_quorum();
-        let has_work = !self.pool.is_empty() && !is_behind;
+        let needs_block = !self.pool.is_empty() || self.state.needs_confirmation();
+        let has_work = needs_block && !is_behind;
         if has_work && voting.wants_block() {
             let block = Block::new(self.state.header(round), self.pool.pick(&self.state));
-            assert!(!block.requests().is_empty(), "the pool has only what a block may have");
+            let has_requests = !block.requests().is_empty();
+            assert_eq!(has_requests, !self.pool.is_empty(), "the pool has only eligible requests");
             return Some(Input::OwnBlock(block));
         }
         let running = voting.timers().filter(|timer| has_work || *timer != Timer::Propose);

@@ -8,6 +8,7 @@
 //! kill N | start N   start takes blocks=COUNT to lose later blocks, and full= for a state with different results,
 //!                    damaged=COUNT to lose the last records of the vote log, and newest= for the newest ledger file
 //! forge N KEY...     makes N send a first block that these keys have certified
+//! mislead N KEY...   makes N send, and answer from, a history without writes that these keys have certified
 //! lie N HOW | status
 //! ```
 
@@ -56,6 +57,14 @@ fn approve(state: &State, action: AdminAction) -> SignedMotion {
 fn allow(number: u8, name: &str, prefix: &str, quota_bytes: u64) -> AdminAction {
     let rights = Rights { name: name.parse().unwrap(), prefixes: vec![prefix.into()], quota_bytes };
     AdminAction::Allow(key(number).public(), rights)
+}
+
+/// Certifies a block with the keys of these founding machines.
+fn certify(file: &LedgerFile, block: Block, keys: &[u8]) -> Decided {
+    let kind = VoteKind::Precommit;
+    let vote = Statement::Vote { height: block.height, round: 9, kind, block: Some(*block.hash()) };
+    let signatures = keys.iter().map(|it| (Seat(*it), vote.sign(file.id(), &key(*it))));
+    Decided { block, precommits: Certificate { round: 9, signatures: signatures.collect() } }
 }
 
 #[derive(Default)]
@@ -158,12 +167,21 @@ impl Stage {
         let host = self.hosts.get_mut(&number).unwrap();
         let real = &host.blocks[0].block;
         let block = Block::new(Header { round: 9, ..**real }, real.requests().to_vec());
-        let kind = VoteKind::Precommit;
-        let vote =
-            Statement::Vote { height: Height(1), round: 9, kind, block: Some(*block.hash()) };
-        let signatures = keys.iter().map(|it| (Seat(*it), vote.sign(self.file.id(), &key(*it))));
-        let precommits = Certificate { round: 9, signatures: signatures.collect() };
-        host.forged = Some(vec![Decided { block, precommits }]);
+        host.forged = Some(vec![certify(&self.file, block, keys)]);
+    }
+
+    /// Restarts a host with a copy of its chain that has the motions, but no writes.
+    fn mislead(&mut self, number: u8, keys: &[u8]) {
+        let mut state = self.first_state(Limits::REAL);
+        let host = self.hosts.get_mut(&number).unwrap();
+        for decided in &mut host.blocks {
+            let motions = decided.block.requests().iter().filter(|it| it.motion().is_some());
+            let block = Block::new(state.header(9), motions.cloned().collect());
+            state.apply(&block);
+            *decided = certify(&self.file, block, keys);
+        }
+        host.log.clear();
+        self.start(number, Limits::REAL, self.file.clone());
     }
 
     fn start(&mut self, number: u8, limits: Limits, file: LedgerFile) {
@@ -199,9 +217,9 @@ impl Stage {
             _ if self.hosts[&to].machine.is_none() => {
                 self.reply(to, call, Err("it is down".to_owned()));
             }
-            Ask::Blocks(height) => {
+            Ask::Blocks { first, .. } => {
                 let Host { blocks, forged, .. } = &self.hosts[&to];
-                let blocks = forged.as_ref().unwrap_or(blocks).iter().skip(height.0 as usize - 1);
+                let blocks = forged.as_ref().unwrap_or(blocks).iter().skip(first.0 as usize - 1);
                 let blocks = blocks.cloned().collect();
                 self.queue.push_back((to, Event::Loaded { call, ask, blocks }));
             }
@@ -276,9 +294,7 @@ impl Stage {
             }
             Effect::Diverged => self.say(Some(number), "has diverged".to_owned()),
             Effect::Reply { call, reply } => self.reply(number, call, Ok(reply)),
-            Effect::Fetch { from, height } => {
-                self.ask(self.numbers[&from], Asker::Host(number), Ask::Blocks(height));
-            }
+            Effect::Fetch { from, ask } => self.ask(self.numbers[&from], Asker::Host(number), ask),
             Effect::Send { to, message } => {
                 let (kind, line) = name(&message.gossip);
                 let is_resent = matches!(&message.gossip, Gossip::Votes(votes, _) if votes.iter().any(|it| it.seat.0 != number));
@@ -414,6 +430,7 @@ impl Runner for Stage {
                 self.start(number, Limits { state_bytes, ..Limits::REAL }, file);
             }
             "forge" => self.forge(args.take()?, &args.rest::<u8, Vec<_>>()?),
+            "mislead" => self.mislead(args.take()?, &args.rest::<u8, Vec<_>>()?),
             "lie" => {
                 let number = args.take()?;
                 let lie = args.take::<String>()?.parse()?;

@@ -215,6 +215,21 @@ impl LedgerFile {
         newer.number() > self.number() && self.members().any(is_retired)
     }
 
+    /// Returns the number of the first version of this file that has no retired key.
+    #[must_use]
+    pub fn keys_since(&self) -> u32 {
+        let mut keys: Vec<_> = self.contents.founding.machines.iter().map(|it| it.key).collect();
+        let mut since = 1;
+        for (number, amendment) in (2..).zip(&self.amendments().0) {
+            if let AdminAction::Replace { seat, member } = &amendment.motion.action
+                && std::mem::replace(&mut keys[usize::from(seat.0 - 1)], member.key) != member.key
+            {
+                since = number;
+            }
+        }
+        since
+    }
+
     /// Returns the number of machines, `3f + 1`.
     #[must_use]
     pub fn machines(&self) -> usize {

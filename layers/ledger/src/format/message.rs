@@ -76,10 +76,17 @@ pub enum Ask {
         query: Query,
     },
     Status,
-    /// Requests a batch of blocks, starting at this height.
-    Blocks(Height),
-    /// Requests the machine's signature on the tree after this block.
-    TreeHead(Height),
+    /// Requests a batch of blocks. `keys_since` is [that](super::LedgerFile::keys_since) of the caller's ledger file. A
+    /// machine with an older confirmed file does not answer, because retired keys may have misled it (INV-22).
+    Blocks {
+        keys_since: u32,
+        first: Height,
+    },
+    /// Requests the machine's signature on the tree after this block. `keys_since` works as for `Blocks`.
+    TreeHead {
+        keys_since: u32,
+        height: Height,
+    },
 }
 
 impl Ask {
@@ -87,8 +94,8 @@ impl Ask {
     #[must_use]
     pub fn blocks_needed(&self) -> Option<(Height, usize)> {
         match *self {
-            Self::Blocks(first) => Some((first, BLOCKS_AT_ONCE_MAX)),
-            Self::TreeHead(height) => Some((height.next(), 1)),
+            Self::Blocks { first, .. } => Some((first, BLOCKS_AT_ONCE_MAX)),
+            Self::TreeHead { height, .. } => Some((height.next(), 1)),
             Self::Tell(_) | Self::Submit { .. } | Self::Query { .. } | Self::Status => None,
         }
     }
@@ -213,6 +220,7 @@ pub struct Permissions {
 /// The status that a machine reports. Only the tree head is signed, so the other fields prove nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
+    /// The amendments of the machine's confirmed ledger file.
     pub amendments: Amendments,
     /// The height of the machine's last block.
     pub height: Height,

@@ -193,3 +193,22 @@ async fn serve(accepted: Accepted, connection: u64, shared: Arc<Shared>) {
     }
     shared.inbox.forget(source);
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_that_share_their_first_half_are_different_callers() {
+        let machine = PublicKey([7; 32]);
+        let writer = PublicKey(std::array::from_fn(|at| if at < 16 { 7 } else { 8 }));
+        let unknown = PublicKey(std::array::from_fn(|at| if at < 16 { 7 } else { 9 }));
+        let keys = [(machine, Queue::Machine(machine)), (writer, Queue::Writer(writer))];
+        let keys = parking_lot::RwLock::new(keys.into());
+        let shared = Shared { inbox: Inbox::new(), keys, report: Default::default() };
+        let queue = |key: PublicKey| shared.queue_of(key_of(&principal(&shared, &key.0)).as_ref());
+        assert_eq!(queue(machine), Queue::Machine(machine));
+        assert_eq!(queue(writer), Queue::Writer(writer));
+        assert_eq!(queue(unknown), Queue::Unauthenticated);
+    }
+}

@@ -19,7 +19,7 @@ use tracing::{debug, error, info, warn};
 use super::disk::Disk;
 use super::inbox::{Handled, Inbox, Queue, Source};
 use crate::core::{CallId, Config, Effect, Event, Machine};
-use crate::format::{Ask, Decided, Height, LedgerFile, Member, Message, PublicKey, Reply, Status};
+use crate::format::{Ask, Decided, LedgerFile, Member, Message, PublicKey, Reply, Status};
 use crate::lies::Liar;
 use crate::links::{LedgerResponse, Links};
 
@@ -179,10 +179,13 @@ impl Runner {
             if let Some(end) = self.carry_out(machine, effects)?.or(damage?) {
                 return Ok(end);
             }
-            if file_number != machine.state().file().number() {
-                file_number = machine.state().file().number();
-                self.log_seat(machine.state().file());
-                self.config.file = machine.newest_file().clone();
+            let confirmed = machine.state().confirmed_file();
+            if file_number != confirmed.number() {
+                file_number = confirmed.number();
+                self.log_seat(confirmed);
+                if confirmed.extends(&self.config.file) {
+                    self.config.file = confirmed.clone();
+                }
                 self.disk.save_file(&self.config.file)?;
             }
             if self.disk.is_checkpoint_due() {
@@ -268,7 +271,7 @@ impl Runner {
         for effect in effects {
             match effect {
                 Effect::Send { to, message } => self.send(machine, to, message),
-                Effect::Fetch { from, height } => self.fetch(machine, from, height),
+                Effect::Fetch { from, ask } => self.fetch(machine, from, ask),
                 Effect::Reply { call, reply } => {
                     let waiting = self.calls.remove(&call).expect("each call gets one reply");
                     self.reply(waiting, reply);
@@ -324,9 +327,9 @@ impl Runner {
         });
     }
 
-    fn fetch(&self, machine: &Machine, from: PublicKey, height: Height) {
+    fn fetch(&self, machine: &Machine, from: PublicKey, ask: Ask) {
         let Some(member) = members(machine).find(|it| it.key == from) else { return };
-        let call = self.links.call(member, Ask::Blocks(height), CALL_TIMEOUT);
+        let call = self.links.call(member, ask, CALL_TIMEOUT);
         let shared = Arc::clone(&self.shared);
         self.runtime.spawn(essential("a call for blocks", async move {
             let blocks =

@@ -73,6 +73,8 @@ pub struct State {
 struct Chain {
     limits: Limits,
     file: LedgerFile,
+    /// The file under which the last block was decided, if that block has retired a key.
+    outgoing: Option<LedgerFile>,
     /// The last block.
     tip: Anchor,
     tree: Frontier,
@@ -148,6 +150,7 @@ impl State {
         let chain = Chain {
             limits,
             file: file.first(),
+            outgoing: None,
             tip,
             tree: Frontier::default(),
             turns: Turns::default(),
@@ -169,6 +172,21 @@ impl State {
     #[must_use]
     pub fn file(&self) -> &LedgerFile {
         &self.chain.file
+    }
+
+    /// Returns whether the last block has retired a key. The new machines then decide one more block, even an empty one.
+    ///
+    /// Whoever has the retired key may have forged the blocks so far, and copied the replacement into them. Only a block
+    /// under the new file proves that this is the real chain (INV-22).
+    #[must_use]
+    pub fn needs_confirmation(&self) -> bool {
+        self.chain.outgoing.is_some()
+    }
+
+    /// Returns the newest ledger file whose machines are known to follow this chain.
+    #[must_use]
+    pub fn confirmed_file(&self) -> &LedgerFile {
+        self.chain.outgoing.as_ref().unwrap_or(&self.chain.file)
     }
 
     /// The last block.
@@ -265,7 +283,8 @@ impl State {
     ) -> Result<(), BlockError> {
         self.check_header(block)?;
         let count = block.requests().len();
-        if !(1..=BLOCK_REQUESTS_MAX).contains(&count) || block.bytes() > BLOCK_BYTES_MAX {
+        let count_min = usize::from(!self.needs_confirmation());
+        if !(count_min..=BLOCK_REQUESTS_MAX).contains(&count) || block.bytes() > BLOCK_BYTES_MAX {
             return Err(BlockError::Size);
         }
         let mut ids = BTreeSet::new();
@@ -307,7 +326,9 @@ impl State {
         let height = block.height;
         let revision_before = self.store.revision();
         self.chain.turns.advance(&self.chain.file, block, limits.pass_over_blocks);
+        let file_before = self.chain.file.clone();
         let answers = self.run(block);
+        self.chain.outgoing = Some(file_before).filter(|it| it.has_retired_keys(self.file()));
         let growth = self.chain.tree.grow(answers.iter().map(|(id, it)| leaf(height, id, it)));
         self.remember(block);
 

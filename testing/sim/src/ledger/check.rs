@@ -80,6 +80,11 @@ impl Checks {
         }
     }
 
+    /// Stops checking the votes and blocks of a machine that follows a forged chain.
+    pub(super) fn note_misled(&mut self, key: &PublicKey) {
+        self.honest.remove(key);
+    }
+
     pub(super) fn note_signed(&mut self, request: &Request, call: u128) {
         self.signed.insert(*request.id(), call);
     }

@@ -68,7 +68,7 @@ impl World {
         let Checks { file, amended_at, .. } = &self.checks;
         let has_file = |host: &&Host| {
             let is_member = file.seat_of(&host.key.public()).is_some();
-            is_member && host.conduct == Conduct::Honest && host.disk.blocks.len() >= *amended_at
+            is_member && host.conduct == Conduct::Honest && host.disk.blocks.len() > *amended_at
         };
         // A machine with the newest file catches up only from `f + 1` machines that have it.
         let is_spread = self.hosts.iter().filter(has_file).count() >= file.weak_quorum();

@@ -137,6 +137,13 @@ impl Host {
         self.file = file;
     }
 
+    /// Gives a stopped machine another chain, and the ledger file with which it starts.
+    pub(super) fn replace_blocks(&mut self, blocks: &[Decided], file: &LedgerFile) {
+        self.lose_blocks(file.clone());
+        self.disk.blocks = blocks.to_vec();
+        self.damage_votes(0);
+    }
+
     /// Performs the writes of a batch in the same order as the real shell, but stops after `steps` steps. Returns
     /// whether all writes completed.
     pub(super) fn write(&mut self, effects: &[Effect], steps: usize) -> bool {

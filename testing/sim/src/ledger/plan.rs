@@ -53,8 +53,8 @@ impl Plan {
         let count = 3 * liars_max + 1;
         let scenario = match rng.below(100) {
             ..5 => Scenario::Fork,
-            5..15 => Scenario::Leak,
-            15..25 => Scenario::Rollback,
+            5..20 => Scenario::Leak,
+            20..30 => Scenario::Rollback,
             _ => Scenario::Ordinary,
         };
         let conducts = conducts(rng, scenario, liars_max);

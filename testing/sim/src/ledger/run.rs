@@ -126,9 +126,13 @@ fn finish(world: &mut World, scenario: Scenario) {
                     return;
                 }
             }
-            world.leak_retired_keys();
+            let keys = world.leak_retired_keys();
             // The audit must start at block 0.
             world.audited = None;
+            if world.rng.percent(50) {
+                return world.mislead_founder(keys);
+            }
+            world.plant_history(&keys);
             if calm(world, 0) == Calm::Stuck {
                 return;
             }

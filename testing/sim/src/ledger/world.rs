@@ -171,7 +171,8 @@ impl World {
                 host.calls.insert(call, asker);
                 let event = match ask.blocks_needed() {
                     Some((first, count_max)) => {
-                        let forged = host.forged.as_ref().filter(|_| matches!(ask, Ask::Blocks(_)));
+                        let forged =
+                            host.forged.as_ref().filter(|_| matches!(ask, Ask::Blocks { .. }));
                         let blocks = forged.unwrap_or(&host.disk.blocks).iter();
                         let blocks = blocks.skip(first.0 as usize - 1).take(most.min(count_max));
                         Event::Loaded { call, ask, blocks: blocks.cloned().collect() }
@@ -299,11 +300,11 @@ impl World {
                     );
                 }
             }
-            Effect::Fetch { from, height } => {
+            Effect::Fetch { from, ask } => {
                 let fetch = self.scheduler.next_serial();
                 let asker = Asker::Host { host: at, fetch };
                 self.hosts[at].fetches.insert(fetch, from);
-                self.ask(side, &from, asker, Ask::Blocks(height));
+                self.ask(side, &from, asker, ask);
                 self.scheduler.schedule(
                     self.scheduler.now() + FETCH_TIMEOUT,
                     Happening::Reply { asker, from, reply: Err(String::new()) },

@@ -94,7 +94,7 @@ fn state(
     match (survey.evidence.get(&machine.member.key), machine.differs, &machine.status) {
         (Some(evidence), ..) => ("lied", format!("there is proof that it has {evidence}")),
         (_, Some(how), _) => ("differs", how.to_owned()),
-        (.., Err(why)) => ("down", why.clone()),
+        (.., Err(why)) => ("down", why.to_string()),
         (.., Ok(status)) if status.has_seen_fork => {
             ("forked", "it reports that the other machines have a different history".to_owned())
         }
