@@ -94,10 +94,8 @@ impl LedgerSurvey {
         let claim = |(it, status): (&SurveyedMachine, &Status)| {
             Claim::new(self.file.id(), it.member.key, status.head, status.signature)
         };
-        let since = self.file.keys_since();
-        self.statuses()
-            .filter(move |(_, it)| it.amendments.file_number() >= since)
-            .filter_map(claim)
+        let replacement = self.file.last_replacement();
+        self.statuses().filter(move |(_, it)| it.amendments.include(replacement)).filter_map(claim)
     }
 
     fn compare_heads(&mut self) {
@@ -106,8 +104,8 @@ impl LedgerSurvey {
             claims.iter().filter(|it| it.head == claim.head).count() >= self.file.weak_quorum()
         };
         let vouched: Vec<_> = claims.iter().filter(is_vouched_for).map(|it| it.head).collect();
-        let since = self.file.keys_since();
-        let is_current = |status: &Status| status.amendments.file_number() >= since;
+        let replacement = self.file.last_replacement();
+        let is_current = |status: &Status| status.amendments.include(replacement);
         for machine in
             self.machines.iter_mut().filter(|it| it.status.as_ref().is_ok_and(is_current))
         {
@@ -166,7 +164,7 @@ impl LedgerSurvey {
         let get =
             Get { limit: Some(PROBED_KEYS), bytes_max: Some(64 << 10), ..Get::of(Range::all()) };
         let query = Query::WeakRead(Txn::of([Operation::Get(get)]), Some(at));
-        let ask = Ask::Query { file: self.file.number(), query };
+        let ask = Ask::Query { file: self.file.digest(), query };
         let probe = async |machine: &SurveyedMachine| {
             machine.status.as_ref().ok()?;
             match links.call(&machine.member, ask.clone()).await {

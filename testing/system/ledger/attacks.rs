@@ -50,7 +50,8 @@ fn clients_that_never_read_do_not_shut_out_the_readers_without_a_key() {
     let reader = Ledger::new(file.clone(), None);
     block_on(async {
         parties.ledger().write("large", vec![b'x'; 1 << 20], STRONG).await.unwrap();
-        let ask = Ask::Query { file: 1, query: Query::WeakRead(Txn::get("large"), None) };
+        let ask =
+            Ask::Query { file: file.digest(), query: Query::WeakRead(Txn::get("large"), None) };
         let mut connections = Vec::new();
         for (_, member) in file.members().flat_map(|it| [it; 12]) {
             let mut connection = dial(&file, &SecretKey::generate(), member).await.unwrap();
@@ -87,7 +88,7 @@ fn a_block_gives_waiting_watches_only_a_short_reply() {
             with_events: false,
             wait: Millis(30_000),
         };
-        let ask = Ask::Query { file: 1, query: Query::Changes(watch, None) };
+        let ask = Ask::Query { file: file.digest(), query: Query::Changes(watch, None) };
         for id in 0..960 {
             connection.send(call(id, ask.clone())).await.unwrap();
         }

@@ -267,7 +267,7 @@ impl Attacker {
         let gossip = match (self.attack, number % 3) {
             (Attack::ExpensiveCalls, 0) => return Ask::Status,
             (Attack::ExpensiveCalls | Attack::SlowCalls, _) => {
-                return Ask::Blocks { keys_since: 1, first: Height(1) };
+                return Ask::Blocks { replacement: None, first: Height(1) };
             }
             (Attack::OversizedMessages, _) => Gossip::Requests(vec![self.request.clone(); 14]),
             (Attack::ExpensiveMessages, 0) => Gossip::Requests(vec![self.request.clone(); 2]),

@@ -12,8 +12,8 @@ use futures::future::join_all;
 use super::{Audit, LogEntry};
 use crate::caller::CallError;
 use crate::format::{
-    Ask, BLOCKS_AT_ONCE_BYTES, BLOCKS_AT_ONCE_MAX, Claim, Decided, Evidence, Height, LedgerFile,
-    PublicKey, Receipt, Reply, TreeHead,
+    Ask, BLOCKS_AT_ONCE_BYTES, BLOCKS_AT_ONCE_MAX, Claim, Decided, Evidence, Hash, Height,
+    LedgerFile, PublicKey, Receipt, Reply, TreeHead,
 };
 use crate::offers::Offers;
 use crate::state::{BlockError, Limits};
@@ -125,8 +125,8 @@ pub async fn run(
     let mut claims: Vec<_> = survey.claims().chain(receipts.iter().flat_map(Claim::of)).collect();
     claims.extend(earlier.iter().flat_map(Audit::confirmed));
     let audited = earlier.as_ref().map(|it| (it.state().tip().height, it.state().head()));
-    let audited_keys = earlier.as_ref().map_or(1, |it| it.state().confirmed_file().keys_since());
-    let run = Run { machines, survey: &survey, claims, receipts, audited, audited_keys };
+    let replaced = earlier.as_ref().and_then(|it| it.state().confirmed_file().last_replacement());
+    let run = Run { machines, survey: &survey, claims, receipts, audited, replaced };
     // A receipt for an already audited block needs that block's root, so start over at block 0.
     let is_later = |it: &Receipt| audited.is_some_and(|(_, head)| it.head.size >= head.size);
     let continued = earlier.filter(|_| !starts_over && receipts.iter().all(is_later));
@@ -161,8 +161,8 @@ struct Run<'a, M> {
     receipts: &'a [Receipt],
     /// The last block and the tree of the earlier audit.
     audited: Option<(Height, TreeHead)>,
-    /// The [`keys_since`](LedgerFile::keys_since) of the earlier audit's ledger file.
-    audited_keys: u32,
+    /// The last replacement of a machine that the earlier audit has seen.
+    replaced: Option<Hash>,
 }
 
 /// The current machines that have signed a tree for the audit's last block.
@@ -179,7 +179,7 @@ impl<M: Machines> Run<'_, M> {
     }
 
     async fn blocks(&self, source: &SurveyedMachine, first: Height) -> Option<Vec<Decided>> {
-        let ask = Ask::Blocks { keys_since: self.survey.file.keys_since(), first };
+        let ask = Ask::Blocks { replacement: self.survey.file.last_replacement(), first };
         let Ok(Reply::Blocks(blocks)) = self.machines.call(&source.member, ask).await else {
             return None;
         };
@@ -267,8 +267,10 @@ impl<M: Machines> Run<'_, M> {
     async fn confirm(&self, audit: &mut Audit) -> Confirmations {
         let file = &self.survey.file;
         let ours = audit.state().head();
-        let ask =
-            Ask::TreeHead { keys_since: file.keys_since(), height: audit.state().tip().height };
+        let ask = Ask::TreeHead {
+            replacement: file.last_replacement(),
+            height: audit.state().tip().height,
+        };
         let mut found = Confirmations::default();
         let mut lagging: Vec<_> = self.survey.statuses().map(|(it, _)| &it.member).collect();
         for _ in 0..CONFIRMATION_ROUNDS {
@@ -338,8 +340,8 @@ impl<M: Machines> Run<'_, M> {
         let lacks = |head: &TreeHead| {
             !audit.has_confirmed(head) && (has_all || head.size <= audit.state().head().size)
         };
-        let files = self.survey.statuses().map(|(_, status)| status.amendments.file_number());
-        let outdated = files.filter(|number| *number < self.audited_keys).count();
+        let files = self.survey.statuses().map(|(_, status)| &status.amendments);
+        let outdated = files.filter(|it| !it.include(self.replaced)).count();
         let has_lost_replacement = outdated >= self.survey.file.strong_quorum();
         let lost = self
             .audited

@@ -207,7 +207,7 @@ impl Call {
             let body = Body { writer: key.public(), since, anchor, nonce, actions };
             self.enter(CallStage::Submit(Request::sign(body, session.file().id(), key)));
         }
-        let file = self.file;
+        let file = session.file().digest();
         let mut timeout = ROUND_TIMEOUT.times(1 << self.rounds.min(2));
         let ask = match &self.stage {
             CallStage::Submit(request) => {

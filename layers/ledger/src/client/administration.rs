@@ -100,7 +100,8 @@ impl Ledger {
         let file = &survey.file;
         let machines = Remote { ledger: self, timeout };
         let ask = async |seat: Seat, member: &Member| {
-            let ask = Ask::TreeHead { keys_since: file.keys_since(), height: receipt.height };
+            let ask =
+                Ask::TreeHead { replacement: file.last_replacement(), height: receipt.height };
             let reply = machines.call(member, ask).await;
             let Ok(Reply::TreeHead(head, signature)) = reply else { return None };
             Claim::new(file.id(), member.key, head, signature).map(|_| (head, (seat, signature)))

@@ -3,8 +3,8 @@
 use super::Machine;
 use super::event::{CallId, Effect};
 use crate::format::{
-    Ask, Block, Decided, Executed, Height, Query, Refusal, Reply, Request, Signature, Statement,
-    Status, TreeHead,
+    Ask, Block, Decided, Executed, Hash, Height, Query, Refusal, Reply, Request, Signature,
+    Statement, Status, TreeHead,
 };
 use crate::state::Eligibility;
 
@@ -30,10 +30,12 @@ impl Machine {
     }
 
     pub(super) fn answer_with_blocks(&mut self, call: CallId, ask: &Ask, blocks: Vec<Decided>) {
-        let confirmed = self.state.confirmed_file().number();
+        let confirmed = self.state.confirmed_file().amendments();
         let reply = match *ask {
-            Ask::Blocks { keys_since, .. } if keys_since <= confirmed => Reply::Blocks(blocks),
-            Ask::TreeHead { keys_since, height } if keys_since <= confirmed => {
+            Ask::Blocks { replacement, .. } if confirmed.include(replacement) => {
+                Reply::Blocks(blocks)
+            }
+            Ask::TreeHead { replacement, height } if confirmed.include(replacement) => {
                 // Each block has the tree of its predecessor, which this machine has checked.
                 let newest = (height == self.state.tip().height).then(|| self.state.head());
                 let head = newest.or_else(|| blocks.first().map(|next| next.block.tree));
@@ -50,13 +52,13 @@ impl Machine {
 
     /// Returns a refusal unless the caller's ledger file is the current one and lists this machine. This ensures that
     /// any two quorums are drawn from the same set of machines.
-    fn refuse_file(&self, theirs: u32) -> Option<Reply> {
+    fn refuse_file(&self, theirs: Hash) -> Option<Reply> {
         let ours = self.state.confirmed_file();
-        if theirs < ours.number() {
+        if ours.follows(theirs) {
             return Some(Reply::NewerFile(ours.amendments().clone()));
         }
         let is_member = ours.seat_of(&self.config.key.public()).is_some();
-        let is_current = theirs == ours.number() && !self.state.needs_confirmation();
+        let is_current = theirs == ours.digest() && !self.state.needs_confirmation();
         (!is_current || !is_member).then_some(Reply::Later)
     }
 
@@ -123,7 +125,7 @@ impl Machine {
     }
 
     /// Replies to the calls that were waiting for this block. The block has already been applied.
-    pub(super) fn settle_calls(&mut self, block: &Block, file_before: u32) {
+    pub(super) fn settle_calls(&mut self, block: &Block, file_before: Hash) {
         if let Some(refusal) = self.refuse_file(file_before) {
             for call in self.pool.detach_all() {
                 self.reply(call, refusal.clone());

@@ -182,7 +182,8 @@ impl Machine {
         let height = self.state.next_height();
         let quorum = self.state.file().weak_quorum();
         if let Some(from) = self.peers.begin_fetch(now, height, quorum) {
-            let ask = Ask::Blocks { keys_since: self.newest_file().keys_since(), first: height };
+            let replacement = self.newest_file().last_replacement();
+            let ask = Ask::Blocks { replacement, first: height };
             self.effects.push(Effect::Fetch { from, ask });
         }
         std::mem::take(&mut self.effects)
@@ -244,14 +245,14 @@ impl Machine {
     }
 
     fn commit(&mut self, decided: Decided) {
-        let file_before = self.state.file().number();
+        let file_before = self.state.file().digest();
         let motion_before = self.state.last_motion();
         let revision_before = self.state.store().revision();
         let block = decided.block.clone();
         self.effects.push(Effect::Keep(decided));
         self.progress += 1;
         self.state.apply(&block);
-        if self.state.file().number() != file_before {
+        if self.state.file().digest() != file_before {
             self.update_peers();
         }
         self.settle_calls(&block, file_before);

@@ -136,7 +136,14 @@ impl Machine {
     }
 
     pub(super) fn heartbeat(&mut self) {
-        let Some(voting) = &self.voting else { return };
+        let Some(voting) = &self.voting else {
+            // A replaced machine may be the only one that has decided its replacement. The others must learn of that block,
+            // because they cannot decide it again without this machine's votes.
+            if self.state.needs_confirmation() {
+                self.broadcast(&Gossip::Heartbeat { round: 0, proposals: Vec::new() });
+            }
+            return;
+        };
         let round = voting.round();
         let proposals = voting.proposals(round).iter().map(|it| *it.block.hash()).collect();
         self.broadcast(&Gossip::Heartbeat { round, proposals });

@@ -8,7 +8,8 @@
 //! kill N | start N   start takes blocks=COUNT to lose later blocks, and full= for a state with different results,
 //!                    damaged=COUNT to lose the last records of the vote log, and newest= for the newest ledger file
 //! forge N KEY...     makes N send a first block that these keys have certified
-//! mislead N KEY...   makes N send, and answer from, a history without writes that these keys have certified
+//! mislead N KEY...   makes N send, and answer from, a history without writes that these keys have certified;
+//!                    with other= it has an approved change of an address instead of the real motions
 //! lie N HOW | status
 //! ```
 
@@ -26,7 +27,7 @@ use crate::caller::{Call, CallResult, LedgerSession, Strength, Task};
 use crate::format::{
     Action, AdminAction, Administrators, Ask, Block, Body, Certificate, Decided, Found, Gossip,
     Header, Height, LedgerFile, Member, Motion, Outcome, PublicKey, Readers, Reply, Request,
-    Rights, Seat, SecretKey, Setup, SignedMotion, Statement, VoteKind,
+    Rights, Seat, SecretKey, Setup, SignedMotion, Statement, VoteKind, encode,
 };
 use crate::lies::Liar;
 use crate::state::{Limits, State};
@@ -171,12 +172,22 @@ impl Stage {
     }
 
     /// Restarts a host with a copy of its chain that has the motions, but no writes.
-    fn mislead(&mut self, number: u8, keys: &[u8]) {
+    fn mislead(&mut self, number: u8, keys: &[u8], has_other_motion: bool) {
         let mut state = self.first_state(Limits::REAL);
         let host = self.hosts.get_mut(&number).unwrap();
         for decided in &mut host.blocks {
             let motions = decided.block.requests().iter().filter(|it| it.motion().is_some());
-            let block = Block::new(state.header(9), motions.cloned().collect());
+            let copy = |real: &Request| {
+                if !has_other_motion {
+                    return real.clone();
+                }
+                let member = Member { address: "moved".to_owned(), ..member(2) };
+                let motion = approve(&state, AdminAction::Replace { seat: Seat(2), member });
+                let actions = encode(&vec![Action::Administer(motion)]).into();
+                let body = Body { actions, ..(**real).clone() };
+                Request::sign(body, self.file.id(), &key(ADMINISTRATOR))
+            };
+            let block = Block::new(state.header(9), motions.map(copy).collect());
             state.apply(&block);
             *decided = certify(&self.file, block, keys);
         }
@@ -430,7 +441,10 @@ impl Runner for Stage {
                 self.start(number, Limits { state_bytes, ..Limits::REAL }, file);
             }
             "forge" => self.forge(args.take()?, &args.rest::<u8, Vec<_>>()?),
-            "mislead" => self.mislead(args.take()?, &args.rest::<u8, Vec<_>>()?),
+            "mislead" => {
+                let has_other_motion = args.flag("other");
+                self.mislead(args.take()?, &args.rest::<u8, Vec<_>>()?, has_other_motion);
+            }
             "lie" => {
                 let number = args.take()?;
                 let lie = args.take::<String>()?.parse()?;
@@ -439,7 +453,10 @@ impl Runner for Stage {
             "resend" => self.ask(
                 1,
                 Asker::Script,
-                Ask::Submit { file: 1, request: self.last_request.clone().unwrap() },
+                Ask::Submit {
+                    file: self.file.digest(),
+                    request: self.last_request.clone().unwrap(),
+                },
             ),
             "status" => self.status(),
             call => self.begin(call, &mut args)?,

@@ -13,7 +13,7 @@ use super::hash::{Hash, encode};
 use super::ids::Seat;
 use super::keys::PublicKey;
 use super::motion::{
-    ADMINISTRATORS_MAX, AdminAction, Administrators, Member, Readers, SignedMotion,
+    ADMINISTRATORS_MAX, AdminAction, Administrators, Member, Motion, Readers, SignedMotion,
 };
 
 /// The version of the ledger's formats and state machine.
@@ -48,6 +48,13 @@ impl Amendments {
     #[must_use]
     pub fn file_number(&self) -> u32 {
         1 + self.0.len() as u32
+    }
+
+    /// Returns whether these amendments include the [last replacement](LedgerFile::last_replacement) of some file. The
+    /// number of a file would not show that, because a forged chain can contain other amendments.
+    #[must_use]
+    pub fn include(&self, replacement: Option<Hash>) -> bool {
+        replacement.is_none_or(|id| self.0.iter().rev().any(|it| it.motion.id() == id))
     }
 }
 
@@ -215,19 +222,25 @@ impl LedgerFile {
         newer.number() > self.number() && self.members().any(is_retired)
     }
 
-    /// Returns the number of the first version of this file that has no retired key.
+    /// Returns the id of the last amendment that has retired a key.
     #[must_use]
-    pub fn keys_since(&self) -> u32 {
+    pub fn last_replacement(&self) -> Option<Hash> {
         let mut keys: Vec<_> = self.contents.founding.machines.iter().map(|it| it.key).collect();
-        let mut since = 1;
-        for (number, amendment) in (2..).zip(&self.amendments().0) {
-            if let AdminAction::Replace { seat, member } = &amendment.motion.action
+        let mut last = None;
+        for SignedMotion { motion, .. } in &self.amendments().0 {
+            if let AdminAction::Replace { seat, member } = &motion.action
                 && std::mem::replace(&mut keys[usize::from(seat.0 - 1)], member.key) != member.key
             {
-                since = number;
+                last = Some(motion);
             }
         }
-        since
+        last.map(Motion::id)
+    }
+
+    /// Returns whether `digest` is that of an earlier version of this file.
+    #[must_use]
+    pub fn follows(&self, digest: Hash) -> bool {
+        self.amendments().0.iter().any(|it| it.motion.file == digest)
     }
 
     /// Returns the number of machines, `3f + 1`.

@@ -65,26 +65,27 @@ pub enum Gossip {
 pub enum Ask {
     /// A consensus message. Only the ledger's machines are allowed to send one.
     Tell(Message),
-    /// Submits a request. The reply is sent once the request is in a block. `file` is the number of the caller's ledger
+    /// Submits a request. The reply is sent once the request is in a block. `file` is the digest of the caller's ledger
     /// file.
     Submit {
-        file: u32,
+        file: Hash,
         request: Request,
     },
     Query {
-        file: u32,
+        file: Hash,
         query: Query,
     },
     Status,
-    /// Requests a batch of blocks. `keys_since` is [that](super::LedgerFile::keys_since) of the caller's ledger file. A
-    /// machine with an older confirmed file does not answer, because retired keys may have misled it (INV-22).
+    /// Requests a batch of blocks. `replacement` is the [last](super::LedgerFile::last_replacement) in the caller's ledger
+    /// file. A machine whose confirmed file lacks it does not answer, because retired keys may have misled it
+    /// (INV-22).
     Blocks {
-        keys_since: u32,
+        replacement: Option<Hash>,
         first: Height,
     },
-    /// Requests the machine's signature on the tree after this block. `keys_since` works as for `Blocks`.
+    /// Requests the machine's signature on the tree after this block. `replacement` works as for `Blocks`.
     TreeHead {
-        keys_since: u32,
+        replacement: Option<Hash>,
         height: Height,
     },
 }
