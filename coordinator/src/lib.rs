@@ -70,6 +70,9 @@ use takeover::Phase;
 /// The shortest time between two small batches, and between the starts of two small read rounds.
 pub const BATCH_INTERVAL_MIN: Millis = Millis(1);
 
+/// The local log counts as stalled only if it takes this many times as long as the other members, and `suspect_after`.
+const STALLED_LOG_FACTOR: u64 = 4;
+
 /// The context of one step of the core: the current time, the local replica, and the effects produced so far.
 struct StepContext<'a> {
     now: Moment,
@@ -113,6 +116,8 @@ pub struct Core {
     /// The last time that the coordinator made progress or was idle. Progress means that an entry was committed, or
     /// that a lagging member caught up further.
     progress_at: Moment,
+    /// When the other members first committed an entry without the local log, since that log last responded.
+    outrun_at: Option<Moment>,
     reported_at: Moment,
     resigned_at: Option<Moment>,
     server_failures: u32,
@@ -146,6 +151,7 @@ impl Core {
             history: History::default(),
             membership: Membership::default(),
             progress_at: Moment::default(),
+            outrun_at: None,
             reported_at: Moment::default(),
             resigned_at: None,
             server_failures: 0,
@@ -276,6 +282,9 @@ impl Core {
         answer: Option<&Appended>,
     ) {
         if let Some(Appended::Held { last, round, .. }) = answer {
+            if from == self.me {
+                self.outrun_at = None;
+            }
             if let Some(round) = *round
                 && self.view.members.contains(from)
             {
@@ -377,6 +386,9 @@ impl Core {
             invariant!(self.active == *members, "INV-5: only an active view commits");
             self.committed = held;
             self.progress_at = step.now;
+            if !holders.contains(self.me) {
+                self.outrun_at.get_or_insert(step.now);
+            }
             let header = self.header();
             self.streams.notify_own_replica(step, &header);
         }
@@ -411,6 +423,9 @@ impl Core {
             }
         }
         self.streams.pump_all(step, &header);
+        if self.is_serving() && !self.orderer.has_work() {
+            self.streams.notify_others(step, &header);
+        }
     }
 
     /// Discards the local state and resigns, because the state is corrupt or differs from the majority's.
@@ -516,9 +531,19 @@ impl Core {
             self.progress_at = step.now;
         }
         let is_long_ago = |at: Moment| step.now >= at + self.settings.resign_after_ms;
-        if is_long_ago(self.progress_at) || own_log.is_some_and(is_long_ago) {
+        let is_log_stuck = |since| is_long_ago(since) || self.is_own_log_outrun(step.now, since);
+        if is_long_ago(self.progress_at) || own_log.is_some_and(is_log_stuck) {
             self.resign_once(step, false);
         }
+    }
+
+    /// Returns whether the local log, which has not responded `since`, is far slower than the logs of the other members.
+    /// If all disks are slow, another coordinator would be no faster.
+    fn is_own_log_outrun(&self, now: Moment, since: Moment) -> bool {
+        self.outrun_at.is_some_and(|outrun_at| {
+            let slow = outrun_at.since(since).times(STALLED_LOG_FACTOR);
+            now >= since + slow.max(self.settings.suspect_after_ms)
+        })
     }
 
     /// Resigns, unless this coordinator has resigned recently.
@@ -564,6 +589,7 @@ impl Core {
         self.history = History::default();
         self.membership.reset();
         self.resigned_at = None;
+        self.outrun_at = None;
         self.server_failures = 0;
         effects.push(Effect::SteppedDown { epoch: self.view.epoch });
     }

@@ -18,7 +18,7 @@ use super::StepContext;
 use super::event::Sequence;
 use super::recent::{Batch, Recent};
 
-/// The maximum number of appends in flight in one stream.
+/// The maximum number of appends in flight to another node.
 pub const APPENDS_IN_FLIGHT_MAX: u32 = 32;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,6 +39,7 @@ pub(super) struct Stream {
     /// The last entry that the receiver durably acknowledged to this coordinator.
     pub(super) acked: EntryId,
     pub(super) in_flight: u32,
+    pub(super) in_flight_max: u32,
     /// The sequence number of this stream's first append. Acknowledgements of earlier appends are ignored, because the
     /// local log may have changed since those appends were sent.
     opened_at: Sequence,
@@ -69,6 +70,7 @@ impl Stream {
             mode: StreamMode::Probing { prev, asked: false },
             acked: EntryId::ZERO,
             in_flight: 0,
+            in_flight_max: APPENDS_IN_FLIGHT_MAX,
             opened_at,
             valid_from: opened_at,
             waiting_since: None,
@@ -103,6 +105,11 @@ impl Stream {
         matches!(self.mode, StreamMode::Flowing { feeding: None, .. })
     }
 
+    /// Whether another append may be in flight.
+    pub(super) fn has_room(&self) -> bool {
+        self.in_flight < self.in_flight_max
+    }
+
     /// Whether the receiver's response to a read round has been outstanding for at least `time`.
     pub(super) fn delays_round(&self, now: Moment, time: Millis) -> bool {
         self.round_asked_at.is_some_and(|at| now >= at + time)
@@ -117,6 +124,7 @@ impl Stream {
         recent: &Recent,
         log: &EpochIndex,
     ) -> Option<(EntryId, Option<Batch>)> {
+        let has_room = self.has_room();
         match &mut self.mode {
             StreamMode::Probing { asked: true, .. }
             | StreamMode::Flowing { feeding: Some(_), .. }
@@ -129,11 +137,7 @@ impl Stream {
                 *asked = true;
                 Some((*prev, Some(Batch::empty(*prev))))
             }
-            StreamMode::Flowing { sent, .. }
-                if *sent == tail || self.in_flight >= APPENDS_IN_FLIGHT_MAX =>
-            {
-                None
-            }
+            StreamMode::Flowing { sent, .. } if *sent == tail || !has_room => None,
             StreamMode::Flowing { sent, feeding } => {
                 let from = *sent;
                 if let Some(batch) = recent.after(from) {

@@ -244,11 +244,32 @@ impl Streams {
         }
     }
 
+    /// Immediately tells the other nodes that the whole log is committed. While entries are still in flight, the next
+    /// append will carry the commit position, so a busy cluster sends no extra messages.
+    pub(super) fn notify_others(&mut self, step: &mut StepContext<'_>, header: &Append) {
+        let tail = self.tail;
+        if header.committed != tail {
+            return;
+        }
+        let is_due = |stream: &Stream| {
+            stream.mode == StreamMode::Flowing { sent: tail, feeding: None }
+                && stream.committed_sent < tail
+                && stream.has_room()
+        };
+        let due = self.peers.iter().filter(|(_, stream)| is_due(stream));
+        for node in due.map(|(node, _)| *node).collect::<Vec<_>>() {
+            self.send_notice(step, node, tail, header);
+        }
+    }
+
     /// Opens the stream to the local replica. This stream needs no probe, because the local log is the coordinator's
     /// own log.
     pub(super) fn open_own(&mut self, last: EntryId) {
         let next = self.next_sequence;
         let stream = self.peers.entry(self.me).or_insert_with(|| Stream::new(last, next));
+        // The limit on unlogged batches bounds this stream. With a lower limit, a short stall of the local disk would keep
+        // committed entries from the local state.
+        stream.in_flight_max = u32::MAX;
         if matches!(stream.mode, StreamMode::Probing { .. }) {
             stream.mode = StreamMode::Flowing { sent: last, feeding: None };
         }

@@ -21,6 +21,7 @@
 //! copies NODE                     a node fetches another page of our state
 //! applied [VERSION]               our own state applies what is committed; after `serve` it does so by itself
 //! lags                            stops our own state from applying entries automatically
+//! notices                         lets the coordinator send commit notices before the next tick
 //! promised e2/n2                  our own replica promises to follow another coordinator
 //! damaged KEY                     flips a bit in our own state, which is detected when the key is read
 //! write CALL KEY VALUE [lease=] [token=c1.1] [for=MS] [times=]  `times`: repeats the value
@@ -91,6 +92,7 @@ struct Runner {
     caller: Principal,
     /// Whether the local state applies committed entries immediately.
     keeps_up: bool,
+    sends_notices: bool,
     /// The nodes that have been members, as the server counts them.
     counted: Members,
 }
@@ -106,6 +108,7 @@ impl Runner {
             requests: 0,
             caller: Principal::Unknown,
             keeps_up: false,
+            sends_notices: false,
             counted: Members::default(),
         }
     }
@@ -121,6 +124,24 @@ impl Runner {
                 writeln!(output, "{line}").unwrap();
             }
             self.world.carry_out(effect);
+        }
+        output
+    }
+
+    /// Delivers `Drained`. Unless the script asks for commit notices, they are suppressed, so that the script need not
+    /// answer them. The next tick then sends the commit position, as it does while requests are waiting.
+    fn drained(&mut self) -> String {
+        if self.sends_notices {
+            return self.step(Event::Drained);
+        }
+        let everything = EntryId::new(u64::MAX, u64::MAX);
+        let before = self.core.streams.peers.clone();
+        self.core.streams.peers.values_mut().for_each(|it| it.committed_sent = everything);
+        let output = self.step(Event::Drained);
+        for (node, stream) in &mut self.core.streams.peers {
+            if stream.committed_sent == everything {
+                stream.committed_sent = before[node].committed_sent;
+            }
         }
         output
     }
@@ -172,7 +193,7 @@ impl Runner {
             output += &self.prepared(node, Some(Ok(position)));
         }
         for _ in 0..2 {
-            output += &self.step(Event::Drained);
+            output += &self.drained();
             for node in members.iter() {
                 output += &self.held(node, None, true, true)?;
             }
@@ -357,7 +378,7 @@ impl Runner {
         for _ in 0..span / TICK_MS {
             self.now = self.now + Millis(TICK_MS);
             output += &self.step(Event::Tick);
-            output += &self.step(Event::Drained);
+            output += &self.drained();
         }
         output
     }
@@ -383,6 +404,7 @@ impl Runner {
                 self.keeps_up = true;
                 output = self.serve(args)?;
             }
+            "notices" => self.sends_notices = true,
             "lags" => self.keeps_up = false,
             "applied" => {
                 let through = args.word().map(parse).transpose()?;
@@ -499,7 +521,7 @@ impl goldenscript::Runner for Runner {
             output += &self.applied(None);
         }
         if !context.tags.contains("more") {
-            output += &self.step(Event::Drained);
+            output += &self.drained();
         }
         Ok(output)
     }
