@@ -3,8 +3,8 @@
 //! Each change links to the previous change of the same key. Reading a key at an earlier revision therefore takes one
 //! step for each change of the key since then. An event is stored like a change, but is not part of any such chain.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 
 use quorate_protocol::access::Name;
 use quorate_protocol::command::{Item, KeyChange, Range, WatchPosition, WatchScope};
@@ -15,9 +15,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::record::ChangeSeq;
 use crate::record::Record;
+use crate::tree::contains;
 use crate::{Store, cost};
 
-/// The approximate memory use of a change, excluding its key and the old value.
+/// The size that is counted for a change besides its key and the old value.
 pub(crate) const CHANGE_BYTES: usize = 160;
 
 /// The maximum number of changes that are scanned for one response to a watcher, whether or not they are in its range.
@@ -27,6 +28,9 @@ const SCANNED_MAX: usize = 1 << 16;
 /// start at that revision.
 const OLDEST_BYTES_MAX: u64 = 2 << 20;
 
+/// The number of changes whose memory is not worth returning.
+const CAPACITY_MIN: usize = 1 << 12;
+
 /// The time and the author of a change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Origin {
@@ -34,14 +38,13 @@ pub(crate) struct Origin {
     pub(crate) user: Option<Name>,
 }
 
-/// A change of one key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Change {
+/// A change of one key. It has at least one of the two records.
+#[derive(Debug)]
+pub(crate) struct Change {
     pub(crate) revision: Revision,
     pub(crate) origin: Origin,
-    pub(crate) key: Key,
-    pub(crate) before: Option<Arc<Record>>,
-    pub(crate) after: Option<Arc<Record>>,
+    pub(crate) before: Option<Record>,
+    pub(crate) after: Option<Record>,
     /// The previous change of this key. That change might already have been dropped from the history.
     pub(crate) earlier: ChangeSeq,
     /// If set, the key did not change: `after` is an event, and no other change links to this one.
@@ -51,39 +54,25 @@ pub struct Change {
 }
 
 impl Change {
-    /// Returns a copy for a snapshot whose history starts at `first`. Omits `before` if the snapshot already has that
-    /// record as the `after` of the key's previous change.
-    pub(crate) fn without_duplicate(&self, first: ChangeSeq) -> Self {
-        let is_known = self.earlier != ChangeSeq::NONE && self.earlier >= first;
-        let before = self.before.as_ref().filter(|_| !is_known).cloned();
-        Self {
-            before,
-            origin: self.origin.clone(),
-            key: self.key.clone(),
-            after: self.after.clone(),
-            ..*self
-        }
-    }
-
-    /// Returns the approximate size of this change in a snapshot.
-    pub(crate) fn saved_bytes(&self) -> usize {
-        self.bytes() + self.after.as_ref().map_or(0, |after| after.bytes())
+    pub(crate) fn key(&self) -> &[u8] {
+        self.after.as_ref().or(self.before.as_ref()).expect("a change has a record").key()
     }
 
     /// Returns the approximate memory use of this change. Except for an event, `after` is counted elsewhere: it is
     /// either the live record or the `before` of the next change.
     pub(crate) fn bytes(&self) -> usize {
         let own = if self.is_event { &self.after } else { &self.before };
-        CHANGE_BYTES + self.key.len() + own.as_ref().map_or(0, |record| record.bytes())
+        CHANGE_BYTES + self.key().len() + own.as_ref().map_or(0, Record::bytes)
     }
 
     /// Returns whether a watch with this range and scope receives this change.
     fn is_watched(&self, range: &Range, scope: WatchScope) -> bool {
-        if self.key.is_system() {
-            return scope == WatchScope::Layers && self.key.is_layer();
+        let key = self.key();
+        if key.starts_with(Key::SYSTEM_PREFIX) {
+            return scope == WatchScope::Layers && key.starts_with(Key::LAYER_PREFIX);
         }
         let is_in_scope = !self.is_event || scope >= WatchScope::Events;
-        !self.is_move && range.contains(&self.key) && is_in_scope
+        !self.is_move && contains(range, key) && is_in_scope
     }
 }
 
@@ -124,9 +113,9 @@ impl Changes {
             offsets.push_back(end);
             end += change.bytes() as u64;
             match change.after {
-                Some(_) if change.is_event => None,
-                Some(_) => deleted.remove(&change.key),
-                None => deleted.insert(change.key.clone(), ChangeSeq(seq)),
+                Some(_) if change.is_event || change.before.is_some() => None,
+                Some(_) => deleted.remove(&Key::from(change.key())),
+                None => deleted.insert(change.key().into(), ChangeSeq(seq)),
             };
         }
         let freed = match kept.front() {
@@ -152,36 +141,37 @@ impl Changes {
         &self,
         first: ChangeSeq,
         key: &Key,
-        live: Option<&Arc<Record>>,
+        live: Option<&Record>,
     ) -> bool {
         let last = self.last_of(key, live);
         last != ChangeSeq::NONE && last >= first
     }
 
-    fn last_of(&self, key: &Key, live: Option<&Arc<Record>>) -> ChangeSeq {
+    /// Returns the last change of a key. `live` is the key's current record.
+    pub(crate) fn last_of(&self, key: &Key, live: Option<&Record>) -> ChangeSeq {
         let deleted = || self.deleted.get(key).copied().unwrap_or(ChangeSeq::NONE);
-        live.map_or_else(deleted, |live| live.seq)
+        live.map_or_else(deleted, |live| live.metadata().seq)
     }
 
     pub(crate) fn push(
         &mut self,
         revision: Revision,
         origin: Origin,
-        key: Key,
-        before: Option<Arc<Record>>,
-        after: Option<Arc<Record>>,
+        key: &Key,
+        before: Option<Record>,
+        after: Option<Record>,
     ) {
+        assert!(before.is_some() || after.is_some(), "a missing key is not deleted");
         let seq = self.next_seq();
-        let earlier = self.last_of(&key, before.as_ref());
+        let earlier = self.last_of(key, before.as_ref());
         if after.is_none() {
             self.deleted.insert(key.clone(), seq);
         } else if before.is_none() {
-            self.deleted.remove(&key);
+            self.deleted.remove(key);
         }
         self.append(Change {
             revision,
             origin,
-            key,
             before,
             after,
             earlier,
@@ -190,13 +180,12 @@ impl Changes {
         });
     }
 
-    pub(crate) fn push_event(&mut self, origin: Origin, key: Key, event: Record) {
+    pub(crate) fn push_event(&mut self, origin: Origin, event: Record) {
         self.append(Change {
-            revision: event.modified,
+            revision: event.metadata().modified,
             origin,
-            key,
             before: None,
-            after: Some(Arc::new(event)),
+            after: Some(event),
             earlier: ChangeSeq::NONE,
             is_event: true,
             is_move: false,
@@ -210,14 +199,14 @@ impl Changes {
 
     /// Returns the revision of a key's last change, or zero if that change is no longer kept. `live` is the key's
     /// current record.
-    pub(crate) fn last_revision(&self, key: &Key, live: Option<&Arc<Record>>) -> Revision {
+    pub(crate) fn last_revision(&self, key: &Key, live: Option<&Record>) -> Revision {
         self.get(self.last_of(key, live)).map_or(Revision(0), |change| change.revision)
     }
 
     /// The keys that were changed after a revision, which must not be below `oldest`.
-    pub(crate) fn keys_after(&self, after: Revision) -> impl Iterator<Item = &Key> {
+    pub(crate) fn keys_after(&self, after: Revision) -> impl Iterator<Item = &[u8]> {
         let changes = self.kept.range(self.count_through(after)..);
-        changes.filter(|change| !change.is_event).map(|change| &change.key)
+        changes.filter(|change| !change.is_event).map(Change::key)
     }
 
     fn append(&mut self, change: Change) {
@@ -237,24 +226,26 @@ impl Changes {
             return Some(change);
         }
         let was_deleted = change.before.is_none() && self.get(change.earlier).is_some();
+        let key = Key::from(change.key());
         match was_deleted {
-            true => self.deleted.insert(change.key.clone(), change.earlier),
-            false => self.deleted.remove(&change.key),
+            true => self.deleted.insert(key, change.earlier),
+            false => self.deleted.remove(&key),
         };
         Some(change)
     }
 
-    /// Returns a key's record at a revision, which must not be below `oldest`. `live` is the key's current record.
+    /// Returns a key's record at a revision, which must not be below `oldest`. `live` is the key's current record, and
+    /// `last` its last change.
     pub(crate) fn at<'a>(
         &'a self,
         revision: Revision,
-        key: &Key,
-        live: Option<&'a Arc<Record>>,
+        last: ChangeSeq,
+        live: Option<&'a Record>,
         scan: impl Fn(u64),
-    ) -> Option<&'a Arc<Record>> {
+    ) -> Option<&'a Record> {
         scan(cost::scan::LINK);
         let mut record = live;
-        let mut seq = self.last_of(key, live);
+        let mut seq = last;
         while let Some(change) = self.get(seq)
             && change.revision > revision
         {
@@ -265,12 +256,15 @@ impl Changes {
         record
     }
 
-    /// Returns the keys in a range whose last change is a deletion. Omits compacted deletions, because some nodes have
-    /// already freed them, and a read must cost the same on all nodes.
-    pub(crate) fn deleted(&self, range: &Range) -> impl DoubleEndedIterator<Item = &Key> {
+    /// Returns the keys in a range whose last change is a deletion, with that change. Omits compacted deletions, because
+    /// some nodes have already freed them, and a read must cost the same on all nodes.
+    pub(crate) fn deleted(
+        &self,
+        range: &Range,
+    ) -> impl DoubleEndedIterator<Item = (&Key, ChangeSeq)> {
         let readable = ChangeSeq(self.first.0 + self.count_through(self.oldest) as u64);
         let all = self.deleted.range::<Key, _>(range.bounds());
-        all.filter_map(move |(key, seq)| (*seq >= readable).then_some(key))
+        all.filter_map(move |(key, seq)| (*seq >= readable).then_some((key, *seq)))
     }
 
     /// Returns the number of kept changes up to and including this revision.
@@ -330,12 +324,24 @@ impl Changes {
                 return;
             }
             let Some(change) = self.kept.pop_front_if(is_old) else { return };
-            if change.after.is_none() && self.deleted.get(&change.key) == Some(&self.first) {
-                self.deleted.remove(&change.key);
+            if change.after.is_none()
+                && let Entry::Occupied(last) = self.deleted.entry(change.key().into())
+                && *last.get() == self.first
+            {
+                last.remove();
             }
             self.offsets.pop_front();
             self.first = ChangeSeq(self.first.0 + 1);
             self.freed = self.freed.max(change.revision);
+        }
+    }
+
+    /// Returns the memory of a history that has become much shorter.
+    pub(crate) fn shrink(&mut self) {
+        let needed = self.kept.len().max(CAPACITY_MIN);
+        if self.kept.capacity() > 4 * needed {
+            self.kept.shrink_to(2 * needed);
+            self.offsets.shrink_to(2 * needed);
         }
     }
 
@@ -413,10 +419,10 @@ impl Store {
 
     /// Returns the keys that changed after a revision, including system keys and duplicates. Returns `None` if some of
     /// those changes have been freed.
-    pub fn keys_changed_after(&self, after: Revision) -> Option<impl Iterator<Item = &Key>> {
+    pub fn keys_changed_after(&self, after: Revision) -> Option<impl Iterator<Item = &[u8]>> {
         let changes = self.changes.kept.range(self.changes.count_through(after)..);
         let finished = changes.take_while(|change| change.revision <= self.revision);
-        (after >= self.changes.freed).then(|| finished.map(|change| &change.key))
+        (after >= self.changes.freed).then(|| finished.map(Change::key))
     }
 
     /// Like [`changes_after`](Self::changes_after), but also returns compacted changes that this store has not freed
@@ -450,20 +456,20 @@ impl Store {
             self.spend(cost::NEXT_CHANGE);
             at.changes += 1;
             if change.is_watched(range, scope) {
-                let item = |record: &Option<Arc<Record>>| {
+                let item = |record: &Option<Record>| {
                     let record = record.as_ref()?;
-                    self.check(&change.key, record);
-                    Some(record.item(&change.key, false))
+                    self.check(record);
+                    Some(record.item(false))
                 };
                 let previous = item(&change.before);
                 let item = item(&change.after);
-                bytes +=
-                    change.key.len() + item.iter().chain(&previous).map(Item::bytes).sum::<usize>();
+                bytes += change.key().len()
+                    + item.iter().chain(&previous).map(Item::bytes).sum::<usize>();
                 found.push(KeyChange {
                     revision: change.revision,
                     time: change.origin.time,
                     user: change.origin.user.clone(),
-                    key: change.key.clone(),
+                    key: change.key().into(),
                     item,
                     previous,
                     is_event: change.is_event,
@@ -483,7 +489,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_snapshot_notices_a_flipped_bit_in_any_key_of_the_history() {
+    fn a_snapshot_notices_a_flipped_bit_in_any_change_of_the_history() {
         for damaged in 0..3 {
             let mut store = Store::new();
             for (txn, index) in
@@ -491,7 +497,9 @@ mod tests {
             {
                 store.apply(Entry::of(EntryId::new(1, index), Command::Txn(txn)));
             }
-            store.changes.kept[damaged].key = "c".into();
+            let Change { before, after, .. } = &mut store.changes.kept[damaged];
+            let record = after.as_mut().or(before.as_mut()).unwrap();
+            *record = record.with_flipped_bit();
             let snapshot = store.snapshot().unwrap();
             while store.part(snapshot, 1_000).is_some() {}
             assert!(store.is_damaged(), "change {damaged}");

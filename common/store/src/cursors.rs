@@ -41,8 +41,8 @@ impl Store {
     pub fn cursor(&self, name: &CursorName) -> Option<Cursor> {
         let key = name.key();
         let record = self.records.get(&key)?;
-        self.check(&key, record);
-        exact::decode(record.value.as_bytes())
+        self.check(record);
+        exact::decode(record.value())
     }
 
     /// Sets a cursor, and returns its new revision. `first` is the first change of the transaction.
@@ -78,7 +78,7 @@ impl Store {
         };
         let cursor = Cursor { name, range, revision: to.unwrap_or(at), holder, owner };
         if old.as_ref() != Some(&cursor) {
-            self.set_system(cursor.name.key(), Some(encode(&cursor)), origin);
+            self.set_system(&cursor.name.key(), Some(encode(&cursor)), origin);
         }
         if cursor.revision != at && self.pacing(&cursor.name) == Some(Pacing::UntilMoved) {
             self.set_pacing(&cursor.name, Some(Pacing::WhileMoving), origin);
@@ -97,7 +97,7 @@ impl Store {
             None => Err(CommandError::Cursor(name, CursorError::Missing)),
             Some(old) if self.is_held(&old) => Err(CommandError::Cursor(name, CursorError::Held)),
             Some(old) => {
-                self.set_system(name.key(), None, origin);
+                self.set_system(&name.key(), None, origin);
                 self.set_pacing(&name, None, origin);
                 Ok(old.revision)
             }
@@ -108,13 +108,13 @@ impl Store {
     pub(crate) fn pacing(&self, name: &CursorName) -> Option<Pacing> {
         let key = name.pacing_key();
         let record = self.records.get(&key)?;
-        self.check(&key, record);
-        exact::decode::<(CursorName, Pacing)>(record.value.as_bytes()).map(|(_, pacing)| pacing)
+        self.check(record);
+        exact::decode::<(CursorName, Pacing)>(record.value()).map(|(_, pacing)| pacing)
     }
 
     pub(crate) fn set_pacing(&mut self, name: &CursorName, to: Option<Pacing>, origin: &Origin) {
         if self.pacing(name) != to {
-            self.set_system(name.pacing_key(), to.map(|to| encode(&(name, to))), origin);
+            self.set_system(&name.pacing_key(), to.map(|to| encode(&(name, to))), origin);
         }
     }
 
@@ -145,10 +145,10 @@ impl Store {
     /// Each cursor with the time at which it was set.
     pub(crate) fn all_cursors(&self) -> Vec<(Cursor, Timestamp)> {
         let keys = CursorName::all_keys();
-        let cursors = self.records.range(&keys).filter_map(|(key, record)| {
+        let cursors = self.records.range(&keys).filter_map(|record| {
             self.spend(cost::STEP);
-            self.check(key, record);
-            Some((exact::decode(record.value.as_bytes())?, record.time))
+            self.check(record);
+            Some((exact::decode(record.value())?, record.metadata().time))
         });
         cursors.collect()
     }

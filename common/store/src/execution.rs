@@ -5,7 +5,6 @@
 //! reverse order.
 
 use std::mem;
-use std::sync::Arc;
 use std::vec;
 
 use quorate_protocol::access::Principal;
@@ -203,7 +202,7 @@ impl Execution {
                 let origin = self.request.origin.clone();
                 let at = (store.revision.next(), store.changes.next_seq(), origin.time);
                 let event = Record::new(&key, (value, headers), LeaseId::NONE, None, at);
-                store.changes.push_event(origin, key, event);
+                store.changes.push_event(origin, event);
                 Ok(Some(OperationResult::Publish))
             }
             Operation::SetCursor(set) => {
@@ -241,21 +240,20 @@ impl Execution {
             let existing = || before.ok_or_else(|| CommandError::NoKey { key: key.clone() });
             let content = match value {
                 Some(value) => (value, headers),
-                None => existing().map(|old| (old.value.clone(), old.headers.clone()))?,
+                None => existing()?.to_content(),
             };
-            let lease = lease.map_or_else(|| existing().map(|old| old.lease), Ok)?;
+            let lease = lease.map_or_else(|| existing().map(|old| old.metadata().lease), Ok)?;
             if lease != LeaseId::NONE && leases.get(lease).is_none() {
                 return Err(CommandError::NoLease { lease });
             }
             if let Some(before) = before.filter(|_| with_previous) {
-                self.budget.take_item(previous.insert(Box::new(before.item(&key, false))))?;
+                self.budget.take_item(previous.insert(Box::new(before.item(false))))?;
             }
             let at = (revision.next(), changes.next_seq(), self.request.origin.time);
-            let record = Record::new(&key, content, lease, before.map(Arc::as_ref), at);
-            written = Some(Arc::new(record));
+            written = Some(Record::new(&key, content, lease, before, at));
             Ok(written.clone())
         })?;
-        store.note_change(key, before, written, &self.request.origin);
+        store.note_change(&key, before, written, &self.request.origin);
         Ok(OperationResult::Put { previous })
     }
 
@@ -334,7 +332,7 @@ impl Deleting {
         budget: &mut Budget,
     ) -> Result<Option<OperationResult>, CommandError> {
         let key: Option<Key> = match &self.range {
-            Some(range) => store.records.range(range).next().map(|(key, _)| key.clone()),
+            Some(range) => store.records.keys(range).next(),
             None => store.leases.get(self.lease).and_then(|lease| lease.keys.first().cloned()),
         };
         let Some(key) = key else {
@@ -346,13 +344,13 @@ impl Deleting {
             return Err(CommandError::ChangedTwice { key });
         }
         if let Some(record) = record.filter(|_| self.with_previous) {
-            let item = record.item(&key, false);
+            let item = record.item(false);
             budget.take_item(&item)?;
             self.previous.push(item);
         }
         self.count += 1;
         let before = store.records.set(&key, None);
-        store.note_change(key, before, None, origin);
+        store.note_change(&key, before, None, origin);
         Ok(None)
     }
 }

@@ -127,7 +127,8 @@ impl Leases {
 
     /// Detaches a key from the lease of its old record, and attaches it to the lease of its new record.
     pub(crate) fn attach(&mut self, key: &Key, before: Option<&Record>, after: Option<&Record>) {
-        let [before, after] = [before, after].map(|it| it.map_or(LeaseId::NONE, |it| it.lease));
+        let [before, after] =
+            [before, after].map(|it| it.map_or(LeaseId::NONE, |it| it.metadata().lease));
         if before == after {
             return;
         }

@@ -66,6 +66,7 @@
 //!
 //! * `cost`: the cost of each kind of work.
 //! * `record`, `records`: the record of one key; all records, with their fingerprint.
+//! * `leaf`, `tree`: the sorted set that holds the records.
 //! * `changes`: the history.
 //! * `sessions`, `leases`: described above.
 //! * `read`: range reads and conditions, at the current or an earlier revision.
@@ -84,6 +85,8 @@
 
 mod cost;
 mod record;
+mod leaf;
+mod tree;
 mod usage;
 mod records;
 mod changes;
@@ -107,7 +110,6 @@ mod load;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 
 use quorate_protocol::access::Name;
 use quorate_protocol::command::CommandError;
@@ -126,7 +128,7 @@ pub use sessions::{ApplyResult, SessionLimits, StoredAnswer};
 pub use shares::Shares;
 pub use snapshot::{Part, SnapshotId};
 
-use changes::{Change, Changes, Origin};
+use changes::{Changes, Origin};
 use execution::Execution;
 use leases::Leases;
 use record::{ChangeSeq, Record};
@@ -234,6 +236,7 @@ impl Store {
     pub fn free_history(&mut self) {
         let needed = self.snapshots.values().filter_map(Snapshot::needs_changes_from).min();
         self.changes.drop_old(needed, self.watched, 256 * DROPPED_AT_ONCE);
+        self.changes.shrink();
     }
 
     /// Stops changes after this revision from being freed, because watchers may not have received them yet.
@@ -244,40 +247,38 @@ impl Store {
     /// Updates history, leases and open snapshots after a change.
     fn note_change(
         &mut self,
-        key: Key,
-        before: Option<Arc<Record>>,
-        after: Option<Arc<Record>>,
+        key: &Key,
+        before: Option<Record>,
+        after: Option<Record>,
         origin: &Origin,
     ) {
         if let Some(before) = &before {
             // This is the last chance to check the old record, because it now moves to the history, which the
             // fingerprint does not cover.
-            self.check(&key, before);
+            self.check(before);
             for snapshot in self.snapshots.values_mut() {
-                snapshot.pin(&key, before);
+                snapshot.pin(key, before);
             }
         }
-        self.leases.attach(&key, before.as_deref(), after.as_deref());
+        self.leases.attach(key, before.as_ref(), after.as_ref());
         self.changes.push(self.revision.next(), origin.clone(), key, before, after);
     }
 
     /// Undoes the last change, unless it is older than `first`. Returns whether it did.
     fn undo_last(&mut self, first: ChangeSeq) -> bool {
-        let Some(Change { key, before, after, is_event, .. }) = self.changes.undo_last(first)
-        else {
-            return false;
-        };
-        if !is_event {
-            self.leases.attach(&key, after.as_deref(), before.as_deref());
-            self.records.set(&key, before);
+        let Some(change) = self.changes.undo_last(first) else { return false };
+        if !change.is_event {
+            let key = Key::from(change.key());
+            self.leases.attach(&key, change.after.as_ref(), change.before.as_ref());
+            self.records.set(&key, change.before);
         }
         true
     }
 
     /// Marks the store as damaged if the record does not match its hash: memory can flip bits.
-    fn check(&self, key: &Key, record: &Record) {
-        self.scan(cost::scan::RECORD + (key.len() + record.bytes()) as u64);
-        if !record.matches_hash(key) {
+    fn check(&self, record: &Record) {
+        self.scan(cost::scan::RECORD + (record.key().len() + record.bytes()) as u64);
+        if !record.matches_hash() {
             self.damaged.set(true);
         }
     }
@@ -353,7 +354,7 @@ impl Store {
     pub fn damage(&mut self, key: &Key) -> bool {
         let Some(record) = self.records.get(key) else { return false };
         let damaged = record.with_flipped_bit();
-        self.records.set(key, Some(Arc::new(damaged)));
+        self.records.set(key, Some(damaged));
         true
     }
 

@@ -10,12 +10,11 @@ use quorate_protocol::record::Key;
 use crate::Store;
 use crate::changes::{Change, Changes};
 use crate::leases::Leases;
-use crate::record::ChangeSeq;
-use crate::record::Record;
-use crate::records::Records;
+use crate::record::{ChangeSeq, EncodedRecord, Record};
+use crate::records::SortedRecords;
 use crate::sessions::{Session, Sessions};
 use crate::shard::Shard;
-use crate::snapshot::{Head, Part, SavedRecord};
+use crate::snapshot::{Head, Part, SavedChange, SavedRecord};
 
 /// The maximum length of a part. The longest possible part has one change, with two records of the largest size.
 const PART_BYTES_MAX: usize = 64 << 20;
@@ -37,7 +36,7 @@ pub struct Loading {
     leases: Leases,
     shard: Option<Box<Shard>>,
     changes: VecDeque<Change>,
-    records: Vec<(Key, Arc<Record>)>,
+    records: SortedRecords,
     parts: usize,
     is_whole: bool,
     /// The start of a frame that has not been received completely.
@@ -99,53 +98,77 @@ impl Loading {
                 }
             }
             Part::Changes(changes) => {
-                let first = self.head.as_ref().map_or(0, |head| head.first_change.0);
-                for mut change in changes {
-                    let here = ChangeSeq(first + self.changes.len() as u64);
-                    if change.after.as_ref().is_some_and(|after| after.seq != here) {
-                        return wrong("a record in its history is out of order");
-                    }
-                    if let Some(earlier) = self.change(change.earlier) {
-                        change.before.clone_from(&earlier.after);
-                    }
-                    // A put that keeps the value shares it with the previous record. Restore that sharing, or the
-                    // loaded state could use far more memory than the saved state did.
-                    if let (Some(before), Some(after)) = (&change.before, &mut change.after)
-                        && before.value == after.value
-                    {
-                        Arc::make_mut(after).value = before.value.clone();
-                    }
-                    let mut records = change.before.iter().chain(&change.after);
-                    if !records.all(|record| record.matches_hash(&change.key)) {
-                        return wrong("a record in its history does not match its hash");
-                    }
-                    self.changes.push_back(change);
-                }
+                changes.into_iter().try_for_each(|it| self.take_change(it)).or_else(wrong)?;
             }
             Part::Records(records) => {
-                for (key, saved) in records {
-                    if self.records.last().is_some_and(|(last, _)| *last >= key) {
-                        return wrong("its keys are out of order");
-                    }
-                    let record = match saved {
-                        SavedRecord::Whole(record) if self.change(record.seq).is_none() => record,
-                        SavedRecord::Whole(_) => return wrong("a record contradicts the history"),
-                        SavedRecord::InHistory(seq) => match self.change(seq) {
-                            Some(Change { after: Some(record), .. }) => Arc::clone(record),
-                            _ => return wrong("a record is missing from the history"),
-                        },
-                    };
-                    if !record.matches_hash(&key) {
-                        return wrong("a record does not match its hash");
-                    }
-                    self.leases.attach(&key, None, Some(&record));
-                    self.records.push((key, record));
-                }
+                records
+                    .iter()
+                    .try_for_each(|(key, it)| self.take_record(key, it))
+                    .or_else(wrong)?;
             }
             Part::Shard(piece) => self.shard.get_or_insert_default().load(piece),
             Part::End => self.is_whole = true,
         }
         self.parts += 1;
+        Ok(())
+    }
+
+    fn take_change(&mut self, saved: SavedChange<EncodedRecord<'_>>) -> Result<(), &'static str> {
+        let SavedChange { revision, origin, key, before, after, earlier, is_event, is_move } =
+            saved;
+        let load = |saved: Option<EncodedRecord<'_>>, before| match saved
+            .map(|saved| Record::load(&key, &saved, before))
+        {
+            Some(record) if !record.matches_hash() => {
+                Err("a record in its history does not match its hash")
+            }
+            record => Ok(record),
+        };
+        let before = match self.change(earlier) {
+            Some(earlier) if earlier.key() == key.as_bytes() => earlier.after.clone(),
+            Some(_) => return Err("a change follows a change of another key"),
+            None => load(before, None)?,
+        };
+        let after = load(after, before.as_ref())?;
+        let first = self.head.as_ref().map_or(0, |head| head.first_change.0);
+        let here = ChangeSeq(first + self.changes.len() as u64);
+        if after.as_ref().is_some_and(|after| after.metadata().seq != here) {
+            return Err("a record in its history is out of order");
+        }
+        if before.is_none() && after.is_none() {
+            return Err("a change in its history has no record");
+        }
+        let change = Change { revision, origin, before, after, earlier, is_event, is_move };
+        self.changes.push_back(change);
+        Ok(())
+    }
+
+    fn take_record(
+        &mut self,
+        key: &Key,
+        saved: &SavedRecord<EncodedRecord<'_>>,
+    ) -> Result<(), &'static str> {
+        if self.records.last_key().is_some_and(|last| last >= key.as_bytes()) {
+            return Err("its keys are out of order");
+        }
+        let record = match saved {
+            SavedRecord::Whole(saved) => {
+                let record = Record::load(key, saved, None);
+                if self.change(record.metadata().seq).is_some() {
+                    return Err("a record contradicts the history");
+                }
+                if !record.matches_hash() {
+                    return Err("a record does not match its hash");
+                }
+                record
+            }
+            SavedRecord::InHistory(seq) => match self.change(*seq) {
+                Some(Change { after: Some(it), .. }) if it.key() == key.as_bytes() => it.clone(),
+                _ => return Err("a record is missing from the history"),
+            },
+        };
+        self.leases.attach(key, None, Some(&record));
+        self.records.push(record);
         Ok(())
     }
 
@@ -163,7 +186,7 @@ impl Loading {
         let Some(head) = self.head.filter(|_| self.is_whole && self.rest.is_empty()) else {
             return Err(BadSnapshot { part, why: "it is missing" });
         };
-        let records: Records = self.records.into_iter().collect();
+        let records = self.records.finish();
         let fingerprint =
             records.fingerprint().0.wrapping_add(self.shard.as_deref().map_or(0, Shard::hash));
         if fingerprint != head.fingerprint.0 || records.len() as u64 != head.keys {

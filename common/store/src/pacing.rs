@@ -112,9 +112,9 @@ impl Store {
     /// Returns each pacing cursor, with the time at which it was last set.
     fn pacing_cursors(&self) -> Vec<(Cursor, Pacing, Timestamp)> {
         let keys = CursorName::pacing_keys();
-        let cursors = self.records.range(&keys).filter_map(|(_, record)| {
-            let (name, pacing): (CursorName, Pacing) = exact::decode(record.value.as_bytes())?;
-            Some((self.cursor(&name)?, pacing, self.records.get(&name.key())?.time))
+        let cursors = self.records.range(&keys).filter_map(|record| {
+            let (name, pacing): (CursorName, Pacing) = exact::decode(record.value())?;
+            Some((self.cursor(&name)?, pacing, self.records.get(&name.key())?.metadata().time))
         });
         cursors.collect()
     }
@@ -172,7 +172,7 @@ impl Store {
     }
 
     fn put_cursor(&mut self, cursor: &Cursor, pacing: Option<Pacing>, origin: &Origin) {
-        self.set_system(cursor.name.key(), Some(encode(cursor)), origin);
+        self.set_system(&cursor.name.key(), Some(encode(cursor)), origin);
         self.set_pacing(&cursor.name, pacing, origin);
     }
 }

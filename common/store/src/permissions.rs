@@ -145,8 +145,8 @@ impl Store {
     pub(crate) fn system<T: DeserializeOwned>(&self, key: &SystemKey) -> Option<T> {
         let key = key.key();
         let record = self.records.get(&key)?;
-        self.check(&key, record);
-        exact::decode(record.value.as_bytes())
+        self.check(record);
+        exact::decode(record.value())
     }
 
     /// Returns the user who owns anything that `who` creates now. Returns `None` while access control is off, which

@@ -49,9 +49,9 @@ impl Store {
         let mut growths = BTreeMap::<&Key, (i64, &QuotaUsage)>::new();
         let changes = (first.0..).map_while(|seq| self.changes.get(ChangeSeq(seq)));
         for change in changes.filter(|change| !change.is_event) {
-            let Some((prefix, quota)) = usage.of(&change.key) else { continue };
+            let Some((prefix, quota)) = usage.of(&change.key().into()) else { continue };
             let [before, after] = [&change.before, &change.after]
-                .map(|record| size_of_key(&change.key, record.as_ref()).cast_signed());
+                .map(|record| size_of_key(record.as_ref()).cast_signed());
             growths.entry(prefix).or_insert((0, quota)).0 += after - before;
         }
         let mut grown = growths.into_iter().filter(|(_, (growth, _))| *growth > 0);
@@ -88,6 +88,6 @@ impl Store {
     fn growth_by(&self, Put { key, value, headers, .. }: &Put) -> u64 {
         let Some(value) = value else { return 0 };
         let after = (key.len() + value.len() + headers.len() + RECORD_BYTES) as u64;
-        after.saturating_sub(size_of_key(key, self.records.get(key)))
+        after.saturating_sub(size_of_key(self.records.get(key)))
     }
 }

@@ -3,18 +3,17 @@
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::iter;
-use std::sync::Arc;
 
 use quorate_protocol::command::{
     ANSWER_BYTES_MAX, Answer, CommandError, Compare, Get, GetResult, Item, Operation,
     OperationResult, Range, Relation, SCANNED_BYTES_MAX, Target, Txn, TxnResult,
 };
 use quorate_protocol::ids::{LeaseId, Revision};
-use quorate_protocol::record::Key;
 
 use crate::Store;
 use crate::cost::scan;
-use crate::record::Record;
+use crate::record::{Metadata, Record};
+use crate::tree::contains;
 
 /// The remaining result size and scanning allowance of one transaction.
 #[derive(Clone, Copy, Debug)]
@@ -110,9 +109,9 @@ impl Store {
             return Ok(holds);
         }
         let mut holds = satisfies(None, compare);
-        for (key, record) in self.select(&range, self.revision, false) {
+        for (_, record) in self.select(&range, self.revision, false) {
             if let Some(record) = record {
-                self.check(key, record);
+                self.check(record);
                 holds = satisfies(Some(record), compare);
                 if !holds {
                     break;
@@ -138,7 +137,7 @@ impl Store {
         }
         self.changes.keys_after(after).all(|key| {
             self.scan(scan::NEXT_KEY);
-            self.scanned.get() <= end && !range.contains(key)
+            self.scanned.get() <= end && !contains(range, key)
         })
     }
 
@@ -194,7 +193,7 @@ impl Store {
             let must_stop = is_page_full || self.scanned.get() > end;
             // The first key is always looked at, so that every page makes progress.
             if must_stop && !is_first {
-                got.next = Some(key.clone());
+                got.next = Some(key.into());
                 break;
             }
             is_first = false;
@@ -205,8 +204,8 @@ impl Store {
                     break;
                 }
             } else {
-                self.check(key, record);
-                let item = record.item(key, get.keys_only);
+                self.check(record);
+                let item = record.item(get.keys_only);
                 budget.take_item(&item)?;
                 bytes_left = bytes_left.saturating_sub(item.bytes());
                 got.items.push(item);
@@ -224,18 +223,24 @@ impl Store {
         range: &'a Range,
         at: Revision,
         reverse: bool,
-    ) -> Box<dyn Iterator<Item = (&'a Key, Option<&'a Arc<Record>>)> + 'a> {
+    ) -> Box<dyn Iterator<Item = (&'a [u8], Option<&'a Record>)> + 'a> {
         self.scan(scan::RECORD);
-        let then = move |(key, live)| (key, self.changes.at(at, key, live, |it| self.scan(it)));
+        let then =
+            move |(key, (last, live))| (key, self.changes.at(at, last, live, |it| self.scan(it)));
         if let Range::Key(key) = range {
-            let live = (key, self.records.get(key));
-            return Box::new(iter::once(if self.is_now(at) { live } else { then(live) }));
+            let live = self.records.get(key);
+            return Box::new(iter::once(match self.is_now(at) {
+                true => (key.as_bytes(), live),
+                false => then((key.as_bytes(), (self.changes.last_of(key, live), live))),
+            }));
         }
-        let live = self.records.range(range).map(|(key, record)| (key, Some(record)));
+        let live = self.records.range(range);
         if self.is_now(at) {
+            let live = live.map(|record| (record.key(), Some(record)));
             return if reverse { Box::new(live.rev()) } else { Box::new(live) };
         }
-        let deleted = self.changes.deleted(range).map(|key| (key, None));
+        let live = live.map(|record| (record.key(), (record.metadata().seq, Some(record))));
+        let deleted = self.changes.deleted(range).map(|(key, last)| (key.as_bytes(), (last, None)));
         match reverse {
             true => Box::new(merge(live.rev(), deleted.rev(), Ordering::Greater).map(then)),
             false => Box::new(merge(live, deleted, Ordering::Less).map(then)),
@@ -251,11 +256,11 @@ impl Store {
 
 /// Merges two sorted lists. `order` is `Less` for ascending lists and `Greater` for descending lists. If a key is in
 /// both lists, the element from `other` comes first.
-pub(crate) fn merge<'a, T>(
-    one: impl IntoIterator<Item = (&'a Key, T)>,
-    other: impl IntoIterator<Item = (&'a Key, T)>,
+pub(crate) fn merge<K: Ord, T>(
+    one: impl IntoIterator<Item = (K, T)>,
+    other: impl IntoIterator<Item = (K, T)>,
     order: Ordering,
-) -> impl Iterator<Item = (&'a Key, T)> {
+) -> impl Iterator<Item = (K, T)> {
     let (mut one, mut other) = (one.into_iter().peekable(), other.into_iter().peekable());
     iter::from_fn(move || match (one.peek(), other.peek()) {
         (Some((a, _)), Some((b, _))) if a.cmp(b) == order => one.next(),
@@ -265,15 +270,15 @@ pub(crate) fn merge<'a, T>(
 }
 
 /// Whether a record, or a missing one, satisfies a condition.
-fn satisfies(record: Option<&Arc<Record>>, compare: &Compare) -> bool {
-    let number = |of: fn(&Record) -> u64| record.map_or(0, |record| of(record));
+fn satisfies(record: Option<&Record>, compare: &Compare) -> bool {
+    let number = |of: fn(Metadata) -> u64| record.map_or(0, |record| of(record.metadata()));
     let ordering = match &compare.target {
         Target::Created(revision) => number(|it| it.created.0).cmp(&revision.0),
         Target::Modified(revision) => number(|it| it.modified.0).cmp(&revision.0),
         Target::Changes(changes) => number(|it| it.changes).cmp(changes),
         Target::Lease(LeaseId(lease)) => number(|it| it.lease.0).cmp(lease),
         Target::Value(value) => match record {
-            Some(record) => record.value.cmp(value),
+            Some(record) => record.value().cmp(value.as_bytes()),
             None => return false,
         },
         Target::Unchanged(_) => unreachable!("it is no property of a record"),

@@ -1,9 +1,6 @@
 //! All records, in key order, with their fingerprint.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::convert::Infallible;
-use std::sync::Arc;
 
 use quorate_protocol::access::SystemKey;
 use quorate_protocol::command::Range;
@@ -13,16 +10,17 @@ use quorate_protocol::metrics::QuotaUsage;
 use quorate_protocol::record::Key;
 
 use crate::record::Record;
+use crate::tree::Tree;
 use crate::usage::Usage;
 
-/// The approximate memory use of a record, excluding its key and value. Quotas count this size, so changing it requires
-/// a new state machine version.
+/// The size that is counted for a record besides its key and value. Quotas and the limit of the state count this size, so
+/// changing it requires a new state machine version. It does not follow the memory layout, which usually needs less.
 pub(crate) const RECORD_BYTES: usize = 200;
 
 /// The live records. `fingerprint` is the sum of their hashes, and `bytes` is their approximate memory use.
 #[derive(Debug, Default)]
 pub(crate) struct Records {
-    live: BTreeMap<Key, Arc<Record>>,
+    live: Tree,
     fingerprint: u128,
     bytes: usize,
     /// The number of records with system keys.
@@ -33,12 +31,12 @@ pub(crate) struct Records {
 }
 
 impl Records {
-    pub(crate) fn get(&self, key: &Key) -> Option<&Arc<Record>> {
+    pub(crate) fn get(&self, key: &Key) -> Option<&Record> {
         self.live.get(key)
     }
 
     /// Replaces or deletes the record of a key. Returns the old one.
-    pub(crate) fn set(&mut self, key: &Key, after: Option<Arc<Record>>) -> Option<Arc<Record>> {
+    pub(crate) fn set(&mut self, key: &Key, after: Option<Record>) -> Option<Record> {
         let Ok(before) = self.update::<Infallible>(key, |_| Ok(after));
         before
     }
@@ -48,37 +46,28 @@ impl Records {
     pub(crate) fn update<E>(
         &mut self,
         key: &Key,
-        change: impl FnOnce(Option<&Arc<Record>>) -> Result<Option<Arc<Record>>, E>,
-    ) -> Result<Option<Arc<Record>>, E> {
-        let entry = self.live.entry(key.clone());
-        let after = match &entry {
-            Entry::Occupied(place) => change(Some(place.get()))?,
-            Entry::Vacant(_) => change(None)?,
-        };
-        let after_bytes = size_of_key(key, after.as_ref());
-        if let Some(after) = &after {
-            self.fingerprint = self.fingerprint.wrapping_add(after.hash());
-            self.bytes += bytes_of(key, after);
-            self.system_keys += usize::from(key.is_system());
-        }
-        let before = match (entry, after) {
-            (Entry::Occupied(mut place), Some(after)) => Some(place.insert(after)),
-            (Entry::Occupied(place), None) => Some(place.remove()),
-            (Entry::Vacant(place), Some(after)) => {
-                place.insert(after);
-                None
+        change: impl FnOnce(Option<&Record>) -> Result<Option<Record>, E>,
+    ) -> Result<Option<Record>, E> {
+        let mut after_bytes = 0;
+        let before = self.live.update(key, |before| {
+            let after = change(before)?;
+            if let Some(after) = &after {
+                after_bytes = bytes_of(after);
+                self.fingerprint = self.fingerprint.wrapping_add(after.hash());
+                self.bytes += after_bytes;
+                self.system_keys += usize::from(key.is_system());
             }
-            (Entry::Vacant(_), None) => None,
-        };
+            Ok(after)
+        })?;
         if let Some(before) = &before {
             self.fingerprint = self.fingerprint.wrapping_sub(before.hash());
-            self.bytes -= bytes_of(key, before);
+            self.bytes -= bytes_of(before);
             self.system_keys -= usize::from(key.is_system());
         }
         if key.is_system() {
             self.note_system_key(key);
         } else if !self.usage.is_empty() {
-            self.usage.count(key, size_of_key(key, before.as_ref()), after_bytes);
+            self.usage.count(key, size_of_key(before.as_ref()), after_bytes as u64);
         }
         Ok(before)
     }
@@ -95,11 +84,11 @@ impl Records {
     /// Counts the keys with the prefix of a quota.
     fn measure_quota(&mut self, key: &Key, prefix: String) {
         let start = Key::from(prefix.as_str());
-        let bytes_max = self.get(key).and_then(|record| exact::decode(record.value.as_bytes()));
+        let bytes_max = self.get(key).and_then(|record| exact::decode(record.value()));
         let quota = bytes_max.map(|bytes_max| {
             let mut quota = QuotaUsage { prefix, bytes_max, bytes: 0, keys: 0 };
-            for (key, record) in self.range(&Range::prefix(&start).before_system()) {
-                quota.bytes += bytes_of(key, record) as u64;
+            for record in self.range(&Range::prefix(&start).before_system()) {
+                quota.bytes += bytes_of(record) as u64;
                 quota.keys += 1;
             }
             quota
@@ -116,11 +105,12 @@ impl Records {
     }
 
     /// The records of a range, in key order.
-    pub(crate) fn range(
-        &self,
-        range: &Range,
-    ) -> impl DoubleEndedIterator<Item = (&Key, &Arc<Record>)> {
-        self.live.range::<Key, _>(range.bounds())
+    pub(crate) fn range(&self, range: &Range) -> impl DoubleEndedIterator<Item = &Record> {
+        self.live.range(range)
+    }
+
+    pub(crate) fn keys(&self, range: &Range) -> impl DoubleEndedIterator<Item = Key> {
+        self.range(range).map(Record::to_key)
     }
 
     pub(crate) fn fingerprint(&self) -> Fingerprint {
@@ -140,31 +130,41 @@ impl Records {
     }
 }
 
-/// Returns the approximate memory use of a key and its record.
-pub(crate) fn bytes_of(key: &Key, record: &Record) -> usize {
-    key.len() + record.bytes() + RECORD_BYTES
+/// Returns the size that is counted for a record.
+pub(crate) fn bytes_of(record: &Record) -> usize {
+    record.key().len() + record.bytes() + RECORD_BYTES
 }
 
-/// Returns the approximate memory use of a key and its record, or zero if the key does not exist.
-pub(crate) fn size_of_key(key: &Key, record: Option<&Arc<Record>>) -> u64 {
-    record.map_or(0, |record| bytes_of(key, record) as u64)
+/// Returns the size that is counted for a key's record, or zero if the key does not exist.
+pub(crate) fn size_of_key(record: Option<&Record>) -> u64 {
+    record.map_or(0, |record| bytes_of(record) as u64)
 }
 
-/// Builds the whole tree from sorted records: faster than single inserts, and its nodes are full.
-impl FromIterator<(Key, Arc<Record>)> for Records {
-    fn from_iter<I: IntoIterator<Item = (Key, Arc<Record>)>>(records: I) -> Self {
-        let mut fingerprint = 0u128;
-        let mut all_bytes = 0;
-        let records = records.into_iter().inspect(|(key, record)| {
-            fingerprint = fingerprint.wrapping_add(record.hash());
-            all_bytes += bytes_of(key, record);
-        });
-        let live: BTreeMap<Key, _> = records.collect();
-        let system_keys = live.keys().rev().take_while(|key| key.is_system()).count();
-        let mut records =
-            Self { live, fingerprint, bytes: all_bytes, system_keys, ..Self::default() };
-        let quotas: Vec<_> =
-            records.range(&SystemKey::quotas()).map(|(key, _)| key.clone()).collect();
+/// Collects records in strictly ascending key order, which is faster than single inserts.
+#[derive(Debug, Default)]
+pub(crate) struct SortedRecords {
+    all: Vec<Record>,
+    fingerprint: u128,
+    bytes: usize,
+}
+
+impl SortedRecords {
+    pub(crate) fn last_key(&self) -> Option<&[u8]> {
+        self.all.last().map(Record::key)
+    }
+
+    pub(crate) fn push(&mut self, record: Record) {
+        self.fingerprint = self.fingerprint.wrapping_add(record.hash());
+        self.bytes += bytes_of(&record);
+        self.all.push(record);
+    }
+
+    pub(crate) fn finish(self) -> Records {
+        let Self { all, fingerprint, bytes } = self;
+        let system_keys = all.iter().rev().take_while(|it| it.to_key().is_system()).count();
+        let live = Tree::from_sorted(all);
+        let mut records = Records { live, fingerprint, bytes, system_keys, ..Records::default() };
+        let quotas: Vec<_> = records.keys(&SystemKey::quotas()).collect();
         for key in quotas.iter().chain([&SystemKey::Switch.key()]) {
             records.note_system_key(key);
         }

@@ -180,7 +180,9 @@ impl Store {
     #[must_use]
     pub fn estimate(&self, command: &Command) -> u64 {
         let of_stored = |range: &Range| match range {
-            Range::Key(key) => self.records.get(key).map_or(0, |record| record.value.len() as u64),
+            Range::Key(key) => {
+                self.records.get(key).map_or(0, |record| record.value().len() as u64)
+            }
             Range::Span(..) => cost::UNKNOWN,
         };
         match (command, command.txn()) {

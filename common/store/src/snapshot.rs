@@ -21,7 +21,7 @@ use quorate_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::Store;
-use crate::changes::Change;
+use crate::changes::{CHANGE_BYTES, Change, Origin};
 use crate::leases::Lease;
 use crate::read::merge;
 use crate::record::ChangeSeq;
@@ -37,9 +37,9 @@ const PART_ELEMENTS_MAX: usize = 2_048;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SnapshotId(pub(crate) u64);
 
-/// A part of a snapshot.
+/// A part of a snapshot. While a part is decoded, its records `R` borrow from the frame.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Part {
+pub enum Part<R = Record> {
     /// The first part.
     Head(Box<Head>),
     /// Sessions, by client. A large session is split into several pieces.
@@ -47,9 +47,9 @@ pub enum Part {
     /// Leases, without their keys, because each record contains its lease id.
     Leases(Vec<(LeaseId, Lease)>),
     /// Changes, in order. `before` is left out if an earlier change in the snapshot has it as `after`.
-    Changes(Vec<Change>),
+    Changes(Vec<SavedChange<R>>),
     /// Records, in key order.
-    Records(Vec<(Key, SavedRecord)>),
+    Records(Vec<(Key, SavedRecord<R>)>),
     /// The last part: the snapshot is complete.
     End,
     /// A piece of the shard state. These parts directly follow the head.
@@ -73,11 +73,52 @@ pub struct Head {
 
 /// A live record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SavedRecord {
+pub enum SavedRecord<R = Record> {
     /// The record is the `after` of this change, which the snapshot already contains.
     InHistory(ChangeSeq),
     /// A record that is older than the snapshot's history.
-    Whole(Arc<Record>),
+    Whole(R),
+}
+
+/// A [`Change`] with its key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedChange<R = Record> {
+    pub(crate) revision: Revision,
+    pub(crate) origin: Origin,
+    pub(crate) key: Key,
+    pub(crate) before: Option<R>,
+    pub(crate) after: Option<R>,
+    pub(crate) earlier: ChangeSeq,
+    pub(crate) is_event: bool,
+    pub(crate) is_move: bool,
+}
+
+impl SavedChange {
+    /// Copies a change for a snapshot whose history starts at `first`. Omits `before` if the snapshot already has that
+    /// record as the `after` of the key's previous change.
+    fn of(change: &Change, first: ChangeSeq) -> Self {
+        let &Change { revision, earlier, is_event, is_move, .. } = change;
+        let is_known = earlier != ChangeSeq::NONE && earlier >= first;
+        Self {
+            revision,
+            origin: change.origin.clone(),
+            key: change.key().into(),
+            before: change.before.clone().filter(|_| !is_known),
+            after: change.after.clone(),
+            earlier,
+            is_event,
+            is_move,
+        }
+    }
+
+    fn records(&self) -> impl Iterator<Item = &Record> {
+        self.before.iter().chain(&self.after)
+    }
+
+    /// Returns the approximate size of this change in a snapshot.
+    fn bytes(&self) -> usize {
+        CHANGE_BYTES + self.key.len() + self.records().map(Record::bytes).sum::<usize>()
+    }
 }
 
 impl Part {
@@ -119,20 +160,20 @@ pub(crate) struct Snapshot {
     leases: Vec<(LeaseId, Lease)>,
     shard: Vec<Piece>,
     /// The old records of keys that changed before they were read.
-    pins: BTreeMap<Key, Arc<Record>>,
+    pins: BTreeMap<Key, Record>,
 }
 
 impl Snapshot {
     /// Saves `before`, the old record of a key that is changing. Does nothing if the snapshot has already read the key,
     /// or if the record is newer than the snapshot.
-    pub(crate) fn pin(&mut self, key: &Key, before: &Arc<Record>) {
+    pub(crate) fn pin(&mut self, key: &Key, before: &Record) {
         let was_read = match &self.stage {
             SnapshotStage::Records(Some(last)) => key <= last,
             SnapshotStage::End => true,
             _ => false,
         };
-        if !was_read && before.seq < self.end {
-            self.pins.insert(key.clone(), Arc::clone(before));
+        if !was_read && before.metadata().seq < self.end {
+            self.pins.insert(key.clone(), before.clone());
         }
     }
 
@@ -262,16 +303,12 @@ impl Store {
                     // In a deletion, only the hash of `before` covers the key. Check it now, because `before` may be
                     // omitted.
                     if let (Some(before), None) = (&change.before, &change.after) {
-                        self.check(&change.key, before);
+                        self.check(before);
                     }
-                    change.without_duplicate(first)
+                    SavedChange::of(change, first)
                 });
-                let part: Vec<_> = up_to(bytes_max, left, Change::saved_bytes)
-                    .inspect(|change| {
-                        for record in change.before.iter().chain(&change.after) {
-                            self.check(&change.key, record);
-                        }
-                    })
+                let part: Vec<_> = up_to(bytes_max, left, SavedChange::bytes)
+                    .inspect(|change| change.records().for_each(|record| self.check(record)))
                     .collect();
                 let next = match part.len() as u64 {
                     0 => SnapshotStage::Records(None),
@@ -299,32 +336,34 @@ impl Store {
         bytes_max: usize,
     ) -> (Vec<(Key, SavedRecord)>, Option<Key>) {
         let range = Range::Span(after.cloned().unwrap_or_default(), None);
-        let not_read = |key: &Key| after.is_none_or(|after| key > after);
-        let live = self.records.range(&range).filter(|(key, _)| not_read(key));
+        let was_read = |record: &&Record| after.is_some_and(|it| it.as_bytes() == record.key());
+        let live = self.records.range(&range).skip_while(was_read).map(|it| (it.key(), it));
+        let pins = snapshot.pins.iter().map(|(key, record)| (key.as_bytes(), record));
         let mut part = Vec::new();
         let mut bytes = 0;
         let mut last = None;
         // If a key has both a live record and a pinned record, the pinned record comes first.
-        for (key, record) in merge(live, &snapshot.pins, Ordering::Less).take(PART_ELEMENTS_MAX) {
+        for (key, record) in merge(live, pins, Ordering::Less).take(PART_ELEMENTS_MAX) {
             if bytes >= bytes_max.max(1) {
                 break;
             }
             // Skip the live record of a pinned key. That record is either newer than the snapshot, or is the pinned
             // record itself, restored after a failed transaction.
             let is_pinned = last.replace(key) == Some(key);
-            if is_pinned || record.seq >= snapshot.end {
+            let seq = record.metadata().seq;
+            if is_pinned || seq >= snapshot.end {
                 continue;
             }
-            self.check(key, record);
+            self.check(record);
             bytes += key.len() + record.bytes();
-            let is_in_history = record.seq >= snapshot.head.first_change;
+            let is_in_history = seq >= snapshot.head.first_change;
             let saved = match is_in_history {
-                true => SavedRecord::InHistory(record.seq),
-                false => SavedRecord::Whole(Arc::clone(record)),
+                true => SavedRecord::InHistory(seq),
+                false => SavedRecord::Whole(record.clone()),
             };
-            part.push((key.clone(), saved));
+            part.push((key.into(), saved));
         }
-        (part, last.cloned())
+        (part, last.map(Key::from))
     }
 }
 

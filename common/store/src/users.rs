@@ -5,7 +5,6 @@
 //! valid.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use quorate_protocol::access::{
     ATTRIBUTE_BYTES_MAX, ATTRIBUTES_MAX, AccessChange, AccessError, GRANTS_MAX, Grant, Name,
@@ -68,24 +67,24 @@ impl Store {
     }
 
     /// Writes or deletes a system key, as part of the next revision.
-    pub(crate) fn set_system(&mut self, key: Key, value: Option<Value>, origin: &Origin) {
-        let before = self.records.get(&key).map(Arc::as_ref);
+    pub(crate) fn set_system(&mut self, key: &Key, value: Option<Value>, origin: &Origin) {
+        let before = self.records.get(key);
         let at = (self.revision.next(), self.changes.next_seq(), origin.time);
         let record =
-            |value| Record::new(&key, (value, Headers::default()), LeaseId::NONE, before, at);
-        let after = value.map(record).map(Arc::new);
-        let before = self.records.set(&key, after.clone());
+            |value| Record::new(key, (value, Headers::default()), LeaseId::NONE, before, at);
+        let after = value.map(record);
+        let before = self.records.set(key, after.clone());
         self.note_change(key, before, after, origin);
     }
 
     pub(crate) fn write_system(&mut self, writes: Writes, origin: &Origin) -> Answer {
         let first = self.changes.next_seq();
         for (key, value) in writes {
-            let before = self.records.get(&key).map(Arc::as_ref);
-            if before.map(|record| &record.value) == value.as_ref() {
+            let before = self.records.get(&key);
+            if before.map(Record::value) == value.as_ref().map(Value::as_bytes) {
                 continue;
             }
-            self.set_system(key, value, origin);
+            self.set_system(&key, value, origin);
         }
         if self.changes.next_seq() > first {
             self.revision = self.revision.next();
@@ -199,7 +198,7 @@ impl Draft<'_> {
         let has_marker = |key: &SystemKey| matches!(key, SystemKey::Role(name) if self.role(name).is_ok_and(|it| it.grants.iter().any(is_ambiguous)));
         let drafted = || self.writes.keys().filter_map(SystemKey::of);
         let all = |range: Range| {
-            let stored = self.store.records.range(&range).filter_map(|(key, _)| SystemKey::of(key));
+            let stored = self.store.records.keys(&range).filter_map(|key| SystemKey::of(&key));
             stored.chain(drafted()).collect::<Vec<_>>()
         };
         let may_conflict = self.store.state_machine_version() >= 2
@@ -251,7 +250,7 @@ impl Draft<'_> {
     }
 
     fn remove_attributes(&mut self, user: &Name) {
-        let keys: Vec<_> = self.keys(&SystemKey::attributes_of(user)).cloned().collect();
+        let keys: Vec<_> = self.keys(&SystemKey::attributes_of(user)).collect();
         self.writes.extend(keys.into_iter().map(|key| (key, None)));
     }
 
@@ -291,9 +290,9 @@ impl Draft<'_> {
     fn remove_role(&mut self, role: Name) -> Result<(), AccessError> {
         self.role(&role)?;
         let users = SystemKey::users();
-        let stored = self.store.records.range(&users).map(|(key, _)| key);
-        let drafted = self.writes.range::<Key, _>(users.bounds()).map(|(key, _)| key);
-        let keys: Vec<_> = stored.chain(drafted).filter_map(SystemKey::of).collect();
+        let stored = self.store.records.keys(&users);
+        let drafted = self.writes.range::<Key, _>(users.bounds()).map(|(key, _)| key.clone());
+        let keys: Vec<_> = stored.chain(drafted).filter_map(|key| SystemKey::of(&key)).collect();
         for key in keys {
             let Some(mut user) = self.get::<User>(&key) else { continue };
             if let Ok(at) = user.roles.binary_search(&role) {
@@ -335,7 +334,7 @@ impl Draft<'_> {
             self.written_keys(&after).next(),
         ];
         for key in neighbours.into_iter().flatten() {
-            let Some(SystemKey::Quota(other)) = SystemKey::of(key) else { continue };
+            let Some(SystemKey::Quota(other)) = SystemKey::of(&key) else { continue };
             if other.starts_with(prefix) || prefix.starts_with(&other) {
                 return Err(invalid(format!(
                     "quotas must not overlap, and '{other}' has one; remove that, or choose another prefix"
@@ -386,20 +385,19 @@ impl Draft<'_> {
     }
 
     /// Returns the keys of a range that exist in the draft, in no particular order.
-    fn keys(&self, range: &Range) -> impl Iterator<Item = &Key> {
+    fn keys(&self, range: &Range) -> impl Iterator<Item = Key> {
         self.unchanged_keys(range).chain(self.written_keys(range))
     }
 
     /// Returns the stored keys of a range that the draft neither writes nor deletes, in order.
-    fn unchanged_keys(&self, range: &Range) -> impl DoubleEndedIterator<Item = &Key> {
-        let stored = self.store.records.range(range).map(|(key, _)| key);
-        stored.filter(|key| !self.writes.contains_key(key))
+    fn unchanged_keys(&self, range: &Range) -> impl DoubleEndedIterator<Item = Key> {
+        self.store.records.keys(range).filter(|key| !self.writes.contains_key(key))
     }
 
     /// Returns the keys of a range that the draft writes, in order.
-    fn written_keys(&self, range: &Range) -> impl DoubleEndedIterator<Item = &Key> {
+    fn written_keys(&self, range: &Range) -> impl DoubleEndedIterator<Item = Key> {
         let drafted = self.writes.range::<Key, _>(range.bounds());
-        drafted.filter(|(_, value)| value.is_some()).map(|(key, _)| key)
+        drafted.filter(|(_, value)| value.is_some()).map(|(key, _)| key.clone())
     }
 
     fn get<T: DeserializeOwned>(&self, key: &SystemKey) -> Option<T> {

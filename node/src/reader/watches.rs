@@ -111,7 +111,7 @@ impl Watches {
         let mut calls = BTreeSet::new();
         let mut matches = 0;
         for key in store.keys_changed_after(self.revision)? {
-            self.index.find(key, |call| {
+            self.index.find(&key.into(), |call| {
                 matches += 1;
                 calls.insert(call);
             });

@@ -194,9 +194,8 @@ impl Store {
 
     /// Returns whether this store could become a shard: it has no keys, leases, cursors or users.
     pub(super) fn is_empty(&self) -> bool {
-        let is_data =
-            |(key, _): (&Key, _)| SystemKey::of(key) != Some(SystemKey::StateMachineVersion);
-        self.leases.iter().len() == 0 && !self.records.range(&Range::all()).any(is_data)
+        let is_data = |key: Key| SystemKey::of(&key) != Some(SystemKey::StateMachineVersion);
+        self.leases.iter().len() == 0 && !self.records.keys(&Range::all()).any(is_data)
     }
 
     pub(super) fn sync(
@@ -235,8 +234,8 @@ impl Store {
         let users_at = users.as_ref().map_or(ours, |users| users.at);
         if let Some(UserCopy { after, records, .. }) = users {
             let all = SystemKey::all();
-            let replaced = self.records.range(&all).filter(|_| after.is_none());
-            let mut writes: BTreeMap<_, _> = replaced.map(|(key, _)| (key.clone(), None)).collect();
+            let replaced = self.records.keys(&all).filter(|_| after.is_none());
+            let mut writes: BTreeMap<_, _> = replaced.map(|key| (key, None)).collect();
             writes.extend(records);
             let rules = self.state_machine_version();
             let is_known =

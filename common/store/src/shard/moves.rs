@@ -175,7 +175,7 @@ impl Store {
 
     /// Returns the leases that move with a slice. The cost does not depend on the leases of other slices.
     fn leases_in(&self, range: &Range) -> Result<Vec<(LeaseId, &Lease)>, CommandError> {
-        let attached = self.moving(range).map(|(_, record)| record.lease);
+        let attached = self.moving(range).map(|(_, record)| record.metadata().lease);
         let located = self.leases.located_in(range).map(|(_, id)| id);
         self.moving_leases(range, attached.chain(located).collect::<BTreeSet<_>>())
     }
@@ -208,8 +208,11 @@ impl Store {
         Ok(found)
     }
 
-    fn moving<'a>(&'a self, range: &Range) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> {
-        self.records.range(range).filter(|(key, _)| !is_of_each_shard(key))
+    fn moving(&self, range: &Range) -> impl Iterator<Item = (Key, &Record)> {
+        self.records
+            .range(range)
+            .map(|it| (it.to_key(), it))
+            .filter(|(key, _)| !is_of_each_shard(key))
     }
 
     /// Returns the size of a slice, measured like the size of the state. Stops counting above the maximum slice size.
@@ -217,8 +220,8 @@ impl Store {
         let of_lease =
             |(_, lease): &(_, &Lease)| LEASE_BYTES + lease.key.as_ref().map_or(0, Key::len) as u64;
         let mut bytes = leases.iter().map(of_lease).sum();
-        for (key, record) in self.moving(range) {
-            bytes += bytes_of(key, record) as u64;
+        for (_, record) in self.moving(range) {
+            bytes += bytes_of(record) as u64;
             if bytes > SLICE_BYTES_MAX {
                 break;
             }
@@ -256,27 +259,28 @@ impl Store {
     /// Returns the end of the first slice of a range, or `None` if the slice covers the whole range. A slice boundary
     /// never separates a lease from its keys, or the entries of a lock's queue from each other.
     fn end_of_slice(&self, range: &Range, slice_bytes: u64) -> Option<Key> {
-        let named = self.leases.located_in(range).map(|(key, lease)| (key, (lease, LEASE_BYTES)));
+        let named =
+            self.leases.located_in(range).map(|(key, lease)| (key.clone(), (lease, LEASE_BYTES)));
         let stored = self
             .moving(range)
-            .map(|(key, record)| (key, (record.lease, bytes_of(key, record) as u64)));
+            .map(|(key, record)| (key, (record.metadata().lease, bytes_of(record) as u64)));
         let mut bytes = 0;
-        let mut reach = None::<&Key>;
-        let mut queue = None::<&[u8]>;
+        let mut reach = None::<Key>;
+        let mut queue = None::<Vec<u8>>;
         for (key, (lease, size)) in merge(named, stored, Ordering::Less) {
             queue = queue.filter(|prefix| key.as_bytes().starts_with(prefix));
             let may_end = queue.is_none() && bytes + size > slice_bytes;
-            if let Some(last) = reach.filter(|last| may_end && key > *last) {
-                return Some(separator(last, key));
+            if let Some(last) = reach.as_ref().filter(|last| may_end && key > **last) {
+                return Some(separator(last, &key));
             }
-            queue = queue.or(lock_queue_of(key, lease));
+            queue = queue.or_else(|| lock_queue_of(&key, lease).map(Vec::from));
             if bytes > SLICE_BYTES_MAX {
                 return None;
             }
             bytes += size;
             let of_lease =
                 self.leases.get(lease).and_then(|it| it.keys.last().max(it.key.as_ref()));
-            reach = reach.max(of_lease).max(Some(key));
+            reach = reach.max(of_lease.cloned()).max(Some(key));
         }
         None
     }
@@ -379,7 +383,7 @@ impl Store {
         for item in items {
             let key = item.key.clone();
             let record = Record::of_item(item, self.changes.next_seq());
-            self.move_record(key, Some(Arc::new(record)), origin);
+            self.move_record(&key, Some(record), origin);
         }
         self.revision = self.revision.next();
         self.owners_changed = self.revision;
@@ -387,17 +391,16 @@ impl Store {
 
     /// Removes the keys of a range from the state, as part of the next revision.
     pub(super) fn remove_range(&mut self, range: &Range, origin: &Origin) -> Vec<Item> {
-        let items: Vec<_> =
-            self.moving(range).map(|(key, record)| record.item(key, false)).collect();
+        let items: Vec<_> = self.moving(range).map(|(_, record)| record.item(false)).collect();
         for item in &items {
-            self.move_record(item.key.clone(), None, origin);
+            self.move_record(&item.key, None, origin);
         }
         items
     }
 
-    fn move_record(&mut self, key: Key, after: Option<Arc<Record>>, origin: &Origin) {
+    fn move_record(&mut self, key: &Key, after: Option<Record>, origin: &Origin) {
         self.spend(cost::STEP);
-        let before = self.records.set(&key, after.clone());
+        let before = self.records.set(key, after.clone());
         self.note_change(key, before, after, origin);
         self.changes.hide_last();
     }

@@ -114,15 +114,13 @@ impl Store {
         let after = after.filter(|_| copied_at.is_none());
         let changed = after.and_then(|after| self.keys_changed_after(after));
         let after = after.filter(|_| changed.is_some());
-        let keys: BTreeSet<&Key> = match changed {
-            Some(changed) => changed.filter(|key| key.is_system()).collect(),
-            None => self.records.range(&all).map(|(key, _)| key).collect(),
+        let keys: BTreeSet<Key> = match changed {
+            Some(changed) => changed.map(Key::from).filter(Key::is_system).collect(),
+            None => self.records.keys(&all).collect(),
         };
-        let value = |key| {
-            self.records.get(key).inspect(|it| self.check(key, it)).map(|it| it.value.clone())
-        };
-        let records =
-            keys.into_iter().filter(|key| is_copied(key)).map(|key| (key.clone(), value(key)));
+        let value =
+            |key| self.records.get(key).inspect(|it| self.check(it)).map(|it| it.to_content().0);
+        let records = keys.iter().filter(|key| is_copied(key)).map(|key| (key.clone(), value(key)));
         UserCopy { after, at: copied_at.unwrap_or(self.revision), records: records.collect() }
     }
 }

@@ -430,9 +430,11 @@ impl Runner {
                 }
             }
             "attributes" => {
-                for (key, record) in self.store.records.range(&SystemKey::attributes()) {
-                    if let Some(SystemKey::Attribute { user, name }) = SystemKey::of(key) {
-                        writeln!(output, "{user} {name}: {} bytes", record.value.len())?;
+                for record in self.store.records.range(&SystemKey::attributes()) {
+                    if let Some(SystemKey::Attribute { user, name }) =
+                        SystemKey::of(&record.to_key())
+                    {
+                        writeln!(output, "{user} {name}: {} bytes", record.value().len())?;
                     }
                 }
             }

@@ -58,8 +58,8 @@ impl Machine {
         let changed = self.state.store().keys_changed_after(before);
         let changed: BTreeSet<_> = changed.expect("the last block's changes are kept").collect();
         let has_changed = |it: &Watcher| {
-            let first = changed.range::<&_, _>(it.range.first()..).next();
-            first.is_some_and(|key| it.range.contains(key))
+            let first = changed.range(it.range.first().as_bytes()..).next();
+            first.is_some_and(|key| it.range.contains(&(*key).into()))
         };
         let (woken, waiting): (Watchers, _) =
             std::mem::take(&mut self.watchers).into_iter().partition(has_changed);
