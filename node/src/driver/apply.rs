@@ -22,7 +22,7 @@ use super::{Driver, Output, Probe, QueuedEvent, ReadPurpose};
 use crate::core::event::Event;
 
 /// The number of bytes that are read from the log at a time to be applied.
-const READ_BYTES: usize = 8 << 20;
+const READ_BYTES: usize = 2 << 20;
 
 /// The progress of applying entries.
 #[derive(Debug, Default)]
@@ -193,6 +193,7 @@ impl Driver {
                 "the log is missing the entries after {after}; restart the node"
             )));
         };
+        self.checkpoints.log_bytes += batch.len() as u64;
         self.applying.read = batch;
         self.applying.read_through = through;
     }

@@ -1,12 +1,14 @@
 //! Decides when to write a checkpoint and when to shorten the log.
 //!
-//! A checkpoint is due when the log written since the last checkpoint exceeds half the size of the state. Some nodes
-//! wait until three quarters, so that checkpoints are staggered. As a result, startup never takes much longer than
-//! reading the state. The log keeps every entry that the newest checkpoint lacks, plus a tail for lagging members.
+//! A checkpoint is due when the log written since the last checkpoint exceeds half the size of the state at that
+//! checkpoint. The current size would not do: with small values, the state grows more than twice as fast as the log, so
+//! a growing store would never be saved. Some nodes wait until three quarters, so that checkpoints are staggered.
+//!
+//! The log keeps every entry that the newest checkpoint lacks, plus a tail for lagging members.
 
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::time::{Millis, Moment};
-use quorate_store::SnapshotId;
+use quorate_store::{SnapshotId, Store};
 
 use super::{CheckpointReply, CheckpointStep, Driver, LogJob, Output, QueuedEvent};
 use crate::core::event::Event;
@@ -24,9 +26,17 @@ pub(super) struct Checkpoints {
     saving: Option<(SnapshotId, EntryId)>,
     /// Incremented when a checkpoint starts or is abandoned. Replies for older numbers are ignored.
     number: u64,
-    /// The number of bytes written to the log since the last checkpoint started.
+    /// The number of bytes written to the log since the last checkpoint started, or replayed since the node started.
     pub(super) log_bytes: u64,
+    /// The size of the state when the last checkpoint started.
+    state_bytes: usize,
     checked_at: Moment,
+}
+
+impl Checkpoints {
+    pub(super) fn after_loading(store: &Store) -> Self {
+        Self { state_bytes: store.bytes(), ..Self::default() }
+    }
 }
 
 impl Driver {
@@ -54,7 +64,8 @@ impl Driver {
         let Some(store) = &mut self.store else { return };
         let applied = store.applied();
         let log_bytes_max = self.node.settings().log_bytes_max;
-        let earliest = LOG_BYTES_MIN.max(store.bytes() as u64 / 2);
+        let state_bytes = store.bytes().min(self.checkpoints.state_bytes);
+        let earliest = LOG_BYTES_MIN.max(state_bytes as u64 / 2);
         // Stagger the checkpoints of different nodes. A commit needs only a majority of the disks, so one disk that is
         // busy with a checkpoint does not delay it.
         let turn = self.node.node().map_or(0, |node| u64::from(node.0 % 3));
@@ -66,6 +77,7 @@ impl Driver {
         }
         if let Some(snapshot) = store.snapshot() {
             self.checkpoints.log_bytes = 0;
+            self.checkpoints.state_bytes = store.bytes();
             self.checkpoints.saving = Some((snapshot, applied));
             self.save(CheckpointStep::Begin);
         }

@@ -163,6 +163,7 @@ impl Driver {
         let InitialState { node, store, state_bytes_max, log_bytes, part_bytes, rules_known } =
             initial;
         let has_state = node.replica().has_state();
+        let checkpoints = Checkpoints::after_loading(&store);
         Self {
             now,
             node,
@@ -178,7 +179,7 @@ impl Driver {
             write_gate: WriteGate::default(),
             shard: shard::ShardWaits::default(),
             copies: Copies::default(),
-            checkpoints: Checkpoints::default(),
+            checkpoints,
             log_bytes,
             part_bytes,
             rules_known,

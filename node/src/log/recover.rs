@@ -4,7 +4,7 @@
 
 use std::io;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use quorate_protocol::ids::DiskId;
 
 use super::epoch_index::EpochIndex;
@@ -116,11 +116,12 @@ pub(super) fn recover<F: Files>(
         }
     }
     check_start(chain.last().map(|(_, oldest)| oldest), &numbers, &log.others)?;
+    let mut buffer = BytesMut::new();
     while log.report.rot.is_none()
         && let Some((segment, header)) = chain.pop()
     {
         let end = chain.last().map(|(_, next)| next.sequence);
-        log.read_segment(segment, &header, end)?;
+        log.read_segment(segment, &header, end, &mut buffer)?;
     }
 
     let LogState { meta, epochs } = &mut log.index.state;
@@ -220,12 +221,13 @@ fn check_start(
 
 impl<File: LogFile> RecoveredLog<File> {
     /// Reads the groups of the next segment. `end` is the sequence number of the following segment's first group, if a
-    /// segment follows.
+    /// segment follows. All segments share `buffer`, because the allocator would keep a second one after it is freed.
     fn read_segment(
         &mut self,
         mut segment: Segment<File>,
         header: &SegmentHeader,
         end: Option<u64>,
+        buffer: &mut BytesMut,
     ) -> Result<(), OpenError> {
         let name = FileName::Segment(segment.number).to_string();
         let broken = |offset: usize, rule: BrokenRule| {
@@ -249,9 +251,9 @@ impl<File: LogFile> RecoveredLog<File> {
         if bytes < segment::HEADER_BYTES {
             return Err(broken(0, "a segment must have a complete header"));
         }
-        let mut content = vec![0; bytes];
-        segment.file.read_at(0, &mut content).map_err(failed)?;
-        let content = Bytes::from(content);
+        buffer.resize(bytes, 0);
+        segment.file.read_at(0, buffer).map_err(failed)?;
+        let content = buffer.split().freeze();
         let salt = segment::salt(header.disk_id, header.number);
         let mut at = segment::HEADER_BYTES;
         let mut last_group = None;

@@ -1,6 +1,8 @@
 //! Opens the contents of a data directory: the newest checkpoint and the log.
 
+use std::panic::resume_unwind;
 use std::path::PathBuf;
+use std::thread;
 
 use quorate_store::Store;
 
@@ -52,13 +54,11 @@ pub(super) fn load_checkpoint(
     }
 }
 
-/// Opens the checkpoint and the log in a data directory.
+/// Opens the checkpoint and the log in a data directory, on two threads.
 pub(super) fn open(directory: DataDirectory, log_segment_bytes: u64) -> Result<Opened, OpenFailed> {
     let disk_id = directory.disk_id;
     let identity = directory.identity;
     let failed = |source| OpenFailed::Write { dir: directory.path().to_owned(), source };
-    let state =
-        load_checkpoint(&directory, "the data will be recovered from the log or from a peer")?;
     let files = RealFiles::create(&directory.log()).map_err(failed)?;
     let options = DiskOptions {
         disk_id,
@@ -66,7 +66,14 @@ pub(super) fn open(directory: DataDirectory, log_segment_bytes: u64) -> Result<O
         // A node creates its log before it gets an id, so a node with an id must have a log.
         begun: identity.is_some(),
     };
-    let (mut log, report) = DiskLog::open(files, options)?;
+    // The state is built on this thread, because the allocator reuses freed memory only for the thread that allocated it.
+    let (state, opened) = thread::scope(|scope| {
+        let opening = scope.spawn(|| DiskLog::open(files, options));
+        let outlook = "the data will be recovered from the log or from a peer";
+        (load_checkpoint(&directory, outlook), opening.join())
+    });
+    let state = state?;
+    let (mut log, report) = opened.unwrap_or_else(|panic| resume_unwind(panic))?;
     if report.torn_bytes > 0 {
         tracing::warn!(
             bytes = report.torn_bytes,
