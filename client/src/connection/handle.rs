@@ -25,7 +25,7 @@ use crate::address::parse_address;
 use crate::error::{ADDRESSES_MAX, ConnectError, Error};
 use crate::random::random;
 use crate::results::{Applied, QueryResult};
-use crate::time::{deadline_after, millis};
+use crate::time::{deadline_after, millis, time_left};
 
 /// The maximum number of reads and changes in flight on one connection. Further requests wait, up to their deadlines.
 pub const REQUESTS_IN_FLIGHT_MAX: usize = 4_096;
@@ -132,6 +132,8 @@ impl Connection {
         }
     }
 
+    /// Runs a read. If it is for the node in this process, the caller's task makes the first attempt itself, which saves
+    /// two task switches. The shell takes over only if that attempt needs a retry.
     pub(crate) async fn read(
         &self,
         (read, user): (Read, Option<Principal>),
@@ -143,6 +145,16 @@ impl Connection {
             true => None,
             false => Some(acquire(&self.0.slots, deadline).await?),
         };
+        if let Route::OneNode { address, max_age: None } = &route
+            && let Some(own) = self.0.links.own_node_at(address)
+        {
+            let request = self.0.core.lock().read_request(read.clone(), user.clone());
+            if let Ok(response) = own.call(request, time_left(deadline)).await
+                && let Some(outcome) = self.0.core.lock().conclude_read(response)
+            {
+                return outcome;
+            }
+        }
         match self.run(Request::Read { read, user, route, waits_for_locks }, deadline).await? {
             Outcome::Read(found) => Ok(found),
             _ => unreachable!("each kind of request has its own outcome"),

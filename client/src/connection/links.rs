@@ -173,8 +173,12 @@ impl Links {
     }
 
     fn in_process(&self, address: &str) -> Option<NodeLink> {
-        let own = self.own_node.as_ref().filter(|it| it.address() == address && it.takes_calls());
-        own.cloned().map(NodeLink::InProcess)
+        self.own_node_at(address).cloned().map(NodeLink::InProcess)
+    }
+
+    /// Returns the node in this process, if it has this address and takes calls.
+    pub(super) fn own_node_at(&self, address: &str) -> Option<&Arc<dyn OwnNode>> {
+        self.own_node.as_ref().filter(|it| it.address() == address && it.takes_calls())
     }
 
     /// Asks a process for the coordinator. Unless `is_node`, it may be a server.

@@ -28,7 +28,10 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_protocol::access::Principal;
+use quorate_protocol::command::CommandError;
 use quorate_protocol::ids::{ClientId, ClusterId, NodeId, Revision, ShardId};
+use quorate_protocol::rpc::kv::{KvRequest, KvResponse, Read};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
 
@@ -36,6 +39,8 @@ use self::context::{Context, Input, Shared, WaitState};
 use self::discovery::Discovery;
 use self::task::Task;
 use self::tokens::Tokens;
+use crate::error::Error;
+use crate::results::QueryResult;
 
 pub use backoff::Backoff;
 pub use discovery::explain_silence;
@@ -161,6 +166,23 @@ impl Core {
     /// Addresses all further reads and changes to this shard. A cluster that has lost its state then refuses them.
     pub fn expect_shard(&mut self, shard: ShardId) {
         self.shared.shard = Some(shard);
+    }
+
+    /// Returns the message for a read that the caller sends by itself.
+    pub(super) fn read_request(&self, read: Read, user: Option<Principal>) -> KvRequest {
+        KvRequest::Read { read: Read { shard: self.shared.shard, ..read }, user }
+    }
+
+    /// Returns the outcome of such a read, or `None` if the read must be retried.
+    pub(super) fn conclude_read(
+        &mut self,
+        response: KvResponse,
+    ) -> Option<Result<QueryResult, Error>> {
+        if let Some(refused) = response.refused() {
+            return to_one_node::is_final(refused).then(|| Err(Error::Refused(refused.clone())));
+        }
+        let outcome = task::served(response, None, &mut self.shared);
+        Some(outcome).filter(|it| !matches!(it, Err(Error::Failed(CommandError::Locked))))
     }
 
     /// Returns the newest revision seen in any response.

@@ -14,7 +14,7 @@ use quorate_protocol::rpc::kv::{
 use quorate_protocol::time::{Millis, Moment};
 
 use super::backoff::Backoff;
-use super::context::{Context, Input, Reply};
+use super::context::{Context, Input, Reply, Shared};
 use super::discovery::explain_silence;
 use super::message::{Delivery, Failure, Outcome, Request, Route};
 use super::to_any_node::ToAnyNode;
@@ -296,30 +296,42 @@ impl ReadTask {
             Ok((_, response)) => response,
             Err(error) => return Some(Err(error)),
         };
-        let KvResponse::Read(ReadReply::Served { answer, applied, by, heard_ms_ago, agreement }) =
-            response
-        else {
-            return Some(Err(Error::mismatch()));
+        let max_age = match self.route {
+            Route::AnyNode { max_age, .. } | Route::OneNode { max_age, .. } => max_age,
+            Route::Coordinator => None,
         };
-        cx.shared.note_answer(applied, &answer);
-        if let Route::AnyNode { max_age, .. } | Route::OneNode { max_age, .. } = self.route
-            && let Some((age_ms, max_age)) = heard_ms_ago.zip(max_age)
-            && Millis(age_ms) > max_age
-        {
-            return Some(Err(too_old(by, Millis(age_ms), max_age)));
-        }
-        Some(match answer {
-            Answer::Txn(result) => {
-                Ok(Outcome::Read(QueryResult { result, applied, by, heard_ms_ago, agreement }))
-            }
-            Answer::Failed(CommandError::Locked) if self.waits_for_locks => {
+        match served(response, max_age, cx.shared) {
+            Err(Error::Failed(CommandError::Locked)) if self.waits_for_locks => {
                 cx.reset();
                 self.exchange = None;
-                return wait_for_lock(&mut self.backoff, cx);
+                wait_for_lock(&mut self.backoff, cx)
             }
-            Answer::Failed(failure) => Err(Error::Failed(failure)),
-            Answer::Done | Answer::Shard(_) => Err(Error::mismatch()),
-        })
+            outcome => Some(outcome.map(Outcome::Read)),
+        }
+    }
+}
+
+/// Returns the result in the response to a read that was not refused.
+pub(super) fn served(
+    response: KvResponse,
+    max_age: Option<Millis>,
+    shared: &mut Shared,
+) -> Result<QueryResult, Error> {
+    let KvResponse::Read(ReadReply::Served { answer, applied, by, heard_ms_ago, agreement }) =
+        response
+    else {
+        return Err(Error::mismatch());
+    };
+    shared.note_answer(applied, &answer);
+    if let Some((age_ms, max_age)) = heard_ms_ago.zip(max_age)
+        && Millis(age_ms) > max_age
+    {
+        return Err(too_old(by, Millis(age_ms), max_age));
+    }
+    match answer {
+        Answer::Txn(result) => Ok(QueryResult { result, applied, by, heard_ms_ago, agreement }),
+        Answer::Failed(failure) => Err(Error::Failed(failure)),
+        Answer::Done | Answer::Shard(_) => Err(Error::mismatch()),
     }
 }
 

@@ -82,6 +82,6 @@ impl ToOneNode {
 }
 
 /// Returns whether a refusal is final, so that waiting for the node would not help.
-fn is_final(refused: &Refused) -> bool {
+pub(super) fn is_final(refused: &Refused) -> bool {
     refused.is_permanent() || matches!(refused, Refused::NoMajority { .. } | Refused::Denied(_))
 }
