@@ -84,6 +84,8 @@ enum Command {
     EtcdPort(etcd_port::Options),
     /// Measure the MQTT broker, against NATS and Mosquitto
     Mqtt(mqtt::Options),
+    /// Answer every gRPC call with the same value, for the row "floor"
+    EmptyService { port: u16 },
     /// Echo messages on one connection, for the row "limit". With a file, sync it before each answer; with
     /// members, wait for two of the three logs
     Peer {
@@ -140,6 +142,7 @@ fn main() -> Result<()> {
     match Cli::parse().command {
         Command::Measure(args) => runtime()?.block_on(run(args)),
         Command::EtcdPort(options) => runtime()?.block_on(etcd_port::run(options)),
+        Command::EmptyService { port } => runtime()?.block_on(etcd_port::floor::serve(port)),
         Command::Mqtt(options) => runtime()?.block_on(mqtt::run(options)),
         Command::Peer { port, file, member, log_thread } => {
             limit::peer(port, file, &member, log_thread)

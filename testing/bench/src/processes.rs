@@ -22,6 +22,8 @@ const OUTPUT: &str = "output";
 pub(crate) struct Processes {
     testbed: Testbed,
     all: Vec<Process>,
+    /// If set, processor times count only the threads with this name.
+    only_thread: Option<&'static str>,
 }
 
 #[derive(Debug)]
@@ -43,7 +45,7 @@ pub(crate) struct Resident {
 
 impl Processes {
     pub(crate) fn new(testbed: &Testbed) -> Self {
-        Self { testbed: testbed.clone(), all: Vec::new() }
+        Self { testbed: testbed.clone(), all: Vec::new(), only_thread: None }
     }
 
     /// Starts a process in a directory, and appends its output to a file there.
@@ -104,8 +106,23 @@ impl Processes {
     }
 
     pub(crate) fn cpu_of_each(&self) -> Vec<Duration> {
-        let ticks = |process: &Process| cpu_ticks(&process.child.id().to_string()).unwrap_or(0);
+        let ticks = |process: &Process| match self.only_thread {
+            Some(name) => thread_ticks(process.child.id(), name),
+            None => cpu_ticks(&process.child.id().to_string()).unwrap_or(0),
+        };
         self.all.iter().map(|it| TICK * u32::try_from(ticks(it)).unwrap_or(u32::MAX)).collect()
+    }
+
+    pub(crate) fn count_only_thread(&mut self, name: &'static str) {
+        self.only_thread = Some(name);
+    }
+
+    pub(crate) fn pid(&self, which: usize) -> u32 {
+        self.all[which].child.id()
+    }
+
+    pub(crate) fn resident_bytes(&self, which: usize) -> u64 {
+        status_kb(self.pid(which), "VmRSS:").unwrap_or(0) * 1_024
     }
 
     pub(crate) fn resident(&self) -> Resident {
@@ -171,6 +188,16 @@ fn cpu_ticks(pid: &str) -> Option<u64> {
     // The program's name is in brackets, and may itself contain brackets and spaces.
     let fields: Vec<_> = text.rsplit_once(')')?.1.split_whitespace().collect();
     Some(fields.get(11)?.parse::<u64>().ok()? + fields.get(12)?.parse::<u64>().ok()?)
+}
+
+fn thread_ticks(pid: u32, name: &str) -> u64 {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let has_name = |thread: &fs::DirEntry| {
+        fs::read_to_string(thread.path().join("comm")).is_ok_and(|comm| comm.trim_end() == name)
+    };
+    let ticks =
+        |thread: fs::DirEntry| cpu_ticks(&format!("{pid}/task/{}", thread.file_name().display()));
+    threads.filter(has_name).filter_map(ticks).sum()
 }
 
 fn status_kb(pid: u32, name: &str) -> Option<u64> {

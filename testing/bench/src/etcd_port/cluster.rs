@@ -1,5 +1,6 @@
 //! A program that serves the etcd API, and a cluster of three of its processes.
 
+use std::net::TcpStream;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,9 +12,10 @@ use tokio::time::{sleep, timeout};
 use crate::data::{Data, Filling, fill};
 use crate::load::{Load, Measured, RunningLoad, Times};
 use crate::processes::Processes;
-use crate::stores::etcd::Etcd;
+use crate::stores::etcd::{Etcd, leader};
 use crate::stores::quorate::QuorateByEtcd;
-use crate::testbed::Testbed;
+use crate::stores::wait_until;
+use crate::testbed::{Testbed, free_ports};
 
 /// The name under which etcd itself is measured. All other programs are builds of Quorate.
 pub(super) const ETCD: &str = "etcd";
@@ -62,9 +64,29 @@ impl Program {
         };
         Ok(Cluster { processes, data, endpoints })
     }
+
+    /// Starts three processes that answer every call with the same value.
+    pub(super) async fn start_empty_service(&self) -> Result<Cluster> {
+        let mut processes = Processes::new(&self.testbed);
+        let dir = self.testbed.empty_dir("empty-service")?;
+        let mut endpoints = Vec::new();
+        for port in free_ports(ENDPOINTS)? {
+            let args = ["empty-service".to_owned(), port.to_string()];
+            processes.start(&std::env::current_exe()?, &args, &dir)?;
+            endpoints.push(format!("127.0.0.1:{port}"));
+        }
+        let listens = async || Ok(endpoints.iter().all(|it| TcpStream::connect(it).is_ok()));
+        wait_until(&mut processes, listens).await?;
+        Ok(Cluster { processes, data: Arc::new(Data::new(KEYS)), endpoints })
+    }
 }
 
 impl Cluster {
+    /// Returns the number of the leader's endpoint and process.
+    pub(super) async fn leader(&self) -> Result<usize> {
+        leader(&self.endpoints).await
+    }
+
     /// Opens a connection. `number` selects the endpoint, round-robin.
     pub(super) async fn connect(&self, number: usize) -> Result<Client> {
         let mut client = Client::connect([&self.endpoints[number % ENDPOINTS]], None).await?;

@@ -5,18 +5,22 @@
 //!
 //! * `cluster`: a program and its cluster; `watches`: many watches on it.
 //! * `turns`: the rows that are measured in turns; `idle`: the row with idle watches.
+//! * `floor`, `large`, `disks`: the rows with an empty service, with many keys, and with slow disks.
 //! * `table`: the figures, and their ratios.
 
 mod cluster;
 mod watches;
 mod turns;
 mod idle;
+pub(crate) mod floor;
+mod large;
+mod disks;
 mod table;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, value_parser};
 
@@ -52,9 +56,20 @@ pub(crate) struct Options {
     /// The number of idle watches (row "idle")
     #[arg(long, default_value_t = 100_000, value_parser = value_parser!(u32).range(1_000..=1_000_000))]
     watches: u32,
+    /// The number of keys (rows "keys-16" and "keys-60")
+    #[arg(long, default_value_t = 1_000_000, value_parser = value_parser!(u32).range(1_000..=10_000_000))]
+    keys: u32,
+    /// The duration of a sync, in milliseconds (row "slow-disks")
+    #[arg(long, default_value_t = 100, value_parser = value_parser!(u64).range(1..=2_000))]
+    sync_ms: u64,
     /// Run only these rows
-    #[arg(value_parser = PossibleValuesParser::new(Row::ALL.iter().map(|row| row.name).chain([idle::NAME])))]
+    #[arg(value_parser = PossibleValuesParser::new(row_names()))]
     rows: Vec<String>,
+}
+
+fn row_names() -> impl Iterator<Item = &'static str> {
+    let others = [idle::NAME, floor::NAME, disks::HUNG, disks::SLOW];
+    Row::ALL.iter().map(|row| row.name).chain(others).chain(large::ROWS.map(|(name, _)| name))
 }
 
 /// Runs the measurements, and prints the table. A row that fails for one program continues for the others.
@@ -79,15 +94,42 @@ pub(crate) async fn run(options: Options) -> Result<()> {
         let plan = turns::Plan { rounds: options.rounds, times, streams: options.streams.into() };
         turns::measure(&programs, &rows, plan, &mut table).await?;
     }
-    if wants(idle::NAME) {
-        let watches = usize::try_from(options.watches)?;
-        let plan = idle::Plan { rounds: options.rounds, times, watches };
+    for row in row_names().skip(Row::ALL.len()).filter(|row| wants(row)) {
         for program in &programs {
-            if let Err(error) = idle::measure(program, plan, &mut table).await {
-                table.fail(idle::NAME, program.name, &error);
+            if let Err(error) = measure_alone(row, program, (&options, times), &mut table).await {
+                table.fail(row, program.name, &error);
             }
         }
+        eprintln!("{row} is done");
     }
     print!("{table}");
     Ok(())
+}
+
+/// Measures a row that needs clusters of its own.
+async fn measure_alone(
+    row: &'static str,
+    program: &Program,
+    (options, times): (&Options, Times),
+    table: &mut Table,
+) -> Result<()> {
+    let rounds = options.rounds;
+    match row {
+        idle::NAME => {
+            let watches = usize::try_from(options.watches)?;
+            idle::measure(program, idle::Plan { rounds, times, watches }, table).await
+        }
+        floor::NAME => floor::measure(program, (rounds, times), table).await,
+        disks::HUNG => {
+            for _ in 0..rounds {
+                disks::hung(program, table).await?;
+            }
+            Ok(())
+        }
+        disks::SLOW => disks::slow(program, Duration::from_millis(options.sync_ms), table).await,
+        _ => {
+            let row = large::ROWS.into_iter().find(|it| it.0 == row).context("no such row")?;
+            large::measure(program, row, usize::try_from(options.keys)?, table).await
+        }
+    }
 }

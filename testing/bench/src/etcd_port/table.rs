@@ -54,7 +54,8 @@ impl Table {
 
     fn cell(&self, line: &Line, program: Name) -> String {
         match Spread::of(line.of(program)) {
-            None => "failed".to_owned(),
+            None if self.has_failed(line.row, program) => "failed".to_owned(),
+            None => "-".to_owned(),
             Some(all) if self.has_failed(line.row, program) => {
                 format!("{}, then failed", shown(all.median))
             }

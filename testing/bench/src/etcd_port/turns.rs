@@ -4,13 +4,14 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::cluster::{Cluster, ENDPOINTS, Program, TIMEOUT};
 use super::table::Table;
 use super::watches::{WatchTarget, Watches};
 use crate::data::Rng;
 use crate::load::{Action, Load, Times};
+use crate::sample::Spread;
 
 const WATCHERS: usize = 1_000;
 
@@ -30,6 +31,8 @@ enum Kind {
     One(Action),
     /// The cost of an event.
     Events,
+    /// The time from a put at one follower to its event at the other.
+    OneEvent,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -51,6 +54,7 @@ impl Row {
         Self { name: "get-64", kind: Kind::Many(Action::Read, 64, 1) },
         Self { name: "get-1000", kind: Kind::Many(Action::Read, 100, 10) },
         Self { name: "events", kind: Kind::Events },
+        Self { name: "event-1", kind: Kind::OneEvent },
         Self { name: "put-1", kind: Kind::One(Action::Write) },
         Self { name: "put-64", kind: Kind::Many(Action::Write, 64, 1) },
         Self { name: "put-1000", kind: Kind::Many(Action::Write, 100, 10) },
@@ -95,6 +99,7 @@ async fn turn(cluster: &mut Cluster, kind: Kind, plan: Plan) -> Result<Figures> 
         }
         Kind::One(action) => latency(cluster, action, plan.times).await,
         Kind::Events => events(cluster, plan).await,
+        Kind::OneEvent => one_event(cluster, plan.times).await,
     }
 }
 
@@ -143,6 +148,31 @@ async fn events(cluster: &Cluster, plan: Plan) -> Result<Figures> {
     };
     deliver(plan.times.warm).await?;
     deliver(plan.times.window).await
+}
+
+async fn one_event(cluster: &Cluster, times: Times) -> Result<Figures> {
+    let leader = cluster.leader().await?;
+    let mut writer = cluster.connect(leader + 1).await?;
+    let mut stream = cluster.connect(leader + 2).await?.watch(WATCHED_KEY, None).await?;
+    let created = stream.message().await?;
+    ensure!(created.is_some_and(|it| it.created()), "the watch was not created");
+    let mut puts = Vec::new();
+    let mut events = Vec::new();
+    let began = Instant::now();
+    while began.elapsed() < times.window {
+        // An irregular pause, so that the puts do not follow the rhythm of the store's timers.
+        sleep(Duration::from_millis(1 + puts.len() as u64 * 7 % 10)).await;
+        let sent = Instant::now();
+        let us = || sent.elapsed().as_secs_f64() * 1e6;
+        let put = async { writer.put(WATCHED_KEY, "value", None).await.map(|_| us()) };
+        let event = async { stream.message().await.map(|_| us()) };
+        let both = timeout(TIMEOUT, async { tokio::try_join!(put, event) }).await;
+        let (put, event) = both.context("an event took too long")??;
+        puts.push(put);
+        events.push(event);
+    }
+    let [put, event] = [puts, events].map(|all| Spread::of(all).map_or(f64::NAN, |it| it.median));
+    Ok(vec![("median us of the put", put), ("of the event", event), ("event / put", event / put)])
 }
 
 fn us_each(cpu: Duration, count: f64) -> f64 {

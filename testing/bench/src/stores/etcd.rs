@@ -97,7 +97,7 @@ impl Store for Etcd {
 }
 
 /// Returns the index of the leader's endpoint.
-pub(super) async fn leader(endpoints: &[String]) -> Result<usize> {
+pub(crate) async fn leader(endpoints: &[String]) -> Result<usize> {
     for (at, endpoint) in endpoints.iter().enumerate() {
         if let Ok((member, leader)) = member_and_leader(endpoint).await
             && member == leader

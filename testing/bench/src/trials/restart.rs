@@ -43,7 +43,10 @@ pub(crate) async fn measure(testbed: &Testbed, keys: u32) -> Result<Restarts> {
                 break read?;
             }
             store.processes().check()?;
-            ensure!(began.elapsed() < START_TIMEOUT, "the store is still unavailable after {START_TIMEOUT:?}");
+            ensure!(
+                began.elapsed() < START_TIMEOUT,
+                "the store is still unavailable after {START_TIMEOUT:?}"
+            );
         };
         ensure!(bytes == VALUE_BYTES, "{key} is lost");
         seconds.push(began.elapsed().as_secs_f64());
