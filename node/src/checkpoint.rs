@@ -46,9 +46,16 @@ pub fn load(dir: &Path, disk_id: DiskId) -> Result<Option<Store>, OpenError> {
     load_file(&dir.join(NAME), Some(disk_id))
 }
 
-/// Loads a checkpoint file. Returns `None` if the file does not exist. If `disk_id` is given, the checkpoint must
-/// belong to that disk.
-pub fn load_file(path: &Path, disk_id: Option<DiskId>) -> Result<Option<Store>, OpenError> {
+/// Fails if the newest checkpoint belongs to another disk, or cannot be opened. Damage is left for [`load`] to report.
+pub(crate) fn check_owner(dir: &Path, disk_id: DiskId) -> Result<(), OpenError> {
+    match open_file(&dir.join(NAME), Some(disk_id)) {
+        Ok(_) | Err(OpenError::Damaged(_)) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+/// Opens a checkpoint file, and reads and checks its header.
+fn open_file(path: &Path, disk_id: Option<DiskId>) -> Result<Option<File>, OpenError> {
     let name = path.display().to_string();
     let failed = |source| io_error(&name, source);
     let file = match File::open(path) {
@@ -62,13 +69,23 @@ pub fn load_file(path: &Path, disk_id: Option<DiskId>) -> Result<Option<Store>, 
     let head = head.first_chunk().ok_or_else(|| damaged("it is truncated"))?;
     let found = owner(head).ok_or_else(|| damaged("its header is damaged"))?;
     check_disk(&name, found, disk_id.unwrap_or(found))?;
+    Ok(Some(file))
+}
+
+/// Loads a checkpoint file. Returns `None` if the file does not exist. If `disk_id` is given, the checkpoint must
+/// belong to that disk.
+pub fn load_file(path: &Path, disk_id: Option<DiskId>) -> Result<Option<Store>, OpenError> {
+    let Some(file) = open_file(path, disk_id)? else { return Ok(None) };
+    let name = path.display().to_string();
+    let failed = |source| io_error(&name, source);
+    let damaged = |why: BadSnapshot| OpenError::Damaged(format!("{name} is damaged: {why}"));
     let mut loading = Loading::default();
     let mut part = Vec::with_capacity(READ_BYTES);
     while (&file).take(READ_BYTES as u64).read_to_end(&mut part).map_err(failed)? > 0 {
-        loading.take(&part).map_err(|why| damaged(&why.to_string()))?;
+        loading.take(&part).map_err(damaged)?;
         part.clear();
     }
-    loading.finish().map(Some).map_err(|why| damaged(&why.to_string()))
+    loading.finish().map(Some).map_err(damaged)
 }
 
 /// Renames the newest checkpoint, so that it is never used again. Returns its new path, if there was one.

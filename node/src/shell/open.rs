@@ -59,6 +59,8 @@ pub(super) fn open(directory: DataDirectory, log_segment_bytes: u64) -> Result<O
     let disk_id = directory.disk_id;
     let identity = directory.identity;
     let failed = |source| OpenFailed::Write { dir: directory.path().to_owned(), source };
+    // Check this first, because opening the log changes its files.
+    checkpoint::check_owner(directory.path(), disk_id)?;
     let files = RealFiles::create(&directory.log()).map_err(failed)?;
     let options = DiskOptions {
         disk_id,
