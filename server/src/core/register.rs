@@ -238,7 +238,9 @@ impl Core {
     /// Data from an older incarnation counts as an empty log. Membership alone does not prove data loss, because a
     /// member may not have received a snapshot yet.
     fn lost_data(&self, node: NodeId, identity: Option<&Identity>) -> bool {
-        let floor = self.state.directory[&node].floor;
+        // After `abandon-data`, the floor says only that the node may have data. It has acknowledged nothing.
+        let is_awaited = self.state.awaits_data_of(node);
+        let floor = if is_awaited { EntryId::ZERO } else { self.state.directory[&node].floor };
         let Some(identity) = identity else { return floor > EntryId::ZERO };
         if identity.incarnation < self.state.incarnation {
             // Without a view, the node cannot have acknowledged anything.
