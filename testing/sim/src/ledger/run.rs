@@ -71,8 +71,8 @@ enum Calm {
     Stuck,
 }
 
-/// Heals the network, and checks that every honest request gets a response and that all honest machines end with the
-/// same blocks.
+/// Heals the network, and checks that every honest request gets a response and that all honest machines run again, with
+/// the same blocks.
 fn calm(world: &mut World, calls: u32) -> Calm {
     if calls > 0 {
         world.heal();
@@ -83,10 +83,13 @@ fn calm(world: &mut World, calls: u32) -> Calm {
     world.callers.iter_mut().for_each(|caller| caller.calls_left = Some(calls));
     world.wake_callers();
     let is_done = |world: &World| {
+        let is_current = |host: &Host| {
+            host.machine.is_some() && host.disk.blocks.len() == world.checks.blocks.len()
+        };
         let mut honest =
             world.hosts.iter().filter(|it| it.conduct == Conduct::Honest && it.side == 0);
         world.callers.iter().all(|it| it.calls_left == Some(0) && it.pending.is_none())
-            && honest.all(|it| it.disk.blocks.len() == world.checks.blocks.len())
+            && honest.all(is_current)
     };
     for step in 0..CALM_MS_MAX / STEP_MS {
         if world.checks.violation.is_some() {
