@@ -29,6 +29,8 @@ pub(super) struct Checks {
     honest: BTreeSet<PublicKey>,
     /// The ledger's file as of the last block.
     pub(super) file: LedgerFile,
+    /// The file under which each block was decided.
+    files: Vec<LedgerFile>,
     /// The block with that file's last amendment.
     pub(super) amended_at: usize,
     /// The motions that have taken their place in the chain, in order.
@@ -56,6 +58,7 @@ impl Checks {
             is_on,
             honest,
             file: file.clone(),
+            files: Vec::new(),
             amended_at: 0,
             motions: vec![LastMotion { id: *file.id(), request: *file.id() }],
             blocks: Vec::new(),
@@ -185,6 +188,11 @@ impl Checks {
         });
     }
 
+    /// The file under which the block at this height was decided, or will be.
+    pub(super) fn file_for(&self, height: usize) -> &LedgerFile {
+        self.files.get(height - 1).unwrap_or(&self.file)
+    }
+
     fn block(&mut self, decided: &Decided) {
         let block = &decided.block;
         let height = decided.block.height;
@@ -195,6 +203,7 @@ impl Checks {
         let is_certified = decided.is_certified(&self.file);
         self.unless(is_certified, "agreement", || format!("block {height} was never decided"));
         self.blocks.push(decided.clone());
+        self.files.push(self.file.clone());
         for request in block.requests() {
             let Some(call) = self.signed.get(request.id()).copied() else {
                 return self.unless(false, "forgery", || format!("nobody has signed {request:?}"));

@@ -111,13 +111,18 @@ fn calm(world: &mut World, calls: u32) -> Calm {
     Calm::Stuck
 }
 
-/// Whether the honest machines cannot decide the next block alone, because some of them have lost their votes for it.
+/// Whether the honest machines cannot decide their next block alone, because some of them have lost their votes for it.
+/// That block may already exist on a Byzantine machine or on a spare, from which no member fetches blocks.
 fn has_too_few_voters(world: &World) -> bool {
-    let file = &world.checks.file;
-    let next = Height(world.checks.blocks.len() as u64 + 1);
-    let is_member = |host: &&Host| file.seat_of(&host.key.public()).is_some();
-    let honest = world.hosts.iter().filter(is_member).filter(|it| it.conduct == Conduct::Honest);
-    honest.filter(|host| !host.has_lost_votes_for(next)).count() < file.strong_quorum()
+    let voters = |height: usize| {
+        let file = world.checks.file_for(height);
+        let honest = world.hosts.iter().filter(|it| it.conduct == Conduct::Honest);
+        honest.filter(move |host| file.seat_of(&host.key.public()).is_some())
+    };
+    let is_held = |height: &usize| voters(*height).any(|host| host.disk.blocks.len() >= *height);
+    let next = (1..=world.checks.blocks.len()).rfind(is_held).unwrap_or(0) + 1;
+    let able = voters(next).filter(|host| !host.has_lost_votes_for(Height(next as u64)));
+    able.count() < world.checks.file_for(next).strong_quorum()
 }
 
 fn finish(world: &mut World, scenario: Scenario) {
