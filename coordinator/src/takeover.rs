@@ -263,9 +263,16 @@ impl Core {
 
     /// Appends the barrier and sends it to everyone.
     fn append_barrier(&mut self, step: &mut StepContext<'_>) {
+        let last = step.replica.log.last();
+        if self.step_down_if_fenced(step) {
+            return;
+        }
+        if last.epoch >= self.view.epoch {
+            // A snapshot has brought entries of a later coordinator.
+            return self.step_down(None, step.effects);
+        }
         self.phase = Phase::Opening;
         self.progress_at = step.now;
-        let last = step.replica.log.last();
         if self.streams.tail != last {
             // The local log was fenced in the meantime, and lacks entries that we ordered in an earlier epoch. This
             // barrier does not commit those entries.
@@ -280,7 +287,8 @@ impl Core {
             promised.len() >= self.active.takeover_quorum(),
             "INV-8: only {promised} promised"
         );
-        invariant!(last.epoch < self.view.epoch, "INV-1: {last} is not of an earlier epoch");
+        let is_covered = |node| self.prepared.get(&node).is_some_and(|it| it.position <= last);
+        invariant!(promised.iter().all(is_covered), "INV-5: a member has a newer log than {last}");
         self.streams.begin_epoch(last);
         for node in self.view.members.union(&self.active).iter() {
             let guess = match self.prepared.get(&node) {

@@ -305,11 +305,8 @@ impl Core {
             self.view = view;
         }
         let Some(me) = self.node() else { return };
-        // Keep the lost-data mark while this node has promised a newer epoch than the active view's. The takeover for
-        // that epoch may count this node towards its quorum, and would then rely on the lost data.
-        let settled = self.view.epoch >= self.replica.promised().epoch;
-        if self.registered && settled && self.view.epoch.0 > 0 && !self.view.members.contains(me) {
-            self.replica.unmark(effects);
+        if self.registered && self.view.epoch.0 > 0 && !self.view.members.contains(me) {
+            self.replica.unmark(self.view.promise(), effects);
         }
     }
 

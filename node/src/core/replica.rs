@@ -64,6 +64,8 @@ pub struct Replica {
     ready: bool,
     /// The promise under which the running snapshot transfer was ordered, or `None` if no transfer is running.
     copying: Option<Promise>,
+    /// A snapshot transfer has succeeded since this process started.
+    has_copied: bool,
     /// The state is missing or corrupt, and no snapshot transfer is running.
     needs_copy: bool,
     /// Steps in flight, each with the last entry that it makes durable.

@@ -34,7 +34,10 @@ impl Replica {
             return effects.push(gap);
         }
         if let Some(why) = self.find_contradiction(&frames) {
-            return effects.push(Effect::Stop(why));
+            // A snapshot can hold entries that a later epoch has committed. The sender has then been replaced, although
+            // this node does not know its successor yet.
+            let refusal = answer(Appended::Refused(ReplicaRefused::NotReady));
+            return effects.push(if self.has_copied { refusal } else { Effect::Stop(why) });
         }
         let mut last = frames.last().map_or(append.prev, |frame| frame.entry.id);
         let Some((prev, mut fresh)) = self.missing_entries(frames) else {
@@ -138,7 +141,8 @@ impl Replica {
     }
 
     /// Checks whether a received entry conflicts with an entry that this node has applied. If so, returns the reason
-    /// why the node must stop. This happens only if two clusters with different data have the same incarnation number.
+    /// why the node must stop. Unless the node has copied its state, this happens only if two clusters with different data
+    /// have the same incarnation number.
     fn find_contradiction(&self, frames: &[Frame]) -> Option<String> {
         let theirs = frames.iter().map(|frame| frame.entry.id);
         let (ours, theirs) = theirs

@@ -34,10 +34,16 @@ impl Replica {
         self.submit(ops, Vec::new(), effects);
     }
 
-    /// Clears the lost-data mark. A view without this node is active, so nothing depends on the lost data.
-    pub(in crate::core) fn unmark(&mut self, effects: &mut Vec<Effect>) {
-        if self.log.meta.lost_data {
-            self.submit(vec![LogOp::Mark(false)], Vec::new(), effects);
+    /// Clears the lost-data mark, because the view `active` excludes this node. The node promises that view's epoch at
+    /// the same time, because a takeover in an earlier epoch may still count it as a member.
+    pub(in crate::core) fn unmark(&mut self, active: Promise, effects: &mut Vec<Effect>) {
+        // Keep the mark while this node has promised a newer epoch than the active view's. The takeover for that epoch
+        // may count this node towards its quorum, and would then rely on the lost data.
+        if self.log.meta.lost_data && self.log.meta.promised.admits(&active) {
+            let mut ops = Vec::new();
+            self.raise_promise(active, &mut ops);
+            ops.push(LogOp::Mark(false));
+            self.submit(ops, Vec::new(), effects);
         }
     }
 
@@ -133,6 +139,7 @@ impl Replica {
             return;
         }
         self.needs_copy = false;
+        self.has_copied = true;
         let mut ops = Vec::new();
         if other {
             ops.push(LogOp::Incarnation(incarnation));
