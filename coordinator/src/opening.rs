@@ -24,8 +24,8 @@ use super::event::OwnReplica;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Opening {
-    /// This coordinator started the log, or found an empty state after data was abandoned.
-    is_founder: bool,
+    /// This coordinator started the log, had a first view, or took over after data was abandoned.
+    pub(super) is_founder: bool,
     /// The newest state machine version that each node supports, from its promise in this epoch.
     pub(super) rules_known: BTreeMap<NodeId, u32>,
 }

@@ -96,6 +96,7 @@ impl Core {
         }
         self.rounds.requeue();
         self.view = view;
+        self.opening.is_founder |= active.is_empty();
         self.active = active;
         self.server_failures = 0;
         self.phase = Phase::Preparing;

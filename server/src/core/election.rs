@@ -533,9 +533,7 @@ impl Core {
         {
             return;
         }
-        // The node may have started the epoch if the call timed out, or if an earlier server appointed it.
         let timed_out = matches!(why, NotAppointed::Unreachable(Silence::Timeout));
-        let may_have_started = timed_out || self.activation.as_ref().is_some_and(|it| it.inherited);
         let fitness = match why {
             NotAppointed::Unreachable(silence) => Some(Fitness::Silent(silence)),
             NotAppointed::Refused(AppointRefused::LostData) => {
@@ -548,7 +546,7 @@ impl Core {
             NotAppointed::Refused(_) => None,
         };
         let Some(election) = self.election.as_mut().filter(|it| it.is_appointing()) else {
-            return self.fail_proposal(may_have_started);
+            return self.fail_proposal();
         };
         election.tried.insert(node);
         // A first coordinator that did not answer may only be slow. The next survey shows whether it is gone.
@@ -558,7 +556,7 @@ impl Core {
         }
         if election.cause == Cause::Start {
             self.failures = self.failures.saturating_add(1);
-            self.withdraw(may_have_started);
+            self.withdraw();
             return self.appoint_first();
         }
         match self.nominate() {

@@ -259,7 +259,6 @@ impl Core {
         if self.state.proposed.is_some() {
             // The appointment may never have been sent. Repeating it under the same epoch counts as the same attempt.
             self.restart_deadline();
-            self.activation.iter_mut().for_each(|it| it.inherited = true);
             self.appoint();
         } else if let Some(active) = &self.state.active {
             // A newer epoch without a proposal belongs to a view that was withdrawn.

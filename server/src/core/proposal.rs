@@ -1,7 +1,7 @@
 //! Proposed views: membership changes, progress, activation, resignations, and the handling of failed proposals.
 
 use quorate_protocol::entry_id::Promise;
-use quorate_protocol::ids::NodeId;
+use quorate_protocol::ids::{Epoch, NodeId};
 use quorate_protocol::rpc::registry::{Proposal, RegistryError, Resignation};
 use quorate_protocol::time::Moment;
 use quorate_protocol::view::{MEMBERS_MAX, Members, Registration, View};
@@ -16,8 +16,6 @@ pub(super) struct Activation {
     deadline: Moment,
     /// Whether the proposed coordinator has accepted its appointment.
     pub(super) accepted: bool,
-    /// The view was proposed before this server became the leader, so its coordinator may already have been appointed.
-    pub(super) inherited: bool,
 }
 
 impl Core {
@@ -26,7 +24,7 @@ impl Core {
     pub(super) fn restart_deadline(&mut self) {
         let factor = 1 << self.failures.min(DOUBLINGS_MAX);
         let deadline = self.now + self.state.settings.activation_timeout_ms.times(factor);
-        self.activation = Some(Activation { deadline, accepted: false, inherited: false });
+        self.activation = Some(Activation { deadline, accepted: false });
     }
 
     /// Handles the active coordinator's proposal of a membership change.
@@ -145,7 +143,7 @@ impl Core {
             self.change().ended = Some(if leaving { Ended::Leaving } else { Ended::Resigned });
         }
         if is_proposed {
-            self.withdraw(true);
+            self.withdraw();
         }
         if self.state.active.is_none() {
             self.find_first_coordinator(Some(node));
@@ -164,21 +162,22 @@ impl Core {
 
     /// Withdraws the proposed view, so that it can no longer be activated.
     ///
-    /// `may_have_started` means that the proposed coordinator may already have written entries. If the withdrawn view
-    /// was the first view, the next coordinator then needs a new incarnation, because it starts from a different log.
-    /// Otherwise the two nodes would mistake each other's entries for their own.
+    /// The coordinator of a first view may have begun, even if its appointment seems to have failed: the call may have
+    /// been repeated after a lost response. The next coordinator starts from other data, so it needs a new incarnation.
+    /// Otherwise the two nodes would mistake each other's entries for their own. A new cluster has no data, and keeps its
+    /// incarnation.
     ///
     /// A rebuilt registry, which has floors but no view, keeps its incarnation. This is safe because all logs belong to
     /// that incarnation, and every eligible coordinator holds all committed entries. A new incarnation would needlessly
     /// force the followers to replace their logs with a snapshot.
-    pub(super) fn withdraw(&mut self, may_have_started: bool) {
+    pub(super) fn withdraw(&mut self) {
         self.activation = None;
         let state = self.change();
         state.proposed = None;
         let has_floors =
             state.directory.values().any(|known| known.floor > Registration::SOME_DATA);
-        let begins_incarnation = state.active.is_none() && !has_floors;
-        if begins_incarnation && may_have_started {
+        let is_new = state.incarnation.0 == 0 && state.newest.epoch.0 < Epoch::SKIPPED_BY_REBUILD;
+        if state.active.is_none() && !has_floors && !is_new {
             state.incarnation = state.incarnation.next();
         }
     }
@@ -188,19 +187,19 @@ impl Core {
     pub(super) fn tick_activation(&mut self) {
         let over = self.activation.as_ref().is_some_and(|it| self.now >= it.deadline);
         if over && self.election.as_ref().is_none_or(Election::is_appointing) {
-            self.fail_proposal(true);
+            self.fail_proposal();
         }
     }
 
     /// Replaces the proposed view after a new survey of the members, because the view was not activated in time or its
     /// coordinator was unreachable.
-    pub(super) fn fail_proposal(&mut self, may_have_started: bool) {
+    pub(super) fn fail_proposal(&mut self) {
         let Some(proposed) = &self.state.proposed else { return };
         let coordinator = proposed.view.coordinator;
         let kind = proposed.kind.clone();
         self.failures = self.failures.saturating_add(1);
         if self.state.active.is_none() {
-            self.withdraw(may_have_started);
+            self.withdraw();
             return self.find_first_coordinator(Some(coordinator));
         }
         let mut election = Election::new(Cause::TimedOut, self.now);

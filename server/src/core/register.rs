@@ -260,7 +260,7 @@ impl Core {
         let active = self.state.active.as_ref();
         let was_active = active.is_some_and(|view| view.coordinator == node) && must_step_down;
         if was_proposed {
-            self.withdraw(true);
+            self.withdraw();
         }
         if was_active {
             self.change().ended = Some(Ended::Restarted);
