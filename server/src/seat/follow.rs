@@ -46,7 +46,7 @@ impl Seat {
             return Some(lead.ballot);
         }
         let (ballot, at) = self.last_leader?;
-        (self.now < at + self.suspect_after()).then_some(ballot)
+        (self.now < at + self.silence_max()).then_some(ballot)
     }
 
     /// Returns the address of the leader. If the leader is not in contact, the address may come from other registry
@@ -142,7 +142,8 @@ impl Seat {
     /// do not cause endless attempts.
     #[must_use]
     pub fn campaign_timeout(&self) -> Millis {
-        Millis(self.suspect_after().0.max(CAMPAIGN_TIMEOUT_MIN.0) << self.failures.min(4))
+        let timeout = self.suspect_after().max(CAMPAIGN_TIMEOUT_MIN).0 << self.failures.min(4);
+        Millis(timeout + self.delays.allowance(self.now).0)
     }
 
     /// Whether this ballot can be genuine: see [`BALLOTS_AHEAD_MAX`].

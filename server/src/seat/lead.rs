@@ -228,7 +228,7 @@ impl Seat {
     /// Whether a registry member has confirmed this server's leadership in response to a recent request.
     pub(super) fn confirmed_lately(&self, disk_id: DiskId) -> bool {
         let is_recent = |(ask, asked): (AskId, Moment)| {
-            ask > AskId::default() && self.now < asked + self.suspect_after()
+            ask > AskId::default() && self.now < asked + self.silence_max()
         };
         self.peers.iter().any(|(place, peer)| place.disk_id == disk_id && is_recent(peer.confirmed))
     }

@@ -23,13 +23,14 @@
 //!   Only confirmations that were requested after the call arrived count.
 //!
 //! The modules: [`record`] is the durable state of a registry member, [`message`] defines the messages between them,
-//! `follow` implements followers and candidates, `joining` the first start and membership changes, `lead` the leader,
+//! `delays` extends the timeouts while disks are slow, `follow` implements followers and candidates, `joining` the first start and membership changes, `lead` the leader,
 //! and `status` the calls that any server answers.
 //!
 //! Like the core, this module is pure: the caller supplies time and randomness.
 
 pub mod message;
 pub mod record;
+mod delays;
 mod follow;
 mod joining;
 mod lead;
@@ -45,6 +46,7 @@ use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Millis, Moment};
 
+use self::delays::Delays;
 use self::follow::Campaign;
 use self::joining::SeatChange;
 use self::lead::Leadership;
@@ -196,6 +198,7 @@ pub struct Seat {
     /// The calls that wait until it is clear whether this server is the leader.
     waiting_calls: Vec<(CallId, RegistryRequest)>,
     outbox: Outbox<Effect>,
+    delays: Delays,
     /// Effects that need not wait for the disk.
     immediate: Vec<Effect>,
     stopped: bool,
@@ -224,6 +227,7 @@ impl Seat {
             last_ask: AskId::default(),
             waiting_calls: Vec::new(),
             outbox: Outbox::default(),
+            delays: Delays::default(),
             immediate: Vec::new(),
             stopped: false,
         }
@@ -258,7 +262,10 @@ impl Seat {
             }
             Event::PeerResponse(ask, answer) => self.peer_answered(ask, answer),
             Event::CalledBy(cluster) => self.check_second_cluster(cluster),
-            Event::Saved(ticket) => self.outbox.persisted(ticket),
+            Event::Saved(ticket) => {
+                self.outbox.persisted(ticket);
+                self.delays.saved(self.now, self.outbox.is_durable());
+            }
             Event::Core(event) => self.core_step(event),
             Event::Tick => self.core_step(CoreEvent::Tick),
         }
@@ -322,6 +329,11 @@ impl Seat {
         self.settings().suspect_after_ms
     }
 
+    /// Returns how long another server may be silent before it counts as lost. Its responses wait for its disk.
+    fn silence_max(&self) -> Millis {
+        Millis(self.suspect_after().0 + self.delays.allowance(self.now).0)
+    }
+
     /// Whether a server that was last heard from at time `at` still counts as in contact.
     fn is_recent(&self, at: Moment) -> bool {
         self.now < at + POLL_INTERVAL_IDLE + self.suspect_after()
@@ -329,6 +341,7 @@ impl Seat {
 
     /// Makes the record durable.
     fn save(&mut self) {
+        self.delays.saving(self.now);
         let ticket = self.outbox.issue();
         let record = Box::new(self.start.record.clone());
         self.immediate.push(Effect::Save(ticket, record));
@@ -440,6 +453,7 @@ impl Seat {
         let Some((_, at, step)) = peer.asked.take() else { return };
         if answer.is_ok() {
             peer.last_answer = Some(self.now);
+            self.delays.note(at, self.now);
         }
         match answer {
             Ok(PeerResponse::Done) if let Some(step) = step => {

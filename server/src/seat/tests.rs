@@ -1,5 +1,7 @@
 //! Tests several registry members together. Messages and disk writes take no time, unless a test holds them back.
 
+mod slow_disks;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::ids::{Epoch, Incarnation, NodeId, ProcessId};
