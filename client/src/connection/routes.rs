@@ -500,8 +500,11 @@ impl Failures {
             };
         };
         let is_busy = matches!(error, RelayedError::Busy(_));
+        // The caller needs to know that the address is a server's. A server of release 1.0 cannot say so through a relay.
+        let is_telling =
+            |it: &ConnectError| !it.is_rejection() || matches!(it, ConnectError::NotServed { .. });
         match self.direct {
-            Some(direct) if !is_outside && !is_busy && !direct.is_rejection() => direct,
+            Some(direct) if !is_outside && !is_busy && is_telling(&direct) => direct,
             _ => ConnectError::Failed(format!(
                 "cannot reach {address} through {relay} ({error}) or directly ({directly})"
             )),
