@@ -48,7 +48,8 @@ impl Histogram {
         self.sum_us = self.sum_us.saturating_add(us);
     }
 
-    /// Returns an upper bound for a quantile such as 0.99, or `None` if there are no measurements.
+    /// Returns an upper bound for a quantile such as 0.99, or `None` if there are no measurements. A quantile beyond
+    /// the last bucket counts as that bucket's end.
     #[must_use]
     pub fn quantile_us(&self, quantile: f64) -> Option<u64> {
         let total: u64 = self.counts.iter().sum();
@@ -58,7 +59,7 @@ impl Histogram {
             sum += count;
             sum >= wanted.max(1)
         });
-        at.map(|at| BUCKETS_US.get(at).copied().unwrap_or(u64::MAX))
+        at.map(|at| BUCKETS_US[at.min(BUCKETS_US.len() - 1)])
     }
 }
 
@@ -175,6 +176,7 @@ mod tests {
         let counts = histogram.counts;
         assert_eq!(histogram.quantile_us(0.4), Some(100));
         assert_eq!(histogram.quantile_us(0.5), Some(250));
+        assert_eq!(histogram.quantile_us(1.0), Some(10_000_000));
         assert_eq!(Histogram::default().quantile_us(0.5), None);
         assert_eq!((counts[0], counts[1], counts[15], counts[16]), (2, 1, 1, 1));
     }

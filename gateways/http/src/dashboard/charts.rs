@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use quorate_admin::json::to_json;
-use quorate_protocol::metrics::{BUCKETS_US, Histogram, Metrics};
+use quorate_protocol::metrics::{Histogram, Metrics};
 use serde::Serialize;
 use serde_json::Value as Json;
 
@@ -108,8 +108,7 @@ impl Interval {
     fn point(&self, at_ms: u64) -> Point {
         let rate =
             |it: &Histogram| (it.counts.iter().sum::<u64>() * 1_000).div_ceil(self.elapsed_ms);
-        let longest_us = BUCKETS_US[BUCKETS_US.len() - 1];
-        let quantile = |part| self.changes.quantile_us(part).map(|us| us.min(longest_us));
+        let quantile = |part| self.changes.quantile_us(part);
         Point {
             at_ms,
             serves: !self.had_outage,
