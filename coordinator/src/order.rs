@@ -190,6 +190,9 @@ impl Orderer {
             },
             _ => Vec::new(),
         };
+        let is_next =
+            self.ordered.back().is_none_or(|last| entry.id.index.follows(last.entry_id.index));
+        assert!(is_next, "the entries that wait for their results have no gap");
         self.ordered.push_back(Ordered { entry_id: entry.id, claim, leases, paced_bytes: 0 });
         entry.encode(batch);
     }

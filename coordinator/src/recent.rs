@@ -49,6 +49,8 @@ pub(super) struct Recent {
 
 impl Recent {
     pub(super) fn push(&mut self, prev: EntryId, batch: Batch) {
+        let follows = self.batches.back().is_none_or(|(_, newest)| newest.last == prev);
+        assert!(follows, "the batches in memory have no gap");
         self.bytes += batch.bytes.len();
         self.batches.push_back((prev, batch));
         while self.is_over_limit() {

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::NodeId;
+use quorate_protocol::invariant;
 use quorate_protocol::rpc::replica::{Append, Appended, CopyOrder};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Millis;
@@ -96,6 +97,16 @@ impl Streams {
     /// Adds a newly ordered batch, and sends it on every stream that is ready.
     pub(super) fn push(&mut self, step: &mut StepContext<'_>, header: &Append, batch: Batch) {
         if !batch.bytes.is_empty() {
+            invariant!(
+                batch.last.epoch == header.promise.epoch,
+                "INV-1: {} is of another epoch",
+                batch.last
+            );
+            invariant!(
+                batch.last.index > self.tail.index,
+                "INV-1: {} is created twice",
+                batch.last
+            );
             let prev = std::mem::replace(&mut self.tail, batch.last);
             self.recent.push(prev, batch);
             self.pump_all(step, header);
@@ -129,6 +140,12 @@ impl Streams {
         prev: EntryId,
         batch: Option<Batch>,
     ) {
+        let is_applied = header.committed <= step.replica.applied;
+        invariant!(
+            is_applied || to == self.me,
+            "INV-11: {to} could apply {} first",
+            header.committed
+        );
         // A takeover appends pulled entries to the local log before the stream to the local replica exists.
         if let Some(stream) = self.peers.get_mut(&to) {
             stream.sent(step.now);

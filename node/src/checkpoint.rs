@@ -47,7 +47,7 @@ pub fn load(dir: &Path, disk_id: DiskId) -> Result<Option<Store>, OpenError> {
 }
 
 /// Fails if the newest checkpoint belongs to another disk, or cannot be opened. Damage is left for [`load`] to report.
-pub(crate) fn check_owner(dir: &Path, disk_id: DiskId) -> Result<(), OpenError> {
+pub fn check_owner(dir: &Path, disk_id: DiskId) -> Result<(), OpenError> {
     match open_file(&dir.join(NAME), Some(disk_id)) {
         Ok(_) | Err(OpenError::Damaged(_)) => Ok(()),
         Err(error) => Err(error),

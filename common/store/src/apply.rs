@@ -29,6 +29,7 @@ impl Store {
     pub fn apply(&mut self, entry: Entry) -> Option<ApplyResult> {
         let Entry { id: entry_id, time, author, token, command } = entry;
         assert!(entry_id.index.follows(self.applied.index), "entries are applied in order");
+        assert!(entry_id.epoch >= self.applied.epoch, "the epochs of a log never decrease");
         assert!(self.execution.is_none(), "the entry before is finished first");
         self.entry_cost = 0;
         let cost_before = self.cost();
@@ -181,6 +182,7 @@ impl Store {
             barrier.view.incarnation > self.incarnation || skipped >= Epoch::SKIPPED_BY_REBUILD;
         self.on_new_epoch(entry_id, origin, is_new_history);
         if is_new_history {
+            let before = self.revision;
             self.incarnation = self.incarnation.max(barrier.view.incarnation);
             // Derive a minimum revision from the number of recoveries, because the surviving state might be empty and
             // not reflect earlier revision jumps.
@@ -193,6 +195,7 @@ impl Store {
                 Some(revision) => revision,
                 None => Revision(self.revision.0.saturating_add(REVISION_GAP)).max(least),
             };
+            assert!(self.revision >= before, "a new history never lowers the revision");
             self.changes.restart_history(self.revision, time);
         }
         Answer::Done
@@ -227,6 +230,7 @@ impl Store {
     }
 
     fn finish_entry(&mut self, entry_id: EntryId) {
+        assert!(self.execution.is_none(), "an entry is finished only after its last slice");
         self.applied = entry_id;
         self.fingerprints.push_back(self.fingerprint());
         if self.fingerprints.len() > FINGERPRINTS_MAX {

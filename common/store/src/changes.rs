@@ -213,6 +213,7 @@ impl Changes {
         self.offsets.push_back(self.end);
         self.end += change.bytes() as u64;
         self.kept.push_back(change);
+        assert_eq!(self.offsets.len(), self.kept.len(), "each change has an offset");
     }
 
     /// Removes and returns the last change, unless it is older than `first`.
@@ -333,6 +334,7 @@ impl Changes {
             self.offsets.pop_front();
             self.first = ChangeSeq(self.first.0 + 1);
             self.freed = self.freed.max(change.revision);
+            assert!(self.freed <= self.oldest, "only compacted changes are freed");
         }
     }
 

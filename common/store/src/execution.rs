@@ -260,17 +260,23 @@ impl Execution {
     fn end(&mut self, store: &mut Store) -> Answer {
         match mem::take(&mut self.ending) {
             Ending::Nothing => {}
-            Ending::Revoke(lease) => store.leases.remove(lease),
+            Ending::Revoke(lease) => {
+                let is_empty = store.leases.get(lease).is_none_or(|it| it.keys.is_empty());
+                assert!(is_empty, "a lease ends only after all its keys");
+                store.leases.remove(lease);
+            }
             Ending::Hook(hook) => hook.after_commit(store, self.level.succeeded),
         }
         if store.changes.next_seq() > self.first {
             store.revision = store.revision.next();
+            assert_eq!(store.changes.newest(), store.revision, "a transaction has one revision");
         }
         self.answer(store)
     }
 
     fn end_undone(&mut self, store: &mut Store) -> Answer {
         let answer = self.undoing.take().expect("only an answer is undone");
+        assert!(store.changes.next_seq() == self.first, "a failed transaction leaves no change");
         let has_succeeded = matches!(&answer, Answer::Txn(result) if result.succeeded);
         if let Ending::Hook(hook) = mem::take(&mut self.ending) {
             hook.after_undo(store, has_succeeded);

@@ -97,6 +97,7 @@ impl Leases {
         owned.ids.remove(&id);
         owned.bytes -= lease.bytes();
         if owned.ids.is_empty() {
+            assert_eq!(owned.bytes, 0, "an owner without leases is charged nothing");
             self.owned.remove(owner);
         }
     }

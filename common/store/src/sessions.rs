@@ -166,6 +166,7 @@ impl Accounts {
         account.bytes -= bytes;
         self.bytes -= bytes;
         if account.bytes == 0 {
+            assert!(account.answers.is_empty(), "every stored result is charged to its user");
             self.users.remove(&stored.user);
         }
     }
@@ -272,7 +273,8 @@ impl Sessions {
     /// Keeps the answer to a request that was executed.
     pub(crate) fn keep(&mut self, token: Token, stored: &Arc<StoredAnswer>) {
         let Some(session) = self.clients.get_mut(&token.client) else { return };
-        Arc::make_mut(session).answers.insert(token.request, Arc::clone(stored));
+        let earlier = Arc::make_mut(session).answers.insert(token.request, Arc::clone(stored));
+        assert!(earlier.is_none(), "a request is executed only once");
         self.accounts.add(token.id(), stored);
         if self.accounts.bytes > self.limits.answer_bytes {
             self.make_room();

@@ -17,6 +17,7 @@ use quorate_protocol::command::STATE_MACHINE_VERSION;
 use quorate_protocol::entry::Frame;
 use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::{Epoch, Incarnation};
+use quorate_protocol::invariant;
 use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::replica::{Prepare, Prepared, Pull, Pulled, ReplicaResponse};
 
@@ -183,6 +184,7 @@ impl Replica {
 
     /// Handles the completion of a durable step and all earlier ones.
     pub(super) fn persisted(&mut self, done: Ticket, effects: &mut Vec<Effect>) {
+        invariant!(done <= self.last_ticket, "INV-2: only a submitted write becomes durable");
         self.done = self.done.max(done);
         while let Some((_, last)) = self.steps.pop_front_if(|(ticket, _)| *ticket <= done) {
             self.durable = last;
@@ -241,6 +243,10 @@ impl Replica {
         let mut ops = Vec::new();
         self.raise_promise(prepare.promise, &mut ops);
         self.submit(ops, Vec::new(), effects);
+        invariant!(
+            self.promised() == prepare.promise,
+            "INV-3: a prepare is answered under its promise"
+        );
         let [position, log_base, applied] = match is_outdated {
             true => [EntryId::ZERO; 3],
             false => [self.log.epochs.last(), self.log.epochs.base(), self.applied],

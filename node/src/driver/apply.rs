@@ -12,6 +12,7 @@ use quorate_protocol::command::Command;
 use quorate_protocol::entry::{Entry, Frame, decode_frames};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::Index;
+use quorate_protocol::invariant;
 use quorate_protocol::rpc::kv::ChangeReply;
 use quorate_protocol::time::Timestamp;
 use quorate_store::{ApplyResult, Store};
@@ -221,6 +222,8 @@ impl Entries for Batch<'_> {
             driver.out.push(fail);
             return None;
         }
+        let through = driver.applying.through;
+        invariant!(entry.id.index <= through.index, "INV-6: {} is beyond {through}", entry.id);
         if entry.token.is_some() {
             driver.waiting.shares.note(&entry.author.who.account(), driver.now);
         }

@@ -206,6 +206,16 @@ impl Core {
         }
         let floors_are_due = self.floors_rose && self.now >= self.saved_at + FLOORS_INTERVAL;
         if std::mem::take(&mut self.changed) || floors_are_due {
+            assert_eq!(
+                self.activation.is_some(),
+                self.state.proposed.is_some(),
+                "exactly a proposal has a deadline"
+            );
+            let is_registered = |node| self.state.directory.contains_key(&node);
+            assert!(
+                self.state.members_of_views().iter().all(is_registered),
+                "members are registered"
+            );
             self.floors_rose = false;
             self.saved_at = self.now;
             let ticket = self.outbox.issue();

@@ -239,6 +239,10 @@ impl State {
             proposed.view.promise() == self.newest,
             "INV-8: only the newest view is activated"
         );
+        invariant!(
+            proposed.view.incarnation == self.incarnation,
+            "INV-8: a view of an abandoned incarnation is activated"
+        );
         self.directory.activate(&proposed.view.members, &proposed.clears);
         self.active = Some(proposed.view);
         self.ended = None;

@@ -89,7 +89,10 @@ impl Seat {
         invariant!(changed <= 1, "registry members change one at a time");
         invariant!(state.seats.contains_key(&record.disk_id), "a leader is a registry member");
         let number = if lead.core.is_none() { 0 } else { record.step().number + 1 };
-        record.accept(Step { ballot: lead.ballot, number }, Some(state));
+        let step = Step { ballot: lead.ballot, number };
+        invariant!(record.promised == lead.ballot, "a leader has promised no other ballot");
+        invariant!(step > record.step(), "a step is written only once");
+        record.accept(step, Some(state));
         lead.writing = Some(ticket);
         // The new state includes the one in `next`. Writing that one later would undo newer changes.
         lead.next = None;

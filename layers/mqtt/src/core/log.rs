@@ -46,6 +46,7 @@ impl Log {
         if let Some(newest) = numbers.last() {
             self.by_topic.insert(self.messages[newest].content.topic.clone(), numbers);
         }
+        assert_eq!(self.messages.is_empty(), self.by_topic.is_empty(), "the index matches the log");
     }
 
     pub(crate) fn note_last(&mut self, number: u64) {
@@ -147,6 +148,7 @@ impl Search {
                     self.misses = 0;
                     return Found::Nothing;
                 };
+                assert!(number > after, "a session gets its messages in the order of the log");
                 if subscriptions.need_logged(message, own, work) {
                     self.covered = number - 1;
                     self.misses = 0;

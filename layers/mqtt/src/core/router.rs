@@ -226,6 +226,7 @@ impl Router {
     }
 
     pub(crate) fn routed(&mut self, outcome: &Result<Reply, Failure>, shared: &mut Shared) {
+        assert!(self.is_calling, "the router has one transaction for the log in flight");
         self.is_calling = false;
         let dropping = std::mem::take(&mut self.dropping);
         if let Ok(Reply::Done { revision, succeeded }) = outcome {
@@ -291,6 +292,10 @@ impl Router {
         }
         let mut then = Vec::new();
         if let Some(will) = &will {
+            assert!(
+                record.will.is_none(),
+                "a will is removed in the transaction that publishes it"
+            );
             will.content.publish(shared.mirror.prefix(), now, &mut then);
         }
         // A will from an observer is published together with a marked record. The session then expires in the next
@@ -467,6 +472,8 @@ fn campaign(shared: &Shared) -> Txn {
 /// Completes a transaction by adding operations that replace the head and advance the cursor. The transaction is
 /// conditional on the head still matching the mirror.
 fn with_head(shared: &Shared, head: &Head, mut operations: Vec<Operation>) -> Txn {
+    let old = shared.mirror.head().unwrap_or(head);
+    assert!(head.last >= old.last, "no number of the log is used twice");
     operations.push(records::put(records::head_key(), head));
     operations.push(Operation::SetCursor(Box::new(SetCursor {
         name: CURSOR.parse().expect("the name is valid"),

@@ -50,6 +50,12 @@ impl Replica {
             fresh.clear();
         }
         self.write_fresh(append, prev, fresh, effects);
+        invariant!(
+            self.promised() == append.promise,
+            "INV-3: an append is accepted under its promise"
+        );
+        invariant!(!self.lost_data(), "INV-4: a marked node acknowledges nothing");
+        invariant!(self.holds(last), "INV-2: {last} is acknowledged, but is not in the log");
         self.proven = self.proven.max(last);
         self.commit(append.committed, effects);
         match append.round {

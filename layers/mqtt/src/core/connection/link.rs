@@ -113,6 +113,7 @@ impl Link {
             return;
         }
         let is_answer = !matches!(packet, Packet::Publish(_));
+        assert!(is_answer || self.is_accepted, "no message precedes the CONNACK");
         let bytes_max = self.packet_bytes_max.filter(|_| is_answer);
         while bytes_max.is_some_and(|max| encoded_bytes(&packet) > max.get() as usize) {
             let is_disconnect = matches!(packet, Packet::Disconnect(_));

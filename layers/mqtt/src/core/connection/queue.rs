@@ -52,6 +52,7 @@ impl Queue {
         let Some(entry) = self.entries.pop_front() else { return };
         self.bytes -= entry.charged.message.content.bytes();
         if self.entries.is_empty() {
+            assert_eq!(self.bytes, 0, "an empty queue is charged nothing");
             self.charge.set(0);
             self.entries.shrink_to(64);
         }

@@ -144,6 +144,8 @@ impl Window {
 
     /// Notes that a message is sent, and returns its id.
     pub(super) fn send(&mut self, source: Source, qos: QoS) -> NonZeroU16 {
+        assert!(qos != QoS::AtMostOnce, "only a message that is acknowledged has a packet id");
+        assert!(self.can_send(source), "a message is sent only if its packet id is free");
         let awaits = if qos == QoS::ExactlyOnce { Awaits::Received } else { Awaits::Ack };
         self.open(source, qos, awaits)
     }
@@ -206,11 +208,17 @@ impl Window {
     pub(super) fn advance(&mut self, id: NonZeroU16, awaits: Awaits) -> Source {
         let flight = self.flights.iter_mut().find(|flight| flight.id == id);
         let flight = flight.expect("the caller has looked");
+        assert!(flight.awaits != Awaits::Nothing, "a message is acknowledged only once");
         flight.awaits = awaits;
         let source = flight.source;
         if awaits == Awaits::Nothing {
             self.unacknowledged -= 1;
             while self.flights.pop_front_if(|first| first.awaits == Awaits::Nothing).is_some() {}
+            assert_eq!(
+                self.flights.is_empty(),
+                self.unacknowledged == 0,
+                "open flights are counted"
+            );
         }
         source
     }
