@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::ClusterId;
+use quorate_protocol::ids::{ClusterId, Incarnation};
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::registry::AdminCommand;
 use quorate_protocol::settings::REVOKED_MAX;
@@ -26,6 +26,16 @@ pub fn holds(status: &NodeStatus) -> EntryId {
     if status.lost_data || status.needs_copy { EntryId::ZERO } else { status.position }
 }
 
+/// Whether a node that lost data has applied an entry that no reliable log contains. The rebuild must then start a new
+/// incarnation, like `abandon-data`. Otherwise, that node would keep a state that the new history contradicts.
+#[must_use]
+pub fn abandons_data(cluster: ClusterId, second_round: &[(String, NodeStatus)]) -> bool {
+    let statuses = second_round.iter().map(|(_, it)| it).filter(|it| it.cluster == Some(cluster));
+    let incarnation = statuses.clone().map(|it| it.incarnation).max();
+    let newest = statuses.filter(|it| Some(it.incarnation) == incarnation);
+    newest.clone().map(|it| it.applied).max() > newest.map(holds).max()
+}
+
 /// Builds the command that rebuilds the registry from the responses of the second round, each given with the node's
 /// address. Nodes that belong to no cluster hold no data, and are left out.
 #[must_use]
@@ -33,12 +43,16 @@ pub fn command(cluster: ClusterId, second_round: &[(String, NodeStatus)]) -> Adm
     let answers = || second_round.iter().filter(|(_, status)| status.cluster == Some(cluster));
     let incarnation = answers().map(|(_, it)| it.incarnation).max().unwrap_or_default();
     let epoch = answers().map(|(_, it)| it.promised.epoch).max().unwrap_or_default();
+    let abandons = abandons_data(cluster, second_round);
     let register = |(address, status): &(String, NodeStatus)| {
-        let counts = status.incarnation == incarnation;
-        let floor = if counts { holds(status) } else { EntryId::ZERO };
+        let floor = match status.incarnation == incarnation {
+            _ if abandons => Registration::SOME_DATA,
+            true => holds(status),
+            false => EntryId::ZERO,
+        };
         let address = address.clone();
         let disk_id = status.disk_id;
-        let lost_data = status.lost_data;
+        let lost_data = status.lost_data && !abandons;
         // The node gives its public address when it registers.
         Some((
             status.node?,
@@ -55,5 +69,42 @@ pub fn command(cluster: ClusterId, second_round: &[(String, NodeStatus)]) -> Adm
     let nodes = answers().filter_map(register).collect();
     let revoked: BTreeSet<_> = answers().flat_map(|(_, it)| it.revoked.iter().copied()).collect();
     let revoked = revoked.into_iter().take(REVOKED_MAX).collect();
+    let incarnation = Incarnation(incarnation.0.saturating_add(abandons.into()));
     AdminCommand::Rebuild { cluster, incarnation, epoch, nodes, revoked }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::ids::{Epoch, Index, NodeId};
+
+    use super::*;
+
+    /// Rebuilds from a healthy node with five entries, and a damaged node that has applied `applied` entries.
+    fn rebuild(applied: u64) -> (Incarnation, Vec<EntryId>) {
+        let cluster = ClusterId::default();
+        let status = |node, index, lost_data| {
+            let position = EntryId { epoch: Epoch(1), index: Index(index) };
+            let status = NodeStatus {
+                cluster: Some(cluster),
+                node: Some(NodeId(node)),
+                position,
+                applied: position,
+                lost_data,
+                ..NodeStatus::default()
+            };
+            (format!("node{node}"), status)
+        };
+        let statuses = [status(1, 5, false), status(2, applied, true)];
+        let AdminCommand::Rebuild { incarnation, nodes, .. } = command(cluster, &statuses) else {
+            panic!("it is not a rebuild");
+        };
+        (incarnation, nodes.iter().map(|(_, known)| known.floor).collect())
+    }
+
+    #[test]
+    fn a_rebuild_starts_a_new_incarnation_if_a_damaged_node_has_applied_more() {
+        let best = EntryId { epoch: Epoch(1), index: Index(5) };
+        assert_eq!(rebuild(5), (Incarnation(0), vec![best, EntryId::ZERO]));
+        assert_eq!(rebuild(6), (Incarnation(1), vec![Registration::SOME_DATA; 2]));
+    }
 }

@@ -70,9 +70,12 @@ pub(crate) async fn abandon_data(yes: bool, args: &OperatorArgs) -> Result<Code,
         false => "Abandon the data of the lost majority and continue?",
     };
     confirm(yes, question)?;
-    Operator::new(&client)
-        .admin(AdminCommand::AbandonData { incarnation: server.incarnation }, timeout)
-        .await?;
+    // Without a view, each failed appointment starts a new incarnation, so the number may have changed meanwhile.
+    let operator = Operator::new(&client);
+    let (_, now) = operator.status(timeout).await.server?;
+    let is_same = now.active.is_none() && server.active.is_none();
+    let incarnation = if is_same { now.incarnation } else { server.incarnation };
+    operator.admin(AdminCommand::AbandonData { incarnation }, timeout).await?;
     print_message("done; run `quorate status` to see which node's data the cluster now uses");
     Ok(Code::Done)
 }
@@ -94,6 +97,7 @@ pub(crate) async fn rebuild(args: Rebuild) -> Result<Code, Failure> {
              from; check the addresses",
         )
     })?;
+    let abandons = rebuild::abandons_data(cluster, &statuses);
     print_message(&format!("cluster {cluster}:"));
     for (address, status) in &statuses {
         let Some((theirs, node)) = status.cluster.zip(status.node) else {
@@ -108,7 +112,7 @@ pub(crate) async fn rebuild(args: Rebuild) -> Result<Code, Failure> {
                  {cluster}; list only the machines of one cluster"
             )));
         }
-        let is_whole = rebuild::holds(status) == status.position;
+        let is_whole = abandons || rebuild::holds(status) == status.position;
         let damaged =
             if is_whole { "" } else { ", but has lost data, so the rebuild does not rely on it" };
         print_message(&format!(
@@ -122,6 +126,12 @@ pub(crate) async fn rebuild(args: Rebuild) -> Result<Code, Failure> {
          old servers must never run again. Settings are reset to their defaults. Users, roles and \
          certificate revocations are kept.",
     );
+    if abandons {
+        print_message(
+            "Some acknowledged writes exist only on nodes that have lost other data, and may be LOST. \
+             The cluster therefore restarts as a new incarnation, as it does after `abandon-data`.",
+        );
+    }
     print_message(HISTORY_IS_LOST);
     confirm(args.yes, "Rebuild the registry?")?;
     // The order matters. Servers whose node knows the cluster id must receive the command last, because they keep the
