@@ -78,8 +78,8 @@ settings! {
     // Ten nodes make a thousand small calls per second, which is cheap.
     heartbeat_ms: Millis = Millis(100), Time(10, 10 * SECOND);
 
-    /// The time without heartbeats after which a node is suspected to have failed. Must be at least
-    /// three heartbeats.
+    /// The time without heartbeats after which a node is suspected to have failed. A coordinator
+    /// whose disk stalls for this long hands over its role. Must be at least three heartbeats.
     suspect_after_ms: Millis = Millis(500), Time(30, 60 * SECOND);
 
     /// The time during which the server collects reports of the same failure. Must be at least two

@@ -46,7 +46,10 @@ impl Seat {
             return Some(lead.ballot);
         }
         let (ballot, at) = self.last_leader?;
-        (self.now < at + self.silence_max()).then_some(ballot)
+        // The leader sends nothing while it waits for this server's write.
+        let is_saving = !self.outbox.is_durable();
+        let silence_max = if is_saving { self.silence_max() } else { self.suspect_after() };
+        (self.now < at + silence_max).then_some(ballot)
     }
 
     /// Returns the address of the leader. If the leader is not in contact, the address may come from other registry
@@ -106,6 +109,7 @@ impl Seat {
         self.peers.values_mut().for_each(|peer| peer.asked = None);
         let ballot = Ballot { number, seat: self.disk_id() };
         self.highest_ballot = ballot;
+        self.last_leader = None;
         self.start.record.promised = ballot;
         self.save();
         let since = self.now;
@@ -231,12 +235,12 @@ impl Seat {
     /// Whether a majority of `seats` is reachable. This server, `new`, and the servers that recently responded to the
     /// leader count as reachable.
     pub(super) fn is_majority_there(&self, seats: &Seats, new: Option<DiskId>) -> bool {
-        let is_there = |disk_id: &&DiskId| {
-            **disk_id == self.disk_id()
-                || Some(**disk_id) == new
-                || self.confirmed_lately(**disk_id)
-        };
-        is_majority(seats.keys().filter(is_there).count(), seats)
+        self.has_majority(seats, |it| Some(it) == new || self.confirmed_lately(it))
+    }
+
+    /// Whether this server and those that satisfy `counts` form a majority of `seats`.
+    pub(super) fn has_majority(&self, seats: &Seats, counts: impl Fn(DiskId) -> bool) -> bool {
+        is_majority(seats.keys().filter(|it| **it == self.disk_id() || counts(**it)).count(), seats)
     }
 
     /// Agrees to a promise or a state under `ballot`, unless a newer ballot was promised. The response waits until the

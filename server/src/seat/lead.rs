@@ -7,7 +7,7 @@ use quorate_protocol::ids::DiskId;
 use quorate_protocol::invariant;
 use quorate_protocol::rpc::registry::Refusal;
 use quorate_protocol::seeded::SeededRng;
-use quorate_protocol::time::Moment;
+use quorate_protocol::time::{Millis, Moment};
 
 use super::record::{Ballot, Step, is_majority};
 use super::{AskId, Effect, Role, Seat, SeatAddress};
@@ -17,11 +17,17 @@ use crate::core::event::{CallId, Event as CoreEvent, Ticket};
 use crate::core::state::Seats;
 use crate::core::state::State;
 
+/// With slow disks, a leader stays for this multiple of its allowance. Otherwise, campaigns could take up most of the time,
+/// and a node that an election needs might never find a leader to register with.
+const STAY_ALLOWANCES: u64 = 4;
+
 /// The state of a leader, besides its record.
 #[derive(Debug)]
 pub(super) struct Leadership {
     pub(super) ballot: Ballot,
     since: Moment,
+    /// The leader does not step aside before this time.
+    stays_until: Moment,
     /// `None` until a majority has the recovered state under this ballot.
     pub(super) core: Option<Core>,
     /// The ticket of the state that is being written, or `None` once a majority has that state. Before the core exists,
@@ -68,6 +74,7 @@ impl Seat {
         self.role = Role::Leader(Box::new(Leadership {
             ballot,
             since: self.now,
+            stays_until: self.now + self.delays.allowance(self.now).times(STAY_ALLOWANCES),
             core: None,
             writing: None,
             next: None,
@@ -114,11 +121,13 @@ impl Seat {
         self.note_moves();
         let Role::Leader(lead) = &self.role else { return };
         let is_new = self.now < lead.since + self.campaign_timeout();
-        let may_lead = is_new || self.is_majority_there(&lead.seats, None);
+        let responds = |disk_id| self.confirmed_within(disk_id, self.silence_max());
+        let may_lead = is_new || self.has_majority(&lead.seats, responds);
+        let may_step_aside = lead.seats.len() > 1 && self.now >= lead.stays_until;
         if !may_lead {
             self.last_leader = None;
             self.become_follower();
-        } else if lead.seats.len() > 1 && self.core().is_some_and(Core::reaches_too_few_nodes) {
+        } else if may_step_aside && self.core().is_some_and(Core::reaches_too_few_nodes) {
             self.step_aside();
         }
     }
@@ -230,9 +239,12 @@ impl Seat {
 
     /// Whether a registry member has confirmed this server's leadership in response to a recent request.
     pub(super) fn confirmed_lately(&self, disk_id: DiskId) -> bool {
-        let is_recent = |(ask, asked): (AskId, Moment)| {
-            ask > AskId::default() && self.now < asked + self.silence_max()
-        };
+        self.confirmed_within(disk_id, self.suspect_after())
+    }
+
+    fn confirmed_within(&self, disk_id: DiskId, limit: Millis) -> bool {
+        let is_recent =
+            |(ask, asked): (AskId, Moment)| ask > AskId::default() && self.now < asked + limit;
         self.peers.iter().any(|(place, peer)| place.disk_id == disk_id && is_recent(peer.confirmed))
     }
 }

@@ -263,6 +263,9 @@ impl Seat {
             Event::PeerResponse(ask, answer) => self.peer_answered(ask, answer),
             Event::CalledBy(cluster) => self.check_second_cluster(cluster),
             Event::Saved(ticket) => {
+                if let (Some(ballot), Role::Follower) = (self.leader(), &self.role) {
+                    self.last_leader = Some((ballot, self.now));
+                }
                 self.outbox.persisted(ticket);
                 self.delays.saved(self.now, self.outbox.is_durable());
             }
