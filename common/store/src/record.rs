@@ -130,7 +130,7 @@ impl Record {
     ) -> Self {
         let before = before.map(Self::metadata);
         let created = before.map_or(modified, |before| before.created);
-        let changes = before.map_or(0, |before| before.changes) + 1;
+        let changes = before.map_or(0, |before| before.changes).wrapping_add(1);
         Self::of(key, content, Metadata { created, modified, changes, lease, time, seq })
     }
 

@@ -173,7 +173,7 @@ impl Store {
         });
         let map = &shard.head.map;
         let known = map.shards.iter().find(|(_, site)| site.cluster == new.cluster);
-        let id = known.map_or(map.last.next(), |(id, _)| *id);
+        let id = known.map_or(ShardId(map.last.0.saturating_add(1)), |(id, _)| *id);
         let is_full = map.shards.len() >= SHARDS_MAX || id > ShardId::LAST;
         if known.is_none() && is_full {
             return Err(

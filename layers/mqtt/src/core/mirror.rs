@@ -460,7 +460,7 @@ impl Mirror {
     }
 
     fn set_head(&mut self, head: Option<Stored<Head>>) {
-        self.head = head;
+        self.head = head.filter(|it| it.record.is_plausible());
         let Some(&Head { last, routed, .. }) = self.head() else { return };
         self.log.note_last(last);
         while let Some(message) = self.unrouted.pop_front_if(|first| first.place <= routed) {
@@ -540,13 +540,17 @@ impl MqttSession {
                 Update::Session
             }
             SessionPart::Progress => {
-                self.progress = item.and_then(stored).map(|stored| stored.record);
+                self.progress = item
+                    .and_then(stored)
+                    .map(|stored| stored.record)
+                    .filter(Progress::is_plausible);
                 self.progress_at = item.map_or(Revision(0), |item| item.modified);
                 self.unconfirmed = Vec::new();
                 Update::Progress
             }
             SessionPart::Lost => {
-                self.lost = item.and_then(stored);
+                let lost = item.and_then(stored::<Lost>);
+                self.lost = lost.filter(|it| records::is_plausible(it.record.through));
                 return None;
             }
             SessionPart::Unconfirmed => {

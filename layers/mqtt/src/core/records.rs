@@ -138,12 +138,11 @@ impl<'a> ParsedKey<'a> {
     pub fn of(key: &'a Key) -> Option<Self> {
         let path = key.as_bytes().strip_prefix(Key::LAYER_PREFIX)?.strip_prefix(FOLDER)?;
         if let Some(number) = path.strip_prefix(b"log/") {
-            return Some(Self::Logged(u64::from_be_bytes(number.try_into().ok()?)));
+            return parse_number(number).map(Self::Logged);
         }
         if let Some(numbers) = path.strip_prefix(b"assigned/") {
-            let (message, number) = numbers.split_first_chunk()?;
-            let message = u64::from_be_bytes(*message);
-            let number = u64::from_be_bytes(number.try_into().ok()?);
+            let (message, number) = numbers.split_at_checked(8)?;
+            let (message, number) = (parse_number(message)?, parse_number(number)?);
             return Some(Self::Assigned(AssignmentId { message, number }));
         }
         let path = match std::str::from_utf8(path).ok()? {
@@ -168,6 +167,15 @@ impl<'a> ParsedKey<'a> {
         };
         Some(Self::Session(SessionId(session.into()), part))
     }
+}
+
+/// Whether a router can have counted this far. A record with a larger number is forged, and could cause an overflow.
+pub(crate) fn is_plausible(number: u64) -> bool {
+    number < 1 << 62
+}
+
+fn parse_number(bytes: &[u8]) -> Option<u64> {
+    Some(u64::from_be_bytes(bytes.try_into().ok()?)).filter(|it| is_plausible(*it))
 }
 
 fn key(parts: &[&[u8]]) -> Key {
@@ -264,6 +272,12 @@ pub struct Head {
     pub gaps: u64,
 }
 
+impl Head {
+    pub(crate) fn is_plausible(&self) -> bool {
+        [self.last, self.cut_through, self.cut, self.gaps].into_iter().all(is_plausible)
+    }
+}
+
 /// The record of an open connection. The revision of this record is the connection's generation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Online {
@@ -341,6 +355,13 @@ pub struct Progress {
     pub received: Vec<NonZeroU16>,
 }
 
+impl Progress {
+    pub(crate) fn is_plausible(&self) -> bool {
+        let mut numbers = self.sent.iter().filter_map(|sent| sent.number);
+        is_plausible(self.position) && numbers.all(|it| it > 0 && is_plausible(it))
+    }
+}
+
 /// A message of QoS 2 to a device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sent {
@@ -407,4 +428,34 @@ pub(crate) fn decode_logged(value: &Value) -> Option<(Place, Timestamp, Content)
     let ((place, time, topic, meta), payload): ((_, _, ByteString, Meta), _) =
         postcard::take_from_bytes(&bytes).ok()?;
     Some((place, time, Content { topic, payload: bytes.slice_ref(payload), meta }))
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::command::Item;
+
+    use super::*;
+    use crate::core::mirror::Mirror;
+
+    #[test]
+    fn a_record_with_a_number_near_overflow_is_ignored() {
+        let head_with = |last| {
+            let head = postcard::to_extend(&Head { last, ..Head::default() }, Vec::new()).unwrap();
+            let item = Item {
+                key: head_key(),
+                value: head.into(),
+                headers: Headers::default(),
+                created: Revision(1),
+                modified: Revision(1),
+                changes: 1,
+                lease: LeaseId::default(),
+                time: Timestamp::default(),
+            };
+            Mirror::load(String::new(), &[item], Revision(1)).head().copied()
+        };
+        assert!(head_with(7).is_some());
+        assert!(head_with(u64::MAX).is_none());
+        assert!(ParsedKey::of(&log_key(7)).is_some());
+        assert!(ParsedKey::of(&log_key(u64::MAX)).is_none());
+    }
 }
