@@ -11,9 +11,12 @@
 //! specification refuses one (`testing/sim/src/check/spec/`).
 //!
 //! The specification has no messages and no time. An action can happen whenever its conditions hold, and need never
-//! happen. This covers lost, delayed and reordered messages, and wrong suspicions. Every action is one durable write, so
-//! a crash between two actions changes nothing. Where the code chooses, for example between candidates, the
+//! happen. This covers lost, delayed and reordered messages, and wrong suspicions. An action makes at most one durable
+//! write, and a process can restart between any two actions. Where the code chooses, for example between candidates, the
 //! specification allows every choice.
+//!
+//! A † marks a rule that the protocol document marks too: one that is easy to overlook. The tests switch off each rule in
+//! turn, and expect a counterexample.
 //!
 //! This crate shares no code with the product. It does not model the contents of entries, read rounds, leases, sessions,
 //! observers or shards, and does not check that the cluster makes progress.

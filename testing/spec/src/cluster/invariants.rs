@@ -44,7 +44,7 @@ impl Cluster {
         })
     }
 
-    /// The newest committed entry is on half of the machines, except for those that have lost data since.
+    /// The newest committed entry is on half of the machines, rounded up, except for those that have lost data since.
     fn has_copies(&self) -> bool {
         let newest = self.history().iter().rev().find_map(|it| Some((it.committed?, it.copies)));
         newest.is_none_or(|(entry, copies)| {
@@ -53,7 +53,7 @@ impl Cluster {
         })
     }
 
-    /// If the active view stores two copies and at most one node has lost data, an election is still possible.
+    /// If the active view stores at least two copies and at most one node has lost data, an election is still possible.
     fn can_take_over(&self) -> bool {
         let Some(view) = self.registry.active.map(|epoch| &self.views[epoch]) else { return true };
         let is_able = |node: usize| {

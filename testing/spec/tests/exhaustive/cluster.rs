@@ -5,7 +5,8 @@
 //! * States that differ only in the numbering of the nodes count as one.
 //! * A node that has lost data registers in the same move. Until then it answers nobody, so it could as well have lost
 //!   its data later.
-//! * Marks without a loss and restarts without a loss are left out, because they only make a node refuse more.
+//! * Marks without a loss and restarts without a loss are left out. They only make a node refuse more, except that a
+//!   rebuild ignores the log of a marked node. A rebuild after such a mark is left to the simulator.
 
 use std::hash::{Hash, Hasher};
 
