@@ -8,8 +8,8 @@ use quorate_client::connection::core::{Address, Delivery, Outcome, Request, Requ
 use quorate_client::router::QueryResult;
 use quorate_protocol::access::{Author, Denial};
 use quorate_protocol::command::{
-    Answer, Command, Delete, Get, Item, Operation, OperationResult, Pace, Publish, Put, Range, Txn,
-    TxnResult, WatchPosition, WatchScope,
+    Answer, Command, Delete, Get, Item, Operation, OperationResult, Pace, Publish, Put, Range,
+    STATE_MACHINE_VERSION, Txn, TxnResult, WatchPosition, WatchScope,
 };
 use quorate_protocol::entry::Token;
 use quorate_protocol::entry_id::EntryId;
@@ -71,6 +71,8 @@ struct Pending {
 pub(crate) struct Client {
     number: usize,
     pub(crate) actor: Actor,
+    /// Whether the client sometimes runs `upgrade finish`, without first checking that all machines are upgraded.
+    finishes_upgrade: bool,
     /// The percentage of the client's addresses that belong to observers.
     observer_percent: u64,
     /// The percentage of changes for which the application requests a token explicitly.
@@ -101,6 +103,7 @@ pub(crate) struct Env<'a> {
     /// A logical timestamp that orders the starts and ends of all operations.
     pub(crate) stamp: u64,
     pub(crate) keys: u64,
+    pub(crate) value_bytes: usize,
     pub(crate) hosts: u32,
     pub(crate) observers: u32,
     pub(crate) rng: &'a mut SeededRng,
@@ -128,6 +131,7 @@ impl Client {
         Self {
             number,
             actor,
+            finishes_upgrade: plan.is_upgrading && is_last,
             observer_percent,
             own_token_percent: rng.one_of(&[0, 0, 0, 30]),
             lanes: (0..lanes).map(|_| None).collect(),
@@ -314,6 +318,9 @@ impl Client {
         let change = ChangeId { client: self.number, number: self.changes };
         let delivery = (!rng.percent(self.own_token_percent)).then_some(Delivery::NewToken);
         let command = match &mut self.actor {
+            _ if self.finishes_upgrade && rng.percent(2) => {
+                Command::RaiseRules { to: STATE_MACHINE_VERSION }
+            }
             Actor::Administrator(administrator) => administrator.next_command(rng),
             _ => self.random_command(change, is_first_lane, env),
         };
@@ -352,7 +359,8 @@ impl Client {
     ) -> Command {
         let rng = &mut *env.rng;
         let key = key(rng.below(env.keys));
-        let value = Value::from(format!("{}.{}", change.client, change.number).as_str());
+        let name = format!("{}.{}", change.client, change.number);
+        let value = Value::from(format!("{name:_<0$}", env.value_bytes).as_str());
         let put = Operation::Put(Put { previous: true, ..Put::of(key.clone(), value.clone()) });
         let lease = LeaseId((change.client as u64 + 1) << 32 | change.number);
         match (rng.below(100), self.lease) {

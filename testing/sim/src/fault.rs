@@ -53,6 +53,8 @@ pub(crate) enum Fault {
     ServerKill,
     /// All servers are down for two seconds.
     ServerOutage,
+    /// Writes take longer than `suspect_after` on one server or on all, or become fast again.
+    SlowServerDisk,
     /// A server is paused.
     ServerPause,
     /// A server's disk is replaced by an empty one, or by the disk that it had before.
@@ -67,6 +69,14 @@ pub(crate) enum Fault {
     RemoveNode,
     /// The operator removes a registry member, and adds it again later.
     RemoveSeat,
+    /// The operator moves the coordinator's role to another node.
+    HandOver,
+    /// The operator changes a setting, or asks for the status.
+    Operate,
+    /// A node restarts with the newer release, or with the older one.
+    SwapRelease,
+    /// A stopped node's disk is restored from a copy that was taken when the node started.
+    RollBackDisk,
     /// A bit flips in the log of a stopped node, or the whole log is lost.
     FlipLog,
     /// A bit flips in a value in memory.
@@ -87,7 +97,7 @@ pub(crate) enum Fault {
 }
 
 impl Fault {
-    /// Every kind but [`Self::AbandonData`], which the plan adds to some runs.
+    /// Every kind but [`Self::AbandonData`] and [`Self::SwapRelease`], which the plan adds to some runs.
     pub(crate) const ALL: &'static [Self] = &[
         Self::Kill,
         Self::KillInTurn,
@@ -112,6 +122,9 @@ impl Fault {
         Self::ServerKill,
         Self::ServerOutage,
         Self::ServerPause,
+        Self::SlowServerDisk,
+        Self::HandOver,
+        Self::Operate,
         Self::ServerWipe,
         Self::RegistryLoss,
         Self::ServerCut,
@@ -119,6 +132,7 @@ impl Fault {
         Self::RemoveNode,
         Self::RemoveSeat,
         Self::FlipLog,
+        Self::RollBackDisk,
         Self::DamageRecord,
         Self::CorruptCheckpoint,
         Self::RevertCheckpoint,
@@ -131,6 +145,7 @@ impl Fault {
     pub(crate) const DAMAGE: &'static [Self] = &[
         Self::RemoveNode,
         Self::FlipLog,
+        Self::RollBackDisk,
         Self::DamageRecord,
         Self::CorruptCheckpoint,
         Self::RevertCheckpoint,
@@ -165,6 +180,11 @@ impl Fault {
             Self::ServerKill => "server-kill",
             Self::ServerOutage => "server-outage",
             Self::ServerPause => "server-pause",
+            Self::SlowServerDisk => "slow-server-disk",
+            Self::HandOver => "hand-over",
+            Self::Operate => "operate",
+            Self::SwapRelease => "swap-release",
+            Self::RollBackDisk => "roll-back-disk",
             Self::ServerWipe => "server-wipe",
             Self::RegistryLoss => "registry-loss",
             Self::ServerCut => "server-cut",

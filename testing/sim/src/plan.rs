@@ -37,8 +37,13 @@ pub(crate) struct Plan {
     /// Whether clients are users, whose permissions and passwords change during the run.
     pub(crate) has_users: bool,
     pub(crate) keys: u64,
+    /// The minimum size of a value. Larger values fill the log, and so cause more checkpoints.
+    pub(crate) value_bytes: usize,
     /// The newest state machine version that the coordinators support.
     pub(crate) rules_known: u32,
+    /// Whether the machines run different releases, and the operator tries to finish the upgrade.
+    pub(crate) is_upgrading: bool,
+    pub(crate) habits: Habits,
     /// The size of a snapshot part.
     pub(crate) part_bytes: usize,
     /// The limits on the client sessions and responses that the store keeps.
@@ -63,6 +68,22 @@ pub(crate) struct Plan {
     pub(crate) faults: Vec<Fault>,
     /// The longest pause between two requests of a client.
     pub(crate) think_ms: u64,
+}
+
+/// Choices that the real shell leaves to chance. Some runs make the rare ones often.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Habits {
+    /// The percentage of inputs after which more inputs follow in the same batch.
+    pub(crate) unsettled_percent: u64,
+    /// The maximum size of one read from the log.
+    pub(crate) read_bytes: usize,
+    /// The maximum size of the writes that are merged into one group. The product keeps it below half of the log's limit.
+    pub(crate) merged_bytes: usize,
+}
+
+impl Habits {
+    pub(crate) const USUAL: Self =
+        Self { unsettled_percent: 5, read_bytes: 2_000, merged_bytes: 12 << 10 };
 }
 
 /// The behaviour of disks while faults are injected.
@@ -98,12 +119,15 @@ impl Plan {
             clients: rng.one_of(&[3, 4, 5, 6]) + usize::from(has_users),
             has_users,
             keys: rng.one_of(&[1, 2, 4]),
+            value_bytes: if has_users { 0 } else { rng.one_of(&[0, 300, 1_500]) },
             rules_known: rng.one_of(&[
                 1,
                 STATE_MACHINE_VERSION,
                 STATE_MACHINE_VERSION,
                 STATE_MACHINE_VERSION,
             ]),
+            is_upgrading: false,
+            habits: Habits::USUAL,
             part_bytes: rng.one_of(&[1, 300, 1 << 20]),
             session_limits: SessionLimits {
                 sessions: rng.one_of(&[1, 2, 4, 64, 64, 64]),
@@ -130,7 +154,40 @@ impl Plan {
             let weight = plan.faults.len().div_ceil(4);
             plan.faults.extend(std::iter::repeat_n(Fault::AbandonData, weight));
         }
+        // As in the product, the log must have space for the largest batch.
+        plan.settings.log_bytes_max =
+            plan.settings.log_bytes_max.max(100 * plan.value_bytes as u64);
+        plan.add_rare_behaviour(rng);
         plan
+    }
+
+    /// Gives some runs behaviour that is legal, but rare in production.
+    fn add_rare_behaviour(&mut self, rng: &mut SeededRng) {
+        if rng.percent(25) {
+            self.habits.unsettled_percent = rng.one_of(&[30, 60]);
+        }
+        if rng.percent(15) {
+            self.habits.read_bytes = 1;
+        }
+        if rng.percent(15) {
+            self.settings = with_early_timeouts(&self.settings);
+        }
+        if rng.percent(15) {
+            self.is_upgrading = true;
+            self.rules_known = STATE_MACHINE_VERSION;
+            let weight = self.faults.len().div_ceil(4);
+            self.faults.extend(std::iter::repeat_n(Fault::SwapRelease, weight));
+        }
+        match rng.below(200) {
+            // The cluster is idle between faults.
+            0..10 => {
+                self.think_ms = 4_000;
+                self.fault_gap_ms = 5_000;
+                self.faults_ms = 15_000;
+            }
+            10 => self.faults_ms = 60_000,
+            _ => {}
+        }
     }
 
     /// Whether all clocks run at the same rate, and none jumps.
@@ -147,11 +204,25 @@ fn settings(rng: &mut SeededRng, segment_bytes: u64) -> Settings {
         history_keep_ms: Millis(rng.one_of(&[0, 100, 2_000])),
         history_bytes_min: rng.one_of(&[0, 0, 0, 4 << 10]),
         log_tail_bytes,
-        log_bytes_max: (log_tail_bytes * 4).max(rng.one_of(&[96 << 10, 256 << 10])),
+        log_bytes_max: (log_tail_bytes * 4).max(rng.one_of(&[32 << 10, 96 << 10, 256 << 10])),
         stop_grace_ms: Millis(4_000),
         stop_timeout_ms: Millis(2_000),
         one_copy: rng.percent(10),
         ..Settings::default()
+    }
+}
+
+/// Shortens the timeouts so much that ordinary delays exceed them.
+fn with_early_timeouts(settings: &Settings) -> Settings {
+    Settings {
+        heartbeat_ms: Millis(40),
+        suspect_after_ms: Millis(120),
+        voting_window_ms: Millis(120),
+        activation_timeout_ms: Millis(120),
+        update_interval_ms: Millis(60),
+        reconnect_attempts: 2,
+        resign_after_ms: Millis(250),
+        ..settings.clone()
     }
 }
 
@@ -161,6 +232,8 @@ fn damage_faults(rng: &mut SeededRng) -> Vec<Fault> {
     let mut faults = Fault::DAMAGE.to_vec();
     // These extra faults make it likely that one node recovers lost data while a second node lags and a third is down.
     faults.extend([Fault::Amnesia, Fault::Amnesia, Fault::Heal, Fault::Heal, Fault::SlowDisk]);
+    // A change of a setting also makes the floors durable, which a rollback of a disk needs.
+    faults.push(Fault::Operate);
     let others = [Fault::Kill, Fault::Pause, Fault::CutTwoWay, Fault::Stop, Fault::SlowLink];
     faults.extend(others.into_iter().filter(|_| rng.percent(40)));
     faults

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_protocol::ids::DiskId;
 use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse};
 use quorate_protocol::seeded::SeededRng;
-use quorate_protocol::time::Moment;
+use quorate_protocol::time::{Millis, Moment};
 use quorate_server::core::Core;
 use quorate_server::core::effect::Effect as CoreEffect;
 use quorate_server::core::event::{CallId as ServerCall, Ticket};
@@ -35,6 +35,8 @@ pub(crate) struct Server {
     pub(crate) life: u64,
     /// The time until which the process is paused.
     pub(crate) paused_until: Option<Moment>,
+    /// The time that each write takes in addition.
+    pub(crate) disk_delay: Millis,
     seat: Option<Seat>,
     start: Start,
     /// The contents of the disk before it was last replaced.
@@ -72,6 +74,7 @@ pub(crate) struct Written {
 impl Written {
     /// Notes that a registry member wrote this record.
     fn saved(&mut self, record: &Record, checks: &mut Checks) {
+        checks.spec.server_saved(record);
         let Some(accepted) = &record.accepted else { return };
         if accepted.step <= self.decided {
             return;
@@ -83,6 +86,7 @@ impl Written {
         if is_majority(held, seats) {
             self.decided = accepted.step;
             self.holders.retain(|step, _| *step > accepted.step);
+            checks.spec.decided(accepted.step, &accepted.state);
             checks.epochs.persisted(&accepted.state);
             checks.copies.persisted(&accepted.state);
             checks.floors.persisted(&accepted.state, &checks.durable);
@@ -100,6 +104,7 @@ impl Server {
         Self {
             life: 0,
             paused_until: None,
+            disk_delay: Millis(0),
             seat: None,
             old_disk: None,
             start: Start {

@@ -14,15 +14,16 @@ fn the_same_seed_gives_the_same_trace_to_the_last_byte() {
     }
 }
 
-/// Few runs combine data loss with accurate clocks. If the workload changes, choose other seeds that report the event
-/// "jump of revisions checked".
+/// Few runs combine data loss with accurate clocks, or with a running observer. If the workload changes, choose other
+/// seeds that report these events.
 #[test]
-fn revisions_rise_across_a_loss_of_data() {
-    let batch = run_seeds(Subject::Cluster, 231..245, 2, false);
+fn a_loss_of_data_raises_revisions_and_observers_keep_the_old_history() {
+    let batch = run_seeds(Subject::Cluster, 201..221, 2, false);
     let failed: Vec<_> = batch.failed.iter().map(|it| (it.seed, &it.violation)).collect();
     assert!(failed.is_empty(), "{failed:?}");
-    let checked = batch.figures.events.get("jump of revisions checked");
-    assert!(checked.is_some(), "{}", batch.figures);
+    for event in ["jump of revisions checked", "older history kept"] {
+        assert!(batch.figures.events.contains_key(event), "{event}: {}", batch.figures);
+    }
 }
 
 /// Regression test: an empty observer tried to keep a checkpoint that did not exist, and never recovered from that
@@ -44,6 +45,7 @@ fn a_few_seeds_run_without_a_violation() {
     assert!(figures.views > 300 && figures.faults.len() > 20, "{figures}");
     let seen = |event: &str| figures.events.get(event).copied().unwrap_or(0);
     assert!(seen("rights changed") > 300 && seen("denied when applied") > 10, "{figures}");
+    assert!(seen("action of the specification") > 50_000, "{figures}");
     assert!(seen("refused by a quota") > 10, "{figures}");
     assert!(seen("applied at a gateway's word") > 100, "{figures}");
     assert!(seen("rights of a writer checked") > 500, "{figures}");
@@ -68,14 +70,6 @@ fn a_few_seeds_run_without_a_violation() {
         "{figures}"
     );
     assert!(seen("applied entries abandoned") > 2, "{figures}");
-}
-
-/// About one seed in seventy has a running observer that copies the state of a recovered cluster.
-#[test]
-fn an_observer_keeps_the_history_from_before_a_recovery() {
-    let batch = run_seeds(Subject::Cluster, 201..221, 2, false);
-    assert!(batch.failed.is_empty());
-    assert!(batch.figures.events.contains_key("older history kept"), "{}", batch.figures);
 }
 
 #[test]

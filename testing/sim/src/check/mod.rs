@@ -9,6 +9,7 @@
 //! * [`promises`]: a node's promised epoch never decreases, even across restarts.
 //! * [`floors`]: the server's floors never decrease, and never exceed what the node had on disk.
 //! * [`epochs`]: at most one coordinator is active in an epoch, and only in a view that the server activated.
+//! * [`spec`]: every durable step is one that the specification allows.
 //! * [`observers`]: an observer applies only committed entries, never regresses, and reports its staleness correctly.
 
 pub(crate) mod applied;
@@ -21,6 +22,7 @@ pub(crate) mod observers;
 pub(crate) mod order;
 pub(crate) mod promises;
 pub(crate) mod permissions;
+pub(crate) mod spec;
 
 use std::any::Any;
 
@@ -85,6 +87,7 @@ pub(crate) struct Checks {
     pub(crate) floors: floors::Floors,
     pub(crate) epochs: epochs::Epochs,
     pub(crate) observers: observers::Observers,
+    pub(crate) spec: spec::Spec,
     /// Whether a bit was flipped in the memory of a node. Only after such a fault is a node allowed to replace its
     /// state because it differs from that of the other nodes.
     pub(crate) may_differ: bool,
@@ -96,7 +99,7 @@ pub(crate) struct Checks {
 impl Checks {
     /// The first violation, if there is one.
     pub(crate) fn violation(&self) -> Option<Violation> {
-        let found: [(&'static str, &FirstViolation); 12] = [
+        let found: [(&'static str, &FirstViolation); 13] = [
             ("observers", &self.observers.wrong),
             ("applied", &self.applied.wrong),
             ("durable", &self.durable.wrong),
@@ -109,6 +112,7 @@ impl Checks {
             ("epochs", &self.epochs.wrong),
             ("fingerprints", &self.fingerprints),
             ("deadlines", &self.deadlines),
+            ("spec", &self.spec.wrong),
         ];
         found
             .into_iter()
@@ -120,6 +124,7 @@ impl Checks {
         self.copies.registry_lost();
         self.floors.registry_lost();
         self.epochs.registry_lost();
+        self.spec.registry_lost();
     }
 
     /// Records that a majority of the nodes is lost, and that the operator will continue without them. Locks may be
@@ -140,6 +145,7 @@ impl Checks {
         self.order.end(&histories, empty);
         *figures.events.entry("refused by a quota").or_default() += self.order.over_quota;
         figures.add(&self.observers.seen);
+        *figures.events.entry("action of the specification").or_default() += self.spec.actions();
         self.rights.end(self.applied.results(), figures);
     }
 }
@@ -172,10 +178,15 @@ impl Probe for NodeProbe<'_> {
         if !matches!(event, Event::Tick) {
             self.log(|| format!("<- {event:?}"));
         }
+        if let Event::Registered(registered) = event {
+            self.node = registered.node;
+        }
+        self.checks.spec.node_event(self.node, event);
     }
 
     fn node_effect(&mut self, effect: &Effect) {
         self.log(|| format!("-> {effect:?}"));
+        self.checks.spec.node_effect(self.node, effect);
         if matches!(effect, Effect::DiscardState) && self.has_state {
             self.state_replaced();
         }
@@ -209,6 +220,7 @@ impl Probe for NodeProbe<'_> {
         if is_first {
             // Answers, reads and watches all come from applied entries.
             self.checks.copies.shown(entry.id, &self.checks.durable);
+            self.checks.spec.applies(entry.id);
         }
         if let Command::Revoke { lease, granted_at: Some(_), key: None } = entry.command
             && is_first

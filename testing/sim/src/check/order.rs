@@ -147,6 +147,12 @@ impl Order {
         places.retain(|(_, (at, _))| {
             ids.contains(at) || Some(at) > ids.last() || *at == EntryId::ZERO
         });
+        // The later histories may branch, so their operations are compared with each other only in their own turn.
+        for (_, place) in &mut places {
+            if place.0 != EntryId::ZERO && !ids.contains(&place.0) {
+                *place = (EntryId::new(u64::MAX, 0), false);
+            }
+        }
         let mut ended: Vec<_> = places.iter().map(|(span, at)| (span.ended, *at)).collect();
         ended.sort_unstable();
         places.sort_unstable_by_key(|(span, _)| span.begun);

@@ -3,6 +3,8 @@
 pub(crate) mod process;
 pub(crate) mod saver;
 
+use std::collections::BTreeMap;
+
 use quorate_faulty_disk::TornDisk;
 use quorate_node::checkpoint;
 use quorate_node::core::{Core, NodeIdentity};
@@ -17,6 +19,8 @@ use quorate_protocol::time::{Moment, Timestamp};
 use quorate_store::Store;
 
 use crate::address::address;
+use crate::check::spec::Start;
+use crate::fault::Fault;
 use crate::plan::Plan;
 use crate::rng::RngExt;
 use process::Process;
@@ -68,6 +72,10 @@ pub(crate) struct Host {
     pub(crate) slowness: u64,
     /// The time before which no sync completes.
     pub(crate) stalled_until: Moment,
+    /// The newest state machine version that the installed release supports.
+    pub(crate) rules_known: u32,
+    /// Whether a fault has ever damaged or reverted this machine's checkpoint.
+    pub(crate) had_bad_checkpoint: bool,
     disk: TornDisk,
     checkpoint: Option<Vec<u8>>,
     /// The previous checkpoint, which a fault may restore.
@@ -78,10 +86,22 @@ pub(crate) struct Host {
     disk_fails: bool,
     /// The metadata of the log when the last process ended. The next start checks the log against it.
     last_meta: Option<Meta>,
+    /// A copy of the disk, which a fault may restore.
+    image: Option<Image>,
+    is_rolled_back: bool,
+}
+
+/// A copy of a stopped node's files.
+struct Image {
+    files: BTreeMap<String, Vec<u8>>,
+    checkpoint: Option<Vec<u8>>,
+    /// The last entry of the log.
+    last: EntryId,
 }
 
 /// The state that a process found on disk when it started.
 pub(crate) struct Started {
+    pub(crate) process: Start,
     /// Whether the log is corrupted.
     pub(crate) rot: bool,
     /// The metadata of the log when the last process ended, and now.
@@ -103,6 +123,12 @@ impl Host {
             paused_until: None,
             slowness: 1,
             stalled_until: Moment(0),
+            rules_known: if plan.is_upgrading {
+                rng.between(1, plan.rules_known.into()) as u32
+            } else {
+                plan.rules_known
+            },
+            had_bad_checkpoint: false,
             disk: TornDisk::default(),
             checkpoint: None,
             old_checkpoint: None,
@@ -110,6 +136,8 @@ impl Host {
             identity: None,
             disk_fails: false,
             last_meta: None,
+            image: None,
+            is_rolled_back: false,
         }
     }
 
@@ -179,7 +207,17 @@ impl Host {
             checkpoint::reconcile_log(&mut log, &state).map_err(|why| why.to_string())?;
         let epochs = log.epochs();
         let meta = *log.meta();
+        let name = ProcessId(u128::from(self.name) << 64 | u128::from(self.life));
         let started = Started {
+            process: Start {
+                host: self.name,
+                process: name,
+                disk_id: self.disk_id,
+                node: self.node(),
+                meta,
+                last: epochs.last(),
+                is_rolled_back: std::mem::take(&mut self.is_rolled_back),
+            },
             rot: report.rot.is_some(),
             metas: self.last_meta.take().map(|last| (last, meta)),
             entries: (epochs.base().index.0 + 1..=epochs.last().index.0)
@@ -187,6 +225,11 @@ impl Host {
                 .collect(),
             applied: state.applied(),
         };
+        if self.image.is_none() && plan.faults.contains(&Fault::RollBackDisk) {
+            let checkpoint = self.checkpoint.clone();
+            self.image =
+                Some(Image { files: self.disk.contents(), checkpoint, last: epochs.last() });
+        }
         let address = self.address();
         let disk_id = self.disk_id;
         let identity = self.identity;
@@ -199,14 +242,13 @@ impl Host {
             state_bytes_max: u64::MAX,
             log_bytes: log.bytes(),
             part_bytes: plan.part_bytes,
-            rules_known: plan.rules_known,
+            rules_known: self.rules_known,
         };
-        let name = ProcessId(u128::from(self.name) << 64 | u128::from(self.life));
         let local = self.clock.now(now);
         // Without synchronized clocks, each machine has its own time of day, so entry timestamps jump back and forth.
         let time =
             if plan.knows_time_of_day { time_of_day(now) } else { Timestamp(local.0 / 1_000) };
-        self.process = Some(Process::new((local, time), name, found, log));
+        self.process = Some(Process::new((local, time), name, found, log, plan.habits));
         Ok(started)
     }
 
@@ -255,6 +297,20 @@ impl Host {
         self.disk_id = new_disk_id(rng);
         self.identity = None;
         self.last_meta = None;
+        self.image = None;
+    }
+
+    /// Restores the copy of the disk, which the log cannot notice. Returns `false` unless the copy ends below `floor`,
+    /// because only then does Quorate promise to detect the loss.
+    pub(crate) fn restore_image(&mut self, floor: EntryId) -> bool {
+        let Some(image) = self.image.take_if(|image| image.last < floor) else { return false };
+        self.disk = TornDisk::default();
+        image.files.iter().for_each(|(name, bytes)| self.disk.put(name, bytes));
+        self.checkpoint = image.checkpoint;
+        self.old_checkpoint = None;
+        self.last_meta = None;
+        self.is_rolled_back = true;
+        true
     }
 
     /// Flips a bit of the checkpoint. Returns `false` if there is no checkpoint.
@@ -262,6 +318,7 @@ impl Host {
         let Some(checkpoint) = &mut self.checkpoint else { return false };
         let middle = checkpoint.len() / 2;
         checkpoint[middle] ^= 1;
+        self.had_bad_checkpoint = true;
         true
     }
 
@@ -271,6 +328,7 @@ impl Host {
         let exists = old.is_some();
         if exists {
             self.checkpoint = old;
+            self.had_bad_checkpoint = true;
         }
         exists
     }

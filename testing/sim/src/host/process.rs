@@ -24,6 +24,7 @@ use quorate_protocol::time::{Millis, Moment, Timestamp};
 use super::saver::{self, Saver, Stepped};
 use crate::check::{Checks, NodeProbe};
 use crate::message::{CallId, Purpose, Request, Response};
+use crate::plan::Habits;
 use crate::rng::RngExt;
 
 /// The deadline of a client's request.
@@ -31,6 +32,8 @@ pub(crate) const REQUEST_MS: u64 = 1_000;
 /// The timeout of a call to another node.
 const CALL_MS: u64 = 2_000;
 const RESIGN_RETRIES_MAX: u32 = 20;
+/// A node rests only after this long with nothing but routine inputs.
+const QUIET_MIN: Millis = Millis(1_000);
 
 /// The prefix of the [`Out::Exit`] message when the server rejects the node's registration. The simulation treats this
 /// exit as a violation.
@@ -86,6 +89,10 @@ pub(crate) struct Process {
     saver: Saver,
     /// The calls that an observer has forwarded, and that have no answer yet.
     forwarded: BTreeSet<NodeCall>,
+    habits: Habits,
+    /// The times of the last tick, and of the last input that was not routine.
+    ticked_at: Moment,
+    active_at: Moment,
     out: Vec<Out>,
     pub(super) failed: bool,
 }
@@ -96,6 +103,7 @@ impl Process {
         name: ProcessId,
         found: InitialState,
         log: DiskLog<TornFiles>,
+        habits: Habits,
     ) -> Self {
         let log_base = log.epochs().base();
         let mut process = Self {
@@ -107,6 +115,9 @@ impl Process {
             log_base,
             saver: Saver::default(),
             forwarded: BTreeSet::new(),
+            habits,
+            ticked_at: now,
+            active_at: now,
             out: Vec::new(),
             failed: false,
         };
@@ -123,10 +134,24 @@ impl Process {
     }
 
     pub(crate) fn take(&mut self, now: Moment, input: Input, checks: &mut Checks) {
+        if !is_routine(&input) {
+            self.active_at = now;
+        }
         if !self.failed {
             let mut probe = NodeProbe::new(checks, self.driver.node());
             self.driver.take(now, input, &mut probe);
         }
+    }
+
+    /// Sends the driver a tick, unless the node is idle and may rest, as in the real shell.
+    pub(crate) fn tick(&mut self, now: Moment, checks: &mut Checks) {
+        let wakes_at = self.ticked_at + self.driver.rest();
+        let is_quiet = self.ticked_at >= self.active_at + QUIET_MIN;
+        if is_quiet && now < wakes_at && self.driver.may_rest(wakes_at) {
+            return self.out.push(Out::Count("tick left out"));
+        }
+        self.ticked_at = now;
+        self.take(now, Input::Tick, checks);
     }
 
     pub(crate) fn request(
@@ -228,7 +253,7 @@ impl Process {
     /// Finishes a batch of inputs. Returns the effects to carry out.
     pub(crate) fn settle(&mut self, checks: &mut Checks, rng: &mut SeededRng) -> Vec<Out> {
         // The real shell may collect outputs in the middle of a batch.
-        let outputs = if rng.percent(5) {
+        let outputs = if rng.percent(self.habits.unsettled_percent) {
             self.driver.outputs()
         } else {
             let mut probe = NodeProbe::new(checks, self.driver.node());
@@ -352,6 +377,20 @@ impl Process {
     }
 }
 
+/// Whether an idle node stays idle after this input. A call that changes data is followed by an input from the log.
+fn is_routine(input: &Input) -> bool {
+    match input {
+        Input::Tick | Input::Heard(Event::Heard(_)) => true,
+        Input::Request { request, .. } => matches!(
+            request,
+            driver::Request::Kv(..)
+                | driver::Request::Source(_)
+                | driver::Request::Replica(ReplicaRequest::Append { .. })
+        ),
+        input => input.is_routine(),
+    }
+}
+
 // The log thread: one job at a time, each as slow as the disk.
 impl Process {
     /// Starts the next job, unless the disk is busy. Writes that queued up meanwhile become one group.
@@ -359,8 +398,15 @@ impl Process {
         if self.log_busy > 0 || self.log_work.is_empty() {
             return;
         }
-        let writes =
-            self.log_work.iter().take_while(|work| matches!(work, LogJob::Write { .. })).count();
+        let mut bytes = 0;
+        let is_merged = |work: &&LogJob| {
+            let LogJob::Write { ops, .. } = work else { return false };
+            for op in ops {
+                bytes += if let LogOp::Append { batch, .. } = op { batch.len() } else { 0 };
+            }
+            bytes <= self.habits.merged_bytes
+        };
+        let writes = self.log_work.iter().take_while(is_merged).count();
         self.log_busy = writes.max(1);
         self.out.push(Out::LogBusy);
     }
@@ -383,7 +429,7 @@ impl Process {
                 }
                 LogJob::Read { after, bytes_max, then } => {
                     // A small limit, so that reading the log takes several steps.
-                    match self.log.read(after, bytes_max.min(2_000)) {
+                    match self.log.read(after, bytes_max.min(self.habits.read_bytes)) {
                         Err(ReadError::Damaged { .. }) => {
                             self.fail("the log is damaged".to_owned());
                         }

@@ -111,9 +111,16 @@ impl Operator {
         Principal::user(name("app"), Proof::Password(user.password_set_at))
     }
 
+    /// Runs `upgrade finish` at a new cluster, as `shard add` demands. A new cluster keeps the older state machine version
+    /// if its first coordinator fails at the wrong moment.
+    pub(super) async fn finish_upgrade(&self, shard: ShardId) {
+        self.insist(shard, Command::RaiseRules { to: self.0.world.plan.version }).await;
+    }
+
     /// Adds a shard, and waits until every node of every shard knows that.
     pub(super) async fn add(&self, shard: ShardId) {
         let world = &self.0.world;
+        self.finish_upgrade(shard).await;
         let add = ShardCommand::Add { own: world.site(ShardId::FIRST), new: world.site(shard) };
         self.insist(ShardId::FIRST, add).await;
         let map = self.status(ShardId::FIRST).unwrap_or_default().map;

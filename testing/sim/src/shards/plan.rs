@@ -10,7 +10,7 @@ use quorate_store::SessionLimits;
 
 use crate::fault::Fault;
 use crate::network::{Delay, Network};
-use crate::plan::{Disk, Plan as ClusterPlan};
+use crate::plan::{Disk, Habits, Plan as ClusterPlan};
 use crate::rng::RngExt as _;
 
 /// The longest time that a message is held up.
@@ -137,7 +137,10 @@ impl Plan {
             clients: 0,
             has_users: self.has_users,
             keys: 0,
+            value_bytes: 0,
             rules_known: self.version,
+            is_upgrading: false,
+            habits: Habits::USUAL,
             part_bytes: self.part_bytes,
             session_limits: self.sessions,
             settings,

@@ -110,6 +110,7 @@ impl Rescue {
     async fn replace_first(&self) {
         let world = &self.world;
         world.start_cluster(ShardId::FIRST);
+        self.operator.finish_upgrade(ShardId::FIRST).await;
         while self.operator.status(ShardId::FIRST).is_none() {
             self.point_to_first().await;
             world.sleep(RETRY_PAUSE.times(5)).await;

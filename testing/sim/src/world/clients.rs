@@ -94,6 +94,7 @@ impl World {
             now: self.scheduler.now(),
             stamp: self.stamp,
             keys: self.plan.keys,
+            value_bytes: self.plan.value_bytes,
             hosts: self.hosts.len() as u32,
             observers: self.plan.observers,
             rng: &mut self.rng,

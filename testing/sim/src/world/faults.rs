@@ -42,7 +42,7 @@ impl World {
         }
     }
 
-    fn random_seat(&mut self) -> u32 {
+    pub(super) fn random_seat(&mut self) -> u32 {
         let seats = u64::from(self.plan.seats);
         u32::try_from(self.rng.between(1, seats)).unwrap_or(1)
     }
@@ -160,25 +160,23 @@ impl World {
             Fault::ServerKill
             | Fault::ServerOutage
             | Fault::ServerPause
+            | Fault::SlowServerDisk
             | Fault::ServerWipe
             | Fault::RegistryLoss
             | Fault::RemoveSeat
             | Fault::ServerCut => self.inject_server_fault(fault),
             Fault::AbandonData => self.isolate_survivor(host),
             Fault::Join => self.join(),
+            Fault::HandOver => self.hand_over(host),
+            Fault::Operate => self.operate(),
+            Fault::SwapRelease => self.swap_release(host),
+            Fault::RollBackDisk => self.roll_back_disk(host),
             Fault::Heal => {
                 self.net.heal();
                 true
             }
             Fault::DamageRecord => self.damage_record(host),
-            Fault::Amnesia => {
-                self.isolate(end);
-                let after = self.rng.between(30, 400);
-                // Add one, because `inject_any_fault` counts this damage right after this function returns.
-                let damages = self.damages + 1;
-                self.after_ms(after, Due::Amnesia { lags: host, damages });
-                true
-            }
+            Fault::Amnesia => self.prepare_amnesia(host),
             Fault::FlipLog | Fault::CorruptCheckpoint | Fault::RevertCheckpoint | Fault::Wipe => {
                 let power = self.rng.percent(50);
                 self.kill(host, power) && self.damage_disk(fault, host)
@@ -204,6 +202,14 @@ impl World {
                 let ms = self.rng.between(200, 3_000);
                 let until = self.scheduler.now() + Millis(ms);
                 self.server(seat).paused_until = Some(until);
+                true
+            }
+            Fault::SlowServerDisk => {
+                let delay = Millis(self.rng.one_of(&[0, 100, 700]));
+                let only = self.rng.percent(50).then(|| self.random_seat());
+                let servers = self.servers.iter_mut();
+                let struck = servers.filter(|(seat, _)| only.is_none_or(|only| only == **seat));
+                struck.for_each(|(_, server)| server.disk_delay = delay);
                 true
             }
             Fault::RemoveSeat => {
@@ -261,6 +267,24 @@ impl World {
             self.net.cut(end, other);
             self.net.cut(other, end);
         }
+    }
+
+    /// Injects the first part of [`Fault::Amnesia`].
+    fn prepare_amnesia(&mut self, lags: u32) -> bool {
+        self.isolate(Endpoint::Host(lags));
+        let after = self.rng.between(30, 400);
+        // Add one, because `inject_any_fault` counts this damage right after this function returns.
+        let damages = self.damages + 1;
+        self.after_ms(after, Due::Amnesia { lags, damages });
+        true
+    }
+
+    /// Restores the disk of a host from its copy, provided that the registry's durable floor will reveal the loss.
+    fn roll_back_disk(&mut self, host: u32) -> bool {
+        let durable = self.checks.copies.registry.as_ref().zip(self.hosts[&host].node());
+        let known = durable.and_then(|(state, node)| state.directory.get(&node));
+        let floor = known.map(|known| known.floor).unwrap_or_default();
+        self.kill(host, true) && self.host(host).restore_image(floor)
     }
 
     /// Injects the second part of [`Fault::Amnesia`], after the host `lags` has been isolated for a while.
@@ -375,7 +399,7 @@ impl World {
 
     /// Ends all faults, and restarts everything. Lost data stays lost.
     pub(crate) fn heal(&mut self) {
-        self.healed = true;
+        let was_healed = std::mem::replace(&mut self.healed, true);
         self.net.heal();
         self.net.stop_losses();
         let now = self.scheduler.now();
@@ -392,6 +416,10 @@ impl World {
         }
         for seat in 1..=self.plan.seats {
             self.server(seat).paused_until = None;
+            // The servers' disks stay slow while the cluster has only a bare majority.
+            if was_healed {
+                self.server(seat).disk_delay = Millis(0);
+            }
             self.start_server(seat);
         }
         self.heal_observers();

@@ -1,6 +1,7 @@
 //! Starts, runs and ends the processes on the machines, and carries out their effects.
 
-use quorate_node::driver::{self, Input};
+use quorate_node::driver;
+use quorate_protocol::command::STATE_MACHINE_VERSION;
 use quorate_protocol::rpc::appoint::AppointeeRequest;
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::Moment;
@@ -33,6 +34,7 @@ impl World {
             Ok(started) => {
                 let life = it.life;
                 let address = it.address();
+                self.checks.spec.node_started(&started.process);
                 if started.rot {
                     self.figures.count("rot found");
                 }
@@ -139,6 +141,7 @@ impl World {
         let server = servers.get_mut(&seat).expect("servers are never removed");
         if !server.is_up() {
             server.start(now, rng);
+            self.checks.spec.server_started(server.disk());
             let life = server.life;
             self.after_ms(1, Due::ServerTick { seat, life });
         }
@@ -189,7 +192,7 @@ impl World {
             self.next_beat.insert(host, now + self.plan.settings.heartbeat_ms);
         }
         self.with(host, |process, checks, now, _| {
-            process.take(now, Input::Tick, checks);
+            process.tick(now, checks);
             if beats {
                 process.beat();
             }
@@ -254,6 +257,11 @@ impl World {
             Out::Broken(why) | Out::Exit(why) if why.contains("it was removed") => {
                 self.was_removed(host, &why);
             }
+            Out::Broken(why) if why.contains("install the newer release") => {
+                self.figures.count("too old for the data");
+                self.exited(host, &why);
+                self.host(host).rules_known = STATE_MACHINE_VERSION;
+            }
             Out::Broken(why) => self.report_failure(format!("h{host}: {why}")),
             Out::Exit(why) => {
                 if why.starts_with(REFUSED) {
@@ -270,6 +278,9 @@ impl World {
         let end = Endpoint::Seat(seat);
         let caller = Caller { end, life: self.servers[&seat].life };
         let timeout_ms = self.plan.settings.suspect_after_ms.0;
+        let Some(process) = self.servers[&seat].seat() else { return };
+        let peer_timeout = process.campaign_timeout();
+        self.checks.spec.server_stepped(process);
         for out in out {
             self.checks.trace.log(|| format!("    seat{seat} -> {out:?}"));
             match out {
@@ -279,12 +290,12 @@ impl World {
                 ServerOut::Say(call, said) => self.answer(end, call, Response::Seat(said)),
                 ServerOut::Ask(ask, to, address, question) => {
                     let request = Request::Seat(to, question);
-                    self.call_seat(caller, &address, request, Purpose::Asked(ask), timeout_ms);
+                    self.call_seat(caller, &address, request, Purpose::Asked(ask), peer_timeout.0);
                 }
                 ServerOut::DiskBusy => {
                     let (low, high) = self.plan.disk.sync_us;
                     let span = if self.healed { low } else { self.rng.between(low, high) };
-                    let at = Moment(self.scheduler.now().0 + span);
+                    let at = Moment(self.scheduler.now().0 + span) + self.servers[&seat].disk_delay;
                     self.scheduler.schedule(at, Due::ServerDisk { seat, life: caller.life });
                 }
                 ServerOut::Stopped(why) => {

@@ -78,7 +78,7 @@ impl World {
             let has_recovered = self.damaged.is_none_or(|at| {
                 is_member && replica.durable_applied() >= at && replica.has_state()
             });
-            known.is_some_and(|known| !known.lost_data)
+            known.is_some_and(|known| !known.lost_data && replica.position() >= known.floor)
                 && !replica.lost_data()
                 && replica.incarnation() == state.incarnation
                 && has_recovered

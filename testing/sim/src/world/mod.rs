@@ -34,6 +34,7 @@ use quorate_protocol::rpc::registry::RegistryRequest;
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_server::core::state::State;
+use quorate_server::seat::Seat;
 use quorate_store::Store;
 
 use crate::check::{Checks, Violation};
@@ -416,7 +417,11 @@ impl World {
             Due::ServerTick { seat, life } => {
                 self.when_server_awake(seat, life, Due::ServerTick { seat, life }, |world| {
                     world.after_ms(SERVER_TICK_MS, Due::ServerTick { seat, life });
-                    world.server_step(seat, quorate_server::seat::Event::Tick);
+                    // Like the real shell, let an idle server rest.
+                    let rest = world.servers[&seat].seat().and_then(Seat::rests_until);
+                    if rest.is_none_or(|until| until <= world.scheduler.now()) {
+                        world.server_step(seat, quorate_server::seat::Event::Tick);
+                    }
                 });
             }
             Due::ServerDisk { seat, life } => {

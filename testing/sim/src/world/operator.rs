@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 
+use quorate_protocol::command::STATE_MACHINE_VERSION;
 use quorate_protocol::rpc::kv::NodeStatus;
-use quorate_protocol::rpc::registry::{AdminCommand, RegistryRequest};
+use quorate_protocol::rpc::registry::{AdminCommand, RegistryRequest, SettingChange};
 use quorate_protocol::view::Members;
 use quorate_server::core::event::CallId;
 use quorate_server::rebuild;
@@ -76,6 +77,44 @@ impl World {
         }
     }
 
+    /// Asks the coordinator to hand over, sometimes to the node of this host.
+    pub(super) fn hand_over(&mut self, host: u32) -> bool {
+        let active = self.registry().and_then(|state| state.active.as_ref());
+        let Some(node) = active.map(|view| view.coordinator) else { return false };
+        let to = self.hosts[&host].node().filter(|_| self.rng.percent(50));
+        self.command(&AdminCommand::DrainNode { node, to });
+        true
+    }
+
+    /// Sends a query or a change of a setting to a random server, and ignores the answer.
+    pub(super) fn operate(&mut self) -> bool {
+        let set = |name: &str, value: &str| RegistryRequest::Set {
+            change: SettingChange { name: name.to_owned(), value: value.to_owned() },
+        };
+        let request = self.rng.one_of(&[
+            RegistryRequest::Status {},
+            RegistryRequest::Status {},
+            RegistryRequest::Nodes {},
+            set("history_keep", "50ms"),
+            set("history_keep", "1s"),
+            set("stop_grace", "500ms"),
+            set("one_copy", "false"),
+            set("heartbeat", "never"),
+        ]);
+        let seat = self.random_seat();
+        if self.paused_until(Endpoint::Seat(seat)).is_none() {
+            self.server_step(seat, Event::Call(CallId(0), request));
+        }
+        true
+    }
+
+    /// Restarts a node with another release. If that release is too old for the data, the node stops and is upgraded.
+    pub(super) fn swap_release(&mut self, host: u32) -> bool {
+        let newest = STATE_MACHINE_VERSION;
+        self.host(host).rules_known = self.rng.one_of(&[1, newest, newest]);
+        self.stop(host)
+    }
+
     /// Gives a command to every server that believes that it leads, and ignores the answers.
     fn command(&mut self, command: &AdminCommand) {
         for seat in 1..=self.plan.seats {
@@ -107,7 +146,8 @@ impl World {
         let Some(state) = self.registry().filter(|_| self.is_settled()) else { return };
         let is_member = self.hosts[&survivor].node().is_some_and(|it| state.members().contains(it));
         let could_continue = is_member && state.members().len() < 3;
-        if self.healed || could_continue {
+        // Without a usable checkpoint, there would be no survivor, and the operator would have to give up all data.
+        if self.healed || could_continue || self.hosts[&survivor].had_bad_checkpoint {
             return;
         }
         self.abandoning = Some(state.incarnation);
@@ -148,6 +188,7 @@ impl World {
             }
             return self.figures.count("data abandoned");
         }
+        self.checks.spec.may_abandon(incarnation);
         self.command(&AdminCommand::AbandonData { incarnation });
         self.after_ms(10 * ASK_MS, Due::Abandon);
     }
