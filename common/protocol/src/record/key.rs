@@ -36,9 +36,14 @@ impl Key {
 
     /// The system key with these parts after the prefix.
     pub(crate) fn system(parts: &[&str]) -> Self {
+        let parts = iter::once(Self::SYSTEM_PREFIX).chain(parts.iter().map(|it| it.as_bytes()));
+        // Permission checks build such keys for every request, so short ones avoid an allocation.
         let mut bytes = [0; 96];
+        if parts.clone().map(<[u8]>::len).sum::<usize>() > bytes.len() {
+            return parts.flatten().copied().collect::<Vec<_>>().into();
+        }
         let mut length = 0;
-        for part in iter::once(Self::SYSTEM_PREFIX).chain(parts.iter().map(|it| it.as_bytes())) {
+        for part in parts {
             bytes[length..length + part.len()].copy_from_slice(part);
             length += part.len();
         }
