@@ -51,7 +51,7 @@ impl SlowWorld {
                     }
                 }
                 Effect::Reply(call, answer) => {
-                    drop(self.world.answers.insert((seat, call), *answer))
+                    drop(self.world.answers.insert((seat, call), *answer));
                 }
                 Effect::Core(_) | Effect::Stop(_) => {}
             }

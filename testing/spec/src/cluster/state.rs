@@ -43,7 +43,7 @@ pub struct Cluster {
     pub without: Option<Rule>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Registry {
     pub incarnation: u64,
     pub active: Option<Epoch>,

@@ -144,7 +144,7 @@ impl Bounded for Bounds {
 
     fn hash_globals(cluster: &Cluster, hasher: &mut impl Hasher) {
         let Cluster { registry, views, losses, has_overwritten, has_shared_epoch, .. } = cluster;
-        Registry { marked: Set::EMPTY, clears: Set::EMPTY, ..registry.clone() }.hash(hasher);
+        Registry { marked: Set::EMPTY, clears: Set::EMPTY, ..*registry }.hash(hasher);
         (losses, has_overwritten, has_shared_epoch).hash(hasher);
         for View { incarnation, copies, base, tail, committed, was_activated, .. } in views {
             (incarnation, copies, base, tail, committed, was_activated).hash(hasher);
