@@ -10,10 +10,12 @@ use std::fmt::Debug;
 use libfuzzer_sys::fuzz_target;
 use quorate_fuzz::{choose, ledger};
 use quorate_ledger::audit::Audit;
-use quorate_ledger::core::{CallId, Config, Event, Input, Machine, ROUND_TIMEOUT, Recovered, Voted};
+use quorate_ledger::core::{
+    CallId, Config, Event, Input, Machine, ROUND_TIMEOUT, Recovered, Voted,
+};
 use quorate_ledger::format::{
-    Ask, Decided, Evidence, Height, LedgerFile, Outcomes, Receipt, Reply, SecretKey, SignedMotion, encode,
-    use_toy_signatures,
+    Ask, Decided, Evidence, Height, LedgerFile, Outcomes, Receipt, Reply, SecretKey, SignedMotion,
+    encode, use_toy_signatures,
 };
 use quorate_ledger::state::State;
 use quorate_protocol::exact;
@@ -30,8 +32,12 @@ fn decode<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) -> 
 fn handle(event: Event) {
     let file = ledger::file();
     let key = ledger::key(2);
-    let recovered =
-        Recovered { state: ledger::state(), log: Vec::new(), voted: Voted::default(), evidence: Vec::new() };
+    let recovered = Recovered {
+        state: ledger::state(),
+        log: Vec::new(),
+        voted: Voted::default(),
+        evidence: Vec::new(),
+    };
     let mut machine =
         Machine::new(Moment(0), Config { key, file, round_timeout: ROUND_TIMEOUT }, recovered);
     machine.handle(Moment(1), event);

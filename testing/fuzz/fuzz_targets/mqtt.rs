@@ -64,7 +64,8 @@ impl Gateway {
                         let reply = self.answer(call.request, &mut inputs);
                         inputs.push(Input::Reply(call.caller, Ok(reply)));
                     }
-                    Effect::Close(_) | Effect::Abort(_) | Effect::Resume(_) | Effect::Audit(..) => {}
+                    Effect::Close(_) | Effect::Abort(_) | Effect::Resume(_) | Effect::Audit(..) => {
+                    }
                 }
             }
         }

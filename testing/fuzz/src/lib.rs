@@ -6,12 +6,14 @@
 //! * [`checksums`]: corrects the checksums in an input, so that it gets past them.
 //! * [`directory`]: the directory of a log as an input.
 //! * [`ledger`]: a ledger with known keys.
+//! * [`machine`]: a running machine, for the targets that send their input to a port.
 //!
 //! `examples/seeds/` generates the seed inputs with the production encoders.
 
 pub mod directory;
 pub mod checksums;
 pub mod ledger;
+pub mod machine;
 
 use quorate_store::Store;
 

@@ -4,8 +4,9 @@ use quorate_fuzz::ledger::{WRITER, block, file, key, motion, state};
 use quorate_ledger::audit::Audit;
 use quorate_ledger::core::Input;
 use quorate_ledger::format::{
-    Action, AdminAction, Ask, Certificate, Decided, Gossip, Height, Member, Message, Polka, Proposal, Query,
-    Receipt, Reply, Seat, Signature, Statement, Vote, VoteKind, encode, use_toy_signatures,
+    Action, AdminAction, Ask, Certificate, Decided, Gossip, Height, Member, Message, Polka,
+    Proposal, Query, Receipt, Reply, Seat, Signature, Statement, Vote, VoteKind, encode,
+    use_toy_signatures,
 };
 use quorate_ledger::state::Limits;
 use quorate_protocol::command::Txn;
@@ -63,7 +64,13 @@ pub(crate) fn all(seeds: &Seeds) {
         (0, tell(Gossip::Votes(vec![vote(VoteKind::Precommit, 1)], Some(polka)))),
         (0, tell(Gossip::Requests(vec![request.clone()]))),
         (0, encode(&Ask::Submit { file: file.digest(), request })),
-        (0, encode(&Ask::Query { file: file.digest(), query: Query::WeakRead(Txn::get("a"), None) })),
+        (
+            0,
+            encode(&Ask::Query {
+                file: file.digest(),
+                query: Query::WeakRead(Txn::get("a"), None),
+            }),
+        ),
         (1, encode(&Reply::Blocks(vec![decided.clone()]))),
         (1, encode(&Reply::NewerFile(amended.amendments().clone()))),
         (2, actions),

@@ -1,9 +1,11 @@
 //! Writes the seed inputs of every fuzz target to `testing/fuzz/seeds/TARGET/`. The seeds are generated with the
 //! production encoders, so they always use the current formats. `testing/fuzz/run` runs this program.
 
+mod commands;
 mod ledger;
 mod messages;
 mod mqtt;
+mod ports;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -61,6 +63,9 @@ fn main() {
     mqtt::connections(&seeds);
     mqtt::websockets(&seeds);
     ledger::all(&seeds);
+    commands::all(&seeds);
+    ports::http(&seeds);
+    ports::relay(&seeds);
 }
 
 fn entry_id(index: u64) -> EntryId {
