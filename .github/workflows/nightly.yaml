@@ -21,7 +21,8 @@ jobs:
       fail-fast: false
       matrix:
         parts:
-          - seeds mutants
+          - spec seeds mutants
+          - power releases costs
           - watches comparison sites shards api
           - network upgrade boot floating
           - clients devices
@@ -30,6 +31,8 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
+          # The part `releases` builds the previous release.
+          fetch-depth: 0
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/long ${{ matrix.parts }}
