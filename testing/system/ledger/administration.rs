@@ -101,6 +101,7 @@ fn only_listed_keys_read_a_private_ledger_and_receipts_are_renewed_after_replace
         let member = parties.keygen(number);
         pass(&parties, &format!("allow {}", member.split('@').next().unwrap()), by);
         parties.serve(number, &[]);
+        parties.wait_until_following(number);
         pass(&parties, &format!("replace {seat} {member}"), by);
         parties.kill(seat);
         parties.wait_until_well();

@@ -96,6 +96,7 @@ fn a_machine_is_replaced_under_load() {
     parties.exits(3, &replace, "the new machine is not responding");
     parties.serve(5, &[]);
     wait_until("it follows", || parties.http(5, "/readyz").contains("not a voting member"));
+    parties.wait_until_following(5);
     parties.exits(0, &replace, "is now version 2");
     parties.exits(0, &replace, "already has this setup");
     parties.wait_until_well();

@@ -112,6 +112,15 @@ impl Parties {
         });
     }
 
+    /// Waits until a new machine has received blocks. Before that, `replace` refuses it.
+    pub(crate) fn wait_until_following(&self, number: u8) {
+        wait_until("it has blocks", || {
+            let metrics = self.http(number, "/metrics");
+            let height = metrics.lines().find_map(|it| it.strip_prefix("quorate_ledger_height "));
+            height.is_some_and(|height| height != "0")
+        });
+    }
+
     pub(crate) fn signal(&self, number: u8, signal: Signal) {
         self.machines[&number].process().signal(signal);
     }
