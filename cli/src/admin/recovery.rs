@@ -71,9 +71,11 @@ pub(crate) async fn abandon_data(yes: bool, args: &OperatorArgs) -> Result<Code,
     };
     confirm(yes, question)?;
     // Without a view, each failed appointment starts a new incarnation, so the number may have changed meanwhile.
+    // Keep the old number if another operator has abandoned the data, because a second command would give up all of it.
     let operator = Operator::new(&client);
     let (_, now) = operator.status(timeout).await.server?;
-    let is_same = now.active.is_none() && server.active.is_none();
+    let has_no_view = now.active.is_none() && server.active.is_none();
+    let is_same = has_no_view && is_abandoned(&now) == is_abandoned(&server);
     let incarnation = if is_same { now.incarnation } else { server.incarnation };
     operator.admin(AdminCommand::AbandonData { incarnation }, timeout).await?;
     print_message("done; run `quorate status` to see which node's data the cluster now uses");
@@ -112,9 +114,11 @@ pub(crate) async fn rebuild(args: Rebuild) -> Result<Code, Failure> {
                  {cluster}; list only the machines of one cluster"
             )));
         }
-        let is_whole = abandons || rebuild::holds(status) == status.position;
-        let damaged =
-            if is_whole { "" } else { ", but has lost data, so the rebuild does not rely on it" };
+        let damaged = match rebuild::holds(status) == status.position {
+            true => "",
+            false if abandons => ", but has lost data",
+            false => ", but has lost data, so the rebuild does not rely on it",
+        };
         print_message(&format!(
             "  {node} at {address} has log entries up to {}{damaged}",
             status.position
