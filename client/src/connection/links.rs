@@ -14,6 +14,7 @@ use quorate_protocol::ids::{ClusterId, NodeId};
 use quorate_protocol::rpc::kv::{KvClient, KvRequest, KvResponse, Refused};
 use quorate_protocol::rpc::registry::RegistryClient;
 use quorate_transport::leader::RegistryLink;
+use quorate_transport::link::AbandonedConnections;
 use quorate_transport::stub::{
     Context, RpcError, Stub, time_left, until, unwrap_error, wrap_error,
 };
@@ -372,11 +373,10 @@ impl NodeLink {
         }
     }
 
-    /// See [`Link::dead_connections`].
-    pub(super) fn dead_connections(&self) -> u64 {
+    pub(super) fn abandoned_connections(&self) -> AbandonedConnections {
         match self {
-            Self::Socket(link) => link.dead_connections(),
-            Self::InProcess(_) => 0,
+            Self::Socket(link) => link.abandoned_connections(),
+            Self::InProcess(_) => AbandonedConnections::default(),
         }
     }
 }

@@ -13,6 +13,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use quorate_protocol::entry::Token;
 use quorate_protocol::rpc::kv::KvRequest;
 use quorate_protocol::time::Moment;
+use quorate_transport::link::AbandonedConnections;
 use quorate_transport::sync::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -63,8 +64,8 @@ struct Caller {
 struct Call {
     id: CallId,
     link: NodeLink,
-    /// The link's count of dead connections when the call was made or last reported as stalled.
-    dead_connections: u64,
+    /// The link's counts when the call was made or last checked.
+    abandoned: AbandonedConnections,
     abort: AbortHandle,
 }
 
@@ -208,8 +209,8 @@ impl Shell {
             caller.span = span_of(&request);
         }
         let (abort, registration) = AbortHandle::new_pair();
-        let dead_connections = link.dead_connections();
-        caller.calls.push(Call { id, link: link.clone(), dead_connections, abort });
+        let abandoned = link.abandoned_connections();
+        caller.calls.push(Call { id, link: link.clone(), abandoned, abort });
         let call = async move {
             let timeout = deadline.saturating_duration_since(Instant::now());
             let answer = link.call(request, timeout).await;
@@ -223,14 +224,17 @@ impl Shell {
         Some(calls.swap_remove(calls.iter().position(|call| call.id == id)?))
     }
 
-    /// Reports the calls whose connection was dropped as dead, and probes the current connection.
+    /// Reports the calls whose connection the link has abandoned, and probes the current connection.
     fn check(&mut self, address: Address) {
         let calls = self.callers.values_mut().flat_map(|caller| &mut caller.calls);
         for call in calls.filter(|call| call.link.address() == &*address) {
-            let dead = call.link.dead_connections();
-            if std::mem::replace(&mut call.dead_connections, dead) != dead {
-                self.in_flight.push(Box::pin(std::future::ready(Some(Event::Stalled(call.id)))));
-            }
+            let now = call.link.abandoned_connections();
+            let event = match std::mem::replace(&mut call.abandoned, now) {
+                before if before.dead != now.dead => Event::Stalled(call.id),
+                before if before.replaced != now.replaced => Event::Rerouted(call.id),
+                _ => continue,
+            };
+            self.in_flight.push(Box::pin(std::future::ready(Some(event))));
         }
         if let Some(probe) = self.links.probe(&address) {
             let event = |is_reachable: bool| (!is_reachable).then(|| Event::Unreachable(address));

@@ -9,7 +9,10 @@ use std::time::Duration;
 
 use fake::{Do, Seen, applied, coordinates, electing, found, page, refused, usual};
 use quorate_admin::{NoServer, Operator};
-use quorate_client::router::{EntryId, Level, Listing, ReadOptions, Refused};
+use quorate_client::connection::NodeLink;
+use quorate_client::router::{
+    Changes, EntryId, Level, Listing, POLL_TIMEOUT, ReadOptions, Refused,
+};
 use quorate_client::{Client, ConnectError, ConnectOptions, Error, WriteOptions};
 use quorate_protocol::command::{Answer, Get, GetResult, Operation, Range, Txn};
 use quorate_protocol::entry::Token;
@@ -144,6 +147,36 @@ async fn a_request_on_a_dead_connection_is_sent_again_on_a_new_one() {
     let written = tokio::time::timeout(Duration::from_secs(30), write).await;
     written.expect("long before its deadline").unwrap();
     assert_eq!(seen.tokens().len(), 2, "it did not arrive the first time");
+}
+
+/// Probes use only the newest connection, so they cannot notice that an older one has died.
+#[tokio::test]
+async fn a_watch_follows_its_link_to_a_new_connection() {
+    let known = known();
+    let (polled, mut polls) = tokio::sync::mpsc::unbounded_channel();
+    let shared = known.clone();
+    let node = fake::node(move |request| {
+        if matches!(request, KvRequest::Watch { .. }) {
+            polled.send(()).unwrap();
+        }
+        usual(&request, &shared.lock().unwrap()).unwrap_or(Do::Hold)
+    })
+    .await;
+    let (client, _server) = connect(&known, coordinates(1, &node.address, 1)).await;
+    let mut changes = Changes::new(client.router(), Range::Key("k".into()), Revision(1));
+    let reconnect = async {
+        polls.recv().await;
+        let NodeLink::Socket(link) = client.router().connection().links().node(&node.address)
+        else {
+            panic!("the node is in another process");
+        };
+        link.reconnect();
+        tokio::time::timeout(POLL_TIMEOUT / 2, polls.recv()).await
+    };
+    tokio::select! {
+        changes = changes.next() => panic!("the node does not answer: {changes:?}"),
+        again = reconnect => assert!(again.is_ok(), "the poll stayed on the old connection"),
+    }
 }
 
 #[tokio::test]

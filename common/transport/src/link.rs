@@ -159,8 +159,17 @@ struct State<Req, Resp> {
     wants_new_connection: bool,
     /// The id of the first call that was queued after the last response on this connection.
     first_unheard: u64,
-    /// See [`Link::dead_connections`].
-    dead_connections: u64,
+    abandoned: AbandonedConnections,
+}
+
+/// Counts the connections that a link has stopped using. Calls in flight on them may never get a response, and the link
+/// no longer notices if such a connection dies.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct AbandonedConnections {
+    /// The peer was unresponsive while a call waited.
+    pub dead: u64,
+    /// The caller asked for a new connection: see [`Link::reconnect`].
+    pub replaced: u64,
 }
 
 struct QueuedCall<Req, Resp> {
@@ -225,7 +234,7 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
             is_usable: false,
             wants_new_connection: false,
             first_unheard: 0,
-            dead_connections: 0,
+            abandoned: AbandonedConnections::default(),
         };
         let broken = Notify::new();
         let state = Mutex::new(state);
@@ -238,16 +247,19 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
         &self.shared.address
     }
 
-    /// Returns the number of connections that were abandoned because the peer was unresponsive while a call waited.
-    /// Other calls that were in flight on those connections may never get a response.
+    /// Returns how many connections the link has stopped using so far.
     #[must_use]
-    pub fn dead_connections(&self) -> u64 {
-        self.shared.state().dead_connections
+    pub fn abandoned_connections(&self) -> AbandonedConnections {
+        self.shared.state().abandoned
     }
 
     /// Sends later calls over a new connection. Calls in flight still get their answers on the old one.
     pub fn reconnect(&self) {
-        self.shared.state().wants_new_connection = true;
+        let mut state = self.shared.state();
+        if state.is_usable && !state.wants_new_connection {
+            state.abandoned.replaced += 1;
+        }
+        state.wants_new_connection = true;
     }
 
     /// Returns the disk id that the peer must have, or zero for any.
@@ -374,7 +386,7 @@ impl<Req, Resp> WaitingCall<'_, Req, Resp> {
         let mut state = self.shared.state();
         if state.is_usable && self.id >= state.first_unheard {
             state.is_usable = false;
-            state.dead_connections += 1;
+            state.abandoned.dead += 1;
             // Wake the task, so that it dials again for any other queued calls.
             if let Some(waker) = state.waker.take() {
                 waker.wake();

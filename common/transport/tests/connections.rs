@@ -372,7 +372,7 @@ async fn a_peer_that_fell_silent_is_dialed_anew() {
         assert!(matches!(error, CallError::TimedOut { .. } | CallError::NotSent(_)), "{error}");
         held.extend(process.inbox.try_recv().ok());
     }
-    assert!(link.dead_connections() > 0);
+    assert!(link.abandoned_connections().dead > 0);
     // The link dials again for the next call. The first connection ends once no call waits for it.
     let answers = async {
         loop {

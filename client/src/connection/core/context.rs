@@ -25,6 +25,7 @@ pub(super) enum Input {
     Cancel,
     Answered(CallId, Result<KvResponse, Failure>),
     Stalled(CallId),
+    Rerouted(CallId),
     /// The node that the request is waiting for cannot be reached.
     Unreachable,
     /// The discovery round that the request was waiting for has ended.

@@ -92,6 +92,9 @@ pub enum Event {
     /// After an [`Effect::Check`]: this call's connection appears to be dead, although the response may still arrive.
     /// Reported once for each dead connection.
     Stalled(CallId),
+    /// The node of this call is now reached over another connection. Probes use only the new one, so the call would wait
+    /// until its timeout if the old one died.
+    Rerouted(CallId),
     /// After an [`Effect::Check`]: no connection to this node can be made.
     Unreachable(Address),
     /// The outcome of an [`Effect::Find`].
@@ -112,7 +115,8 @@ pub enum Effect {
     },
     /// The outcome of this call is no longer needed. Do not send the call if it is still queued.
     Abandon(CallId),
-    /// Calls to this node are slow. Probe the connection, and report [`Event::Stalled`] or [`Event::Unreachable`].
+    /// Calls to this node are slow. Probe the connection, and report [`Event::Stalled`], [`Event::Rerouted`] or
+    /// [`Event::Unreachable`].
     Check(Address),
     /// Ask a process which node is the coordinator. If `is_node` is false, the process can be a server or a node.
     /// Report [`Event::Found`] no later than the deadline.

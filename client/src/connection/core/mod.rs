@@ -117,6 +117,7 @@ impl Core {
                 self.drive(now, call.request, Input::Answered(call, answer), effects);
             }
             Event::Stalled(call) => self.drive(now, call.request, Input::Stalled(call), effects),
+            Event::Rerouted(call) => self.drive(now, call.request, Input::Rerouted(call), effects),
             Event::Unreachable(address) => self.report_unreachable(now, &address, effects),
             Event::Found(address, found) => {
                 // Discovery detects a failed connection sooner than a probe does.
@@ -234,7 +235,9 @@ impl Core {
         let Some(Pending { task, waiting }) = self.requests.get_mut(&id) else { return };
         // The outcome of an abandoned call may already have been on its way.
         let is_expected = match &input {
-            Input::Answered(call, _) | Input::Stalled(call) => waiting.has_call(*call),
+            Input::Answered(call, _) | Input::Stalled(call) | Input::Rerouted(call) => {
+                waiting.has_call(*call)
+            }
             Input::Discovered => waiting.awaits_round,
             _ => true,
         };

@@ -59,6 +59,11 @@ impl ToAnyNode {
             Input::Stalled(_) | Input::Unreachable => {
                 self.move_on("the node is not responding", true, cx)
             }
+            Input::Rerouted(_) => {
+                cx.abandon_calls();
+                cx.call(&self.current().address, &self.request, Some(self.timeout), true);
+                None
+            }
             Input::NewCoordinator => None,
         }
     }

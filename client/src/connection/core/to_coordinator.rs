@@ -72,7 +72,7 @@ impl ToCoordinator {
                 self.take_response(response, cx)
             }
             Input::Answered(_, Err(failure)) => self.take_failure(&failure, cx),
-            Input::Wake | Input::Stalled(_) if is_in_flight => {
+            Input::Wake | Input::Stalled(_) | Input::Rerouted(_) if is_in_flight => {
                 self.send_copy(cx);
                 None
             }
@@ -84,7 +84,7 @@ impl ToCoordinator {
                 self.send(cx)
             }
             Input::Wake | Input::Discovered | Input::NewCoordinator => self.send(cx),
-            Input::Stalled(_) | Input::Unreachable => None,
+            Input::Stalled(_) | Input::Rerouted(_) | Input::Unreachable => None,
         };
         if reply.is_some() {
             self.abandon_calls(cx);

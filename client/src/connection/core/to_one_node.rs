@@ -30,7 +30,9 @@ impl ToOneNode {
         let why = match input {
             Input::Cancel => return Some(self.give_up(cx)),
             Input::Wake | Input::Discovered => return self.send(cx),
-            Input::Stalled(_) | Input::Unreachable | Input::NewCoordinator => return None,
+            Input::Stalled(_) | Input::Rerouted(_) | Input::Unreachable | Input::NewCoordinator => {
+                return None;
+            }
             Input::Answered(_, Ok(response)) => match response.refused() {
                 None => return Some(Ok((NodeId::default(), response))),
                 Some(refused) if is_final(refused) => {
