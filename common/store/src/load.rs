@@ -130,8 +130,7 @@ impl Loading {
             None => load(before, None)?,
         };
         let after = load(after, before.as_ref())?;
-        let first = self.head.as_ref().map_or(0, |head| head.first_change.0);
-        let here = ChangeSeq(first + self.changes.len() as u64);
+        let here = ChangeSeq(self.first_change().0 + self.changes.len() as u64);
         if after.as_ref().is_some_and(|after| after.metadata().seq != here) {
             return Err("a record in its history is out of order");
         }
@@ -154,7 +153,8 @@ impl Loading {
         let record = match saved {
             SavedRecord::Whole(saved) => {
                 let record = Record::load(key, saved, None);
-                if self.change(record.metadata().seq).is_some() {
+                // The hash does not cover `seq`. The next snapshot would skip a record that seems newer than itself.
+                if record.metadata().seq >= self.first_change() {
                     return Err("a record contradicts the history");
                 }
                 if !record.matches_hash() {
@@ -172,9 +172,12 @@ impl Loading {
         Ok(())
     }
 
+    fn first_change(&self) -> ChangeSeq {
+        self.head.as_ref().map_or(ChangeSeq(0), |head| head.first_change)
+    }
+
     fn change(&self, seq: ChangeSeq) -> Option<&Change> {
-        let first = self.head.as_ref()?.first_change;
-        self.changes.get(usize::try_from(seq.0.checked_sub(first.0)?).ok()?)
+        self.changes.get(usize::try_from(seq.0.checked_sub(self.first_change().0)?).ok()?)
     }
 
     /// Builds the store.

@@ -12,6 +12,7 @@ use quorate_protocol::ids::{ClientId, Index, LeaseId, RequestNumber, Revision};
 use quorate_protocol::record::{Headers, Key, Value};
 use quorate_protocol::time::{Millis, Timestamp};
 
+use crate::snapshot::{Part, SavedRecord};
 use crate::{ApplyResult, Loading, Store};
 
 const KEYS: [&str; 5] = ["a", "b", "ba", "c", "d"];
@@ -354,6 +355,22 @@ fn load(bytes: &[u8]) -> Store {
         loading.take(piece).unwrap();
     }
     loading.finish().unwrap()
+}
+
+/// The store that such a snapshot describes would leave the record out of its own snapshots.
+#[test]
+fn a_snapshot_with_a_record_that_is_newer_than_its_history_is_refused() {
+    let mut store = Store::new();
+    store.apply(Entry::of(EntryId::new(1, 1), Command::Txn(Txn::put("a", "b")))).unwrap();
+    let record = store.records.get(&"a".into()).unwrap().clone();
+    let id = store.snapshot().unwrap();
+    let head = store.part(id, 1).unwrap();
+    let mut bytes = Vec::new();
+    for part in [head, Part::Records(vec![("a".into(), SavedRecord::Whole(record))]), Part::End] {
+        part.encode(&mut bytes);
+    }
+    let refusal = Loading::default().take(&bytes).unwrap_err();
+    assert_eq!(refusal.to_string(), "part 1: a record contradicts the history");
 }
 
 proptest! {
