@@ -358,6 +358,11 @@ impl Store {
         true
     }
 
+    /// Flips the highest bit of the fingerprint, for simulations. The state then seems to differ from all others.
+    pub fn damage_fingerprint(&mut self) {
+        self.records.flip_fingerprint();
+    }
+
     /// The last entry that was applied.
     #[must_use]
     pub fn applied(&self) -> EntryId {

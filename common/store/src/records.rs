@@ -117,6 +117,10 @@ impl Records {
         Fingerprint(self.fingerprint)
     }
 
+    pub(crate) fn flip_fingerprint(&mut self) {
+        self.fingerprint ^= 1 << 127;
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.live.len()
     }

@@ -161,6 +161,8 @@ pub(crate) struct Snapshot {
     shard: Vec<Piece>,
     /// The old records of keys that changed before they were read.
     pins: BTreeMap<Key, Record>,
+    /// The sum of the hashes of the records that are yet to be read. Unless it ends at zero, the snapshot cannot be loaded.
+    unread: u128,
 }
 
 impl Snapshot {
@@ -251,6 +253,7 @@ impl Store {
             leases: self.leases.iter().map(without_keys).collect(),
             shard: self.shard.as_deref().map(Shard::pieces).unwrap_or_default(),
             pins: BTreeMap::new(),
+            unread: self.records.fingerprint().0,
         };
         self.snapshots.insert(id, snapshot);
         Some(id)
@@ -317,8 +320,13 @@ impl Store {
                 (Part::Changes(part), next)
             }
             SnapshotStage::Records(after) => {
-                let (part, last) = self.records_after(snapshot, after.as_ref(), bytes_max);
-                let Some(last) = last else { return Some((Part::End, SnapshotStage::End)) };
+                let (part, hashes, last) = self.records_after(snapshot, after.as_ref(), bytes_max);
+                snapshot.unread = snapshot.unread.wrapping_sub(hashes);
+                let Some(last) = last else {
+                    // No hash protects the fingerprint itself, or the sequence numbers that select the records.
+                    self.damaged.update(|is_damaged| is_damaged || snapshot.unread != 0);
+                    return Some((Part::End, SnapshotStage::End));
+                };
                 while let Some(pin) = snapshot.pins.first_entry().filter(|it| *it.key() <= last) {
                     pin.remove();
                 }
@@ -328,19 +336,21 @@ impl Store {
         })
     }
 
-    /// The next records, as they were when the snapshot was opened, and the last key that was looked at.
+    /// Returns the next records as they were when the snapshot was opened, the sum of their hashes, and the last key that
+    /// was looked at.
     fn records_after(
         &self,
         snapshot: &Snapshot,
         after: Option<&Key>,
         bytes_max: usize,
-    ) -> (Vec<(Key, SavedRecord)>, Option<Key>) {
+    ) -> (Vec<(Key, SavedRecord)>, u128, Option<Key>) {
         let range = Range::Span(after.cloned().unwrap_or_default(), None);
         let was_read = |record: &&Record| after.is_some_and(|it| it.as_bytes() == record.key());
         let live = self.records.range(&range).skip_while(was_read).map(|it| (it.key(), it));
         let pins = snapshot.pins.iter().map(|(key, record)| (key.as_bytes(), record));
         let mut part = Vec::new();
         let mut bytes = 0;
+        let mut hashes = 0_u128;
         let mut last = None;
         // If a key has both a live record and a pinned record, the pinned record comes first.
         for (key, record) in merge(live, pins, Ordering::Less).take(PART_ELEMENTS_MAX) {
@@ -356,6 +366,7 @@ impl Store {
             }
             self.check(record);
             bytes += key.len() + record.bytes();
+            hashes = hashes.wrapping_add(record.hash());
             let is_in_history = seq >= snapshot.head.first_change;
             let saved = match is_in_history {
                 true => SavedRecord::InHistory(seq),
@@ -363,7 +374,7 @@ impl Store {
             };
             part.push((key.into(), saved));
         }
-        (part, last.map(Key::from))
+        (part, hashes, last.map(Key::from))
     }
 }
 

@@ -38,6 +38,7 @@
 //! load NAME                               reads the remaining parts, and replaces the store with the snapshot
 //! clients COUNT                           COUNT new clients send a request each
 //! flip KEY                                flips a bit of the value in memory
+//! flip-fingerprint                        flips a bit of the fingerprint in memory
 //! state                                   prints revision, fingerprint and so on
 //! ```
 

@@ -507,6 +507,7 @@ impl Runner {
                 self.store = loading.finish()?;
                 output = self.state();
             }
+            "flip-fingerprint" => self.store.damage_fingerprint(),
             "flip" => {
                 let key: String = args.take()?;
                 if !self.store.damage(&key.into()) {
