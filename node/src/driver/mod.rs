@@ -45,7 +45,6 @@ use quorate_coordinator::effect::Effect as CoordinatorEffect;
 use quorate_protocol::entry::Entry;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Epoch, NodeId};
-use quorate_protocol::record::Key;
 use quorate_protocol::rpc::heartbeat::Beat;
 use quorate_protocol::rpc::registry::{RegistryError, RegistryRequest, RegistryResponse};
 use quorate_protocol::rpc::replica::ReplicaResponse;
@@ -407,9 +406,9 @@ impl Driver {
         store.filter(|_| serves || self.node.staleness(self.now).is_some())
     }
 
-    /// Flips a bit of a value in memory, for simulations. Returns `false` if the key does not exist.
-    pub fn damage(&mut self, key: &Key) -> bool {
-        self.store.as_mut().is_some_and(|store| store.damage(key))
+    /// Returns the state for a simulation that damages it, as bad memory would.
+    pub fn store_to_damage(&mut self) -> Option<&mut Store> {
+        self.store.as_mut()
     }
 
     fn me(&self) -> NodeId {

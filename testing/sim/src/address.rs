@@ -1,4 +1,6 @@
 //! The addresses of simulated hosts.
+//!
+//! A machine has two names, such as `h1` and `m1`. It advertises only one of them, but is reachable under both.
 
 use quorate_client::connection::core::Address;
 
@@ -10,7 +12,12 @@ pub(crate) fn address(name: u32) -> String {
 
 /// The inverse of [`address`].
 pub(crate) fn host_of(address: &str) -> Option<u32> {
-    address.strip_prefix('h')?.strip_suffix(":2")?.parse().ok()
+    address.strip_prefix(['h', 'm'])?.strip_suffix(":2")?.parse().ok()
+}
+
+/// Returns the same port under the machine's other name.
+pub(crate) fn other(address: &str) -> String {
+    format!("{}{}", if address.starts_with('h') { 'm' } else { 'h' }, &address[1..])
 }
 
 /// The address at which clients reach a process.
@@ -25,7 +32,7 @@ pub(crate) fn for_clients(end: Endpoint) -> Address {
 
 /// The inverse of [`for_clients`].
 pub(crate) fn end_of(address: &str) -> Option<Endpoint> {
-    let (number, port) = address.strip_prefix('h')?.split_once(':')?;
+    let (number, port) = address.strip_prefix(['h', 'm'])?.split_once(':')?;
     let number = number.parse().ok()?;
     match port {
         "1" => Some(Endpoint::Seat(number)),

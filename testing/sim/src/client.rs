@@ -30,6 +30,7 @@ use crate::keys::{everything, key, lock, random_range, unchanged};
 use crate::message::Endpoint;
 use crate::plan::Plan;
 use crate::rng::RngExt;
+use crate::unusual;
 use crate::users::Actor;
 
 /// The time to live of the lease keeper's lease. It is short, so that the lease expires during a partition.
@@ -77,6 +78,7 @@ pub(crate) struct Client {
     observer_percent: u64,
     /// The percentage of changes for which the application requests a token explicitly.
     own_token_percent: u64,
+    unusual_percent: u64,
     /// The operation in progress in each lane. Lanes run concurrently, with one operation each. Only the first lane
     /// watches and uses the lease.
     lanes: Vec<Option<Pending>>,
@@ -134,6 +136,7 @@ impl Client {
             finishes_upgrade: plan.is_upgrading && is_last,
             observer_percent,
             own_token_percent: rng.one_of(&[0, 0, 0, 30]),
+            unusual_percent: if number == 0 { 0 } else { plan.unusual_percent },
             lanes: (0..lanes).map(|_| None).collect(),
             changes: 0,
             requests: 0,
@@ -246,7 +249,9 @@ impl Client {
         match task {
             Task::Change(_, _, None) => Request::Token,
             Task::Change(_, command, Some(delivery)) => {
-                Request::Change { command, pace: Pace::Unpaced, user: None, delivery }
+                let is_paced = env.rng.percent(self.unusual_percent);
+                let pace = if is_paced { Pace::Paced } else { Pace::Unpaced };
+                Request::Change { command, pace, user: None, delivery }
             }
             Task::Read(read) => {
                 let route = match read.level == Level::Majority && env.rng.percent(85) {
@@ -259,10 +264,11 @@ impl Client {
                 request: KvRequest::Watch { watch, user: None },
                 route: self.route_to_a_node(25, env),
             },
-            Task::KeepAlive(lease) => Request::Call {
-                request: KvRequest::KeepAlive { lease, renew: true, user: None, key: None },
-                route: Route::Coordinator,
-            },
+            Task::KeepAlive(lease) => {
+                let renew = !env.rng.percent(self.unusual_percent);
+                let request = KvRequest::KeepAlive { lease, renew, user: None, key: None };
+                Request::Call { request, route: Route::Coordinator }
+            }
         }
     }
 
@@ -321,6 +327,7 @@ impl Client {
             _ if self.finishes_upgrade && rng.percent(2) => {
                 Command::RaiseRules { to: STATE_MACHINE_VERSION }
             }
+            _ if rng.percent(self.unusual_percent) => unusual::command(self.lease, rng),
             Actor::Administrator(administrator) => administrator.next_command(rng),
             _ => self.random_command(change, is_first_lane, env),
         };

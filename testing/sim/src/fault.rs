@@ -12,6 +12,8 @@ pub(crate) enum Fault {
     Kill,
     /// Followers are killed in rotation, one per fault, and stay down long enough to be evicted.
     KillInTurn,
+    /// The coordinator is killed while its successor lags, so that the takeover must fetch entries.
+    LaggingSuccessor,
     /// The machine of a node loses power.
     Power,
     /// All machines lose power, including the servers.
@@ -69,9 +71,13 @@ pub(crate) enum Fault {
     RemoveNode,
     /// The operator removes a registry member, and adds it again later.
     RemoveSeat,
+    /// A machine restarts with another address.
+    MoveMachine,
+    /// A machine is lost, and the operator replaces it with an empty one at another address.
+    ReplaceMachine,
     /// The operator moves the coordinator's role to another node.
     HandOver,
-    /// The operator changes a setting, or asks for the status.
+    /// The operator changes a setting or asks for the status, or a server gets a request that it must refuse.
     Operate,
     /// A node restarts with the newer release, or with the older one.
     SwapRelease,
@@ -81,6 +87,8 @@ pub(crate) enum Fault {
     FlipLog,
     /// A bit flips in a value in memory.
     DamageRecord,
+    /// A bit flips in the fingerprint in memory, so that only a comparison with other nodes, or a snapshot, notices.
+    DamageFingerprint,
     /// A bit flips in the checkpoint of a stopped node.
     CorruptCheckpoint,
     /// A stopped node's checkpoint is replaced by the previous one.
@@ -97,10 +105,11 @@ pub(crate) enum Fault {
 }
 
 impl Fault {
-    /// Every kind but [`Self::AbandonData`] and [`Self::SwapRelease`], which the plan adds to some runs.
+    /// The kinds that any run may combine. The plan adds each of the others to some runs.
     pub(crate) const ALL: &'static [Self] = &[
         Self::Kill,
         Self::KillInTurn,
+        Self::LaggingSuccessor,
         Self::Power,
         Self::PowerAll,
         Self::KillAll,
@@ -134,6 +143,7 @@ impl Fault {
         Self::FlipLog,
         Self::RollBackDisk,
         Self::DamageRecord,
+        Self::DamageFingerprint,
         Self::CorruptCheckpoint,
         Self::RevertCheckpoint,
         Self::Wipe,
@@ -141,12 +151,17 @@ impl Fault {
         Self::Heal,
     ];
 
+    /// The faults for a node that fetches entries during a takeover, or has just written a checkpoint.
+    pub(crate) const AMBUSHES: &'static [Self] =
+        &[Self::Power, Self::Pause, Self::Clog, Self::Reset, Self::SlowLink, Self::StallDisk];
+
     /// The faults that make a node lose data.
     pub(crate) const DAMAGE: &'static [Self] = &[
         Self::RemoveNode,
         Self::FlipLog,
         Self::RollBackDisk,
         Self::DamageRecord,
+        Self::DamageFingerprint,
         Self::CorruptCheckpoint,
         Self::RevertCheckpoint,
         Self::Wipe,
@@ -157,6 +172,7 @@ impl Fault {
         match self {
             Self::Kill => "kill",
             Self::KillInTurn => "kill-in-turn",
+            Self::LaggingSuccessor => "lagging-successor",
             Self::RemoveNode => "remove-node",
             Self::RemoveSeat => "remove-seat",
             Self::Power => "power",
@@ -193,6 +209,9 @@ impl Fault {
             Self::DamageRecord => "damage-record",
             Self::CorruptCheckpoint => "corrupt-checkpoint",
             Self::RevertCheckpoint => "revert-checkpoint",
+            Self::DamageFingerprint => "damage-fingerprint",
+            Self::MoveMachine => "move-machine",
+            Self::ReplaceMachine => "replace-machine",
             Self::Wipe => "wipe",
             Self::Amnesia => "amnesia",
             Self::AbandonData => "abandon-data",
@@ -201,7 +220,7 @@ impl Fault {
     }
 
     pub(crate) fn is_damage(self) -> bool {
-        Self::DAMAGE.contains(&self)
+        Self::DAMAGE.contains(&self) || self == Self::ReplaceMachine
     }
 }
 

@@ -50,6 +50,7 @@ mod plan;
 mod server;
 mod shards;
 mod trace;
+mod unusual;
 mod users;
 mod world;
 

@@ -3,6 +3,7 @@
 //! Each run has only some kinds of faults, at its own rate. Many runs with a few frequent faults each explore more
 //! states than runs in which everything fails at once.
 
+use quorate_protocol::access::Serial;
 use quorate_protocol::command::STATE_MACHINE_VERSION;
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::seeded::SeededRng;
@@ -43,6 +44,10 @@ pub(crate) struct Plan {
     pub(crate) rules_known: u32,
     /// Whether the machines run different releases, and the operator tries to finish the upgrade.
     pub(crate) is_upgrading: bool,
+    /// The percentage of commands that come from [`unusual`](crate::unusual).
+    pub(crate) unusual_percent: u64,
+    /// The number of different certificates that the machines have. Zero means that they have none.
+    pub(crate) certificates: u32,
     pub(crate) habits: Habits,
     /// The size of a snapshot part.
     pub(crate) part_bytes: usize,
@@ -75,6 +80,8 @@ pub(crate) struct Plan {
 pub(crate) struct Habits {
     /// The percentage of inputs after which more inputs follow in the same batch.
     pub(crate) unsettled_percent: u64,
+    /// The percentage of a node's rare steps that a fault follows at once.
+    pub(crate) ambush_percent: u64,
     /// The maximum size of one read from the log.
     pub(crate) read_bytes: usize,
     /// The maximum size of the writes that are merged into one group. The product keeps it below half of the log's limit.
@@ -83,7 +90,7 @@ pub(crate) struct Habits {
 
 impl Habits {
     pub(crate) const USUAL: Self =
-        Self { unsettled_percent: 5, read_bytes: 2_000, merged_bytes: 12 << 10 };
+        Self { unsettled_percent: 5, ambush_percent: 0, read_bytes: 2_000, merged_bytes: 12 << 10 };
 }
 
 /// The behaviour of disks while faults are injected.
@@ -127,6 +134,8 @@ impl Plan {
                 STATE_MACHINE_VERSION,
             ]),
             is_upgrading: false,
+            unusual_percent: 0,
+            certificates: rng.one_of(&[0, 1, 9]),
             habits: Habits::USUAL,
             part_bytes: rng.one_of(&[1, 300, 1 << 20]),
             session_limits: SessionLimits {
@@ -178,6 +187,23 @@ impl Plan {
             let weight = self.faults.len().div_ceil(4);
             self.faults.extend(std::iter::repeat_n(Fault::SwapRelease, weight));
         }
+        if rng.percent(25) {
+            self.habits.ambush_percent = 50;
+            let weight = self.faults.len().div_ceil(4);
+            self.faults.extend(std::iter::repeat_n(Fault::LaggingSuccessor, weight));
+        }
+        if !self.has_users && rng.percent(25) {
+            self.unusual_percent = 30;
+        }
+        if rng.percent(15) {
+            // The state is often full, and the history is limited by its size.
+            let key_bytes = self.value_bytes as u64 + 200;
+            let of_users = if self.has_users { 4 << 10 } else { 0 };
+            self.settings.state_bytes_max = of_users + key_bytes * rng.one_of(&[2, 4, 16]);
+        }
+        if self.seats >= 3 && rng.percent(8) {
+            self.faults = machine_faults(rng);
+        }
         match rng.below(200) {
             // The cluster is idle between faults.
             0..10 => {
@@ -188,6 +214,10 @@ impl Plan {
             10 => self.faults_ms = 60_000,
             _ => {}
         }
+    }
+
+    pub(crate) fn certificate_of(&self, host: u32) -> Option<Serial> {
+        host.checked_rem(self.certificates).map(|number| Serial([number as u8 + 1; 16]))
     }
 
     /// Whether all clocks run at the same rate, and none jumps.
@@ -201,6 +231,9 @@ fn settings(rng: &mut SeededRng, segment_bytes: u64) -> Settings {
     let log_tail_bytes = segment_bytes * rng.one_of(&[1, 2, 8]);
     Settings {
         key_pattern: String::new(),
+        // The log must hold several entries of the largest size, or the server refuses every change of a setting.
+        key_bytes_max: 256,
+        value_bytes_max: 2 << 10,
         history_keep_ms: Millis(rng.one_of(&[0, 100, 2_000])),
         history_bytes_min: rng.one_of(&[0, 0, 0, 4 << 10]),
         log_tail_bytes,
@@ -236,6 +269,15 @@ fn damage_faults(rng: &mut SeededRng) -> Vec<Fault> {
     faults.push(Fault::Operate);
     let others = [Fault::Kill, Fault::Pause, Fault::CutTwoWay, Fault::Stop, Fault::SlowLink];
     faults.extend(others.into_iter().filter(|_| rng.percent(40)));
+    faults
+}
+
+/// Chooses the faults for a run in which machines get other addresses. The other faults of the operator know only the
+/// first address of each machine.
+fn machine_faults(rng: &mut SeededRng) -> Vec<Fault> {
+    let mut faults = vec![Fault::MoveMachine, Fault::ReplaceMachine, Fault::Heal, Fault::Operate];
+    let others = [Fault::Kill, Fault::Pause, Fault::ServerKill, Fault::ServerCut, Fault::HandOver];
+    faults.extend(others.into_iter().filter(|_| rng.percent(50)));
     faults
 }
 

@@ -18,7 +18,8 @@ pub(crate) struct Slot {
 pub(crate) struct Scheduler<Event> {
     now: Moment,
     last_serial: u64,
-    events: BTreeMap<Slot, Event>,
+    /// Events are large. Without the box, a tenth of a run is spent on moving them within the map.
+    events: BTreeMap<Slot, Box<Event>>,
 }
 
 impl<Event> Default for Scheduler<Event> {
@@ -57,7 +58,7 @@ impl<Event> Scheduler<Event> {
     /// Sets or replaces the event of a slot.
     pub(crate) fn fill(&mut self, slot: Slot, event: Event) {
         assert!(slot.at >= self.now, "no event is in the past");
-        self.events.insert(slot, event);
+        self.events.insert(slot, Box::new(event));
     }
 
     pub(crate) fn cancel(&mut self, slot: Slot) {
@@ -86,7 +87,7 @@ impl<Event> Scheduler<Event> {
     pub(crate) fn pop(&mut self) -> Option<Event> {
         let (slot, event) = self.events.pop_first()?;
         self.now = slot.at;
-        Some(event)
+        Some(*event)
     }
 
     /// Advances the clock to `end`. No event must be due by then.

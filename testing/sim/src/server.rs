@@ -27,7 +27,7 @@ pub(crate) fn address(seat: u32) -> String {
 
 /// The inverse of [`address`].
 pub(crate) fn seat_of(address: &str) -> Option<u32> {
-    address.strip_prefix('h')?.strip_suffix(":1")?.parse().ok()
+    address.strip_prefix(['h', 'm'])?.strip_suffix(":1")?.parse().ok()
 }
 
 pub(crate) struct Server {
@@ -120,6 +120,15 @@ impl Server {
             calls: BTreeMap::new(),
             next_call: 1,
         }
+    }
+
+    pub(crate) fn address(&self) -> &String {
+        &self.start.address
+    }
+
+    /// Makes the next process advertise the machine's other name.
+    pub(crate) fn change_address(&mut self) {
+        self.start.address = crate::address::other(&self.start.address);
     }
 
     pub(crate) fn is_up(&self) -> bool {

@@ -18,7 +18,7 @@ fn the_same_seed_gives_the_same_trace_to_the_last_byte() {
 /// seeds that report these events.
 #[test]
 fn a_loss_of_data_raises_revisions_and_observers_keep_the_old_history() {
-    let batch = run_seeds(Subject::Cluster, 201..221, 2, false);
+    let batch = run_seeds(Subject::Cluster, 281..301, 2, false);
     let failed: Vec<_> = batch.failed.iter().map(|it| (it.seed, &it.violation)).collect();
     assert!(failed.is_empty(), "{failed:?}");
     for event in ["jump of revisions checked", "older history kept"] {
@@ -70,6 +70,7 @@ fn a_few_seeds_run_without_a_violation() {
         "{figures}"
     );
     assert!(seen("applied entries abandoned") > 2, "{figures}");
+    assert!(seen("setting changed") > 0, "{figures}");
 }
 
 #[test]

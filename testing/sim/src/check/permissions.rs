@@ -182,7 +182,8 @@ fn needs_of(txn: &Txn) -> Vec<Need> {
             Operation::Put(put) => (Range::Key(put.key.clone()), put.previous, true),
             Operation::Delete(delete) => (delete.range.clone(), delete.previous, true),
             Operation::Publish(event) => (Range::Key(event.key.clone()), false, true),
-            other => unreachable!("no client sends {other:?}"),
+            // Only runs without users have these.
+            Operation::Txn(_) | Operation::SetCursor(_) | Operation::RemoveCursor(_) => continue,
         };
         needs.extend(reads.then(|| Need::Read(range.clone())));
         needs.extend(writes.then_some(Need::Write(range)));

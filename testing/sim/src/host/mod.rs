@@ -60,6 +60,7 @@ impl Clock {
 
 pub(crate) struct Host {
     pub(crate) name: u32,
+    pub(crate) address: String,
     pub(crate) clock: Clock,
     pub(crate) process: Option<Process>,
     /// The number of processes that have run on this machine. Events for an earlier process are dropped.
@@ -88,7 +89,8 @@ pub(crate) struct Host {
     last_meta: Option<Meta>,
     /// A copy of the disk, which a fault may restore.
     image: Option<Image>,
-    is_rolled_back: bool,
+    /// Whether the copy was restored, and no process has started on it yet.
+    pub(crate) is_rolled_back: bool,
 }
 
 /// A copy of a stopped node's files.
@@ -116,6 +118,7 @@ impl Host {
     pub(crate) fn new(name: u32, plan: &Plan, rng: &mut SeededRng) -> Self {
         Self {
             name,
+            address: address(name),
             clock: Clock::new(plan, rng),
             process: None,
             life: 0,
@@ -143,10 +146,6 @@ impl Host {
 
     pub(crate) fn disk_id(&self) -> DiskId {
         self.disk_id
-    }
-
-    pub(crate) fn address(&self) -> String {
-        address(self.name)
     }
 
     /// The id of the node, once it has registered.
@@ -230,11 +229,11 @@ impl Host {
             self.image =
                 Some(Image { files: self.disk.contents(), checkpoint, last: epochs.last() });
         }
-        let address = self.address();
+        let address = self.address.clone();
         let disk_id = self.disk_id;
         let identity = self.identity;
-        let myself =
-            NodeIdentity { address, public_address: None, disk_id, certificate: None, identity };
+        let certificate = plan.certificate_of(self.name);
+        let myself = NodeIdentity { address, public_address: None, disk_id, certificate, identity };
         let settings = Settings { version: 0, ..plan.settings.clone() };
         let found = InitialState {
             node: Core::new(myself, settings, recovered),

@@ -493,7 +493,7 @@ impl Process {
             Stepped::Nothing => return,
             Stepped::Reply(reply) => reply,
             Stepped::Complete { bytes, at, copied } => {
-                self.check_snapshot(&bytes, checks);
+                self.check_snapshot(&bytes);
                 if let Some(node) = self.driver.node().node() {
                     checks.durable.saved(node, at);
                 }
@@ -507,12 +507,10 @@ impl Process {
         self.take(now, Input::CheckpointReply(number, result), checks);
     }
 
-    /// Reports a violation if a snapshot fails to load, unless a bit was flipped in memory. No other check would
-    /// notice, because nodes reject such a snapshot and create a new one.
-    fn check_snapshot(&mut self, bytes: &[u8], checks: &Checks) {
-        if let Err(why) = saver::load(bytes)
-            && !checks.may_differ
-        {
+    /// Reports a violation if a snapshot fails to load. No other check would notice, because nodes reject such a
+    /// snapshot and create a new one.
+    fn check_snapshot(&mut self, bytes: &[u8]) {
+        if let Err(why) = saver::load(bytes) {
             self.out.push(Out::Broken(format!("a snapshot is wrong: {why}")));
         }
     }

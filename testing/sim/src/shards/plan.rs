@@ -140,6 +140,8 @@ impl Plan {
             value_bytes: 0,
             rules_known: self.version,
             is_upgrading: false,
+            unusual_percent: 0,
+            certificates: 0,
             habits: Habits::USUAL,
             part_bytes: self.part_bytes,
             session_limits: self.sessions,

@@ -11,7 +11,7 @@ impl World {
         let is_busy = self.rebuilding.is_some() || self.abandoning.is_some();
         let has_one_view =
             self.registry().is_some_and(|state| state.active.is_some() && state.proposed.is_none());
-        !is_busy && has_one_view && self.registry_is_durable()
+        !is_busy && has_one_view && self.registry_is_durable() && self.fingerprints_agree()
     }
 
     /// Returns the driver of a node that runs normally, and will continue to do so.

@@ -4,6 +4,7 @@
 //! store tolerates it only on a minority of the nodes. A node therefore loses data only while all nodes are members and
 //! have recovered from the previous loss.
 
+use quorate_node::driver::Driver;
 use quorate_protocol::time::{Millis, Moment};
 
 use super::{Due, World};
@@ -30,6 +31,26 @@ impl World {
             self.rng.one_of(&faults)
         };
         let host = self.random_host();
+        self.inject_now(fault, host);
+    }
+
+    /// Sometimes strikes a host that is taking a rare and short step, which random faults would seldom hit.
+    pub(super) fn ambush(&mut self, host: u32) {
+        let percent = self.plan.habits.ambush_percent;
+        if percent > 0 && self.rng.percent(percent) {
+            let fault = self.rng.one_of(Fault::AMBUSHES);
+            let after_ms = self.rng.one_of(&[0, 0, 5]);
+            self.after_ms(after_ms, Due::Strike { fault, host });
+        }
+    }
+
+    pub(super) fn strike(&mut self, fault: Fault, host: u32) {
+        if !self.healed {
+            self.inject_now(fault, host);
+        }
+    }
+
+    fn inject_now(&mut self, fault: Fault, host: u32) {
         let is_allowed = !fault.is_damage() || self.may_damage(host);
         if is_allowed && self.inject(fault, host) {
             let now = self.scheduler.now();
@@ -88,7 +109,20 @@ impl World {
                     && !process.driver.is_stopping()
             })
         });
-        settled && whole && view.members.len() >= 3 && self.hosts.contains_key(&host)
+        settled
+            && whole
+            && self.fingerprints_agree()
+            && view.members.len() >= 3
+            && self.hosts.contains_key(&host)
+    }
+
+    /// Returns whether no node has a flipped fingerprint. Such a node will lose its state once the flip is noticed.
+    pub(super) fn fingerprints_agree(&self) -> bool {
+        let Some(flipped_at) = self.fingerprint_flipped_at else { return true };
+        let stores = || self.drivers().filter_map(Driver::store);
+        let Some(index) = stores().map(|it| it.applied().index).min() else { return true };
+        let fingerprints: Vec<_> = stores().map(|it| it.fingerprint_at(index)).collect();
+        index > flipped_at && fingerprints.windows(2).all(|pair| pair[0] == pair[1])
     }
 
     /// Injects a fault. Returns `false` if the fault has no effect in the current state.
@@ -97,6 +131,7 @@ impl World {
         match fault {
             Fault::Kill => self.kill(host, false),
             Fault::KillInTurn => self.kill_next_follower(),
+            Fault::LaggingSuccessor => self.let_successor_lag(),
             Fault::RemoveNode => self.remove_node(host),
             Fault::Power => self.kill(host, true),
             Fault::PowerAll => {
@@ -175,7 +210,9 @@ impl World {
                 self.net.heal();
                 true
             }
-            Fault::DamageRecord => self.damage_record(host),
+            Fault::MoveMachine => self.move_machine(host),
+            Fault::ReplaceMachine => self.replace_machine(host),
+            Fault::DamageRecord | Fault::DamageFingerprint => self.damage_memory(fault, host),
             Fault::Amnesia => self.prepare_amnesia(host),
             Fault::FlipLog | Fault::CorruptCheckpoint | Fault::RevertCheckpoint | Fault::Wipe => {
                 let power = self.rng.percent(50);
@@ -262,6 +299,21 @@ impl World {
         next.is_some_and(|host| self.kill_for(host, false, 500))
     }
 
+    /// Holds back the coordinator's messages to the member that will win the next election, and then kills the coordinator.
+    fn let_successor_lag(&mut self) -> bool {
+        let Some(view) = self.registry().and_then(|it| it.active.as_ref()) else { return false };
+        let host_of = |node| self.checks.copies.hosts.get(&node).copied();
+        let successor = view.members.without(view.coordinator).iter().next().and_then(host_of);
+        let Some((host, successor)) = host_of(view.coordinator).zip(successor) else {
+            return false;
+        };
+        let after_ms = self.rng.between(20, 500);
+        let until = self.scheduler.now() + Millis(after_ms + self.rng.between(100, 1_500));
+        self.net.clog(Endpoint::Host(host), Endpoint::Host(successor), until);
+        self.after_ms(after_ms, Due::Strike { fault: Fault::Kill, host });
+        true
+    }
+
     pub(crate) fn isolate(&mut self, end: Endpoint) {
         for other in self.ends() {
             self.net.cut(end, other);
@@ -328,12 +380,18 @@ impl World {
         }
     }
 
-    fn damage_record(&mut self, host: u32) -> bool {
+    fn damage_memory(&mut self, fault: Fault, host: u32) -> bool {
         let key = crate::keys::key(self.rng.below(self.plan.keys));
-        let process = self.host(host).process.as_mut();
-        let damaged = process.is_some_and(|process| process.driver.damage(&key));
-        self.checks.may_differ |= damaged;
-        damaged
+        let process = self.hosts.get_mut(&host).and_then(|it| it.process.as_mut());
+        let Some(store) = process.and_then(|it| it.driver.store_to_damage()) else { return false };
+        if fault == Fault::DamageFingerprint {
+            store.damage_fingerprint();
+            self.fingerprint_flipped_at = Some(store.applied().index);
+        } else if !store.damage(&key) {
+            return false;
+        }
+        self.checks.may_differ = true;
+        true
     }
 
     fn pause(&mut self, host: u32) -> bool {

@@ -33,7 +33,7 @@ impl World {
         match it.start(now, plan) {
             Ok(started) => {
                 let life = it.life;
-                let address = it.address();
+                let address = it.address.clone();
                 self.checks.spec.node_started(&started.process);
                 if started.rot {
                     self.figures.count("rot found");
@@ -225,6 +225,9 @@ impl World {
     pub(super) fn carry_out(&mut self, caller: Caller, host: u32, out: Out) {
         match out {
             Out::Call { to, node, request, then, timeout_ms } => {
+                if matches!(then, Purpose::Driver(driver::CallPurpose::Pulled(..))) {
+                    self.ambush(host);
+                }
                 self.call_node(caller, &to, node, request, then, timeout_ms);
             }
             Out::Server { request, then, after_ms: 0 } => self.call_server(caller, request, then),
@@ -251,7 +254,10 @@ impl World {
                 self.checks.copies.hosts.insert(node, host);
                 self.host(host).set_identity(cluster, node);
             }
-            Out::Saved(checkpoint) => self.host(host).save_checkpoint(checkpoint),
+            Out::Saved(checkpoint) => {
+                self.host(host).save_checkpoint(checkpoint);
+                self.ambush(host);
+            }
             Out::Discard => self.host(host).discard_checkpoints(),
             Out::Count(event) => self.figures.count(event),
             Out::Broken(why) | Out::Exit(why) if why.contains("it was removed") => {

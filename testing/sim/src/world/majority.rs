@@ -66,7 +66,8 @@ impl World {
         let Some(state) = copies.registry.as_ref() else { return Vec::new() };
         // Take no machine down in these cases. With `one_copy`, the guarantee covers a majority of the members, not of
         // the machines. Without an active view, the cluster needs the node with the most data to form one.
-        if !copies.is_enabled || state.active.is_none() || !self.removed.is_empty() {
+        let may_lose_data = !self.removed.is_empty() || !self.fingerprints_agree();
+        if !copies.is_enabled || state.active.is_none() || may_lose_data {
             return Vec::new();
         }
         let is_sound = |host: &u32| {

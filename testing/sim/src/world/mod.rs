@@ -17,9 +17,11 @@ mod embedded;
 mod faults;
 mod machines;
 mod majority;
+mod moves;
 mod net;
 mod observers;
 mod operator;
+mod wrong_requests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -29,7 +31,7 @@ use quorate_node::driver::{Driver, Input};
 use quorate_protocol::command::WatchScope;
 use quorate_protocol::command::{Get, Operation, Range, Txn, WatchPosition};
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{DiskId, Incarnation};
+use quorate_protocol::ids::{DiskId, Incarnation, Index};
 use quorate_protocol::rpc::registry::RegistryRequest;
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
@@ -39,6 +41,7 @@ use quorate_store::Store;
 
 use crate::check::{Checks, Violation};
 use crate::client::Client;
+use crate::fault::Fault;
 use crate::figures::Figures;
 use crate::host::Host;
 use crate::message::{
@@ -122,6 +125,11 @@ pub(crate) enum Due {
         entry_id: EntryId,
     },
     Fault,
+    /// A fault that is timed to hit a short window.
+    Strike {
+        fault: Fault,
+        host: u32,
+    },
     Amnesia {
         lags: u32,
         damages: u64,
@@ -134,6 +142,9 @@ pub(crate) enum Due {
     },
     Rebuild,
     AddSeats,
+    ReplaceMachine {
+        host: u32,
+    },
     LoseMajority {
         survivor: u32,
     },
@@ -181,6 +192,8 @@ pub(crate) struct World {
     pub(crate) damaged: Option<EntryId>,
     /// The number of times that a node's data was damaged.
     pub(crate) damages: u64,
+    /// The applied index of the last node whose fingerprint was flipped, at the time of the flip.
+    fingerprint_flipped_at: Option<Index>,
     /// The registry is lost, and the operator is rebuilding it.
     pub(crate) rebuilding: Option<Rebuilding>,
     /// A majority of the nodes is lost, and the operator is abandoning this incarnation.
@@ -271,6 +284,7 @@ impl World {
             healed: false,
             damaged: None,
             damages: 0,
+            fingerprint_flipped_at: None,
             rebuilding: None,
             abandoning: None,
             removed: BTreeSet::new(),
@@ -329,6 +343,12 @@ impl World {
         if !is_over(self) {
             let what = format!("not whole again in {HEALING_MS} ms: {}", self.describe());
             return Some(Violation { checker: "liveness", what });
+        }
+        if self
+            .registry()
+            .is_some_and(|it| it.settings.stop_grace_ms != self.plan.settings.stop_grace_ms)
+        {
+            self.figures.count("setting changed");
         }
         self.compare_states();
         self.checks.end(|| Store::with_limits(self.plan.session_limits), &mut self.figures);
@@ -435,6 +455,7 @@ impl World {
             Due::Client { client, due } => self.client_due(client, due),
             Due::Committed { host, entry_id } => self.tell_committed(host, entry_id),
             Due::Fault => self.fault(),
+            Due::Strike { fault, host } => self.strike(fault, host),
             // Skip this step if another node has lost data in the meantime, because only one node is allowed to lose
             // data at a time.
             Due::Amnesia { lags, damages } if damages == self.damages => self.amnesia(lags),
@@ -443,6 +464,7 @@ impl World {
             Due::ServerStart { seat } => self.start_server(seat),
             Due::Rebuild => self.rebuild(),
             Due::AddSeats => self.add_seats(),
+            Due::ReplaceMachine { host } => self.finish_replacement(host),
             Due::LoseMajority { survivor } => self.lose_majority(survivor),
             Due::Abandon => self.abandon(),
             Due::Observer { observer, life, due } => self.observer_due(observer, life, due),
@@ -569,7 +591,7 @@ impl World {
         for host in self.hosts.values() {
             lines.push(match &host.process {
                 Some(process) => process.describe(),
-                None => format!("{} is down", host.address()),
+                None => format!("{} is down", host.address),
             });
         }
         for server in self.servers.values() {

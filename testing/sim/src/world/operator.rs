@@ -3,11 +3,13 @@
 
 use std::collections::BTreeMap;
 
+use quorate_protocol::access::Serial;
 use quorate_protocol::command::STATE_MACHINE_VERSION;
 use quorate_protocol::rpc::kv::NodeStatus;
 use quorate_protocol::rpc::registry::{AdminCommand, RegistryRequest, SettingChange};
-use quorate_protocol::view::Members;
+use quorate_protocol::view::{Members, Registration};
 use quorate_server::core::event::CallId;
+use quorate_server::core::state::State;
 use quorate_server::rebuild;
 use quorate_server::seat::Event;
 
@@ -86,8 +88,13 @@ impl World {
         true
     }
 
-    /// Sends a query or a change of a setting to a random server, and ignores the answer.
+    /// Sends a query, a change of a setting or a wrong request, and ignores the answer.
     pub(super) fn operate(&mut self) -> bool {
+        if self.rng.percent(50) {
+            return self.send_wrong_request();
+        }
+        let host = self.random_host();
+        let serial = self.plan.certificate_of(host).unwrap_or(Serial([0; 16]));
         let set = |name: &str, value: &str| RegistryRequest::Set {
             change: SettingChange { name: name.to_owned(), value: value.to_owned() },
         };
@@ -100,6 +107,7 @@ impl World {
             set("stop_grace", "500ms"),
             set("one_copy", "false"),
             set("heartbeat", "never"),
+            RegistryRequest::Admin { command: AdminCommand::Revoke { serial } },
         ]);
         let seat = self.random_seat();
         if self.paused_until(Endpoint::Seat(seat)).is_none() {
@@ -116,7 +124,7 @@ impl World {
     }
 
     /// Gives a command to every server that believes that it leads, and ignores the answers.
-    fn command(&mut self, command: &AdminCommand) {
+    pub(super) fn command(&mut self, command: &AdminCommand) {
         for seat in 1..=self.plan.seats {
             let server = &self.servers[&seat];
             if server.state().is_some()
@@ -147,7 +155,8 @@ impl World {
         let is_member = self.hosts[&survivor].node().is_some_and(|it| state.members().contains(it));
         let could_continue = is_member && state.members().len() < 3;
         // Without a usable checkpoint, there would be no survivor, and the operator would have to give up all data.
-        if self.healed || could_continue || self.hosts[&survivor].had_bad_checkpoint {
+        let had_bad_checkpoint = self.hosts[&survivor].had_bad_checkpoint;
+        if self.healed || could_continue || had_bad_checkpoint || self.needs_floors() {
             return;
         }
         self.abandoning = Some(state.incarnation);
@@ -158,6 +167,11 @@ impl World {
         }
         let after_ms = self.rng.between(1, 1_000);
         self.after_ms(after_ms, Due::Abandon);
+    }
+
+    /// Returns whether a disk was rolled back, and only the registry's floors can still reveal that.
+    fn needs_floors(&self) -> bool {
+        self.hosts.values().any(|host| host.is_rolled_back)
     }
 
     pub(super) fn lose_nodes_except(&mut self, survivor: Option<u32>) {
@@ -177,6 +191,9 @@ impl World {
     pub(super) fn abandon(&mut self) {
         let Some(incarnation) = self.abandoning else { return };
         if self.checks.copies.registry.as_ref().is_some_and(|it| it.incarnation > incarnation) {
+            if self.gives_up_survivor() {
+                return self.abandon();
+            }
             self.abandoning = None;
             // A survivor that was copying a state has dropped its own from memory. A restart loads it again.
             let lacks_state = |host: &u32| {
@@ -193,10 +210,26 @@ impl World {
         self.after_ms(10 * ASK_MS, Due::Abandon);
     }
 
+    /// Sometimes decides to abandon the data again, while the registry waits for a survivor. The cluster then starts empty.
+    fn gives_up_survivor(&mut self) -> bool {
+        let awaits_data = |state: &&State| {
+            state.proposed.is_none()
+                && state.directory.values().any(|it| it.floor == Registration::SOME_DATA)
+        };
+        let waiting = self.registry().filter(awaits_data).map(|state| state.incarnation);
+        if waiting.is_none() || !self.rng.percent(30) {
+            return false;
+        }
+        self.abandoning = waiting;
+        self.checks.data_lost();
+        self.figures.count("survivor given up");
+        true
+    }
+
     /// Gives every server an empty disk. The coordinator does not notice.
     pub(crate) fn lose_registry(&mut self) -> bool {
         let is_busy = self.rebuilding.is_some() || self.abandoning.is_some();
-        if is_busy || self.registry().is_none_or(|it| it.active.is_none()) {
+        if is_busy || self.needs_floors() || self.registry().is_none_or(|it| it.active.is_none()) {
             return false;
         }
         for seat in 1..=self.plan.seats {
@@ -246,8 +279,9 @@ impl World {
     }
 
     fn send_rebuild(&mut self, statuses: &BTreeMap<u32, NodeStatus>) {
-        let statuses = statuses.iter().map(|(host, it)| (self.hosts[host].address(), it.clone()));
-        let statuses: Vec<_> = statuses.collect();
+        let address = |host| self.hosts[host].address.clone();
+        let statuses =
+            Vec::from_iter(statuses.iter().map(|(host, it)| (address(host), it.clone())));
         for seat in 1..=self.plan.seats {
             let command = rebuild::command(self.plan.cluster, &statuses);
             let request = RegistryRequest::Admin { command };

@@ -54,7 +54,11 @@ impl Cluster {
                 require(process(node) != Process::Gone, "the node is gone")?;
                 require(self.exists(snapshot), "the snapshot does not exist")?;
                 require(self.is_committed(snapshot), "a snapshot has only committed entries")?;
-                require(self.belongs_to(snapshot, incarnation), "it is of another incarnation")?;
+                // A node that crashes after saving a snapshot may restart before it has adopted the new incarnation.
+                let is_starting = process(node) == Process::Starting;
+                let newest = if is_starting { self.registry.incarnation } else { incarnation };
+                let belongs = (incarnation..=newest).any(|it| self.belongs_to(snapshot, it));
+                require(belongs, "it is of another incarnation")?;
                 let issued = self.nodes[node].disk.incarnation..=self.registry.incarnation;
                 require(issued.contains(&incarnation), "the incarnation is older, or not issued")
             }
