@@ -8,7 +8,7 @@ use quorate_admin::health::{CHECK_NETWORK, Health, Obstacle, Reach, ShardsHealth
 use quorate_admin::{Access, NoServer, NodeReport, Operator};
 use quorate_client::router::{Level, ReadOptions, Router, ShardId};
 use quorate_client::{ConnectError, Error};
-use quorate_protocol::metrics::{Metrics, now_ms};
+use quorate_protocol::metrics::{BUCKETS_US, Metrics, now_ms};
 use quorate_protocol::rpc::kv::{NodeStatus, Refused, Role};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::shard::Site;
@@ -499,11 +499,12 @@ fn node_findings(
         ));
         return findings;
     }
-    let sync_ms = metrics.log.quantile_us(0.99).map(|us| us.div_ceil(1_000));
+    let sync_us = metrics.log.quantile_us(0.99);
+    let or_more = if sync_us.as_ref() == BUCKETS_US.last() { " or more" } else { "" };
     let suspect_ms = settings.suspect_after_ms.0;
-    let disk = match sync_ms {
+    let disk = match sync_us.map(|us| us.div_ceil(1_000)) {
         Some(ms) if ms * 4 > suspect_ms => bad(
-            format!("{name}: the disk is slow: p99 write latency is {ms} ms"),
+            format!("{name}: the disk is slow: p99 write latency is {ms} ms{or_more}"),
             "use a faster disk, or raise suspect_after and activation_timeout with `quorate settings \
              set`, so that a slow disk is not mistaken for a failed machine; see \
              docs/runbooks/disk-problems.md",
