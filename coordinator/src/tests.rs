@@ -9,14 +9,15 @@
 //! own NODE [log=1.1,1.2] [base=1.0] [applied=1.2]     the coordinator's node id, log and state
 //! appoint EPOCH MEMBER… [active=n1,n2] [nodes=n1,n2]  appoints the coordinator; its own replica promises at once
 //! serve EPOCH MEMBER… [nodes=]    runs a complete takeover or membership change, in which all nodes respond
-//! prepared NODE POSITION | fenced=e2/n2 | marked | incarnation=inc0 | notready | lost
+//! prepared NODE POSITION | fenced=e2/n2 | marked | incarnation=inc0 | notready | lost [epoch=]
 //! held NODE [LAST] [all=] [full=] acknowledges the oldest unanswered append, or all of them;
 //!                                 `full`: the node's log has no space left
 //! applying NODE…                  acknowledges all appends except the rounds
 //! gap NODE HINT, refused NODE fenced=e2/n2|marked|notready|incarnation=inc0, lost NODE
 //! answers NODE [other|unknown|nothing] [epoch=] [number=]  answers the oldest unanswered round; by default with the
 //!                                 fingerprint of our own state
-//! pulled NODE [FIRST LAST] [gap=1.2] [old=1.2] [lost=]
+//! pulled NODE [FIRST LAST] [gap=1.2] [old=1.2] [lost=] [epoch=]   `epoch`, here and elsewhere: the call was made in
+//!                                 this earlier epoch
 //! copied [VERSION]                our own state copy ended; without an entry id it failed
 //! copies NODE                     a node fetches another page of our state
 //! applied [VERSION]               our own state applies what is committed; after `serve` it does so by itself
@@ -26,7 +27,11 @@
 //! damaged KEY                     flips a bit in our own state, which is detected when the key is read
 //! write CALL KEY VALUE [lease=] [token=c1.1] [for=MS] [times=]  `times`: repeats the value
 //! delete CALL KEY, grant CALL LEASE MS, revoke CALL LEASE, raise CALL VERSION [token=] [for=]
-//! publish CALL KEY VALUE          `layer=` makes any transaction a layer's; `room=`: it needs free capacity
+//!                                 `key=` gives a lease a key
+//! publish CALL KEY VALUE          `layer=` makes any transaction a layer's; `room=`: it needs free capacity;
+//!                                 `prepare=` makes it a part of a cross-shard transaction
+//! discard CALL PREFIX             a shard command of state machine version 2
+//! barrier CALL                    a client sends a barrier
 //! cursor CALL NAME LEASE [to=], remove-cursor CALL NAME
 //! pace CALL NAME, restore-cursor CALL NAME, begin-restore CALL    make pacing cursors, which hold back a `publish` with
 //!                                 `paced=` or `needs-cursor=`
@@ -39,16 +44,22 @@
 //! by NAME | machine | stranger | unknown     sets the caller; initially a client without a login
 //! knows VERSION [except=n2]       the state machine version that the nodes support; initially 1
 //! time MS                         sets the wall-clock time
-//! activated [refused=] [lost=], proposed EPOCH MEMBER… | refused | lost
-//! live [newest=e2/n2] [nodes=n1,n2] [instead=n2,n4] [removed=n3] [marked=n3] [lost=]
+//! activated [refused=] [lost=] [members=] [epoch=], proposed EPOCH MEMBER… | refused | lost [epoch=]
+//! live [newest=e2/n2] [nodes=n1,n2] [instead=n2,n4] [removed=n3] [marked=n3] [refused=] [lost=] [epoch=]
 //!                                 `instead`: these nodes have the same address
 //! report REPORTER SILENT [epoch=], leaving NODE [back=], stop
 //! set NAME VALUE                  changes a setting; the next `live` notifies the coordinator
+//! shard ID VERSION                the registry belongs to this shard, which has this state machine version
+//! incarnation INCARNATION         sets the incarnation of later views
+//! settings [version=]             the server sends the settings to this node; prints the coordinator's version
 //! wait MS                         ticks every 10 ms
 //! own-log-lost VERSION            our own log lacks everything after this entry
+//! own-log-dropped VERSION         a checkpoint drops our own log up to this entry
 //! full, room                      sets whether our own log has space for another batch
 //! state-full, state-room [BYTES]  sets whether our own state has free capacity
 //! state                           prints the coordinator's role, view and last committed entry
+//! expiry [LEASE]                  prints when this lease expires, or else the next one
+//! needs-reply VERSION             prints whether the coordinator wants the result of this entry
 //! ```
 
 mod print;
@@ -63,7 +74,7 @@ use quorate_protocol::access::{Author, Principal};
 use quorate_protocol::entry::Token;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{
-    ClientId, Epoch, Fingerprint, Incarnation, Index, NodeId, RequestNumber,
+    ClientId, Epoch, Fingerprint, Incarnation, Index, NodeId, RequestNumber, ShardId,
 };
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::ReplicaRefused;
@@ -74,6 +85,7 @@ use quorate_protocol::rpc::registry::{
 };
 use quorate_protocol::rpc::replica::{Appended, Holds, NodeReport, Prepared, Pulled, RoundReply};
 use quorate_protocol::settings::Settings;
+use quorate_protocol::shard::ShardIdentity;
 use quorate_protocol::time::{Millis, Moment, Timestamp};
 use quorate_protocol::view::{Directory, Members, View};
 
@@ -95,6 +107,7 @@ struct Runner {
     sends_notices: bool,
     /// The nodes that have been members, as the server counts them.
     counted: Members,
+    incarnation: Incarnation,
 }
 
 impl Runner {
@@ -110,6 +123,7 @@ impl Runner {
             keeps_up: false,
             sends_notices: false,
             counted: Members::default(),
+            incarnation: Incarnation(0),
         }
     }
 
@@ -120,7 +134,7 @@ impl Runner {
         self.core.step(self.now, event, &self.world.replica(&log), &mut effects);
         let mut output = String::new();
         for effect in effects {
-            if let Some(line) = print::effect(&effect, self.world.me) {
+            if let Some(line) = print::effect(&effect, self.core.me()) {
                 writeln!(output, "{line}").unwrap();
             }
             self.world.carry_out(effect);
@@ -148,11 +162,16 @@ impl Runner {
 
     fn view(&self, epoch: Epoch, members: &Members) -> View {
         View {
-            incarnation: Incarnation(0),
+            incarnation: self.incarnation,
             epoch,
             coordinator: self.world.me,
             members: members.clone(),
         }
+    }
+
+    /// Returns the epoch in which a call was made. By default, that is the current epoch.
+    fn epoch(&self, args: &mut Args<'_>) -> ScriptResult<Epoch> {
+        Ok(args.key("epoch")?.unwrap_or(self.core.view().epoch))
     }
 
     fn directory(&self, nodes: &Members) -> Directory {
@@ -190,7 +209,7 @@ impl Runner {
         let mut output = self.appoint(epoch, &members, &active, &nodes.unwrap_or(members.clone()));
         let position = self.world.last();
         for node in members.union(&active).iter() {
-            output += &self.prepared(node, Some(Ok(position)));
+            output += &self.prepared(node, epoch, Some(Ok(position)));
         }
         for _ in 0..2 {
             output += &self.drained();
@@ -209,9 +228,9 @@ impl Runner {
     fn prepared(
         &mut self,
         from: NodeId,
+        epoch: Epoch,
         answer: Option<Result<EntryId, ReplicaRefused>>,
     ) -> String {
-        let epoch = self.core.view().epoch;
         let rules_known = if self.world.older.contains(from) { 0 } else { self.world.rules_known };
         let log_base = EntryId::ZERO;
         let applied = EntryId::ZERO;
@@ -279,7 +298,7 @@ impl Runner {
 
     fn pulled(&mut self, args: &mut Args<'_>) -> ScriptResult<String> {
         let from = args.take()?;
-        let epoch = self.core.view().epoch;
+        let epoch = self.epoch(args)?;
         let answer = if args.flag("lost") {
             None
         } else if let Some(hint) = args.text("gap") {
@@ -287,7 +306,11 @@ impl Runner {
         } else if let Some(base) = args.text("old") {
             Some(Pulled::TooOld { base: parse(base)? })
         } else {
-            Some(Pulled::Entries { batch: world::batch(args.take()?, args.take()?) })
+            let batch = world::batch(args.take()?, args.take()?);
+            if batch.len() > self.world.pull_bytes_max {
+                return Err("the pull did not ask for so many entries".into());
+            }
+            Some(Pulled::Entries { batch })
         };
         Ok(self.step(Event::Pulled { from, epoch, answer }))
     }
@@ -325,8 +348,8 @@ impl Runner {
     /// Simulates the server's response to the coordinator's last request of this kind.
     fn server_answers(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult<String> {
         use {RegistryRequest as Asked, RegistryResponse as Answer};
-        let view = self.core.view().clone();
-        let epoch = view.epoch;
+        let epoch = self.epoch(args)?;
+        let view = View { epoch, ..self.core.view().clone() };
         let coordinator = view.coordinator;
         let claim = view.promise();
         let newest = args.key_as("newest", promise)?.unwrap_or(claim);
@@ -336,7 +359,8 @@ impl Runner {
         let (request, answer) = match name {
             "activated" => {
                 self.counted = self.counted.union(&view.members);
-                let answer = if refused { Err(refusal) } else { Ok(view) };
+                let members = args.key_as("members", members)?.unwrap_or(view.members);
+                let answer = if refused { Err(refusal) } else { Ok(View { members, ..view }) };
                 (Asked::Activate { view: claim }, Answer::Activate(answer))
             }
             "proposed" => {
@@ -367,10 +391,46 @@ impl Runner {
                 }
                 let answer = LiveReply { settings: self.settings.clone(), nodes, newest };
                 let live = Live { claim, positions: Vec::new(), shard: None };
-                (Asked::ReportLive { live }, Answer::ReportLive(Ok(answer)))
+                let answer = if refused { Err(refusal) } else { Ok(answer) };
+                (Asked::ReportLive { live }, Answer::ReportLive(answer))
             }
         };
         Ok(self.step(Event::ServerAnswered(request, (!lost).then(|| Box::new(answer)))))
+    }
+
+    /// Changes the server's data. The coordinator learns of the change from the server's next message.
+    fn change_registry(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult<()> {
+        match name {
+            "incarnation" => self.incarnation = args.take()?,
+            "shard" => {
+                self.settings.shard =
+                    Some(ShardIdentity { id: ShardId(args.take()?), rules: args.take()? });
+                self.settings.version += 1;
+            }
+            _ => {
+                let name = args.word().ok_or("name")?;
+                let value = args.word().ok_or("value")?;
+                self.settings.set(name, value)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Simulates the server's response to this node's request for the settings.
+    fn settings(&mut self, args: &mut Args<'_>) -> ScriptResult<String> {
+        let version = args.key("version")?.unwrap_or(self.settings.version);
+        let answer = RegistryResponse::Settings(Ok(Settings { version, ..self.settings.clone() }));
+        let event = Event::ServerAnswered(RegistryRequest::Settings {}, Some(Box::new(answer)));
+        let output = self.step(event);
+        Ok(format!("{output}settings version {}\n", self.core.settings().version))
+    }
+
+    fn expiry(&self, args: &mut Args<'_>) -> ScriptResult<String> {
+        let expiry = match args.word() {
+            Some(lease) => self.core.expiry_of(parse(lease)?),
+            None => self.core.next_expiry(),
+        };
+        Ok(expiry.map_or("no expiry\n".into(), |at| format!("expires in {}\n", at.since(self.now))))
     }
 
     fn wait(&mut self, span: u64) -> String {
@@ -419,7 +479,7 @@ impl Runner {
             "time" => self.world.time = Timestamp(args.take()?),
             "write" | "delete" | "clear" | "scan" | "compare" | "grant" | "revoke" | "raise"
             | "users" | "remove" | "publish" | "cursor" | "remove-cursor" | "pace"
-            | "restore-cursor" | "begin-restore" => {
+            | "restore-cursor" | "begin-restore" | "discard" | "barrier" => {
                 output = self.change(name, args)?;
             }
             "read" | "keep" | "confirm" => {
@@ -435,12 +495,10 @@ impl Runner {
             "state-room" => {
                 self.world.state_bytes_max = args.word().map_or(Ok(u64::MAX), parse)?;
             }
-            "activated" | "proposed" | "live" => output = self.server_answers(name, args)?,
             "report" => {
                 let reporter = args.take()?;
                 let silent = args.take()?;
-                let epoch = args.key("epoch")?;
-                let epoch = epoch.unwrap_or(self.core.view().epoch);
+                let epoch = self.epoch(args)?;
                 output = self.step(Event::Reported(NodeReport { epoch, reporter, silent }));
             }
             "leaving" => {
@@ -450,15 +508,16 @@ impl Runner {
             }
             "copies" => output = self.step(Event::CopiesFromUs { node: args.take()? }),
             "stop" => output = self.step(Event::Stop),
-            "set" => {
-                let name = args.word().ok_or("name")?;
-                let value = args.word().ok_or("value")?;
-                self.settings.set(name, value)?;
-            }
+            "activated" | "proposed" | "live" => output = self.server_answers(name, args)?,
+            "set" | "shard" | "incarnation" => self.change_registry(name, args)?,
+            "settings" => output = self.settings(args)?,
             "wait" => output = self.wait(args.take()?),
             "own-log-lost" => self.world.truncate(args.take()?),
+            "own-log-dropped" => self.world.drop_through(args.take()?),
             "full" | "room" => self.world.room = name == "room",
             "state" => output = print::core(&self.core),
+            "expiry" => output = self.expiry(args)?,
+            "needs-reply" => output = format!("{}\n", self.core.needs_reply(args.take()?)),
             other => output = self.node_answers(other, args)?,
         }
         Ok(output)
@@ -475,7 +534,7 @@ impl Runner {
                     let position = args.word().ok_or("no position")?;
                     if position == "lost" { None } else { Some(Ok(parse(position)?)) }
                 };
-                self.prepared(from, answer)
+                self.prepared(from, self.epoch(args)?, answer)
             }
             "held" => {
                 let from = args.take()?;

@@ -3,10 +3,11 @@
 use quorate_golden_scripts::{Args, ScriptResult};
 use quorate_protocol::access::{AccessChange, Grant, Name, Principal, Proof, Serial};
 use quorate_protocol::command::{
-    Command, Compare, Cursor, CursorChange, Delete, Get, Operation, Pace, Put, Range, Relation,
-    SetCursor, Target, Txn,
+    Attempt, Command, Compare, Cursor, CursorChange, Delete, Get, Operation, Pace, Put, Range,
+    Relation, SetCursor, ShardCommand, Target, Txn,
 };
-use quorate_protocol::ids::{LeaseId, Revision};
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{AttemptId, LeaseId, Revision, ShardId};
 use quorate_protocol::record::{Key, Value};
 use quorate_protocol::time::{Millis, Timestamp};
 
@@ -42,6 +43,8 @@ fn key(args: &mut Args<'_>) -> ScriptResult<Key> {
 pub(super) fn command(name: &str, args: &mut Args<'_>) -> ScriptResult<Command> {
     let times = args.key("times")?.unwrap_or(1);
     let command = match name {
+        "barrier" => Command::Barrier(Box::default()),
+        "discard" => ShardCommand::Discard { range: Range::prefix(&key(args)?) }.into(),
         "write" => {
             let lease = args.key("lease")?.unwrap_or(LeaseId::NONE);
             let key = key(args)?;
@@ -77,8 +80,16 @@ pub(super) fn command(name: &str, args: &mut Args<'_>) -> ScriptResult<Command> 
             let exists = Compare { range, relation: Relation::Greater, target: Target::Changes(0) };
             Command::Txn(Txn { compares: vec![exists; times], ..Txn::default() })
         }
-        "grant" => Command::Grant { lease: args.take()?, ttl: Millis(args.take()?), key: None },
-        "revoke" => Command::Revoke { lease: args.take()?, granted_at: None, key: None },
+        "grant" => Command::Grant {
+            lease: args.take()?,
+            ttl: Millis(args.take()?),
+            key: args.text("key").map(Key::from),
+        },
+        "revoke" => Command::Revoke {
+            lease: args.take()?,
+            granted_at: None,
+            key: args.text("key").map(Key::from),
+        },
         "raise" => Command::RaiseRules { to: args.take()? },
         "users" => Command::Access(users(args)?),
         "remove" => {
@@ -90,6 +101,10 @@ pub(super) fn command(name: &str, args: &mut Args<'_>) -> ScriptResult<Command> 
     Ok(match command {
         Command::Txn(txn) if args.flag("layer") => {
             Command::Layer { txn, needs_room: args.flag("room") }
+        }
+        Command::Txn(txn) if args.flag("prepare") => {
+            let attempt = Attempt { id: AttemptId(1), home: ShardId(1), born: EntryId::ZERO };
+            ShardCommand::Prepare { attempt, txn }.into()
         }
         command => command,
     })

@@ -14,6 +14,7 @@ use quorate_store::Store;
 
 use crate::effect::Effect;
 use crate::event::{EntryApplied, OwnReplica, Sequence};
+use crate::streams::FEED_BYTES_MAX;
 
 /// An append that the script has not answered yet.
 #[derive(Clone, Copy)]
@@ -40,6 +41,8 @@ pub(super) struct World {
     pub(super) rules_known: u32,
     /// The nodes that run release 1.0.
     pub(super) older: Members,
+    /// The size limit of the last pull.
+    pub(super) pull_bytes_max: usize,
     sent: BTreeMap<NodeId, VecDeque<Sent>>,
 }
 
@@ -57,6 +60,7 @@ impl World {
             time: Timestamp(0),
             rules_known: 1,
             older: Members::default(),
+            pull_bytes_max: 0,
             sent: BTreeMap::new(),
         }
     }
@@ -109,7 +113,14 @@ impl World {
     pub(super) fn carry_out(&mut self, effect: Effect) {
         let (to, sequence, append, last) = match effect {
             Effect::Append { to, sequence, append, last } => (to, sequence, append, last),
-            Effect::Feed { to, sequence, append } => (to, sequence, append, self.last()),
+            Effect::Feed { to, sequence, append } => {
+                let last = self.last_fed(append.prev);
+                (to, sequence, append, last)
+            }
+            Effect::Pull { pull, .. } => {
+                self.pull_bytes_max = pull.bytes_max as usize;
+                return;
+            }
             Effect::Prepare { to, prepare } if to == self.me => {
                 self.promised = prepare.promise;
                 return;
@@ -130,6 +141,18 @@ impl World {
             committed: append.committed,
             round: append.round,
         });
+    }
+
+    /// Returns the last entry that a feed after `prev` reads from the local log.
+    fn last_fed(&self, prev: EntryId) -> EntryId {
+        let mut bytes = BytesMut::new();
+        for entry in self.log.iter().filter(|entry| entry.id.index > prev.index) {
+            entry.encode(&mut bytes);
+            if bytes.len() >= FEED_BYTES_MAX {
+                return entry.id;
+            }
+        }
+        self.last()
     }
 
     /// Whether the local state has committed entries left to apply.
@@ -154,6 +177,12 @@ impl World {
     /// Simulates a local replica that refused all entries after `last`.
     pub(super) fn truncate(&mut self, last: EntryId) {
         self.log.retain(|entry| entry.id <= last);
+    }
+
+    /// Simulates a checkpoint, after which the local log starts after `base`.
+    pub(super) fn drop_through(&mut self, base: EntryId) {
+        self.log.retain(|entry| entry.id > base);
+        self.base = base;
     }
 
     pub(super) fn copied(&mut self, snapshot: EntryId) {
