@@ -92,3 +92,29 @@ impl Leases {
         commands
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::entry::Entry;
+    use quorate_protocol::entry_id::EntryId;
+
+    use super::*;
+
+    #[test]
+    fn a_lease_that_survives_its_revoke_is_revoked_again_after_a_delay() {
+        let lease = LeaseId(1);
+        let ttl = Millis(1_000);
+        let mut store = Store::new();
+        store.apply(Entry::of(EntryId::new(1, 1), Command::Grant { lease, ttl, key: None }));
+        let mut leases = Leases::default();
+        leases.learn(Moment(0), lease, Some(&store));
+        let now = Moment(0) + ttl;
+        assert_eq!(leases.expired(now).len(), 1);
+
+        // A lock has blocked the revoke, so the state still has the lease.
+        leases.learn(now, lease, Some(&store));
+        assert_eq!(leases.time_left(now, lease, true), None);
+        assert!(leases.expired(now).is_empty());
+        assert_eq!(leases.expired(now + REVOKE_AGAIN_AFTER).len(), 1);
+    }
+}

@@ -425,3 +425,6 @@ fn invalid(why: impl Into<String>) -> Refused {
 pub(super) fn refuse(call: CallId, refused: Refused) -> Effect {
     Effect::Reply { call, reply: KvResponse::Change(ChangeReply::Refused(refused)) }
 }
+
+#[cfg(test)]
+mod tests;

@@ -306,3 +306,6 @@ fn reads(command: &Command) -> u64 {
     let operations = txn.footprints().filter(|it| it.reads || keeps_value(it)).count();
     (txn.all_compares().len() + operations) as u64
 }
+
+#[cfg(test)]
+pub(crate) mod tests;

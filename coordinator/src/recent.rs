@@ -88,3 +88,54 @@ impl Recent {
         self.batches.partition_point(|(_, batch)| batch.last.index <= held.index)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn id(index: usize) -> EntryId {
+        EntryId::new(1, index as u64)
+    }
+
+    /// Returns a cache that was given batches of these sizes. Each batch has one entry, and the first follows `id(0)`.
+    fn recent(sizes: &[usize]) -> Recent {
+        let zeros = Bytes::from(vec![0; sizes.iter().copied().max().unwrap()]);
+        let mut recent = Recent::default();
+        for (index, size) in sizes.iter().enumerate() {
+            recent.push(id(index), Batch { bytes: zeros.slice(..*size), last: id(index + 1) });
+        }
+        recent
+    }
+
+    /// Returns how many batches such a cache has dropped.
+    fn dropped(sizes: &[usize]) -> usize {
+        sizes.len() - recent(sizes).batches.len()
+    }
+
+    #[test]
+    fn the_oldest_batches_are_dropped_at_the_size_limit() {
+        let quarter = RECENT_BYTES_MAX / 4;
+        assert_eq!(dropped(&[quarter; 4]), 0);
+        assert_eq!(dropped(&[quarter; 5]), 1);
+        assert_eq!(dropped(&[quarter; 9]), 5);
+    }
+
+    #[test]
+    fn the_oldest_batches_are_dropped_at_the_count_limit() {
+        assert_eq!(dropped(&vec![1; RECENT_BATCHES_MAX + 2]), 2);
+    }
+
+    #[test]
+    fn the_newest_batch_is_kept_however_large_it_is() {
+        let recent = recent(&[1, RECENT_BYTES_MAX + 1]);
+        assert_eq!(recent.batches.len(), 1);
+        assert_eq!(recent.after(id(1)).unwrap().last, id(2));
+    }
+
+    #[test]
+    fn only_the_batches_that_a_log_lacks_count_as_its_lag() {
+        let recent = recent(&[1; UNLOGGED_BATCHES_MAX + 10]);
+        assert!(recent.is_too_far_behind(id(10)));
+        assert!(!recent.is_too_far_behind(id(11)));
+    }
+}

@@ -295,3 +295,60 @@ impl Stream {
         self.mode = StreamMode::Probing { prev, asked: true };
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+
+    fn id(index: u32) -> EntryId {
+        EntryId::new(1, index.into())
+    }
+
+    /// Returns a stream that has sent the entries up to `id(count)`, one per append, and has no response yet.
+    fn with_in_flight(count: u32) -> Stream {
+        let mut stream = Stream::new(id(0), Sequence(1));
+        stream.mode = StreamMode::Flowing { sent: id(count), feeding: None };
+        for _ in 0..count {
+            stream.sent(Moment(0));
+        }
+        stream
+    }
+
+    fn acknowledge(stream: &mut Stream, now: Moment, index: u32) {
+        assert!(stream.acknowledged(now, Sequence(index.into()), Sequence(99), id(index), true));
+    }
+
+    #[test]
+    fn the_appends_in_flight_are_limited() {
+        let mut stream = with_in_flight(APPENDS_IN_FLIGHT_MAX);
+        let tail = id(APPENDS_IN_FLIGHT_MAX + 1);
+        let mut recent = Recent::default();
+        recent.push(id(APPENDS_IN_FLIGHT_MAX), Batch { bytes: Bytes::new(), last: tail });
+        let log = EpochIndex::empty(id(0));
+        assert!(stream.next(Sequence(99), tail, &recent, &log).is_none());
+        acknowledge(&mut stream, Moment(0), 1);
+        assert!(stream.next(Sequence(99), tail, &recent, &log).is_some());
+    }
+
+    #[test]
+    fn a_feed_waits_for_the_appends_in_flight() {
+        let mut stream = with_in_flight(1);
+        let recent = Recent::default();
+        let log = EpochIndex::empty(id(0));
+        assert!(stream.next(Sequence(2), id(5), &recent, &log).is_none());
+        acknowledge(&mut stream, Moment(0), 1);
+        assert!(matches!(stream.next(Sequence(2), id(5), &recent, &log), Some((_, None))));
+    }
+
+    /// Otherwise a member that fails after its first acknowledgement might never be evicted.
+    #[test]
+    fn the_wait_for_a_receiver_ends_only_with_its_last_acknowledgement() {
+        let mut stream = with_in_flight(2);
+        acknowledge(&mut stream, Moment(5), 1);
+        assert_eq!(stream.waiting_since, Some(Moment(5)));
+        acknowledge(&mut stream, Moment(7), 2);
+        assert_eq!(stream.waiting_since, None);
+    }
+}
