@@ -1,6 +1,13 @@
 //! Tests several registry members together. Messages and disk writes take no time, unless a test holds them back.
 
+mod single;
+mod campaigns;
+mod first_start;
+mod followers;
+mod leaders;
+mod membership;
 mod slow_disks;
+mod waiting_for;
 
 use std::collections::{BTreeMap, BTreeSet};
 
