@@ -6,6 +6,7 @@ mod first_start;
 mod followers;
 mod leaders;
 mod membership;
+mod requests;
 mod slow_disks;
 mod waiting_for;
 

@@ -6,13 +6,7 @@ use super::*;
 /// Registers a node that never responds. Returns the time in milliseconds until the leader steps aside, or `None` if
 /// it still leads after 15 s.
 fn time_to_step_aside(it: &mut Single, peers: &[u32]) -> Option<u64> {
-    let registering = RegisterRequest {
-        address: "n:1".to_owned(),
-        disk_id: DiskId(1),
-        process: ProcessId(1),
-        ..RegisterRequest::default()
-    };
-    it.call(RegistryRequest::Register { registering });
+    it.register_node();
     for waited_ms in (0..15_000).step_by(200) {
         it.serve(peers);
         if !it.leads() {

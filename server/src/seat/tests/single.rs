@@ -173,6 +173,17 @@ impl Single {
         call
     }
 
+    /// Registers a node that never responds, which starts an election.
+    pub(super) fn register_node(&mut self) {
+        let registering = RegisterRequest {
+            address: "n:1".to_owned(),
+            disk_id: DiskId(1),
+            process: ProcessId(1),
+            ..RegisterRequest::default()
+        };
+        self.call(RegistryRequest::Register { registering });
+    }
+
     /// Whether the call was answered without an error.
     pub(super) fn is_done(&self, call: CallId) -> bool {
         self.answers.get(&call).is_some_and(|answer| answer.error().is_none())
