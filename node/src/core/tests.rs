@@ -19,12 +19,16 @@
 //! copied VERSION [incarnation=] | failed
 //! persisted [STEP], applied [VERSION], checkpoint VERSION, dropped VERSION, damaged
 //! beat NODE [position=] [view="e3/n1 n1,n2"] [settings=2] [leaving=] [lost=] [address=] [disk=]
+//!     [limit=]                    `limit`: the sender's `state_bytes_max`
 //! refused NODE
 //! appoint CALL e4/n2 MEMBER... [active="n1,n2"] [incarnation=] [cluster=]
-//! announce e4/n1 MEMBER..., activated e4/n1 MEMBER... [incarnation=], survey CALL
+//! announce e4/n1 MEMBER... [nodes="n1,n2"], activated e4/n1 MEMBER... [incarnation=], survey CALL
 //! set NAME VALUE                  the server changes a setting
 //! wait MS                         ticks every 10 ms
-//! stop, state
+//! check-in                        asks whether a check-in with the server is due
+//! introduce                       prints the node's registration request and its heartbeat
+//! peers                           prints what the node concludes from the heartbeats of others
+//! stop, state, staleness
 //! ```
 //!
 //! Without an argument, `persisted` and `applied` complete everything that was requested. `incarnation` defaults to the
@@ -177,7 +181,7 @@ impl Runner {
             position: args.key("position")?.unwrap_or_default(),
             leaving: args.flag("leaving"),
             settings: args.key("settings")?.unwrap_or_default(),
-            state_bytes_max: 0,
+            state_bytes_max: args.key("limit")?.unwrap_or(u64::MAX),
             lost_server: args.flag("lost"),
         })))
     }
@@ -244,10 +248,11 @@ impl Runner {
             "refused" => Event::RefusedBy(args.take()?),
             "appoint" => self.appoint(args)?,
             "announce" => {
+                let nodes = args.key_as("nodes", members)?.map(|nodes| directory(&nodes));
                 let view = self.view(args)?;
                 Event::Announce(Box::new(Announcement {
                     newest: view.promise(),
-                    nodes: self.core.nodes().clone(),
+                    nodes: nodes.unwrap_or_else(|| self.core.nodes().clone()),
                     active: Some(view),
                 }))
             }
@@ -283,6 +288,16 @@ impl goldenscript::Runner for Runner {
             }
             "wait" => self.wait(args.take()?),
             "state" => print::core(&self.core),
+            "introduce" => print::introduction(&self.core),
+            "peers" => print::peers(&self.core, self.now),
+            "staleness" => match self.core.staleness(self.now) {
+                Some(age) => format!("at most {age} old\n"),
+                None => "never up to date\n".to_owned(),
+            },
+            "check-in" => match self.core.check_in(self.now) {
+                Some(request) => format!("{}\n", print::effect(&Effect::AskServer(request))),
+                None => "no check-in\n".to_owned(),
+            },
             "survey" => {
                 format!("c{}: {}\n", call(&mut args)?.0, print::survey(&self.core.survey()))
             }

@@ -1,9 +1,11 @@
 //! Prints each effect as one line.
 
 use quorate_protocol::entry::decode_batch;
+use quorate_protocol::ids::ProcessId;
 use quorate_protocol::rpc::appoint::Survey;
 use quorate_protocol::rpc::registry::RegistryRequest;
 use quorate_protocol::rpc::replica::{Appended, Pulled, ReplicaResponse};
+use quorate_protocol::time::Moment;
 
 use crate::core::Core;
 use crate::core::effect::{Effect, RoundRequest};
@@ -36,6 +38,7 @@ pub(super) fn effect(effect: &Effect) -> String {
         Effect::AskServer(RegistryRequest::ReportCoordinator { report }) => {
             format!("report the coordinator of {}, vote {}", report.epoch, report.vote)
         }
+        Effect::AskServer(RegistryRequest::CheckIn { node }) => format!("check in as {node}"),
         Effect::AskServer(_) => "ask for settings".to_owned(),
         Effect::ReportNode(to, report) => {
             format!("report {} to {to} in {}", report.silent, report.epoch)
@@ -121,4 +124,31 @@ pub(super) fn core(core: &Core) -> String {
         Some(view) => format!("{text}\nview {view}\n"),
         None => format!("{text}\n"),
     }
+}
+
+/// Prints the registration request and the heartbeat that the node would send.
+pub(super) fn introduction(core: &Core) -> String {
+    let request = core.registration(ProcessId(1));
+    assert_eq!(request.disk_id, core.myself().disk_id);
+    let identity = request.identity.map_or("a new node".to_owned(), |it| {
+        format!("{} {} promised {} at {}", it.node, it.incarnation, it.promised, it.position)
+    });
+    let beat = core.beat(false, 0);
+    assert_eq!(beat.is_some(), core.is_registered());
+    let beat = beat.map_or("no heartbeat".to_owned(), |it| {
+        let leaving = if it.leaving { " leaving" } else { "" };
+        format!("heartbeat of {} at {} in {}{leaving}", it.node, it.position, it.view)
+    });
+    format!("register {} as {identity}\n{beat}\n", request.address)
+}
+
+pub(super) fn peers(core: &Core, now: Moment) -> String {
+    let suspected = core.detector().suspected(now, core.settings());
+    let suspected: Vec<_> = suspected.iter().map(ToString::to_string).collect();
+    let successor = if core.can_hand_over(now) { "a successor" } else { "no successor" };
+    let limit = match core.least_state_bytes_max() {
+        u64::MAX => "no limit".to_owned(),
+        bytes => format!("at most {bytes} bytes"),
+    };
+    format!("suspects [{}], {successor}, {limit}\n", suspected.join(" "))
 }
