@@ -67,5 +67,7 @@ mod tests {
         }
         let newer = reconcile(&Meta::default(), &log(v(0, 0), &[1]), Incarnation(1), v(2, 3));
         assert_eq!(newer, Some(vec![LogOp::Incarnation(Incarnation(1)), LogOp::Rebase(v(2, 3))]));
+        let empty = reconcile(&Meta::default(), &log(v(0, 0), &[1]), Incarnation(1), v(0, 0));
+        assert_eq!(empty, Some(Vec::new()), "only a snapshot replaces the log");
     }
 }

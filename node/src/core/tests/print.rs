@@ -82,8 +82,8 @@ fn reply(reply: &ReplicaResponse) -> String {
         | ReplicaResponse::Pull(Pulled::Gap { hint }) => format!("gap {hint}"),
         ReplicaResponse::Pull(Pulled::TooOld { base }) => format!("too old, base {base}"),
         ReplicaResponse::CopyFrom(Ok(())) => "will copy".to_owned(),
-        ReplicaResponse::Prepare(Err(why))
-        | ReplicaResponse::Append(Appended::Refused(why))
+        ReplicaResponse::Prepare(Err(why)) => format!("not prepared: {why}"),
+        ReplicaResponse::Append(Appended::Refused(why))
         | ReplicaResponse::Pull(Pulled::Refused(why))
         | ReplicaResponse::CopyFrom(Err(why)) => why.to_string(),
         other => unreachable!("the driver answers {other:?}"),
