@@ -75,7 +75,9 @@ pub fn command(cluster: ClusterId, second_round: &[(String, NodeStatus)]) -> Adm
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::ids::{Epoch, Index, NodeId};
+    use quorate_protocol::access::Serial;
+    use quorate_protocol::entry_id::Promise;
+    use quorate_protocol::ids::{DiskId, Epoch, Index, NodeId};
 
     use super::*;
 
@@ -106,5 +108,63 @@ mod tests {
         let best = EntryId { epoch: Epoch(1), index: Index(5) };
         assert_eq!(rebuild(5), (Incarnation(0), vec![best, EntryId::ZERO]));
         assert_eq!(rebuild(6), (Incarnation(1), vec![Registration::SOME_DATA; 2]));
+    }
+
+    #[test]
+    fn only_a_node_that_has_not_registered_counts_as_restarted() {
+        let has_restarted = |role| has_restarted(&NodeStatus { role, ..NodeStatus::default() });
+        assert!(has_restarted(Role::Joining));
+        assert!(!has_restarted(Role::Coordinator));
+    }
+
+    /// Returns the address and status of a healthy node of the second incarnation, which has applied its whole log.
+    fn healthy(node: u8, index: u64) -> (String, NodeStatus) {
+        let position = EntryId { epoch: Epoch(1), index: Index(index) };
+        let status = NodeStatus {
+            cluster: Some(ClusterId(7)),
+            incarnation: Incarnation(1),
+            node: Some(NodeId(node.into())),
+            disk_id: DiskId(node.into()),
+            certificate: Some(Serial([node; 16])),
+            position,
+            applied: position,
+            ..NodeStatus::default()
+        };
+        (format!("node{node}"), status)
+    }
+
+    #[test]
+    fn a_rebuild_relies_only_on_intact_logs_of_the_newest_incarnation() {
+        let mut statuses = [(1, 5), (2, 4), (3, 4), (4, 9), (5, 9)].map(|(n, i)| healthy(n, i));
+        statuses[0].1.revoked = vec![Serial([9; 16])];
+        statuses[1].1.lost_data = true;
+        statuses[1].1.promised = Promise { epoch: Epoch(3), coordinator: NodeId(2) };
+        statuses[2].1.needs_copy = true;
+        statuses[3].1.incarnation = Incarnation(0);
+        statuses[4].1.cluster = Some(ClusterId(8));
+        let registered = |node: u8, floor, lost_data| {
+            let known = Registration {
+                address: format!("node{node}"),
+                disk_id: DiskId(node.into()),
+                certificate: Some(Serial([node; 16])),
+                floor,
+                lost_data,
+                ..Registration::default()
+            };
+            (NodeId(node.into()), known)
+        };
+        let expected = AdminCommand::Rebuild {
+            cluster: ClusterId(7),
+            incarnation: Incarnation(1),
+            epoch: Epoch(3),
+            nodes: vec![
+                registered(1, statuses[0].1.position, false),
+                registered(2, EntryId::ZERO, true),
+                registered(3, EntryId::ZERO, false),
+                registered(4, EntryId::ZERO, false),
+            ],
+            revoked: vec![Serial([9; 16])],
+        };
+        assert_eq!(command(ClusterId(7), &statuses), expected);
     }
 }

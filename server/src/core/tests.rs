@@ -8,14 +8,17 @@
 //! cluster N                     N nodes, registered and active as e2 (as e1 for one)
 //! founded SERVER…               a new registry whose servers have nodes beside them
 //! rebuilt [n1=1.5 …]            a registry that was rebuilt from nodes with these log positions
+//!         [marked=n1,n2]        these nodes have applied their logs, but report that they lost data
+//! servers SERVER…               the addresses of the registry members change
 //! register DISK_ID [address=A] [as=n1 position=1.2 promised=e1/n1 incarnation=inc0 cluster=7
-//!                             marked=] [process=9] [gone=]
+//!                             marked=] [process=9] [certificate=1] [gone=]
 //! report EPOCH REPORTER VOTE    resign EPOCH NODE [leaving=]
 //! propose EPOCH NODE MEMBER…
 //! progress EPOCH NODE           activate EPOCH NODE
-//! live EPOCH NODE [n1=1.5 …]    set NAME VALUE
+//! live EPOCH NODE [shard=2] [n1=1.5 …]
+//! set NAME VALUE                revoke CERTIFICATE
 //! remove NODE…                  replace SERVER SERVER
-//! drain NODE [to=n2]
+//! drain NODE [to=n2]            abandon [incarnation=inc0]
 //! nodes, coordinator, settings, status, check-in NODE
 //! answer NODE… [position=1.2 promised=e1/n1 incarnation=inc0 marked= leaving= unregistered=
 //!               disk=z survey=3]
@@ -24,26 +27,31 @@
 //! accept EPOCH                  the appointed node accepts
 //! refuse EPOCH no_listener|timeout|marked|stopping|promised=e9/n1
 //! wait MS                       ticks every 10 ms
-//! hold, persisted [TICKET]      restart (from what is durable), abandon, state
+//! hold, persisted [TICKET]      restart (from what is durable), state
+//! activity                      whether the core is electing, is at rest, or reaches too few nodes
 //! ```
 
 mod explore;
 mod invariants;
+mod requests;
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use goldenscript::{Command, Context};
-use quorate_golden_scripts::{Args, ScriptResult, parse, promise, run_all};
+use quorate_golden_scripts::{Args, ScriptResult, members, parse, promise, run_all};
+use quorate_protocol::access::Serial;
 use quorate_protocol::entry_id::{EntryId, Promise};
-use quorate_protocol::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, ProcessId};
+use quorate_protocol::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, ProcessId, ShardId};
 use quorate_protocol::rpc::appoint::{AppointRefused, Survey};
+use quorate_protocol::rpc::kv::NodeStatus;
 use quorate_protocol::rpc::registry::{
     AdminCommand, Identity, Live, Proposal, RegisterRequest, RegistryError, RegistryRequest,
     RegistryResponse, Report, Resignation, SettingChange,
 };
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::settings::Settings;
+use quorate_protocol::shard::ShardIdentity;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_protocol::view::{Members, Registration};
 
@@ -193,6 +201,30 @@ impl Runner {
         Ok(format!("active {}", show(self.core.state().active.as_ref())))
     }
 
+    fn rebuilt(&mut self, args: &mut Args<'_>) -> ScriptResult<String> {
+        let marked = args.key_as("marked", members)?.unwrap_or_default();
+        let status = |(node, position): (NodeId, EntryId)| {
+            let status = NodeStatus {
+                cluster: Some(CLUSTER),
+                node: Some(node),
+                disk_id: DiskId(u128::from(node.0)),
+                promised: Promise { epoch: Epoch(1), coordinator: NodeId(1) },
+                position,
+                applied: position,
+                lost_data: marked.contains(node),
+                ..NodeStatus::default()
+            };
+            (format!("{node}:1"), status)
+        };
+        let statuses: Vec<_> = positions(args)?.into_iter().map(status).collect();
+        let command = crate::rebuild::command(CLUSTER, &statuses);
+        let AdminCommand::Rebuild { cluster, incarnation, epoch, nodes, .. } = command else {
+            return Err("the command is not a rebuild".into());
+        };
+        self.durable = self.durable.rebuilt((cluster, incarnation), epoch, nodes);
+        Ok(self.restart())
+    }
+
     fn answer(&mut self, args: &mut Args<'_>) -> ScriptResult<String> {
         let position = args.key("position")?;
         let promised = args.key_as("promised", promise)?.unwrap_or_default();
@@ -308,8 +340,10 @@ impl Runner {
             "activate" => RegistryRequest::Activate { view: claim(args)? },
             "live" => {
                 let claim = claim(args)?;
+                let shard =
+                    args.key("shard")?.map(|id| ShardIdentity { id: ShardId(id), rules: 2 });
                 RegistryRequest::ReportLive {
-                    live: Live { claim, positions: positions(args)?, shard: None },
+                    live: Live { claim, positions: positions(args)?, shard },
                 }
             }
             "settings" => RegistryRequest::Settings {},
@@ -320,6 +354,9 @@ impl Runner {
             "check-in" => RegistryRequest::CheckIn { node: args.take()? },
             "remove" => RegistryRequest::Admin {
                 command: AdminCommand::RemoveMachine { server: None, nodes: args.rest()? },
+            },
+            "revoke" => RegistryRequest::Admin {
+                command: AdminCommand::Revoke { serial: serial(args.take()?) },
             },
             "drain" => RegistryRequest::Admin {
                 command: AdminCommand::DrainNode { node: args.take()?, to: args.key("to")? },
@@ -341,7 +378,7 @@ impl Runner {
             "refuse" => self.step(Event::AppointAnswer(args.take()?, Err(not_appointed(args)?))),
             "wait" => self.wait(Millis(args.take()?)),
             "abandon" => {
-                let incarnation = self.core.state().incarnation;
+                let incarnation = args.key("incarnation")?.unwrap_or(self.core.state().incarnation);
                 self.call(RegistryRequest::Admin {
                     command: AdminCommand::AbandonData { incarnation },
                 })
@@ -361,16 +398,14 @@ impl Runner {
                 self.durable.found(Seats::new(), &servers);
                 self.restart()
             }
-            "rebuilt" => {
-                let register = |(node, floor): (NodeId, EntryId)| {
-                    let address = format!("{node}:1");
-                    let disk_id = DiskId(u128::from(node.0));
-                    (node, Registration { address, disk_id, floor, ..Registration::default() })
-                };
-                let nodes = positions(args)?.into_iter().map(register).collect();
-                self.durable = self.durable.rebuilt((CLUSTER, Incarnation(0)), Epoch(1), nodes);
-                self.restart()
-            }
+            "rebuilt" => self.rebuilt(args)?,
+            "servers" => self.step(Event::Seats(args.rest()?, Seats::new())),
+            "activity" => format!(
+                "electing {}, at rest {}, reaches too few nodes {}",
+                self.core.is_electing(),
+                self.core.is_at_rest(),
+                self.core.reaches_too_few_nodes()
+            ),
             "state" => self.state(),
             other => return Err(format!("no command {other}").into()),
         })
@@ -432,8 +467,13 @@ fn registering(args: &mut Args<'_>, process: ProcessId) -> ScriptResult<Register
         disk_id: disk_id(&name)?,
         process,
         identity,
+        certificate: args.key("certificate")?.map(serial),
         ..RegisterRequest::default()
     })
+}
+
+fn serial(number: u128) -> Serial {
+    Serial(number.to_be_bytes())
 }
 
 fn disk_id(text: &str) -> ScriptResult<DiskId> {
@@ -482,6 +522,17 @@ fn difference(before: &State, after: &State) -> String {
     text
 }
 
+fn describe_settings(settings: &Settings) -> String {
+    let mut text = format!("settings version {}", settings.version);
+    if let Some(shard) = settings.shard {
+        write!(text, ", shard {}", shard.id.0).unwrap();
+    }
+    for serial in &settings.revoked {
+        write!(text, ", revoked {}", u128::from_be_bytes(serial.0)).unwrap();
+    }
+    text
+}
+
 fn describe(answer: &RegistryResponse) -> String {
     use RegistryResponse as Answer;
     fn or_error<T, E: std::fmt::Display>(
@@ -520,9 +571,7 @@ fn describe(answer: &RegistryResponse) -> String {
             or_error(result, |it| format!("active {}", show(it.active.as_ref())))
         }
         Answer::ReportLive(result) => or_error(result, |it| format!("newest {}", it.newest)),
-        Answer::Settings(result) | Answer::Set(result) => {
-            or_error(result, |it| format!("settings version {}", it.version))
-        }
+        Answer::Settings(result) | Answer::Set(result) => or_error(result, describe_settings),
         Answer::Status(it) => {
             let heard = it.heard_ms_ago.iter().map(|(node, ago)| format!(" {node}:{ago}ms"));
             let reporters: Members = it.reporters.iter().copied().collect();
