@@ -2,7 +2,7 @@
 
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::time::Millis;
-use quorate_protocol::view::{Members, View};
+use quorate_protocol::view::{Members, Registration, View};
 
 use super::Core;
 use super::election::{Cause, Election};
@@ -59,6 +59,15 @@ impl Core {
                     some_of(1, &survivors)
                 );
             }
+            let best = self.best_after_rebuild();
+            let is_fit = |node| election.answers.get(&node) == Some(&Some(Fitness::Fit));
+            if !best.is_empty() && !best.iter().any(is_fit) {
+                return format!(
+                    "the node with the most data: {answers}; start or restart {}; if that is \
+                     impossible, {ABANDON}",
+                    some_of(1, &best)
+                );
+            }
             let who =
                 if copies > 1 { format!("{copies} live nodes") } else { "a live node".to_owned() };
             return format!("{who} to start a new history: {answers}");
@@ -85,6 +94,14 @@ impl Core {
         let way_out = if has_enough { String::new() } else { self.way_out(&machines, is_there) };
         let voters = some_of(needed, &members);
         format!("an election, which needs responses from {voters}{in_all}: {answers}{way_out}")
+    }
+
+    /// Returns the nodes that had the most data when the registry was rebuilt. One of them must start the first view.
+    fn best_after_rebuild(&self) -> Members {
+        let directory = &self.state.directory;
+        let floors = directory.values().map(|known| known.floor);
+        let highest = floors.max().filter(|floor| *floor > Registration::SOME_DATA);
+        directory.keys().copied().filter(|node| Some(directory[node].floor) == highest).collect()
     }
 
     /// Describes which members must return, if too few members of the active view are in contact.
