@@ -49,7 +49,9 @@ use quorate_protocol::ids::{Epoch, LeaseId, NodeId};
 use quorate_protocol::invariant;
 use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::kv::Refused;
-use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse, Resignation};
+use quorate_protocol::rpc::registry::{
+    RegistryError, RegistryRequest, RegistryResponse, Resignation,
+};
 use quorate_protocol::rpc::replica::{Append, Appended, Prepared};
 use quorate_protocol::settings::{Patterns, Settings};
 use quorate_protocol::time::{Millis, Moment};
@@ -264,6 +266,12 @@ impl Core {
                     Some(Answer::ReportLive(answer)) => self.live(step, answer),
                     _ => self.server_failures = self.server_failures.saturating_add(1),
                 }
+            }
+            // A coordinator that does not serve sends no reports, so only this response tells it of its successor.
+            (_, Some(Answer::Resign(Err(RegistryError::Stale { newest, .. }))))
+                if !self.is_serving() && newest.epoch > epoch && newest.coordinator != self.me =>
+            {
+                self.step_down(Some(newest), step.effects);
             }
             (_, Some(Answer::Settings(Ok(settings)))) => self.learn_settings(settings),
             // If the response was lost, the call is retried on a later tick.

@@ -45,6 +45,7 @@
 //! knows VERSION [except=n2]       the state machine version that the nodes support; initially 1
 //! time MS                         sets the wall-clock time
 //! activated [refused=] [lost=] [members=] [epoch=], proposed EPOCH MEMBER… | refused | lost [epoch=]
+//! resigned [newest=e2/n2]         the server refuses a resignation as stale
 //! live [newest=e2/n2] [nodes=n1,n2] [instead=n2,n4] [removed=n3] [marked=n3] [refused=] [lost=] [epoch=]
 //!                                 `instead`: these nodes have the same address
 //! report REPORTER SILENT [epoch=], leaving NODE [back=], stop
@@ -81,7 +82,7 @@ use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::appoint::Appointment;
 use quorate_protocol::rpc::kv;
 use quorate_protocol::rpc::registry::{
-    Live, LiveReply, Proposal, RegistryError, RegistryRequest, RegistryResponse,
+    Live, LiveReply, Proposal, RegistryError, RegistryRequest, RegistryResponse, Resignation,
 };
 use quorate_protocol::rpc::replica::{Appended, Holds, NodeReport, Prepared, Pulled, RoundReply};
 use quorate_protocol::settings::Settings;
@@ -363,6 +364,10 @@ impl Runner {
                 let answer = if refused { Err(refusal) } else { Ok(View { members, ..view }) };
                 (Asked::Activate { view: claim }, Answer::Activate(answer))
             }
+            "resigned" => {
+                let resignation = Resignation { epoch, node: coordinator, leaving: false };
+                (Asked::Resign { resignation }, Answer::Resign(Err(refusal)))
+            }
             "proposed" => {
                 let members = Members::default();
                 let evicted = Members::default();
@@ -508,7 +513,9 @@ impl Runner {
             }
             "copies" => output = self.step(Event::CopiesFromUs { node: args.take()? }),
             "stop" => output = self.step(Event::Stop),
-            "activated" | "proposed" | "live" => output = self.server_answers(name, args)?,
+            "activated" | "proposed" | "resigned" | "live" => {
+                output = self.server_answers(name, args)?;
+            }
             "set" | "shard" | "incarnation" => self.change_registry(name, args)?,
             "settings" => output = self.settings(args)?,
             "wait" => output = self.wait(args.take()?),
