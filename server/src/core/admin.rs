@@ -3,10 +3,11 @@
 use quorate_protocol::access::Serial;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::registry::{AdminCommand, RegistryError, Resignation};
-use quorate_protocol::view::{Members, Registration, node_beside};
+use quorate_protocol::view::{Members, Registration, View, node_beside};
 
 use super::Core;
 use super::register::check_address;
+use super::state::State;
 
 impl Core {
     pub(super) fn admin(&mut self, command: AdminCommand) -> Result<(), RegistryError> {
@@ -35,6 +36,7 @@ impl Core {
                 Ok(())
             }
             AdminCommand::RemoveMachine { server, nodes } => {
+                self.check_data_stays(&nodes)?;
                 self.check_removal(&nodes)?;
                 self.remove_machine(server.as_ref(), &nodes);
                 Ok(())
@@ -91,8 +93,10 @@ impl Core {
     /// size instead of the old machine.
     fn replace_machine(&mut self, old: &String, new: String) -> Result<(), RegistryError> {
         check_address(&new)?;
+        let directory = &self.state.directory;
+        let nodes = directory.beside(old).filter(|node| !directory.is_removed(node));
+        self.check_data_stays(&nodes)?;
         let state = self.change();
-        let nodes = state.directory.beside(old).filter(|node| !state.directory.is_removed(node));
         let counted = nodes.iter().any(|node| state.directory[&node].counted);
         if counted && let Some(address) = node_beside(&new) {
             let there = state.directory.at(&address).iter().last();
@@ -106,6 +110,34 @@ impl Core {
         state.servers.insert(new);
         self.remove_machine(Some(old), &nodes);
         Ok(())
+    }
+
+    /// Refuses to remove a node that may have the only copy of acknowledged writes, and cannot pass them on. Only
+    /// `abandon-data` gives up data, because it asks for confirmation.
+    fn check_data_stays(&self, nodes: &Members) -> Result<(), RegistryError> {
+        let State { directory, active, .. } = &self.state;
+        let is_intact = |node: &NodeId| {
+            let known = &directory[node];
+            !known.removed && !known.lost_data && !directory.is_replaced(*node)
+        };
+        let (leaving, staying): (Vec<_>, Vec<_>) =
+            directory.keys().copied().filter(is_intact).partition(|node| nodes.contains(*node));
+        let is_needed = |node: &NodeId| match active {
+            Some(View { members, .. }) => {
+                let is_last = !staying.iter().any(|other| members.contains(*other));
+                members.contains(*node) && is_last && !self.is_in_contact(*node)
+            }
+            None => {
+                let kept = staying.iter().map(|other| directory[other].floor).max();
+                self.state.awaits_data_of(*node) || directory[node].floor > kept.unwrap_or_default()
+            }
+        };
+        let Some(node) = leaving.into_iter().find(is_needed) else { return Ok(()) };
+        let why = format!(
+            "{node} may have the only copy of some writes; start it and wait until the cluster is \
+             available, or give up its data with `quorate abandon-data` first"
+        );
+        Err(RegistryError::BadCommand { why })
     }
 
     /// Refuses to remove the last machine, or a running machine that the remaining machines need in order to stay
