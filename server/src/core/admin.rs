@@ -37,7 +37,7 @@ impl Core {
             }
             AdminCommand::RemoveMachine { server, nodes } => {
                 self.check_data_stays(&nodes)?;
-                self.check_removal(&nodes)?;
+                self.check_majority_stays(&nodes)?;
                 self.remove_machine(server.as_ref(), &nodes);
                 Ok(())
             }
@@ -112,20 +112,18 @@ impl Core {
         Ok(())
     }
 
-    /// Refuses to remove a node that may have the only copy of acknowledged writes, and cannot pass them on. Only
-    /// `abandon-data` gives up data, because it asks for confirmation.
+    /// Refuses to remove a node that may have the only copy of acknowledged writes. This includes a running node, because
+    /// it may fail before it has passed them on. Only `abandon-data` gives up data, because it asks for confirmation.
     fn check_data_stays(&self, nodes: &Members) -> Result<(), RegistryError> {
         let State { directory, active, .. } = &self.state;
-        let is_intact = |node: &NodeId| {
-            let known = &directory[node];
-            !known.removed && !known.lost_data && !directory.is_replaced(*node)
-        };
-        let (leaving, staying): (Vec<_>, Vec<_>) =
-            directory.keys().copied().filter(is_intact).partition(|node| nodes.contains(*node));
+        let has_disk =
+            |node: &NodeId| !directory.is_removed(*node) && !directory.is_replaced(*node);
+        let (leaving, mut staying): (Vec<_>, Vec<_>) =
+            directory.keys().copied().filter(has_disk).partition(|node| nodes.contains(*node));
+        staying.retain(|node| !directory[node].lost_data);
         let is_needed = |node: &NodeId| match active {
             Some(View { members, .. }) => {
-                let is_last = !staying.iter().any(|other| members.contains(*other));
-                members.contains(*node) && is_last && !self.is_in_contact(*node)
+                members.contains(*node) && !staying.iter().any(|other| members.contains(*other))
             }
             None => {
                 let kept = staying.iter().map(|other| directory[other].floor).max();
@@ -134,34 +132,28 @@ impl Core {
         };
         let Some(node) = leaving.into_iter().find(is_needed) else { return Ok(()) };
         let why = format!(
-            "{node} may have the only copy of some writes; start it and wait until the cluster is \
-             available, or give up its data with `quorate abandon-data` first"
+            "{node} may have the only copy of some writes; run it until `quorate status` shows that \
+             another machine has caught up, or give up its data with `quorate abandon-data` first"
         );
         Err(RegistryError::BadCommand { why })
     }
 
-    /// Refuses to remove the last machine, or a running machine that the remaining machines need in order to stay
-    /// available.
-    fn check_removal(&self, nodes: &Members) -> Result<(), RegistryError> {
+    /// Refuses to remove a running machine that the remaining machines need in order to stay available.
+    fn check_majority_stays(&self, nodes: &Members) -> Result<(), RegistryError> {
         let directory = &self.state.directory;
         let nodes = nodes.filter(|node| directory.get(&node).is_some_and(|known| !known.removed));
         let stays = |(node, known): &(&NodeId, &Registration)| {
             known.counted && !known.removed && !nodes.contains(**node)
         };
         let staying: Members = directory.iter().filter(stays).map(|(node, _)| *node).collect();
-        let live = staying.filter(|node| self.is_in_contact(node) && !directory[&node].lost_data);
-        let why = if !nodes.is_empty() && staying.is_empty() {
-            format!("{nodes} is the last machine with data; add another machine first")
-        } else if nodes.iter().any(|node| self.is_in_contact(node))
-            && live.len() * 2 <= staying.len()
-        {
-            let away = staying.filter(|node| !live.contains(node));
-            format!(
-                "without {nodes}, too few machines would be running; start or remove {away} first"
-            )
-        } else {
+        let away = staying.filter(|node| !self.is_in_contact(node) || directory[&node].lost_data);
+        let has_majority = away.is_empty() || away.len() * 2 < staying.len();
+        if has_majority || !nodes.iter().any(|node| self.is_in_contact(node)) {
             return Ok(());
-        };
+        }
+        let why = format!(
+            "without {nodes}, too few machines would be running; start or remove {away} first"
+        );
         Err(RegistryError::BadCommand { why })
     }
 

@@ -151,7 +151,7 @@ impl Core {
         let stopped = away.filter(|node| !replaced.contains(node));
         let mut steps = Vec::new();
         if !stopped.is_empty() {
-            steps.push(format!("restart {}: the data is still on disk", names(&stopped)));
+            steps.push(format!("restart {} with the existing data", names(&stopped)));
         }
         if !replaced.is_empty() {
             let disks =
