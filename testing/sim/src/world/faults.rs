@@ -334,6 +334,7 @@ impl World {
     /// Restores the disk of a host from its copy, provided that the registry's durable floor will reveal the loss.
     fn roll_back_disk(&mut self, host: u32) -> bool {
         let durable = self.checks.copies.registry.as_ref().zip(self.hosts[&host].node());
+        let durable = durable.filter(|(_, node)| self.checks.spec.has_floor(*node));
         let known = durable.and_then(|(state, node)| state.directory.get(&node));
         let floor = known.map(|known| known.floor).unwrap_or_default();
         self.kill(host, true) && self.host(host).restore_image(floor)

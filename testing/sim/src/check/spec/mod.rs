@@ -22,7 +22,7 @@ use quorate_protocol::ids::{Incarnation, NodeId};
 use quorate_server::core::state::State;
 use quorate_server::seat::Seat;
 use quorate_server::seat::record::{Record, Step};
-use quorate_spec::cluster::Action;
+use quorate_spec::cluster::{Action, Entry};
 
 use super::FirstViolation;
 use model::Model;
@@ -51,6 +51,11 @@ impl Spec {
     /// The number of actions so far.
     pub(crate) fn actions(&self) -> u64 {
         self.model.actions + self.servers.actions
+    }
+
+    /// Whether a coordinator has reported the node's floor. Floors that were set by a recovery guarantee nothing.
+    pub(crate) fn has_floor(&self, node: NodeId) -> bool {
+        self.model.node(node).is_ok_and(|node| self.model.cluster.nodes[node].floor != Entry::ZERO)
     }
 
     pub(crate) fn server_started(&mut self, record: &Record) {
