@@ -3,7 +3,7 @@
 use quorate_protocol::access::Serial;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::registry::{AdminCommand, RegistryError, Resignation};
-use quorate_protocol::view::{Members, Registration, View, node_beside};
+use quorate_protocol::view::{Members, Registration, node_beside};
 
 use super::Core;
 use super::register::check_address;
@@ -112,19 +112,19 @@ impl Core {
         Ok(())
     }
 
-    /// Refuses to remove a node that may have the only copy of acknowledged writes. This includes a running node, because
-    /// it may fail before it has passed them on. Only `abandon-data` gives up data, because it asks for confirmation.
+    /// Refuses to remove a node that may have data, unless a running node with the cluster's data stays. A silent node is
+    /// no substitute, because it may have lost its disk. Only `abandon-data` gives up data, because it asks first.
     fn check_data_stays(&self, nodes: &Members) -> Result<(), RegistryError> {
         let State { directory, active, .. } = &self.state;
-        let has_disk =
-            |node: &NodeId| !directory.is_removed(*node) && !directory.is_replaced(*node);
+        let has_disk = |node: &NodeId| {
+            let known = &directory[node];
+            !known.removed && !known.is_expected() && !directory.is_replaced(*node)
+        };
         let (leaving, mut staying): (Vec<_>, Vec<_>) =
             directory.keys().copied().filter(has_disk).partition(|node| nodes.contains(*node));
-        staying.retain(|node| !directory[node].lost_data);
+        staying.retain(|node| self.is_in_contact(*node) && !directory[node].lost_data);
         let is_needed = |node: &NodeId| match active {
-            Some(View { members, .. }) => {
-                members.contains(*node) && !staying.iter().any(|other| members.contains(*other))
-            }
+            Some(view) => !staying.iter().any(|other| view.members.contains(*other)),
             None => {
                 let kept = staying.iter().map(|other| directory[other].floor).max();
                 self.state.awaits_data_of(*node) || directory[node].floor > kept.unwrap_or_default()
@@ -132,8 +132,8 @@ impl Core {
         };
         let Some(node) = leaving.into_iter().find(is_needed) else { return Ok(()) };
         let why = format!(
-            "{node} may have the only copy of some writes; run it until `quorate status` shows that \
-             another machine has caught up, or give up its data with `quorate abandon-data` first"
+            "{node} may have the only copy of some writes; wait until `quorate status` shows that the \
+             cluster is available, and that another machine has caught up"
         );
         Err(RegistryError::BadCommand { why })
     }

@@ -12,6 +12,9 @@ use super::survey::Fitness;
 const ABANDON: &str =
     "`quorate abandon-data` shows what may be lost, and continues with the data of one node";
 
+/// A single server that has lost its files cannot tell that it ever had any.
+const LOST_FILES: &str = "if this server has lost its files, see docs/runbooks/registry-lost.md";
+
 impl Core {
     /// Returns whether none of `members` has been in contact for two report intervals plus `suspect_after`. A live
     /// coordinator would have reported them in that time.
@@ -35,7 +38,7 @@ impl Core {
             return Some(format!("{} to {what} as coordinator of {members}", view.coordinator));
         }
         match &self.state.active {
-            None => Some("a node to register".to_owned()),
+            None => Some(format!("a node to register; {LOST_FILES}")),
             Some(active) => self.missing_members(active),
         }
     }
