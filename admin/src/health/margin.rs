@@ -29,8 +29,11 @@ impl Health {
         let Some(server) = self.server() else {
             return "unknown: no server answers".to_owned();
         };
-        let has_node = |seat: &&SeatStatus| !server.nodes.beside(&seat.address).is_empty();
-        let with_node = server.servers.iter().filter(has_node).count();
+        // In a new or recovering cluster, the registry does not know yet which machines store data.
+        if server.active.is_none() {
+            return "unknown until the cluster has a coordinator".to_owned();
+        }
+        let with_node = seats_with_node(server);
         let without_node = server.servers.len() - with_node;
         let has_separate_servers = with_node == 0 && without_node > 0;
         let size = match without_node {
@@ -169,8 +172,12 @@ impl Health {
     /// Returns a data loss warning if the cluster has several machines but may acknowledge writes that are on only one.
     pub fn one_copy_risk(&self) -> Option<String> {
         let server = self.server().filter(|server| server.size > 1 && server.copies == 1)?;
+        self.serving_view()?;
+        // Two machines without a witness stop accepting writes if one fails, because the registry needs both.
+        let is_pair = (server.size, server.servers.len(), seats_with_node(server)) == (2, 2, 2);
         let when = match self.has_one_copy() {
             true => "writes are currently stored on only one disk",
+            false if is_pair => return None,
             false => {
                 "while only one machine with data is running, writes are stored on only one disk"
             }
@@ -280,4 +287,9 @@ impl Health {
         let has_state = |node| self.status_of(node).is_some_and(|status| !status.needs_copy);
         view.members.filter(|node| has_state(node) && self.counts(view, node))
     }
+}
+
+/// Returns the number of registry members that have a node on the same machine.
+fn seats_with_node(server: &ServerStatus) -> usize {
+    server.servers.iter().filter(|seat| !server.nodes.beside(&seat.address).is_empty()).count()
 }

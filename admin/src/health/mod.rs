@@ -136,6 +136,12 @@ impl Health {
         Self { found, view, observers, cursors: Vec::new(), may_lack_route }
     }
 
+    /// Returns the reports of all nodes, except those whose machine now runs a node with another disk.
+    pub fn current_nodes(&self) -> impl Iterator<Item = &NodeReport> + Clone {
+        let is_replaced = |node| self.server().is_some_and(|server| server.nodes.is_replaced(node));
+        self.found.nodes.iter().filter(move |report| !report.node.is_some_and(is_replaced))
+    }
+
     /// Whether any process answered.
     pub fn reached(&self) -> bool {
         self.found.server.is_ok() || self.found.nodes.iter().any(|node| node.status.is_ok())
@@ -188,7 +194,7 @@ impl Health {
             let verb = if present == 1 { "answers" } else { "answer" };
             format!("quorum is lost: only {present} of {all} {what} {verb}")
         };
-        let nodes = self.found.nodes.iter().filter_map(|report| report.node);
+        let nodes = self.current_nodes().filter_map(|report| report.node);
         let all = nodes.clone().count();
         let present = nodes.filter(|node| self.reach(*node) != Reach::Down).count();
         // Half of the nodes can be enough, as with two machines and a witness.

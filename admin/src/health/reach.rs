@@ -90,7 +90,8 @@ impl Health {
 
     /// Warns about nodes that may be running even though they do not respond to this client.
     pub fn reach_warning(&self) -> Option<Warning> {
-        let nodes = self.found.nodes.iter().filter_map(|report| report.node);
+        let unexplained = self.current_nodes().filter(|it| self.obstacle_at(&it.address).is_none());
+        let nodes = unexplained.filter_map(|report| report.node);
         let names = nodes.filter(|node| self.is_out_of_reach(*node)).map(|node| node.to_string());
         let names = names.collect::<Vec<_>>().join(" and ");
         if names.is_empty() {

@@ -176,6 +176,27 @@ fn a_silent_coordinator_is_blamed_only_while_a_majority_answers() {
 }
 
 #[test]
+fn a_machine_with_a_new_disk_is_counted_once() {
+    let at = |(id, port): (u32, u32)| {
+        let address = format!("127.0.0.1:{port}");
+        (NodeId(id), Registration { address, ..Registration::default() })
+    };
+    // n4 and n5 run on the machines of n1 and n2.
+    let nodes = [3, 4, 5].map(|id| node(id, Role::Member, None, 9)).to_vec();
+    let mut found = health(Some(view(3, 1)), None, nodes).found;
+    let (_, server) = found.server.as_mut().unwrap();
+    server.nodes = [(1, 4), (2, 5), (3, 3), (4, 4), (5, 5)].map(at).into_iter().collect();
+    let health = Health::of(found);
+    assert_eq!((health.found.nodes.len(), health.current_nodes().count()), (5, 3));
+}
+
+#[test]
+fn a_cluster_without_a_view_has_no_known_size() {
+    let health = health(None, None, vec![node(1, Role::Joining, None, 9)]);
+    assert_eq!(health.tolerance(), "unknown until the cluster has a coordinator");
+}
+
+#[test]
 fn it_is_degraded_if_it_would_not_survive_another_loss() {
     let degraded = |servers: [bool; 3], nodes: [bool; 3]| {
         let nodes = (1..).zip(nodes).map(|(id, answers)| {

@@ -127,7 +127,7 @@ async fn check_machines(
         Settings::default()
     });
     let mut versions = Vec::new();
-    for node in &health.found.nodes {
+    for node in health.current_nodes() {
         let name = node.node.map_or_else(|| node.address.clone(), |id| id.to_string());
         let answer = match &node.status {
             Ok(status) => {
@@ -278,8 +278,8 @@ fn security(target: &ClusterTarget, health: &Health) -> Option<Finding> {
     })
 }
 
-/// Returns the finding for an unresponsive node. Suggests removing the node only if the cluster itself considers it
-/// down.
+/// Returns the finding for an unresponsive node. Suggests removing the node only if the cluster is available without
+/// it, and considers it down.
 fn silence(
     target: &ClusterTarget,
     health: &Health,
@@ -309,6 +309,7 @@ fn silence(
     let Some(node) = report.node else {
         return bad(what, "start the machine, or check the network");
     };
+    let is_silent = |node| health.is_heard(node) == Some(false);
     match health.reach(node) {
         Reach::Unreachable => bad(
             format!(
@@ -317,7 +318,7 @@ fn silence(
             CHECK_NETWORK,
         ),
         Reach::Answers | Reach::Unknown => bad(what, CHECK_NETWORK),
-        Reach::Down if has_leader && health.is_heard(node) == Some(false) => {
+        Reach::Down if has_leader && health.outage().is_none() && is_silent(node) => {
             let how = if is_run_by_up(target) { " with `quorate up restart`" } else { "" };
             let remedy = format!(
                 "start the machine{how}; if it is permanently lost, use `quorate machine replace` or \
@@ -383,9 +384,12 @@ fn servers(health: &Health) -> Finding {
         Err(why) => bad(format!("no server answers: {why}"), start),
         Ok((_, server)) if server.is_leaderless() => {
             let waiting = server.waiting_for.as_deref().unwrap_or_default();
-            let what = format!("the registry has no leader; the servers are waiting for {waiting}");
+            let what = format!("the registry has no leader, and is waiting for {waiting}");
             if let Some(remedy) = health.majority_remedy() {
                 return bad(what, remedy);
+            }
+            if server.servers.iter().all(|seat| seat.heard) {
+                return bad(what, "if this persists, see docs/runbooks/registry-lost.md");
             }
             // A missing response does not prove that a machine is lost. It may be unreachable or have an expired
             // certificate.
@@ -408,6 +412,7 @@ fn servers(health: &Health) -> Finding {
                 true => {
                     "start those servers, check the network, or wait until they have caught up and vote"
                 }
+                false if health.outage().is_some() => "start those servers, or check the network",
                 false => "start those servers, or replace them with `quorate machine replace`",
             };
             let silent: Vec<_> = silent.iter().map(|seat| seat.address.as_str()).collect();
@@ -493,10 +498,16 @@ fn node_findings(
         ));
     }
     if !has_reported(metrics) {
-        findings.push(bad(
-            format!("{name}: reports no metrics"),
-            "wait until the node has joined the cluster; if it already has, log in with --user root",
-        ));
+        findings.push(match status.access_is_on && status.role != Role::Joining {
+            true => bad(
+                format!("{name}: not checked, because that requires an administrator"),
+                "log in with --user root",
+            ),
+            false => bad(
+                format!("{name}: reports no metrics"),
+                "wait until the node has joined the cluster",
+            ),
+        });
         return findings;
     }
     let sync_us = metrics.log.quantile_us(0.99);

@@ -44,16 +44,16 @@ impl Row {
 /// Returns a row for each machine: first those with a node, then registry members without a node, then given addresses
 /// that the cluster does not know.
 pub(super) fn rows(health: &Health) -> Vec<Row> {
-    let is_replaced = |node| health.server().is_some_and(|server| server.nodes.is_replaced(node));
-    let current = health.found.nodes.iter().filter(|it| !it.node.is_some_and(is_replaced));
     let (unknown, known): (Vec<_>, Vec<_>) =
-        current.partition(|report| report.node.is_none() && report.status.is_err());
+        health.current_nodes().partition(|report| report.node.is_none() && report.status.is_err());
     let mut rows: Vec<_> = known.into_iter().map(|report| node_row(health, report)).collect();
 
     let has_row = |rows: &[Row], address: &str| rows.iter().any(|row| row.address == address);
     // If no registry member has a node on the next port, the servers run separately from the nodes.
     let is_combined = seats(health).iter().any(|seat| has_row(&rows, &seat.address));
     let role = if is_combined { "witness" } else { "server" };
+    // In a new or recovering cluster, a machine may have a node that has not registered yet.
+    let role = health.server().and_then(|server| server.active.as_ref()).map(|_| role);
     for seat in seats(health) {
         if !has_row(&rows, &seat.address) {
             let state = match (seat.heard, seat.votes) {
@@ -61,7 +61,7 @@ pub(super) fn rows(health: &Health) -> Vec<Row> {
                 (true, false) => "joining",
                 (true, true) => "up",
             };
-            rows.push(Row::bare(&seat.address, state, Some(role)));
+            rows.push(Row::bare(&seat.address, state, role));
         }
     }
     for report in unknown {

@@ -1,13 +1,14 @@
 //! `rebuild` and `abandon-data`: the disaster recovery commands. They can lose data, so they ask for confirmation.
 
 use std::fmt::Write as _;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_admin::health::{CHECK_NETWORK, Health};
-use quorate_admin::{NoServer, Operator};
+use quorate_admin::{NoServer, NodeReport, Operator};
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::rpc::kv::NodeStatus;
 use quorate_protocol::rpc::registry::{AdminCommand, ServerStatus};
-use quorate_protocol::view::{Members, Registration, node_beside};
+use quorate_protocol::view::{Registration, node_beside};
 use quorate_server::rebuild;
 
 use crate::args::Rebuild;
@@ -32,6 +33,8 @@ const NEEDS_DIRECT_ROUTE: &str = "this client may see only part of the cluster, 
 /// The warning that `rebuild` and `abandon-data` destroy the history, even if no write is lost.
 const HISTORY_IS_LOST: &str = "The history is also LOST: the old values that `undo` needs, and all \
     changes and events that a watch, a cursor, a sink or the MQTT broker has not read yet.";
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Abandons the data of the lost majority, and restarts the cluster from the data of one node.
 pub(crate) async fn abandon_data(yes: bool, args: &OperatorArgs) -> Result<Code, Failure> {
@@ -58,7 +61,7 @@ pub(crate) async fn abandon_data(yes: bool, args: &OperatorArgs) -> Result<Code,
              permanently lost, {REBUILD_STEPS}"
         )));
     }
-    print_message(&what_is_lost(&server));
+    print_message(&what_is_lost(&server, &health.found.nodes));
     // A new or rebuilt registry has no view yet. It can still need this command, because it may be waiting for nodes
     // that are permanently lost.
     let waits = server.nodes.values().any(Registration::delays_first_view);
@@ -153,8 +156,27 @@ pub(crate) async fn rebuild(args: Rebuild) -> Result<Code, Failure> {
             .admin(command, timeout)
             .await?;
     }
+    wait_until_stored(&target, timeout).await?;
     print_message("done; run `quorate status` to see when the cluster is available");
     Ok(Code::Done)
+}
+
+/// Waits until a majority of the servers has the new registry on disk. Until then, it exists only in their memory.
+async fn wait_until_stored(target: &ClusterTarget, timeout: Duration) -> Result<(), Failure> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        // Only a leader responds to this request, and only once its state is durable.
+        let client = target.client_of(&target.addresses)?;
+        match Operator::new(&client).settings(timeout).await {
+            Ok(_) => return Ok(()),
+            Err(_) if Instant::now() < deadline => tokio::time::sleep(RETRY_INTERVAL).await,
+            Err(why) => {
+                let why = format!("the servers have not confirmed the new registry: {why}");
+                let fix = "if `quorate status` still shows no leader, run this command again";
+                return Err(Failure::unavailable(why).hint(fix));
+            }
+        }
+    }
 }
 
 /// Fails if a registry is working, or if `target` lacks a server from the `--cluster` lists. Every server must receive
@@ -241,7 +263,7 @@ fn is_abandoned(server: &ServerStatus) -> bool {
 }
 
 /// Describes which data `abandon-data` keeps and loses.
-fn what_is_lost(server: &ServerStatus) -> String {
+fn what_is_lost(server: &ServerStatus, reports: &[NodeReport]) -> String {
     if is_abandoned(server) {
         return format!(
             "Cluster {} has already abandoned its data, and is waiting for a node that has some. If \
@@ -250,33 +272,45 @@ fn what_is_lost(server: &ServerStatus) -> String {
             server.cluster
         );
     }
-    let members: Members = match &server.active {
-        Some(view) => view.members.clone(),
-        None => server.nodes.keys().copied().collect(),
-    };
     let mut text = format!(
         "Cluster {}, incarnation {}.\nThe cluster restarts as a new incarnation from the data of one \
          node: the running node with the most data or, if no running node has data, the next one that \
-         starts. All other nodes copy that data and discard their own. The members are:\n",
+         starts. All other nodes copy that data and discard their own. The nodes are:\n",
         server.cluster, server.incarnation
     );
-    for node in members.iter() {
-        let Some(known) = server.nodes.get(&node) else { continue };
-        let lost_data = if known.lost_data { ", damaged" } else { "" };
-        let _ = writeln!(
-            text,
-            "  {node} at {}{lost_data}, last known to have all entries up to {}",
-            known.address, known.floor
-        );
+    for (node, known) in server.nodes.iter() {
+        let report = reports.iter().find(|report| report.node == Some(*node));
+        let data = match report.and_then(|report| report.status.as_ref().ok()) {
+            _ if known.removed => "is being removed, so its data is not used".to_owned(),
+            Some(status) => describe_data(status, server),
+            None if server.nodes.is_replaced(*node) => "has lost its disk".to_owned(),
+            None if known.floor == EntryId::ZERO => "is not running, and may have data".to_owned(),
+            None => format!("is not running, and had log entries up to {} or later", known.floor),
+        };
+        let _ = writeln!(text, "  {node} at {} {data}", known.address);
     }
     let _ = write!(
         text,
         "Acknowledged writes that the chosen node does not have are LOST; if no node has data \
          any more, all writes are lost. A write with an unknown outcome may turn out to have been \
          applied.\n{HISTORY_IS_LOST}\nStart the node with the most data before you continue. If you \
-         can still start {} of the members, do that instead, and no data is lost. See \
-         docs/runbooks/data-lost.md",
-        members.takeover_quorum()
+         can still start the nodes that `quorate status` is waiting for, with their original disks, do \
+         that instead, and no data is lost. See docs/runbooks/data-lost.md"
     );
     text
+}
+
+/// Describes the data of a running node.
+fn describe_data(status: &NodeStatus, server: &ServerStatus) -> String {
+    if status.position == EntryId::ZERO {
+        return "is running, and has no data".to_owned();
+    }
+    let caveat = if status.incarnation < server.incarnation {
+        ", from before an earlier recovery"
+    } else if status.lost_data {
+        ", but has lost data"
+    } else {
+        ""
+    };
+    format!("is running, and has log entries up to {}{caveat}", status.position)
 }

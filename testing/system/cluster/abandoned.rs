@@ -56,7 +56,13 @@ async fn two_of_three_are_lost(survivor: NodeId, restarts: bool) {
     let names = members.iter().map(|node| format!("{node} at {}", cluster.address(*node)));
     let names: Vec<_> = names.collect();
     let mut words: Vec<_> = names.iter().map(String::as_str).collect();
-    words.extend(["last known to have all entries up to", "lost", "events", "--yes"]);
+    words.extend([
+        "is running, and has log entries up to",
+        "is not running",
+        "lost",
+        "events",
+        "--yes",
+    ]);
     assert_exit(&exit, 2, &words);
     assert_eq!(incarnation().await, Incarnation(0), "no data was abandoned");
 

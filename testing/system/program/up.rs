@@ -229,13 +229,15 @@ fn a_registry_whose_disks_are_lost_is_rebuilt_from_the_nodes() {
     // Another test may use the old ports by now.
     let servers = quorate_harness::free_pairs::<3>().map(|port| format!("127.0.0.1:{port}"));
     let all = servers.join(",");
-    let start = |slot: usize, server: &str| {
-        let data = dir.join(format!(".quorate/node-{slot}"));
-        std::fs::remove_dir_all(data.join("server")).unwrap();
-        let args = ["serve", "--listen", server, "--cluster", &all, "--data"];
-        Process::spawn_logged(quorate(dir, &args).arg(data), &dir.join(format!("log-{slot}")))
+    let data = |slot: usize| dir.join(format!(".quorate/node-{slot}"));
+    let start = |slot: usize| {
+        let args = ["serve", "--listen", &servers[slot - 1], "--cluster", &all, "--data"];
+        Process::spawn_logged(quorate(dir, &args).arg(data(slot)), &dir.join(format!("log-{slot}")))
     };
-    let _machines = [3, 2, 1].map(|slot| start(slot, &servers[slot - 1]));
+    for slot in 1..=3 {
+        std::fs::remove_dir_all(data(slot).join("server")).unwrap();
+    }
+    let machines = [3, 2, 1].map(start);
 
     // The empty servers do not found a new cluster, because their nodes belong to an existing cluster.
     wait_until("status suggests `quorate rebuild`", || {
@@ -249,8 +251,12 @@ fn a_registry_whose_disks_are_lost_is_rebuilt_from_the_nodes() {
         output.status.code() == Some(2) && said.contains("n3 at") && said.contains("--yes")
     });
     run_ok(dir, &["rebuild", "--yes", "--server", &all]);
+    // The new registry survives a crash of all machines directly after the command.
+    drop(machines);
+    let _machines = [3, 2, 1].map(start);
     for n in 0..40 {
-        assert_eq!(run_ok(dir, &["read", &format!("k{n}"), "--server", &all]), "v\n");
+        let read = ["read", &format!("k{n}"), "--server", &all, "--timeout", "60s"];
+        assert_eq!(run_ok(dir, &read), "v\n");
     }
     run_ok(dir, &["write", "k0", "w", "--server", &all]);
     wait_until("every node is a member", || {
