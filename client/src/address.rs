@@ -28,6 +28,9 @@ pub fn parse_address(text: &str) -> Result<String, BadAddress> {
     if text.is_empty() {
         return Err(wrong("it is empty"));
     }
+    if text.contains("://") {
+        return Err(wrong("it is a URL"));
+    }
     if let Ok(address) = text.parse::<SocketAddr>() {
         return if address.port() == 0 {
             Err(wrong("cannot connect to port 0"))
@@ -81,6 +84,7 @@ mod tests {
         {
             let error = parse_address(typed).unwrap_err().to_string();
             assert!(error.contains("HOST:PORT"), "{typed}: {error}");
+            assert_eq!(error.contains("it is a URL"), typed.starts_with("http"), "{error}");
         }
     }
 }

@@ -38,8 +38,8 @@ pub enum BadBackup {
     Foreign,
     /// Lines were changed or lost.
     #[error(
-        "is damaged: line {line} {why}; use another backup. If you want to edit keys, use `quorate \
-         export`, or delete the first and last lines of the backup"
+        "is damaged: line {line} {why}; use another backup. To edit keys, use `quorate export` \
+         instead of a backup"
     )]
     Damaged {
         /// The line number, starting at 1.

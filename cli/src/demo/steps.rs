@@ -79,7 +79,9 @@ pub(super) fn change(events: &Events, action: &str, running: usize) -> Narration
         ),
     ];
     if early != all {
-        lines.push(format!("{coordinator} did not wait for {}.", list(all.difference(&early))));
+        let late = all.difference(&early).map(String::as_str);
+        let late = late.map(|node| if node == coordinator { "its own disk" } else { node });
+        lines.push(format!("{coordinator} did not wait for {}.", list(late)));
     }
     Ok(Description { lines, rows: diagrams::change(events.current(), order, action) })
 }
