@@ -131,6 +131,9 @@ fn write(dir: &Path) {
         "role allow reader config/ --read",
         "user grant alice reader",
         "watch --prefix hall/ --events --cursor log --limit 0",
+        "cursor pace log",
+        "quota set limited/ 2MiB",
+        "device add old-lamp",
         "publish hall/bell ding",
         &format!("shard add {SECOND}"),
         "shard move 2 --prefix orders/",
@@ -156,7 +159,14 @@ fn write(dir: &Path) {
     scene.run("backup backup");
 }
 
-fn check_shards(dir: &Path, age: Duration) {
+/// Checks the quotas, device limits and cursors that backups and state machine version 2 have had since release 1.1.
+fn check_limits(run: impl Fn(&[&str]) -> String) {
+    assert!(run(&["quota", "list"]).contains("limited/"));
+    assert!(run(&["device", "limit", "old-lamp"]).contains("mqtt/old-lamp/"));
+    assert!(run(&["cursor", "list", "--json"]).contains("\"paces\":true"));
+}
+
+fn check_shards(dir: &Path, age: Duration, is_of_1_0: bool) {
     let mut scene = Scene::new(dir);
     // Start the observer before the cluster, so that its state can come only from its own files.
     scene.start_observer();
@@ -168,13 +178,16 @@ fn check_shards(dir: &Path, age: Duration) {
     let users = scene.run("user list");
     assert!(users.contains("reader") && users.contains("config/"), "{users}");
     let quota = scene.command("quota set config/ 1MiB").output().unwrap();
-    let is_version_1 = scene.run("status --json").contains("\"rules\":1");
-    assert_eq!(stderr(&quota).contains("does not report; "), is_version_1, "{quota:?}");
+    assert_eq!(scene.run("status --json").contains("\"rules\":1"), is_of_1_0);
+    if !is_of_1_0 {
+        check_limits(|words| scene.run(&words.join(" ")));
+    }
+    assert_eq!(stderr(&quota).contains("does not report; "), is_of_1_0, "{quota:?}");
     let device = scene.command("device add new-lamp").output().unwrap();
     assert!(device.status.success(), "{}", stderr(&device));
-    assert_eq!(stderr(&device).contains("has no limits"), is_version_1, "{device:?}");
+    assert_eq!(stderr(&device).contains("has no limits"), is_of_1_0, "{device:?}");
     let removed = scene.run("device remove new-lamp --purge --json");
-    assert_eq!(removed.contains("mqtt/new-lamp/"), !is_version_1, "{removed}");
+    assert_eq!(removed.contains("mqtt/new-lamp/"), !is_of_1_0, "{removed}");
     let mut as_alice = scene.command("list config/ --user alice");
     let as_alice = as_alice.env("QUORATE_PASSWORD", "frozen password").output().unwrap();
     assert!(as_alice.status.success(), "{}", stderr(&as_alice));
@@ -199,12 +212,16 @@ fn check_shards(dir: &Path, age: Duration) {
     assert!(scene.run("trace explain trace --key size").contains("size"));
 }
 
-fn check_backup(dir: &Path) {
+fn check_backup(dir: &Path, is_of_1_0: bool) {
     let cluster = Detached::start(&["--nodes", "1"]);
     run_ok(cluster.dir(), &["restore", dir.join("backup").to_str().unwrap()]);
-    let keys = "colour\tgreen\norders/1\tbook\norders/2\tlamp\nsize\tlarge\n";
+    let leased = if is_of_1_0 { "" } else { "leased\tyes\n" };
+    let keys = format!("colour\tgreen\n{leased}orders/1\tbook\norders/2\tlamp\nsize\tlarge\n");
     assert_eq!(run_ok(cluster.dir(), &["list"]), keys);
     assert!(run_ok(cluster.dir(), &["user", "list"]).contains("alice"));
+    if !is_of_1_0 {
+        check_limits(|words| run_ok(cluster.dir(), words));
+    }
 }
 
 fn tar(dir: &Path, options: &[&str], archive: &Path) {
@@ -229,7 +246,8 @@ fn the_files_of_every_release_are_still_used() {
         let dir = tempfile::tempdir().unwrap();
         tar(dir.path(), &["--extract", "--gzip", "--no-same-owner"], &archive);
         let written = dir.path().join("backup").metadata().unwrap().modified().unwrap();
-        check_shards(dir.path(), written.elapsed().unwrap_or_default());
-        check_backup(dir.path());
+        let is_of_1_0 = archive.ends_with("1.0.0.tar.gz");
+        check_shards(dir.path(), written.elapsed().unwrap_or_default(), is_of_1_0);
+        check_backup(dir.path(), is_of_1_0);
     }
 }
