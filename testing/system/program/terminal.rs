@@ -133,7 +133,7 @@ fn the_shell_waits_for_an_interrupted_command() {
         return;
     };
     terminal.wait_for(PROMPT);
-    let command = "trap \"sleep 1; echo ended; exit\" INT; echo begun; read k";
+    let command = "trap \"sleep 1; echo ended; exit\" INT; echo begun; while :; do sleep 0.1; done";
     terminal.press(&format!("lock a -- sh -c '{command}'\r"));
     terminal.wait_for("begun\r\n");
     terminal.press("\x03");
