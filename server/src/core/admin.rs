@@ -127,7 +127,7 @@ impl Core {
             Some(view) => !staying.iter().any(|other| view.members.contains(*other)),
             None => {
                 let kept = staying.iter().map(|other| directory[other].floor).max();
-                self.state.awaits_data_of(*node) || directory[node].floor > kept.unwrap_or_default()
+                self.state.awaits_data_of(*node) || Some(directory[node].floor) > kept
             }
         };
         let Some(node) = leaving.into_iter().find(is_needed) else { return Ok(()) };
