@@ -37,8 +37,7 @@ pub enum Effect {
     /// This coordinator's view is now active. The server announces the view to every node, and this node's heartbeats
     /// carry it to nodes that missed the announcement.
     Activated(View),
-    /// Send a request to the server. A resignation is retried until the server has received it. Answered by
-    /// `ServerAnswered`.
+    /// Send a request to the server. Only a resignation is retried, a few times. Answered by `ServerAnswered`.
     AskServer(RegistryRequest),
     /// Send a response to a client.
     Reply { call: CallId, reply: KvResponse },

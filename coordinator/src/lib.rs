@@ -273,6 +273,13 @@ impl Core {
             {
                 self.step_down(Some(newest), step.effects);
             }
+            // If the resignation was lost, nobody else reports this node, because it still sends heartbeats.
+            (_, Some(Answer::CheckIn(Ok(known))))
+                if matches!(self.phase, Phase::Idle)
+                    && known.newest == (Promise { epoch, coordinator: self.me }) =>
+            {
+                self.resign(step, self.stopping);
+            }
             (_, Some(Answer::Settings(Ok(settings)))) => self.learn_settings(settings),
             // If the response was lost, the call is retried on a later tick.
             _ => {}

@@ -46,6 +46,7 @@
 //! time MS                         sets the wall-clock time
 //! activated [refused=] [lost=] [members=] [epoch=], proposed EPOCH MEMBER… | refused | lost [epoch=]
 //! resigned [newest=e2/n2]         the server refuses a resignation as stale
+//! checked-in [newest=e2/n2]       the server responds to our node's check-in
 //! live [newest=e2/n2] [nodes=n1,n2] [instead=n2,n4] [removed=n3] [marked=n3] [refused=] [lost=] [epoch=]
 //!                                 `instead`: these nodes have the same address
 //! report REPORTER SILENT [epoch=], leaving NODE [back=], stop
@@ -79,7 +80,7 @@ use quorate_protocol::ids::{
 };
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::ReplicaRefused;
-use quorate_protocol::rpc::appoint::Appointment;
+use quorate_protocol::rpc::appoint::{Announcement, Appointment};
 use quorate_protocol::rpc::kv;
 use quorate_protocol::rpc::registry::{
     Live, LiveReply, Proposal, RegistryError, RegistryRequest, RegistryResponse, Resignation,
@@ -368,6 +369,10 @@ impl Runner {
                 let resignation = Resignation { epoch, node: coordinator, leaving: false };
                 (Asked::Resign { resignation }, Answer::Resign(Err(refusal)))
             }
+            "checked-in" => {
+                let known = Announcement { active: None, newest, nodes: Directory::default() };
+                (Asked::CheckIn { node: coordinator }, Answer::CheckIn(Ok(known)))
+            }
             "proposed" => {
                 let members = Members::default();
                 let evicted = Members::default();
@@ -513,7 +518,7 @@ impl Runner {
             }
             "copies" => output = self.step(Event::CopiesFromUs { node: args.take()? }),
             "stop" => output = self.step(Event::Stop),
-            "activated" | "proposed" | "resigned" | "live" => {
+            "activated" | "proposed" | "resigned" | "checked-in" | "live" => {
                 output = self.server_answers(name, args)?;
             }
             "set" | "shard" | "incarnation" => self.change_registry(name, args)?,

@@ -91,7 +91,7 @@ pub enum Output {
     Call { to: NodeId, request: ReplicaRequest, then: CallPurpose },
     /// Request part of a snapshot from the node with this disk id. Answered by `Answered`.
     CallBulk { address: String, disk_id: DiskId, request: BulkRequest, then: CallPurpose },
-    /// Send a request to the server. Only a resignation is retried until a server responds. Answered by
+    /// Send a request to the server. Only a resignation is retried, a few times. Answered by
     /// `ServerAnswered`.
     AskServer(RegistryRequest),
     /// Run a log job, after all earlier jobs.
