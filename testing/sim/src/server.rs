@@ -225,11 +225,11 @@ impl Server {
         checks: &mut Checks,
     ) -> Vec<ServerOut> {
         let Some(ticket) = self.write(written, checks) else { return Vec::new() };
+        // The waiting write must begin first. Otherwise a newer record from this step would overtake it.
+        self.writing = self.waiting.take();
+        let next = self.writing.is_some().then_some(ServerOut::DiskBusy);
         let mut out = self.step(now, Event::Saved(ticket));
-        if self.writing.is_none() && self.waiting.is_some() {
-            self.writing = self.waiting.take();
-            out.push(ServerOut::DiskBusy);
-        }
+        out.extend(next);
         out
     }
 

@@ -49,7 +49,9 @@ impl World {
     /// Returns whether the machine has a server and a node, and the registry knows the current address of every process.
     fn may_change_address(&self, host: u32) -> bool {
         let Some(state) = self.registry().filter(|_| self.may_wipe_server()) else { return false };
-        let is_listed = |address: &str| state.directory.values().any(|it| it.address == address);
+        // A node that moves before it has ever registered counts twice, until an operator removes its old address.
+        let registered = || state.directory.values().filter(|it| !it.is_expected());
+        let is_listed = |address: &str| registered().any(|it| it.address == address);
         self.servers.contains_key(&host)
             && self.servers.values().all(|it| state.servers.contains(it.address()))
             && self.hosts.values().all(|it| is_listed(&it.address))
