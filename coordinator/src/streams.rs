@@ -287,7 +287,7 @@ impl Streams {
         // The limit on unlogged batches bounds this stream. With a lower limit, a short stall of the local disk would keep
         // committed entries from the local state.
         stream.in_flight_max = u32::MAX;
-        if matches!(stream.mode, StreamMode::Probing { .. }) {
+        if !matches!(stream.mode, StreamMode::Flowing { .. }) {
             stream.mode = StreamMode::Flowing { sent: last, feeding: None };
         }
     }

@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! own NODE [log=1.1,1.2] [base=1.0] [applied=1.2]     the coordinator's node id, log and state
-//! appoint EPOCH MEMBER… [active=n1,n2] [nodes=n1,n2]  appoints the coordinator; its own replica promises at once
+//! appoint EPOCH MEMBER… [active=n1,n2] [nodes=n1,n2]  appoints the coordinator
 //! serve EPOCH MEMBER… [nodes=]    runs a complete takeover or membership change, in which all nodes respond
 //! prepared NODE POSITION | fenced=e2/n2 | marked | incarnation=inc0 | notready | lost [epoch=]
 //! held NODE [LAST] [all=] [full=] acknowledges the oldest unanswered append, or all of them;
