@@ -36,8 +36,9 @@ const GATEWAYS: usize = 3;
 const BEGIN_MS: u64 = 1_000_000;
 
 /// The duration of the settling phase. It covers late calls, timeouts of silent sockets, will delays and session
-/// expiry, even if they happen one after another.
-const SETTLE_MS: u64 = 60_000;
+/// expiry, even if they happen one after another. A device that accepts one message at a time also needs it to drain its
+/// backlog.
+const SETTLE_MS: u64 = 90_000;
 
 /// The duration of the idle phase, which exceeds every timer of a broker.
 const REST_MS: u64 = 12_000;
