@@ -149,9 +149,9 @@ impl Core {
         Some(since_complete.max(since_majority))
     }
 
-    /// Returns a check-in request for the server if no append has arrived for a while. The check-in detects two cases.
-    /// This node may have been removed. Or the coordinator may have died right after activating a view that no other
-    /// node knows of, so that no member reports its failure.
+    /// Returns a check-in request for the server if no append has arrived for a while. The response reveals whether
+    /// this node was removed, whether its resignation as coordinator was lost, and whether a coordinator activated a
+    /// view and died before any other node learned of that view.
     pub(crate) fn check_in(&mut self, now: Moment) -> Option<RegistryRequest> {
         let node = self.node().filter(|_| self.registered)?;
         if now < self.wanted_at + CHECK_IN_AFTER {
