@@ -153,8 +153,10 @@ impl Health {
             .chain(absent_nodes.iter().map(ToString::to_string))
             .collect();
         let verb = if missing.len() == 1 { "is" } else { "are" };
+        let of_what = if spare_nodes > 0 { " of a registry member" } else { "" };
         Some(format!(
-            "{} {verb} down or catching up: until that is fixed, the cluster tolerates no further failure",
+            "{} {verb} down or catching up: until that is fixed, the cluster tolerates no further \
+             failure{of_what}",
             missing.join(" and ")
         ))
     }

@@ -217,8 +217,10 @@ fn it_is_degraded_if_it_would_not_survive_another_loss() {
     };
     let all = [true; 3];
     assert_eq!(degraded(all, all), None);
-    assert!(degraded([true, true, false], all).unwrap().contains("the server at s3"));
-    assert!(degraded(all, [true, true, false]).unwrap().contains("n3"));
+    let no_server = degraded([true, true, false], all).unwrap();
+    assert!(no_server.contains("the server at s3") && no_server.ends_with("of a registry member"));
+    let no_node = degraded(all, [true, true, false]).unwrap();
+    assert!(no_node.contains("n3") && no_node.ends_with("no further failure"));
     assert!(degraded(all, [true, false, false]).is_some(), "the coordinator hears them");
 
     let roles = [(1, Role::Coordinator), (2, Role::Member), (3, Role::Member)];
