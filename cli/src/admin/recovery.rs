@@ -167,7 +167,8 @@ async fn wait_until_stored(target: &ClusterTarget, timeout: Duration) -> Result<
     loop {
         // Only a leader responds to this request, and only once its state is durable.
         let client = target.client_of(&target.addresses)?;
-        match Operator::new(&client).settings(timeout).await {
+        let left = deadline.saturating_duration_since(Instant::now()).max(RETRY_INTERVAL);
+        match Operator::new(&client).settings(left).await {
             Ok(_) => return Ok(()),
             Err(_) if Instant::now() < deadline => tokio::time::sleep(RETRY_INTERVAL).await,
             Err(why) => {
@@ -284,8 +285,8 @@ fn what_is_lost(server: &ServerStatus, reports: &[NodeReport]) -> String {
             _ if known.removed => "is being removed, so its data is not used".to_owned(),
             Some(status) => describe_data(status, server),
             None if server.nodes.is_replaced(*node) => "has lost its disk".to_owned(),
-            None if known.floor == EntryId::ZERO => "is not running, and may have data".to_owned(),
-            None => format!("is not running, and had log entries up to {} or later", known.floor),
+            None if known.floor == EntryId::ZERO => "does not answer, and may have data".to_owned(),
+            None => format!("does not answer, and had log entries up to {} or later", known.floor),
         };
         let _ = writeln!(text, "  {node} at {} {data}", known.address);
     }

@@ -56,7 +56,7 @@ async fn two_of_three_are_lost(survivor: NodeId, restarts: bool) {
     let names = members.iter().map(|node| format!("{node} at {}", cluster.address(*node)));
     let names: Vec<_> = names.collect();
     let mut words: Vec<_> = names.iter().map(String::as_str).collect();
-    words.extend(["is not running", "lost", "events", "--yes"]);
+    words.extend(["does not answer", "lost", "events", "--yes"]);
     assert_exit(&exit, 2, &words);
     assert_exit(&exit, 2, &[&format!("{} is running, and has log", cluster.address(survivor))]);
     assert_eq!(incarnation().await, Incarnation(0), "no data was abandoned");
