@@ -70,6 +70,13 @@ pub fn stdout(output: &Output) -> String {
     String::from_utf8(output.stdout.clone()).unwrap()
 }
 
+/// Returns the problems in the output of `doctor`, except those that depend on the disk of the test machine.
+pub fn problems_of_cluster(doctor: &str) -> Vec<&str> {
+    let is_local =
+        |line: &str| line.contains("the disk is slow") || line.contains("low disk space");
+    doctor.lines().filter(|line| line.starts_with('!') && !is_local(line)).collect()
+}
+
 pub fn stderr(output: &Output) -> String {
     String::from_utf8(output.stderr.clone()).unwrap()
 }

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::Stdio;
 
 use quorate_harness::{
-    Detached, Process, is_alive, pids, quorate, run_ok, run_script, runtime, stderr, stdout,
-    wait_until,
+    Detached, Process, is_alive, pids, problems_of_cluster, quorate, run_ok, run_script, runtime,
+    stderr, stdout, wait_until,
 };
 use serde_json::Value as Json;
 
@@ -100,11 +100,9 @@ fn a_detached_cluster_runs_until_down_and_keeps_its_data() {
     let doctor = quorate(dir, &["doctor"]).output().unwrap();
     let found = stdout(&doctor);
     let said = stderr(&doctor);
-    // The disk of the test machine may be slow or full.
-    let troubles: Vec<_> = found.lines().filter(|line| line.starts_with('!')).collect();
-    assert!(troubles.iter().all(|trouble| trouble.contains("its disk")), "{found}");
+    assert!(problems_of_cluster(&found).is_empty(), "{found}");
     let is_well = (doctor.status.code(), said.as_str()) == (Some(0), "no problems found\n");
-    assert_eq!(is_well, troubles.is_empty(), "{found}{said}");
+    assert_eq!(is_well, !found.lines().any(|line| line.starts_with('!')), "{found}{said}");
     let set = quorate(dir, &["settings", "set", "heartbeat", "banana"]).output().unwrap();
     assert_eq!(set.status.code(), Some(3), "{}", stderr(&set));
     assert!(run_ok(dir, &["settings", "set", "heartbeat", "90ms"]).contains("90ms"));

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_client::Client;
-use quorate_harness::{Daemon, Fleet, Outside, quorate, stderr, stdout, succeeds, wait_until};
+use quorate_harness::{
+    Daemon, Fleet, Outside, problems_of_cluster, quorate, stderr, stdout, succeeds, wait_until,
+};
 use quorate_protocol::view::node_beside;
 use serde_json::Value as Json;
 
@@ -68,11 +70,9 @@ fn commands_work_through_one_port_with_tls_users_and_shards() {
             as_root("shard list");
             let doctor = command(fleet, &tunnel, "doctor").env("QUORATE_TLS", &root).output();
             let found = stdout(&doctor.unwrap());
-            // The speed and the free space of the disk depend on where the test runs.
-            let is_problem = |line: &str| line.starts_with('!') && !line.contains("its disk");
             assert!(
                 found.contains("all shards are available (2 in total)")
-                    && !found.lines().any(is_problem),
+                    && problems_of_cluster(&found).is_empty(),
                 "{found}"
             );
             let status: Json = serde_json::from_str(&as_root("status --json")).unwrap();
