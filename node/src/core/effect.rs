@@ -28,6 +28,8 @@ pub enum Effect {
     Apply(EntryId),
     /// Discard the local state. Also stop using the checkpoints on disk, because they may contain the same corruption.
     DiscardState,
+    /// Restart from the checkpoint and the log on disk.
+    Reopen,
     /// Respond to a coordinator's call.
     Reply(CallId, ReplicaResponse),
     /// Respond to an appointment.

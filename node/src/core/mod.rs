@@ -263,6 +263,10 @@ impl Core {
             return Err(AppointRefused::OtherIncarnation { mine });
         }
         if !self.replica.has_state() {
+            // There may be no other node to copy from, but the old checkpoint is still on disk.
+            if self.replica.has_copy_failed() {
+                effects.push(Effect::Reopen);
+            }
             return Err(AppointRefused::Copying);
         }
         if self.replica.lost_data() && !starts {

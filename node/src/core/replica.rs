@@ -67,6 +67,8 @@ pub struct Replica {
     copying: Option<Promise>,
     /// A snapshot transfer has succeeded since this process started.
     has_copied: bool,
+    /// The last snapshot transfer that ended has failed.
+    copy_failed: bool,
     /// The state is missing or corrupt, and no snapshot transfer is running.
     needs_copy: bool,
     /// Steps in flight, each with the last entry that it makes durable.
@@ -154,6 +156,11 @@ impl Replica {
     #[must_use]
     pub fn is_copying(&self) -> bool {
         self.copying.is_some()
+    }
+
+    /// Whether the state is missing because a snapshot transfer has failed, and no other one is running.
+    pub(super) fn has_copy_failed(&self) -> bool {
+        self.copy_failed && !self.is_copying()
     }
 
     /// Requests a durable step, unless `ops` is empty. If the operations raise the promise, the previous coordinator's

@@ -83,6 +83,11 @@ impl Driver {
                 self.read_log(pull.after.index, bytes_max, ReadPurpose::Pull(call));
             }
             Effect::AnswerRound(round) => self.answer_round(round),
+            Effect::Reopen => {
+                self.reopen(
+                    "a snapshot transfer has failed, and this node is needed as coordinator",
+                );
+            }
             Effect::Copy(order) => self.copy_from(order),
             Effect::AbortCopy => self.abort_copy("another coordinator has taken over"),
             Effect::Appointed(appointment) => {

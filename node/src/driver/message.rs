@@ -107,7 +107,7 @@ pub enum Output {
     ApplyMore,
     /// Exit the process. Continuing would violate a guarantee.
     Fail(String),
-    /// Restart from the data on disk, because data in memory is corrupt.
+    /// Restart from the data on disk, because the state in memory is corrupt or missing.
     Reopen(String),
 }
 

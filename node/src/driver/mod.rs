@@ -150,7 +150,7 @@ pub struct Driver {
     /// Set during a planned stop. Holds the time at which the stop started and, if this node is the coordinator, the
     /// epoch that it must hand over.
     stopping: Option<(Moment, Option<Epoch>)>,
-    /// Data in memory is corrupt, so the node restarts from the data on disk.
+    /// The state in memory is corrupt or missing, so the node restarts from the data on disk.
     reopens: bool,
     out: Vec<Output>,
 }
@@ -239,14 +239,17 @@ impl Driver {
         std::mem::take(&mut self.out)
     }
 
+    fn reopen(&mut self, why: &str) {
+        self.out.push(Output::Reopen(why.to_owned()));
+        self.reopens = true;
+    }
+
     /// Steps the cores until neither has anything left to do.
     fn run_cores(&mut self, probe: &mut impl Probe) {
         loop {
             if self.store.as_ref().is_some_and(Store::is_damaged) {
                 self.drop_store();
-                let why = "a record in memory does not match its hash".to_owned();
-                self.out.push(Output::Reopen(why));
-                self.reopens = true;
+                self.reopen("a record in memory does not match its hash");
             }
             if self.reopens {
                 // Drop all pending work. It may be based on the corrupt state, and must not change the files on disk,

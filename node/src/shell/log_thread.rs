@@ -39,7 +39,7 @@ pub(super) fn run(mut log: DiskLog<impl Files>, jobs: &Jobs<LogJob>, inbox: &Inb
             LogJob::Read { after, bytes_max, then } => {
                 let read = log.read(after, bytes_max);
                 if let Err(error @ ReadError::Damaged { .. }) = &read {
-                    inbox.put(Input::Failed(Error::Damaged(error.to_string())));
+                    inbox.put(Input::Failed(Error::Reopen(error.to_string())));
                 }
                 // A lagging node may request entries that were just dropped. It then gets a snapshot instead.
                 if let Err(error) = &read

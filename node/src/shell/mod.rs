@@ -131,10 +131,10 @@ pub enum Error {
     /// The node could not continue without violating a guarantee.
     #[error("the node stopped itself: {0}")]
     Failed(String),
-    /// The node's log or memory is corrupt. [`run`] never returns this error. It reopens the data files instead, which
-    /// truncates the log at the corruption.
-    #[error("damaged data: {0}")]
-    Damaged(String),
+    /// The node's log is corrupt, or its state in memory is corrupt or missing. [`run`] never returns this error. It
+    /// reopens the data files instead, which truncates the log at any corruption.
+    #[error("the data files must be reopened: {0}")]
+    Reopen(String),
     /// The operating system refused a resource that the node needs.
     #[error("cannot start a thread: {0}")]
     Thread(#[from] std::io::Error),
@@ -189,7 +189,6 @@ impl Process for Node {
 
     const OWNER: DirectoryOwner = NODE;
     const SERVICES: &[Service] = Service::OF_NODE;
-    const AFTER_DAMAGE: &str = "found damaged data; reopening the data files without it";
 
     async fn open(config: &Config, directory: DataDirectory, inbox: Inbox) -> Result<Self, Error> {
         let cluster = &config.cluster;
@@ -449,7 +448,7 @@ impl Node {
             Output::Peers(nodes) => self.follow_peers(&nodes),
             Output::ApplyMore => self.shell.inbox.drive(driver::Input::ApplyMore),
             Output::Fail(why) => self.shell.fail(Error::Failed(why)),
-            Output::Reopen(why) => self.shell.fail(Error::Damaged(why)),
+            Output::Reopen(why) => self.shell.fail(Error::Reopen(why)),
         }
     }
 

@@ -124,7 +124,6 @@ impl Process for Observer {
 
     const OWNER: DirectoryOwner = OBSERVER;
     const SERVICES: &[Service] = Service::OF_OBSERVER;
-    const AFTER_DAMAGE: &str = "found damaged data; reloading the last checkpoint";
 
     async fn open(
         config: &Config,
@@ -293,7 +292,7 @@ impl Observer {
             }
             Output::ApplyMore => self.shell.inbox.drive(observer::Input::ApplyMore),
             Output::Fail(why) => self.shell.fail(Error::Failed(why)),
-            Output::Reopen(why) => self.shell.fail(Error::Damaged(why)),
+            Output::Reopen(why) => self.shell.fail(Error::Reopen(why)),
         }
     }
 

@@ -38,8 +38,6 @@ pub(super) trait Process: Sized {
     const OWNER: DirectoryOwner;
     /// The services that the process's listener accepts.
     const SERVICES: &[Service];
-    /// The message that is logged when the process restarts because its data is corrupt.
-    const AFTER_DAMAGE: &str;
 
     /// Loads the data, and starts the threads.
     async fn open(
@@ -67,7 +65,7 @@ pub(super) trait Process: Sized {
     fn close(self);
 }
 
-/// Runs a process until `stop` completes. After corruption, the process restarts from its files, on the same port.
+/// Runs a process until `stop` completes. After [`Error::Reopen`], the process restarts from its files, on the same port.
 pub(super) async fn run<P: Process>(
     config: Config,
     listener: TcpListener,
@@ -78,7 +76,7 @@ pub(super) async fn run<P: Process>(
     loop {
         let listener = TcpListener::from_std(port.try_clone()?)?;
         match run_once::<P>(&config, listener, stop.as_mut()).await {
-            Err(Error::Damaged(why)) => tracing::error!(%why, "{}", P::AFTER_DAMAGE),
+            Err(Error::Reopen(why)) => tracing::error!(%why, "reopening the data files"),
             outcome => return outcome,
         }
     }
@@ -199,7 +197,7 @@ impl<P: Process> Shell<P> {
     pub(super) fn take_failure(&mut self, is_stopping: bool) -> Option<Result<(), Error>> {
         match self.failed.take()? {
             // Do not open the files again just to stop.
-            Error::Damaged(_) if is_stopping => Some(Ok(())),
+            Error::Reopen(_) if is_stopping => Some(Ok(())),
             error => Some(Err(error)),
         }
     }

@@ -125,6 +125,7 @@ impl Replica {
     /// log's base may move.
     pub(in crate::core) fn copied(&mut self, outcome: Option<CopyDone>, effects: &mut Vec<Effect>) {
         self.copying = None;
+        self.copy_failed = outcome.is_none();
         // The old state was dropped from memory when the transfer started.
         self.needs_copy = true;
         let Some(CopyDone { snapshot, incarnation }) = outcome else { return };

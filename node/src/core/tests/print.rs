@@ -31,6 +31,7 @@ pub(super) fn effect(effect: &Effect) -> String {
             format!("c{}: held {last} round {number} as of {at}{full}", call.0)
         }
         Effect::Copy(order) => format!("copy from {} {}", order.source, order.incarnation),
+        Effect::Reopen => "reopen the files".to_owned(),
         Effect::AbortCopy => "abort the copy".to_owned(),
         Effect::Appointed(it) => format!("appointed {}", it.view),
         Effect::Leaving { node, leaving: true } => format!("{node} is leaving"),
