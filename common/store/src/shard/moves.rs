@@ -361,8 +361,13 @@ impl Store {
             return;
         }
         let changed = self.revision.next();
-        let tenure = Tenure { after: revision, from: revision, end: TenureEnd::Open, changed };
-        shard.edit(|head| head.tenures.set(&range, &tenure));
+        // The copy is as old as its tenure. The slice's revision is only an upper bound for a merged tenure: the slice
+        // may come from entries that were never committed, while the lost history gave the range away earlier.
+        let reopen = |old: &mut Tenure| {
+            let (after, from) = (old.after.min(revision), old.from.min(revision));
+            *old = Tenure { after, from, end: TenureEnd::Open, changed };
+        };
+        shard.edit(|head| head.tenures.update(&range, reopen));
         self.insert_slice(items, leases, at, origin);
     }
 
