@@ -95,6 +95,10 @@ impl Core {
             return;
         }
         self.rounds.requeue();
+        if view.incarnation != self.view.incarnation {
+            // What another node acknowledged in the old incarnation does not make it ready for the new one.
+            self.streams.peers.retain(|node, _| *node == self.me);
+        }
         self.view = view;
         self.opening.is_founder |= active.is_empty();
         self.active = active;
