@@ -134,7 +134,9 @@ fn a_log_that_is_damaged_under_a_running_node_is_noticed_once_a_peer_needs_it() 
         cluster.restart(away).await;
         until("the damage is noticed", async || {
             let said = cluster.log(victim).split_off(before);
-            if said.contains("reopening the data files") { Ok(()) } else { Err(said) }
+            let is_noticed =
+                |line: &str| line.contains("reopening the data files") && line.contains("damaged");
+            if said.lines().any(is_noticed) { Ok(()) } else { Err(said) }
         })
         .await;
         // The node rejoins with a copy of the data from the others.
