@@ -361,8 +361,8 @@ impl Store {
             return;
         }
         let changed = self.revision.next();
-        // The copy is as old as its tenure. The slice's revision is only an upper bound for a merged tenure: the slice
-        // may come from entries that were never committed, while the lost history gave the range away earlier.
+        // Keep the start of the tenure. The slice's revision can be too high, because the slice may come from a move that
+        // the lost history never committed. Merging can have raised the start, so limit it to the slice's revision.
         let reopen = |old: &mut Tenure| {
             let (after, from) = (old.after.min(revision), old.from.min(revision));
             *old = Tenure { after, from, end: TenureEnd::Open, changed };
