@@ -123,6 +123,7 @@ async fn strike(world: &Rc<World>, shard: ShardId, kinds: &[Disaster]) {
     }
     for _ in 0..CHECKS_MAX {
         if world.at(shard, |cluster| may_strike(cluster, disaster, survivor)) {
+            world.at(shard, |cluster| cluster.machines.needs_survivor = kinds == WITH_SURVIVOR);
             return destroy(world, shard, disaster, survivor);
         }
         world.sleep(CHECK_INTERVAL).await;

@@ -198,6 +198,8 @@ pub(crate) struct World {
     pub(crate) rebuilding: Option<Rebuilding>,
     /// A majority of the nodes is lost, and the operator is abandoning this incarnation.
     pub(crate) abandoning: Option<Incarnation>,
+    /// The operator must not give up the survivor, because it may have the only copy of the shard map.
+    pub(crate) needs_survivor: bool,
     /// The machines that the operator removed and whose node processes have not exited yet.
     pub(crate) removed: BTreeSet<u32>,
     /// The number of times that the operator removed a registry member.
@@ -287,6 +289,7 @@ impl World {
             fingerprint_flipped_at: None,
             rebuilding: None,
             abandoning: None,
+            needs_survivor: false,
             removed: BTreeSet::new(),
             removed_seats: 0,
             kept_down: BTreeSet::new(),

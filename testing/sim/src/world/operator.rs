@@ -217,7 +217,7 @@ impl World {
                 && state.directory.values().any(|it| it.floor == Registration::SOME_DATA)
         };
         let waiting = self.registry().filter(awaits_data).map(|state| state.incarnation);
-        if waiting.is_none() || !self.rng.percent(30) {
+        if waiting.is_none() || !self.rng.percent(30) || self.needs_survivor {
             return false;
         }
         self.abandoning = waiting;
