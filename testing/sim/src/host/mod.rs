@@ -91,6 +91,8 @@ pub(crate) struct Host {
     image: Option<Image>,
     /// Whether the copy was restored, and no process has started on it yet.
     pub(crate) is_rolled_back: bool,
+    /// Whether the operator has yet to see that this machine has replaced the one at its other address.
+    pub(crate) is_replacing: bool,
 }
 
 /// A copy of a stopped node's files.
@@ -141,6 +143,7 @@ impl Host {
             last_meta: None,
             image: None,
             is_rolled_back: false,
+            is_replacing: false,
         }
     }
 

@@ -30,6 +30,7 @@ impl World {
         let Self { hosts, servers, rng, .. } = self;
         hosts.get_mut(&host).expect("hosts are never removed").wipe(rng);
         servers.get_mut(&host).expect("servers are never removed").lose_disk(rng);
+        self.host(host).is_replacing = true;
         self.after_ms(1, Due::ReplaceMachine { host });
         true
     }
@@ -40,6 +41,7 @@ impl World {
         let old = address::other(&new);
         let durable = self.checks.copies.registry.as_ref();
         if durable.is_some_and(|state| !state.servers.contains(&old)) {
+            self.host(host).is_replacing = false;
             return self.figures.count("machine replaced");
         }
         self.command(&AdminCommand::ReplaceServer { old, new });
@@ -53,6 +55,7 @@ impl World {
         let registered = || state.directory.values().filter(|it| !it.is_expected());
         let is_listed = |address: &str| registered().any(|it| it.address == address);
         self.servers.contains_key(&host)
+            && !self.hosts[&host].is_replacing
             && self.servers.values().all(|it| state.servers.contains(it.address()))
             && self.hosts.values().all(|it| is_listed(&it.address))
     }
