@@ -28,6 +28,19 @@ pub struct BadSnapshot {
     why: &'static str,
 }
 
+/// Returns the position of a kind of part in a snapshot. Each part is checked only against the parts before it.
+fn rank_of<R>(part: &Part<R>) -> u8 {
+    match part {
+        Part::Head(_) => 0,
+        Part::Shard(_) => 1,
+        Part::Sessions(_) => 2,
+        Part::Leases(_) => 3,
+        Part::Changes(_) => 4,
+        Part::Records(_) => 5,
+        Part::End => 6,
+    }
+}
+
 /// A store that is being loaded.
 #[derive(Debug, Default)]
 pub struct Loading {
@@ -38,6 +51,8 @@ pub struct Loading {
     changes: VecDeque<Change>,
     records: SortedRecords,
     parts: usize,
+    /// The [rank](rank_of) of the last part.
+    rank: u8,
     is_whole: bool,
     /// The start of a frame that has not been received completely.
     rest: Vec<u8>,
@@ -73,9 +88,11 @@ impl Loading {
         let part = self.parts;
         let wrong = |why| Err(BadSnapshot { part, why });
         let Ok(decoded) = postcard::from_bytes(body) else { return wrong("it is damaged") };
-        if self.is_whole || self.head.is_some() != (part > 0) {
+        let rank = rank_of(&decoded);
+        if self.is_whole || rank < self.rank || (rank == 0) != (part == 0) {
             return wrong("it is out of order");
         }
+        self.rank = rank;
         match decoded {
             Part::Head(head) if head.first_change.0 > u64::MAX / 2 => {
                 return wrong("its first change has an invalid sequence number");

@@ -373,6 +373,23 @@ fn a_snapshot_with_a_record_that_is_newer_than_its_history_is_refused() {
     assert_eq!(refusal.to_string(), "part 1: a record contradicts the history");
 }
 
+/// A second head would renumber the history. A lease that follows its records would not know its keys.
+#[test]
+fn a_snapshot_whose_parts_are_out_of_order_is_refused() {
+    let mut store = Store::new();
+    let id = store.snapshot().unwrap();
+    let head = store.part(id, 1).unwrap();
+    let refusal = |parts: &[Part]| {
+        let mut bytes = Vec::new();
+        parts.iter().for_each(|part| part.encode(&mut bytes));
+        Loading::default().take(&bytes).unwrap_err().to_string()
+    };
+    assert_eq!(refusal(&[Part::End]), "part 0: it is out of order");
+    assert_eq!(refusal(&[head.clone(), head.clone()]), "part 1: it is out of order");
+    let late_leases = [head, Part::Records(Vec::new()), Part::Leases(Vec::new())];
+    assert_eq!(refusal(&late_leases), "part 2: it is out of order");
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 1_500, ..ProptestConfig::default() })]
 
