@@ -28,7 +28,10 @@ pub struct BadSnapshot {
     why: &'static str,
 }
 
-/// Returns the position of a kind of part in a snapshot. Each part is checked only against the parts before it.
+/// The [rank](rank_of) of the part that ends a snapshot.
+const END_RANK: u8 = 6;
+
+/// Returns the rank of a part. A snapshot has its parts in order of rank, because a part may refer to earlier ones.
 fn rank_of<R>(part: &Part<R>) -> u8 {
     match part {
         Part::Head(_) => 0,
@@ -37,7 +40,7 @@ fn rank_of<R>(part: &Part<R>) -> u8 {
         Part::Leases(_) => 3,
         Part::Changes(_) => 4,
         Part::Records(_) => 5,
-        Part::End => 6,
+        Part::End => END_RANK,
     }
 }
 
@@ -53,7 +56,6 @@ pub struct Loading {
     parts: usize,
     /// The [rank](rank_of) of the last part.
     rank: u8,
-    is_whole: bool,
     /// The start of a frame that has not been received completely.
     rest: Vec<u8>,
 }
@@ -89,7 +91,7 @@ impl Loading {
         let wrong = |why| Err(BadSnapshot { part, why });
         let Ok(decoded) = postcard::from_bytes(body) else { return wrong("it is damaged") };
         let rank = rank_of(&decoded);
-        if self.is_whole || rank < self.rank || (rank == 0) != (part == 0) {
+        if self.rank == END_RANK || rank < self.rank || (rank == 0) != (part == 0) {
             return wrong("it is out of order");
         }
         self.rank = rank;
@@ -124,7 +126,7 @@ impl Loading {
                     .or_else(wrong)?;
             }
             Part::Shard(piece) => self.shard.get_or_insert_default().load(piece),
-            Part::End => self.is_whole = true,
+            Part::End => {}
         }
         self.parts += 1;
         Ok(())
@@ -203,7 +205,7 @@ impl Loading {
     /// Fails if parts are missing, or if the records do not match the snapshot's count and fingerprint.
     pub fn finish(self) -> Result<Store, BadSnapshot> {
         let part = self.parts;
-        let Some(head) = self.head.filter(|_| self.is_whole && self.rest.is_empty()) else {
+        let Some(head) = self.head.filter(|_| self.rank == END_RANK && self.rest.is_empty()) else {
             return Err(BadSnapshot { part, why: "it is missing" });
         };
         let records = self.records.finish();

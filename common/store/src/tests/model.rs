@@ -386,6 +386,7 @@ fn a_snapshot_whose_parts_are_out_of_order_is_refused() {
     };
     assert_eq!(refusal(&[Part::End]), "part 0: it is out of order");
     assert_eq!(refusal(&[head.clone(), head.clone()]), "part 1: it is out of order");
+    assert_eq!(refusal(&[head.clone(), Part::End, Part::End]), "part 2: it is out of order");
     let late_leases = [head, Part::Records(Vec::new()), Part::Leases(Vec::new())];
     assert_eq!(refusal(&late_leases), "part 2: it is out of order");
 }
