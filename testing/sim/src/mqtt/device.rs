@@ -262,7 +262,10 @@ impl Device {
             checks.delivered(self.number, publish);
             return self.output.push(Packet::PublishAck(ack));
         }
-        if self.unreleased.insert(packet_id) {
+        // A `Fickle` device can still hold an id of an expired session. It does not learn of the new session if the
+        // CONNECT that created it was not confirmed. Such a device therefore takes any first attempt for a new message.
+        let is_first_attempt = self.traits.kind == Kind::Fickle && !publish.dup;
+        if self.unreleased.insert(packet_id) || is_first_attempt {
             checks.delivered(self.number, publish);
         }
         self.output.push(Packet::PublishReceived(ack));
