@@ -9,11 +9,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::ScopedJoinHandle;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_admin::backup::BackupReader;
 use quorate_client::router::command::{
     CommandError, Get, Item, Operation, OperationResult, Range, Txn,
 };
-use quorate_client::router::{Changes, Listing, ReadOptions};
+use quorate_client::router::{Changes, Cut, Listing, ReadOptions, ShardId};
 use quorate_client::{Client, Error, Key, Transaction, Value};
 use quorate_harness::{Process, TIMEOUT, wait_until};
 use quorate_protocol::rpc::shard_recovery::ShardStatus;
@@ -180,6 +181,8 @@ struct Scene {
     done: [AtomicU64; ACTORS.len()],
     /// The transfers of the teller that may or may not have been applied.
     unknown: AtomicU64,
+    /// How far the watch has come.
+    watched: Mutex<Cut>,
 }
 
 impl Scene {
@@ -192,8 +195,10 @@ impl Scene {
                 Actor::Mover => {
                     let first = random.below(ACCOUNTS - 2);
                     let range = accounts(first, first + random.below(3));
-                    operator.move_range(&range, 1 + random.below(3) as u32).await.unwrap();
+                    let to = 1 + random.below(3) as u32;
+                    operator.move_range(&range, to).await.unwrap();
                     sleep(3 * PACE).await;
+                    self.wait_for_watch(&range, ShardId(to)).await;
                     Ok(())
                 }
                 Actor::Reader(reader) => {
@@ -213,6 +218,15 @@ impl Scene {
                 ) => {}
                 (Err(error), _) => panic!("{actor:?}: {error:?}"),
             }
+            sleep(PACE).await;
+        }
+    }
+
+    /// Waits until the watch has followed a range to a shard. The watch would end with `Compacted` if a later move
+    /// brought the range back to a shard at which the watch still reads it.
+    async fn wait_for_watch(&self, range: &Range, to: ShardId) {
+        let has_followed = || self.watched.lock().within(range).0.iter().all(|it| it.1 == to);
+        while !has_followed() && !self.is_over.load(Ordering::Relaxed) {
             sleep(PACE).await;
         }
     }
@@ -270,7 +284,12 @@ impl Customer {
 
 /// Applies a watch's changes to a copy of the accounts until the copy equals `last`. The watch must deliver each change
 /// of each account once, and in order.
-async fn follow(mut changes: Changes, first: Vec<Item>, last: impl Future<Output = Vec<Item>>) {
+async fn follow(
+    scene: &Scene,
+    mut changes: Changes,
+    first: Vec<Item>,
+    last: impl Future<Output = Vec<Item>>,
+) {
     let by_key = |items: Vec<Item>| -> BTreeMap<_, _> {
         items.into_iter().map(|item| (item.key.clone(), item)).collect()
     };
@@ -278,6 +297,7 @@ async fn follow(mut changes: Changes, first: Vec<Item>, last: impl Future<Output
     let mut last = std::pin::pin!(last);
     let mut goal = None;
     while goal.as_ref() != Some(&copy) {
+        *scene.watched.lock() = changes.cut();
         tokio::select! {
             items = &mut last, if goal.is_none() => goal = Some(by_key(items)),
             next = timeout(TIMEOUT, changes.next()) => {
@@ -351,7 +371,8 @@ fn a_bank_keeps_its_total_while_processes_die_and_accounts_move() {
         let stop = StopGuard(scene);
         let (tell_last, last) = tokio::sync::oneshot::channel();
         let changes = listing.changes().unwrap();
-        let watch = move || runtime.block_on(follow(changes, first, async { last.await.unwrap() }));
+        let watch =
+            move || runtime.block_on(follow(scene, changes, first, async { last.await.unwrap() }));
         let mut threads = vec![scope.spawn(watch)];
         for index in 0..ACTORS.len() {
             let client = cluster.client(1 + index as u32 % 3);

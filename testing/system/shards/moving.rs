@@ -78,6 +78,22 @@ fn keys_and_watches_outlast_moves_there_and_back() {
 }
 
 #[test]
+fn a_watch_that_misses_a_move_there_and_back_ends_as_compacted() {
+    let cluster = Cluster::start(2, 1);
+    let client = cluster.client(1);
+    let app = Get::of(Range::prefix(&"app/".into()));
+    let mut listing = Listing::new(client.router(), app, ReadOptions::default());
+    cluster.block_on(listing.next()).unwrap();
+    let mut changes = listing.changes().unwrap();
+    for to in [2, 1] {
+        cluster.move_prefix("app/", to);
+        cluster.block_on(client.write("app/a", to.to_string())).unwrap();
+    }
+    let next = cluster.block_on(async { timeout(TIMEOUT, changes.next()).await }).unwrap();
+    assert!(matches!(next, Err(Error::Compacted { .. })), "{next:?}");
+}
+
+#[test]
 fn leases_and_locks_outlast_a_move() {
     let cluster = Cluster::start(2, 1);
     let client = cluster.client(1);
