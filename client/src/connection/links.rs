@@ -231,6 +231,17 @@ impl Links {
         })
     }
 
+    /// Replaces the relayed connections to all processes except `suspect`. Behind a load balancer, any of them may lead
+    /// through that machine, and a probe would take a second to detect it.
+    pub(super) fn suspect_relay(&self, suspect: &str) {
+        let processes = self.processes.lock().clone();
+        for (address, process) in processes {
+            if *address != *suspect && self.routes.is_relayed(&address) {
+                process.reconnect();
+            }
+        }
+    }
+
     fn get(&self, address: &str) -> Arc<Process> {
         let mut processes = self.processes.lock();
         let Some(process) = processes.get(address).cloned() else {

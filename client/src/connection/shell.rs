@@ -173,6 +173,7 @@ impl Shell {
                 }
             }
             Effect::Check(address) => self.check(address),
+            Effect::SuspectRelay(address) => self.links.suspect_relay(&address),
             Effect::Find { to, is_node, deadline } => {
                 let links = Arc::clone(&self.links);
                 let deadline = self.instant(deadline);

@@ -118,6 +118,8 @@ pub enum Effect {
     /// Calls to this node are slow. Probe the connection, and report [`Event::Stalled`], [`Event::Rerouted`] or
     /// [`Event::Unreachable`].
     Check(Address),
+    /// This node may be cut off from the other machines. Replace the connections that it may be relaying.
+    SuspectRelay(Address),
     /// Ask a process which node is the coordinator. If `is_node` is false, the process can be a server or a node.
     /// Report [`Event::Found`] no later than the deadline.
     Find {

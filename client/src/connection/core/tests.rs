@@ -2,7 +2,7 @@
 
 use quorate_protocol::command::{Command, Pace, Txn};
 use quorate_protocol::ids::{Epoch, Index};
-use quorate_protocol::rpc::kv::{ChangeReply, KvRequest, KvResponse};
+use quorate_protocol::rpc::kv::{ChangeReply, KvRequest, KvResponse, Refused, WatchReply};
 use quorate_protocol::rpc::registry::CoordinatorInfo;
 
 use super::*;
@@ -192,6 +192,19 @@ fn a_call_leaves_a_node_to_which_discovery_cannot_connect() {
     let second = shell.call().unwrap().1.to_owned();
     shell.found(&second, Err(Failure::Silent("no answer".to_owned())));
     assert_ne!(shell.call().unwrap().1, second);
+}
+
+#[test]
+fn a_node_that_is_behind_is_suspected_as_a_relay_once_and_before_the_next_call() {
+    let (mut shell, _) = Shell::connected();
+    let route = Route::AnyNode { timeout: TIMEOUT, max_age: None };
+    shell.begin(Request::Call { request: KvRequest::Coordinator {}, route });
+    let first = Address::from(shell.call().unwrap().1);
+    let behind = || KvResponse::Watch(WatchReply::Refused(Refused::Behind));
+    shell.answer(behind());
+    assert!(matches!(&shell.effects[0], Effect::SuspectRelay(suspect) if *suspect == first));
+    shell.answer(behind());
+    assert!(!shell.effects.iter().any(|effect| matches!(effect, Effect::SuspectRelay(_))));
 }
 
 #[test]

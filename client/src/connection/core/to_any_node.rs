@@ -10,7 +10,7 @@ use quorate_protocol::time::Millis;
 
 use super::backoff::Backoff;
 use super::context::{Context, Input, Reply};
-use super::message::Failure;
+use super::message::{Effect, Failure};
 use super::preferences::Candidate;
 use crate::error::Error;
 
@@ -126,6 +126,11 @@ impl ToAnyNode {
                 self.pass.denied = Some(refused.clone());
                 self.pass.has_answer = true;
                 self.ask_next(cx)
+            }
+            // Only the first failure counts, so that an outage does not cause new connections for every retry.
+            Refused::Behind if self.why.is_none() => {
+                cx.effects.push(Effect::SuspectRelay(self.current().address.clone()));
+                self.move_on(&refused.to_string(), false, cx)
             }
             _ => self.move_on(&refused.to_string(), false, cx),
         }

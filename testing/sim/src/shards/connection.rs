@@ -112,6 +112,8 @@ impl Connection {
                 }
                 Effect::Abandon(call) => drop(self.calls.borrow_mut().remove(&call)),
                 Effect::Check(_) => self.check_calls(),
+                // Simulated connections are direct.
+                Effect::SuspectRelay(_) => {}
                 Effect::Find { to, deadline, .. } => self.find(to, deadline),
                 Effect::Identify(_) => unreachable!("the cluster is known"),
                 Effect::Finish(id, outcome) => {

@@ -164,6 +164,8 @@ impl World {
                 }
                 Effect::Abandon(call) => drop(self.connections[client].calls.remove(&call)),
                 Effect::Check(address) => slow.push(address),
+                // Simulated connections are direct.
+                Effect::SuspectRelay(_) => {}
                 Effect::Find { to, deadline, .. } => self.client_finds(client, to, deadline),
                 Effect::Identify(cluster) => assert_eq!(cluster, self.plan.cluster),
                 Effect::Finish(id, outcome) => {
