@@ -7,7 +7,7 @@ use quorate_protocol::access::{Author, Denial, Principal, Via};
 use quorate_protocol::command::{Answer, Barrier, Command, CommandError};
 use quorate_protocol::entry::{Entry, Token};
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{Epoch, Index, LeaseId, Revision};
+use quorate_protocol::ids::{Epoch, Incarnation, Index, LeaseId, Revision};
 use quorate_protocol::jump::{self, REVISION_GAP};
 use quorate_protocol::record::Key;
 
@@ -177,9 +177,7 @@ impl Store {
     /// the new revisions with the lost ones.
     fn open_epoch(&mut self, entry_id: EntryId, origin: &Origin, barrier: &Barrier) -> Answer {
         let time = origin.time;
-        let skipped = entry_id.epoch.0.saturating_sub(self.applied.epoch.0);
-        let is_new_history =
-            barrier.view.incarnation > self.incarnation || skipped >= Epoch::SKIPPED_BY_REBUILD;
+        let is_new_history = self.predates_history(barrier.view.incarnation, entry_id.epoch);
         self.on_new_epoch(entry_id, origin, is_new_history);
         if is_new_history {
             let before = self.revision;
@@ -199,6 +197,13 @@ impl Store {
             self.changes.restart_history(self.revision, time);
         }
         Answer::Done
+    }
+
+    /// Returns whether `abandon-data` or `rebuild` has started a new history between this state and the given epoch.
+    #[must_use]
+    pub fn predates_history(&self, incarnation: Incarnation, epoch: Epoch) -> bool {
+        let skipped = epoch.0.saturating_sub(self.applied.epoch.0);
+        incarnation > self.incarnation || skipped >= Epoch::SKIPPED_BY_REBUILD
     }
 
     /// Returns the number of new histories that have started up to this epoch.

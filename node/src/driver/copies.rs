@@ -115,7 +115,8 @@ impl Driver {
     pub(super) fn open_for(&mut self, observer: NodeId) -> Result<(u64, Position), CopyError> {
         self.close_for(observer);
         let copying = self.copies.sessions.values().filter(|it| it.node.is_observer()).count();
-        if copying >= OBSERVERS_COPYING_MAX || !observer.is_observer() {
+        if copying >= OBSERVERS_COPYING_MAX || !observer.is_observer() || self.awaits_new_history()
+        {
             return Err(CopyError::Busy);
         }
         let position = self.store.as_ref().ok_or(CopyError::Damaged)?.position();

@@ -33,6 +33,10 @@ impl Probe for Times {
 }
 
 fn driver() -> Driver {
+    restarted_driver(Recovered::default())
+}
+
+fn restarted_driver(recovered: Recovered) -> Driver {
     let address = "a:1".to_owned();
     let public_address = None;
     let myself = NodeIdentity {
@@ -43,7 +47,7 @@ fn driver() -> Driver {
         certificate: None,
     };
     let found = InitialState {
-        node: Core::new(myself, Settings::default(), Recovered::default()),
+        node: Core::new(myself, Settings::default(), recovered),
         store: Store::new(),
         state_bytes_max: u64::MAX,
         log_bytes: 0,
