@@ -23,6 +23,7 @@ mod demo;
 mod bench;
 mod trace;
 mod ledger;
+mod wildcard;
 mod args;
 
 use std::process::ExitCode;

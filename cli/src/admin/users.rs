@@ -17,6 +17,7 @@ use quorate_transport::password::PasswordKey;
 use serde::Serialize;
 
 use crate::args::{AuthCommand, RoleCommand, UserCommand, UserLogin, UserRole};
+use crate::wildcard::print_wildcard;
 use quorate_cli_common::args::{Format, OperatorArgs};
 use quorate_cli_common::connect::{ClusterTarget, STATUS_TIMEOUT};
 use quorate_cli_common::exit::{Code, Failure};
@@ -109,6 +110,7 @@ pub(crate) async fn role(command: RoleCommand, args: &OperatorArgs) -> Result<Co
                     "warning: the prefix is empty, so this permission applies to every key",
                 );
             }
+            print_wildcard(&format!("role allow {role}"), &prefix);
             let keys = Range::prefix(&prefix.into());
             let grant = Grant { keys, read: !write_only, write: !read_only };
             users.allow(role, grant).await

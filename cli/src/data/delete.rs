@@ -14,9 +14,9 @@ use quorate_client::{Error, Key, Revision};
 use quorate_protocol::units::counted;
 use serde::Serialize;
 
-use super::hints;
 use super::keys::{change, compare, prefix_range, reply_to, unfenced};
 use crate::args;
+use crate::wildcard::print_wildcard;
 
 /// The number of keys that one `--batches` request deletes. It is below the limit, to allow for keys that are added
 /// concurrently.
@@ -117,7 +117,7 @@ async fn in_batches(
 
 fn prefix_output(last: &Committed, prefix: &str, deleted: u64) -> CommandOutput {
     if deleted == 0 {
-        hints::print_wildcard("delete --prefix", prefix);
+        print_wildcard("delete --prefix", prefix);
     }
     let reply = reply_to(last, "", DeletedPrefixJson { prefix, deleted });
     CommandOutput { data: Some(deleted.to_string().into()), ..reply }

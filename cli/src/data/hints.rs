@@ -6,6 +6,7 @@ use quorate_client::router::command::{Get, Operation, OperationResult, Range, Tx
 use quorate_client::router::{Level, ReadOptions, Router};
 
 use crate::args::Data;
+use crate::wildcard::{print_wildcard, quoted};
 use quorate_cli_common::args::Format;
 use quorate_cli_common::exit::Code;
 use quorate_cli_common::output::{CommandOutput, print_message};
@@ -67,24 +68,5 @@ impl DirectoryHint {
         } else {
             print_wildcard(instead, &key);
         }
-    }
-}
-
-/// If `name` contains a `*`, prints a hint to use a prefix instead. `command` must take a prefix as its next argument.
-pub(super) fn print_wildcard(command: &str, name: &str) {
-    if let Some((prefix, _)) = name.split_once('*') {
-        print_message(&format!(
-            "* is not a wildcard here; for all keys with a prefix, use `{command} {}`",
-            quoted(prefix)
-        ));
-    }
-}
-
-/// Quotes `word` as a single shell argument.
-fn quoted(word: &str) -> String {
-    let is_plain = |letter: char| letter.is_alphanumeric() || "/-_.:".contains(letter);
-    match !word.is_empty() && word.chars().all(is_plain) {
-        true => word.to_owned(),
-        false => format!("'{}'", word.replace('\'', r"'\''")),
     }
 }

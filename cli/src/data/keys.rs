@@ -18,8 +18,9 @@ use serde::Serialize;
 use serde_json::Value as Json;
 
 use super::origin::origin;
-use super::{at, hints, shards};
+use super::{at, shards};
 use crate::args::{self, Holding};
+use crate::wildcard::print_wildcard;
 use quorate_cli_common::args::{Consistency, RequestArgs};
 use quorate_cli_common::data::time;
 use quorate_cli_common::exit::{Code, Failure};
@@ -312,7 +313,7 @@ pub(crate) async fn list(
         print_message(&origin(found, &moment));
     }
     if let Some(prefix) = prefix.filter(|_| counted == 0) {
-        hints::print_wildcard("list", &prefix);
+        print_wildcard("list", &prefix);
     }
     Ok(count.then(|| CommandOutput::text(counted.to_string(), CountJson { count: counted })))
 }

@@ -6,9 +6,10 @@ use quorate_client::router::{Cut, Listing, ReadOptions, Refused, Router};
 use quorate_client::{Error, Key, Revision};
 use serde::Serialize;
 
+use super::at;
 use super::keys::read_options;
-use super::{at, hints};
 use crate::args::{self};
+use crate::wildcard::print_wildcard;
 use quorate_cli_common::args::Format;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::{CommandOutput, escaped, json_line, print_data};
@@ -154,7 +155,7 @@ pub(crate) async fn ls(client: &Router, args: args::Ls) -> Result<Option<Command
     if children.last.is_some() || !own.is_empty() || name.is_empty() {
         return Ok(None);
     }
-    hints::print_wildcard("list", &name);
+    print_wildcard("list", &name);
     let json = ChildJson { key: BytesField::new("key", name.as_bytes()), directory: None };
     let missing = CommandOutput::missing(&name, json);
     Ok(Some(CommandOutput { note: format!("no such key or directory: {name}"), ..missing }))
