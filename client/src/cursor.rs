@@ -297,7 +297,7 @@ async fn stand_by(requester: &Requester, name: &CursorName, range: &Range) -> Re
         match Cursors::new(&owner).list(requester.timeout).await {
             Ok(all) if all.iter().any(|it| it.cursor.name == *name && it.is_held) => {}
             Ok(_) => return Ok(()),
-            Err(error) if is_outage(&error) => {}
+            Err(error) if is_outage(&error) => requester.router.check_not_replaced().await?,
             Err(error) => return Err(error),
         }
     }

@@ -1,6 +1,6 @@
 //! `quorate backup`, `verify` and `restore`, `export` and `import`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use quorate_admin::backup::{AsOf, Backup, list_missing};
@@ -14,6 +14,7 @@ use quorate_cli_common::output::{Terminal, json_line, print_data, print_message,
 use quorate_client::router::command::Range;
 use quorate_client::router::{Level, Router};
 use quorate_client::{Error, Key};
+use quorate_protocol::ids::{Revision, ShardId};
 use quorate_protocol::units::counted;
 use serde::Serialize;
 use serde_json::Value as Json;
@@ -23,6 +24,7 @@ use super::keys::{fence, prefix_range, read_options};
 use super::origin::last_heard;
 use crate::admin::settings::fixed_settings;
 use crate::args;
+use crate::wildcard::print_wildcard;
 
 /// A backup that uses weak reads prints a warning if its data may be older than this.
 const WARN_AGE_MS: u64 = 5_000;
@@ -50,12 +52,46 @@ pub(crate) async fn backup(
     // Force the write, because two runs within the same second get the same file name.
     write(client, args::Backup { file: file.clone(), force: true, ..args }, false).await?;
     // Verify the new backup before deleting old backups, so that a damaged backup never replaces a good one.
-    verify(&file, format).inspect_err(|_| drop(fs::remove_file(&file)))?;
-    delete_older(&directory, &file, keep.into()).map_err(Failure::cannot("delete an old backup"))
+    let discard = |_: &Failure| drop(fs::remove_file(&file));
+    verify(&file, format).inspect_err(discard)?;
+    let older = older_backups(&directory, &file).map_err(Failure::cannot("list the backups"))?;
+    if let Some(previous) = older.last() {
+        check_continues(previous, &file).inspect_err(discard)?;
+    }
+    for file in older.iter().rev().skip(usize::from(keep) - 1) {
+        fs::remove_file(file).map_err(Failure::cannot("delete an old backup"))?;
+        print_message(&format!("deleted {}", file.display()));
+    }
+    Ok(())
 }
 
-/// Deletes all but the latest `keep` backups, counting `newest`. Also deletes partial files left by killed runs.
-fn delete_older(directory: &Path, newest: &Path, keep: usize) -> io::Result<()> {
+/// Fails if the revision has decreased since the previous backup. The backups of a new, empty cluster must not displace
+/// those from which it is to be restored. A restore raises the revision.
+fn check_continues(previous: &Path, new: &Path) -> Result<(), Failure> {
+    match revision_of(previous).zip(revision_of(new)) {
+        Some((before, now)) if now < before => Err(Failure::refused(format!(
+            "the new backup was discarded: it has revision {now}, but {} has revision {before}; \
+             restore that file into this cluster, or move the old backups to another directory",
+            previous.display()
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the revision of a backup, or that of its first shard. Returns `None` if the file cannot be read.
+fn revision_of(path: &Path) -> Option<Revision> {
+    let (opened, file) = open(path).ok()?;
+    let mut source = RestoreSource::new(&opened, file).ok()?;
+    source.next_key(file).ok()?;
+    let RestoreSource::Backup(reader) = source else { return None };
+    match reader.as_of() {
+        AsOf::Revision(revision) => Some(revision),
+        AsOf::Shards(revisions) => revisions.get(&ShardId::FIRST).copied(),
+    }
+}
+
+/// Returns the backups other than `newest`, oldest first. Also deletes partial files left by killed runs.
+fn older_backups(directory: &Path, newest: &Path) -> io::Result<Vec<PathBuf>> {
     let mut older = Vec::new();
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
@@ -68,11 +104,7 @@ fn delete_older(directory: &Path, newest: &Path, keep: usize) -> io::Result<()> 
         }
     }
     older.sort();
-    for file in older.iter().rev().skip(keep - 1) {
-        fs::remove_file(file)?;
-        print_message(&format!("deleted {}", file.display()));
-    }
-    Ok(())
+    Ok(older)
 }
 
 async fn write(client: &Router, args: args::Backup, is_plain: bool) -> Result<(), Failure> {
@@ -207,7 +239,10 @@ pub(super) fn destination<'a>(
     args: &args::Restore,
 ) -> Result<Restore<'a>, Failure> {
     let range = match &args.prefix {
-        Some(prefix) => prefix_range(prefix),
+        Some(prefix) => {
+            print_wildcard("--prefix", prefix);
+            prefix_range(prefix)
+        }
         None => Range::Span(
             args.from.as_deref().unwrap_or_default().into(),
             args.to.as_deref().map(Key::from),

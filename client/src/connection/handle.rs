@@ -25,7 +25,7 @@ use crate::address::parse_address;
 use crate::error::{ADDRESSES_MAX, ConnectError, Error};
 use crate::random::random;
 use crate::results::{Applied, QueryResult};
-use crate::time::{deadline_after, millis, time_left};
+use crate::time::{DEFAULT_TIMEOUT, deadline_after, millis, time_left};
 
 /// The maximum number of reads and changes in flight on one connection. Further requests wait, up to their deadlines.
 pub const REQUESTS_IN_FLIGHT_MAX: usize = 4_096;
@@ -66,6 +66,18 @@ impl Connection {
     #[must_use]
     pub fn reopen(&self) -> Self {
         Self::start(self.0.links.anew(), ShardId(0))
+    }
+
+    /// Returns a connection to the cluster that now answers at the given addresses, unless that is still our own.
+    pub async fn replacement(&self) -> Option<Self> {
+        let ours = self.0.links.cluster();
+        if ours == ClusterId::default() || self.0.links.own_node().is_some() {
+            return None;
+        }
+        let fresh = self.reopen();
+        fresh.discover(DEFAULT_TIMEOUT, Duration::ZERO).await.ok()?;
+        let theirs = fresh.0.links.cluster();
+        (theirs != ours && theirs != ClusterId::default()).then_some(fresh)
     }
 
     /// Starts a connection to another shard, with the same credentials, and through the same relays if necessary.

@@ -150,7 +150,8 @@ impl Changes {
     ///
     /// # Errors
     /// Fails with [`Error::Compacted`] if the history no longer has the next changes. In that case, read the range and
-    /// watch from the revision of that read. Fails with `Refused` if the range cannot be watched.
+    /// watch from the revision of that read. Fails with `Refused` if the range cannot be watched, or if another cluster
+    /// has replaced this one.
     pub async fn next(&mut self) -> Result<Vec<KeyChange>, Error> {
         loop {
             let changes = self.poll(POLL_TIMEOUT).await?;
@@ -239,7 +240,10 @@ pub async fn wait_for_key<T>(
     loop {
         let get = Get::of(Range::Key(key.clone()));
         let (got, found) = match router.get(get, ReadOptions::default()).await {
-            Err(Error::Unavailable { .. }) => continue,
+            Err(Error::Unavailable { .. }) => {
+                router.check_not_replaced().await?;
+                continue;
+            }
             read => read?,
         };
         if let Some(result) = test(got.items.first()) {

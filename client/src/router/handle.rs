@@ -381,6 +381,23 @@ impl Router {
         shards.map().split(range)
     }
 
+    /// Fails if another cluster has replaced ours, as after a restore. Every call that waits through outages checks
+    /// this between its attempts, because it would otherwise wait forever.
+    #[boxed]
+    pub(crate) async fn check_not_replaced(&self) -> Result<(), Error> {
+        let Some(fresh) = self.connection().replacement().await else { return Ok(()) };
+        let theirs = fresh.links().cluster();
+        // The given addresses may belong to several shards.
+        if self.shared.clusters.map().shards.values().any(|site| site.cluster == theirs) {
+            return Ok(());
+        }
+        Err(Error::invalid(format!(
+            "cluster {} is unavailable, and another cluster ({theirs}) now answers at its \
+             address; if that is a restored cluster, restart this client and read the keys again",
+            self.connection().links().cluster()
+        )))
+    }
+
     async fn across_shards(&self, options: ReadOptions, deadline: Instant) -> AcrossShards<'_> {
         AcrossShards::begin(&self.own, &self.shared.clusters, options, deadline).await
     }

@@ -66,5 +66,6 @@ pub(super) async fn poll_until_answered(
             Err(Error::Unavailable { .. }) => timeout = (timeout * 2).min(POLL_TIMEOUT),
             answer => return answer,
         }
+        router.check_not_replaced().await?;
     }
 }

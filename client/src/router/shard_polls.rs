@@ -72,7 +72,11 @@ impl Polls {
         while !router.is_sharded() {
             match router.shard_status(DEFAULT_TIMEOUT).await {
                 Ok(Some(_)) => {}
-                Ok(None) | Err(Error::Unavailable { .. }) => sleep(backoff(u32::MAX)).await,
+                Ok(None) => sleep(backoff(u32::MAX)).await,
+                Err(Error::Unavailable { .. }) => {
+                    router.check_not_replaced().await?;
+                    sleep(backoff(u32::MAX)).await;
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -204,7 +208,7 @@ async fn ask(
         let map = clusters.map();
         match router.shard(shard) {
             Ok(owner) => match poll_reply(&owner, watch.clone(), timeout).await {
-                Err(Error::Unavailable { .. }) => {}
+                Err(Error::Unavailable { .. }) => router.check_not_replaced().await?,
                 answer => return answer,
             },
             // The shard was removed, together with its history.

@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
-use quorate_harness::{Fleet, free_address, skip, stderr, stdout, succeeds, wait_until};
+use quorate_harness::{Daemon, Fleet, free_address, skip, stderr, stdout, succeeds, wait_until};
 use rustix::process::Signal;
 
 #[test]
@@ -66,6 +66,51 @@ fn only_a_new_backup_displaces_an_old_one() {
     let failed = fleet.run(&["backup", "backups", "--keep", "1"]);
     assert!(!failed.status.success(), "{}", stderr(&failed));
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 3);
+}
+
+/// Replaces a cluster of one machine with an empty cluster at the same address.
+fn replace_cluster(fleet: &mut Fleet) {
+    fleet.kill(0);
+    fleet.wipe(0);
+    fleet.start(0, 1, &[]);
+    fleet.wait_whole(1);
+}
+
+#[test]
+fn a_new_cluster_displaces_no_backup_until_it_is_restored() {
+    let mut fleet = Fleet::founded(1);
+    let dir = fleet.dir().join("backups");
+    fs::create_dir(&dir).unwrap();
+    let old = "backups/quorate-20200101T000000Z.jsonl";
+    fleet.run_ok(&["write", "k", "v"]);
+    fleet.run_ok(&["backup", old]);
+    replace_cluster(&mut fleet);
+    let refused = fleet.run(&["backup", "backups", "--keep", "1"]);
+    assert!(stderr(&refused).contains("the new backup was discarded"), "{}", stderr(&refused));
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
+    fleet.run_ok(&["restore", old]);
+    fleet.run_ok(&["backup", "backups", "--keep", "1"]);
+    assert!(!fleet.dir().join(old).exists());
+}
+
+#[test]
+fn a_watch_ends_when_another_cluster_replaces_its_own() {
+    let mut fleet = Fleet::founded(1);
+    let mut watches = [&[][..], &["--cursor", "c"]].map(|options| {
+        let args = [&["watch", "k"], options].concat();
+        let log = fleet.dir().join(args.join("-"));
+        let output = fs::File::options().create(true).append(true).open(&log).unwrap();
+        Daemon::started(fleet.command(&args).stdout(output), log)
+    });
+    wait_until("both watches run", || {
+        fleet.run_ok(&["write", "k", "started"]);
+        watches.iter().all(|watch| watch.log().contains("started"))
+    });
+    replace_cluster(&mut fleet);
+    for watch in &mut watches {
+        watch.wait_for_log("restart this client");
+        assert!(!watch.wait_ended().success());
+    }
 }
 
 /// Starts a cluster of one founding machine, and two more machines that join without becoming registry members. This is

@@ -143,12 +143,9 @@ impl Sink {
     /// Changes to another cluster if one answers at the sink's addresses. The next attempt then adopts that cluster, or
     /// stops the sink. The old client would wait forever, because it accepts only the cluster that it reached first.
     async fn look_for_replacement(&mut self) {
-        let cluster_of = |client: &Router| client.connection().links().cluster();
-        if cluster_of(&self.cluster) == ClusterId::default() {
-            return;
-        }
-        let fresh = Router::new(self.cluster.connection().reopen());
-        if source::newest(&fresh).await.is_ok() && cluster_of(&fresh) != cluster_of(&self.cluster) {
+        let Some(fresh) = self.cluster.connection().replacement().await else { return };
+        let fresh = Router::new(fresh);
+        if source::newest(&fresh).await.is_ok() {
             self.cluster = fresh;
             self.cursor = None;
         }
