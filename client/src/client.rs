@@ -259,15 +259,15 @@ impl Client {
     /// cursor. If this process dies, the next reader waits for `ttl`.
     ///
     /// # Errors
-    /// Fails if the name is invalid, the cursor exists for different keys, or there are too many cursors. An outage
-    /// only delays the call.
+    /// Fails if the name is invalid, the cursor exists for different keys, or there are too many cursors. Also fails
+    /// if the cursor disappears during the wait. An outage only delays the call.
     pub async fn cursor(
         &self,
         name: &str,
         keys: Keys,
         ttl: Duration,
     ) -> Result<CursorReader, Error> {
-        CursorReader::take(&self.requester, &cursor_name(name)?, &keys.0, ttl).await
+        CursorReader::take(&self.requester, &cursor_name(name)?, &keys.0, ttl, None).await
     }
 
     /// Like [`cursor`](Self::cursor), but tries only once. Returns `None` if another reader holds the cursor.
@@ -277,7 +277,7 @@ impl Client {
         keys: Keys,
         ttl: Duration,
     ) -> Result<Option<CursorReader>, Error> {
-        CursorReader::try_take(&self.requester, &cursor_name(name)?, &keys.0, ttl).await
+        CursorReader::try_take(&self.requester, &cursor_name(name)?, &keys.0, ttl, None).await
     }
 
     /// Returns the underlying router, which exposes the wire protocol.

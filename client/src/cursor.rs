@@ -51,11 +51,11 @@ pub struct CursorReader {
 pub enum Delivery {
     /// All changes of the range at one revision.
     Changes { revision: Revision, changes: Vec<Change> },
-    /// The history exceeded its size limit and dropped these revisions, which may have contained changes to the range.
-    /// The reader continues after them.
+    /// The history dropped these revisions, because of its size limit or a recovery. They may have contained changes to
+    /// the range. The reader continues after them.
     Lost { first: Revision, last: Revision },
-    /// The lease may have expired or been revoked, so another reader may hold the cursor. Close this reader and acquire
-    /// the cursor again.
+    /// The lease may have expired or been revoked, so another reader may hold the cursor. To continue, call
+    /// [`CursorReader::reacquire`].
     Ended,
 }
 
@@ -72,19 +72,25 @@ struct ReaderProgress {
 }
 
 impl CursorReader {
-    /// Acquires a cursor, waiting while another reader holds it.
+    /// Acquires a cursor, waiting while another reader holds it. If the cursor is known to exist, `seen_at` is a guess of
+    /// its position. Such a cursor is never created again, because a new one would silently skip changes.
     pub(crate) async fn take(
         requester: &Requester,
         name: &CursorName,
         range: &Range,
         ttl: Duration,
+        mut seen_at: Option<Revision>,
     ) -> Result<Self, Error> {
         loop {
-            match Self::try_take(requester, name, range, ttl).await {
+            match Self::try_take(requester, name, range, ttl, seen_at).await {
                 Ok(Some(reader)) => return Ok(reader),
-                Ok(None) | Err(Error::Failed(CommandError::NoLease { .. })) => {}
+                Ok(None) => seen_at = Some(seen_at.unwrap_or_default()),
+                Err(Error::Failed(CommandError::NoLease { .. })) => {}
                 Err(error) if is_outage(&error) => {}
-                Err(error) => return Err(error),
+                Err(error) => {
+                    seen_at = Some(moved_to(error)?);
+                    continue;
+                }
             }
             stand_by(requester, name, range).await?;
         }
@@ -95,13 +101,13 @@ impl CursorReader {
         name: &CursorName,
         range: &Range,
         ttl: Duration,
+        from: Option<Revision>,
     ) -> Result<Option<Self>, Error> {
         let lease = Lease::grant(requester, ttl, |_| Some(range.first().clone())).await?;
         let name = name.clone();
         let range = range.clone();
         let holder = lease.id();
-        let take =
-            SetCursor { name: name.clone(), range: range.clone(), holder, from: None, to: None };
+        let take = SetCursor { name: name.clone(), range: range.clone(), holder, from, to: None };
         let take = Operation::SetCursor(Box::new(take));
         match Cursors::new(&requester.router).change(take, requester.change_options()).await {
             Ok(at) => Ok(Some(Self {
@@ -265,6 +271,23 @@ impl CursorReader {
             self.move_to(self.progress.finished()).await?;
         }
         self.lease.revoke().await
+    }
+
+    /// Closes this reader after [`Delivery::Ended`], and acquires the same cursor with a new lease. Waits while another
+    /// reader holds it.
+    ///
+    /// # Errors
+    /// Fails with `Failed` if the cursor was removed, or was lost in a recovery. Changes may then have been missed.
+    pub async fn reacquire(self, ttl: Duration) -> Result<Self, Error> {
+        let requester = self.requester.clone();
+        let name = self.name.clone();
+        let range = self.range.clone();
+        let seen_at = self.progress.stored;
+        let has_events = self.changes.has_events();
+        // This fails if the lease has already ended.
+        let _ = self.close().await;
+        let reader = Self::take(&requester, &name, &range, ttl, Some(seen_at)).await?;
+        Ok(if has_events { reader.with_events() } else { reader })
     }
 
     async fn move_to(&mut self, to: Revision) -> Result<(), Error> {

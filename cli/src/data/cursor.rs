@@ -63,9 +63,10 @@ pub(crate) async fn watch(
     // Fail if the cluster is unavailable at startup; later outages are retried. Acquiring a cursor has no timeout, so
     // first wait for a coordinator with the command's timeout.
     client.connection().committed(args.common.request.timeout).await?;
+    let mut acquiring = take(client, name, &range, args.ttl).boxed_local();
     loop {
         let mut reader = tokio::select! {
-            reader = take(client, name, &range, args.ttl) => reader?,
+            reader = acquiring => reader.map_err(cannot_acquire)?,
             _ = watcher.signals.next() => return Ok(()),
         };
         if args.events {
@@ -76,7 +77,6 @@ pub(crate) async fn watch(
                 break stop;
             }
         };
-        let closed = reader.close().await;
         let outcome = match stop {
             Stop::Finished => Ok(()),
             Stop::Failed(failure) => Err(failure),
@@ -84,15 +84,28 @@ pub(crate) async fn watch(
                 print_message(&format!(
                     "the lease on the cursor {name} expired; acquiring the cursor again"
                 ));
+                acquiring = reader.reacquire(args.ttl).boxed_local();
                 continue;
             }
         };
-        if let Err(error) = closed {
+        if let Err(error) = reader.close().await {
             print_message(&format!(
                 "cannot release the cursor {name}, so its next reader may repeat changes: {error}"
             ));
         }
         return outcome;
+    }
+}
+
+fn cannot_acquire(error: Error) -> Failure {
+    match error {
+        Error::Failed(CommandError::Cursor(name, CursorError::Missing)) => {
+            Failure::refused(format!(
+                "the cursor {name} was removed, or was lost in a recovery, so changes may have been \
+             missed; run this command again to create a new cursor, and then reread the keys"
+            ))
+        }
+        error => error.into(),
     }
 }
 
@@ -231,8 +244,9 @@ impl Watcher<'_> {
 
     fn report_loss(&self, first: Revision, last: Revision) -> Result<(), Failure> {
         print_message(&format!(
-            "warning: the cursor {} has lost revisions {first} to {last}, because they were compacted \
-             from the history; to retain more history, raise the setting history_bytes",
+            "warning: the cursor {} has lost revisions {first} to {last}, because the history \
+             outgrew the setting history_bytes, or the cluster was recovered after a loss of data; \
+             reread the keys",
             self.name
         ));
         if self.args.exec.is_none() && self.args.common.request.format() == Format::Json {

@@ -134,6 +134,10 @@ impl Changes {
         self
     }
 
+    pub(crate) fn has_events(&self) -> bool {
+        self.watch.scope == WatchScope::Events
+    }
+
     /// The position up to which all changes were returned.
     #[must_use]
     pub fn position(&self) -> WatchPosition {

@@ -104,6 +104,20 @@ async fn a_watch_says_what_its_cursor_has_lost_and_goes_on() {
 }
 
 #[test]
+fn a_reader_does_not_recreate_a_cursor_that_has_disappeared() {
+    let fleet = Fleet::founded(1);
+    watch(&fleet, "0");
+    fleet.run_ok(&["txn", "publish e/a 1"]);
+    let mut rule = start_rule(&fleet, "rule", "2s", "echo ran >>fired");
+    wait_for(&fleet, "fired", "ran");
+    rule.signal(Signal::STOP);
+    wait_until("the lease expires", || fleet.run(&["cursor", "remove", "c"]).status.success());
+    rule.signal(Signal::CONT);
+    wait_for(&fleet, "rule.log", "changes may have been missed");
+    assert_eq!(rule.wait_ended().code(), Some(3));
+}
+
+#[test]
 fn a_rule_repeats_a_run_that_fails_and_hands_over_when_it_is_stopped() {
     let fleet = Fleet::founded(1);
     watch(&fleet, "0");
