@@ -177,7 +177,7 @@ impl Driver {
             || store.fingerprint_at(index).is_some_and(|ours| ours != after.fingerprint);
         // The entries before a recovery's barrier would look like the observer's own history to its watches.
         let needs_snapshot =
-            !log.holds(after.applied) || store.position().has_newer_history_than(&after);
+            !log.holds(after.applied) || store.position().has_more_recoveries_than(&after);
         // `None` means that the entries must be read from the log.
         let offer = if index >= last && may_wait {
             return;

@@ -58,14 +58,36 @@ impl Position {
     pub fn is_ahead_of(&self, other: &Self) -> bool {
         let is_later = (self.incarnation, self.applied) > (other.incarnation, other.applied);
         let loses_revisions = self.revision < other.revision && !self.has_newer_history_than(other);
-        is_later && !loses_revisions
+        (is_later && !loses_revisions) || self.repeats_rebuild_of(other)
     }
 
-    /// Returns whether `abandon-data` or `rebuild` has started a new history since `other`.
+    /// Returns whether `abandon-data` or `rebuild` may have started a new history since `other`.
     #[must_use]
     pub fn has_newer_history_than(&self, other: &Self) -> bool {
-        let skipped = self.applied.epoch.0.saturating_sub(other.applied.epoch.0);
-        self.incarnation > other.incarnation || skipped >= Epoch::SKIPPED_BY_REBUILD
+        self.has_more_recoveries_than(other) || self.repeats_rebuild_of(other)
+    }
+
+    /// Returns whether the incarnation or the epoch proves a recovery that `other` has not seen.
+    #[must_use]
+    pub fn has_more_recoveries_than(&self, other: &Self) -> bool {
+        self.incarnation > other.incarnation || self.rebuilds() > other.rebuilds()
+    }
+
+    /// A rebuild skips epochs from the survivor's epoch, so its distance from a more recent epoch can be shorter.
+    fn rebuilds(&self) -> u64 {
+        self.applied.epoch.0 / Epoch::SKIPPED_BY_REBUILD
+    }
+
+    /// Returns whether both states may come from separate rebuilds of the same data, this one from the later. Such
+    /// rebuilds issue the same epochs, and differ only in the time to which their revisions jump.
+    fn repeats_rebuild_of(&self, other: &Self) -> bool {
+        /// One second of a jump to the clock.
+        const JUMP_MIN: u64 = 1_000_000;
+        let has_same_recoveries =
+            (self.incarnation, self.rebuilds()) == (other.incarnation, other.rebuilds());
+        let entries = self.applied.index.0.saturating_sub(other.applied.index.0);
+        let revisions = self.revision.0.saturating_sub(other.revision.0);
+        self.rebuilds() > 0 && has_same_recoveries && revisions.saturating_sub(entries) >= JUMP_MIN
     }
 }
 
@@ -127,6 +149,19 @@ mod tests {
     }
 
     #[test]
+    fn a_repeated_rebuild_is_recognized_by_its_revision() {
+        let epoch = 5 + Epoch::SKIPPED_BY_REBUILD;
+        let first = at(0, (epoch, 100), 1_000_000_000);
+        for applied in [(epoch - 2, 60), (epoch + 1, 200)] {
+            let second = at(0, applied, 1_060_000_000);
+            assert!(second.is_ahead_of(&first) && second.has_newer_history_than(&first));
+            assert!(!first.is_ahead_of(&second));
+        }
+        let many_writes_later = at(0, (epoch, 60_000_100), 1_060_000_000);
+        assert!(!many_writes_later.has_newer_history_than(&first));
+    }
+
+    #[test]
     fn only_a_later_state_is_ahead() {
         let ours = at(1, (5, 100), 90);
         let rebuilt = 5 + Epoch::SKIPPED_BY_REBUILD;
@@ -139,6 +174,7 @@ mod tests {
             (at(2, (6, 60), 1_000_000_050), true, true, "after abandon-data"),
             (at(2, (6, 1), 50), true, true, "after abandon-data, at a lower revision"),
             (at(1, (rebuilt, 60), 1_000_000_050), true, true, "after rebuild"),
+            (at(1, (rebuilt - 2, 60), 1_000_000_050), true, true, "the survivor missed epochs"),
         ];
         for (theirs, is_ahead, is_newer, why) in table {
             let found = (theirs.is_ahead_of(&ours), theirs.has_newer_history_than(&ours));

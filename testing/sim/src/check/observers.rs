@@ -66,7 +66,8 @@ impl Observers {
         kept: Option<EntryId>,
     ) {
         self.seen.count("copied by an observer");
-        let is_rebuilt = new.applied.epoch.0 >= old.applied.epoch.0 + Epoch::SKIPPED_BY_REBUILD;
+        // No run has nearly this many elections.
+        let is_rebuilt = new.applied.epoch.0 >= old.applied.epoch.0 + Epoch::SKIPPED_BY_REBUILD / 2;
         if is_rebuilt || new.incarnation != old.incarnation {
             self.seen.count("older history kept");
             self.wrong.unless(kept == Some(old.applied), || {
