@@ -255,6 +255,12 @@ impl Driver {
         if let Some(CheckpointWrite::Own(snapshot, ..)) = self.checkpoints.writing.take() {
             self.store.close_snapshot(snapshot);
         }
+        if must_keep && !theirs.has_more_recoveries_than(&ours) {
+            // A rebuild was repeated. The old view may have a higher epoch, so no check-in would replace it.
+            self.news.view = None;
+            self.out.push(Output::Remember(Box::new(self.news.clone())));
+            self.following.check_in_soon();
+        }
         tracing::info!(snapshot = %theirs.applied, "copying a state: the snapshot transfer has started");
         let snapshot = theirs.applied;
         let progress = CopyProgress::Paging;

@@ -1,9 +1,11 @@
 //! Restarts, snapshots, and new histories.
 
+use std::time::Instant;
+
 use quorate_client::Client;
 use quorate_client::router::command::Txn;
 use quorate_client::router::{Level, ReadOptions};
-use quorate_harness::{Fleet, stdout, wait_until};
+use quorate_harness::{Fleet, stdout, succeeds, wait_until};
 use quorate_node::checkpoint;
 use quorate_protocol::ids::Revision;
 use quorate_protocol::rpc::kv::AGE_UNKNOWN;
@@ -110,6 +112,38 @@ fn an_observer_follows_a_rebuild_that_has_lost_nothing() {
     // The observer's state is part of the new history, so it has lost nothing.
     assert!(revision_of(&observer).0 > before.0 + 1_000);
     assert_eq!(observer.run_ok(&["read", "k"]), "new\n");
+}
+
+#[test]
+fn an_observer_follows_a_second_rebuild_from_the_same_copy() {
+    let mut fleet = Fleet::founded(1);
+    let observer = Observer::of(&fleet, &[]);
+    let stop_and_run = |fleet: &mut Fleet, script: &str| {
+        fleet.kill(0);
+        succeeds(std::process::Command::new("sh").args(["-ec", script]).current_dir(fleet.dir()));
+        fleet.start(0, 1, &[]);
+    };
+    let rebuild_and_write = |fleet: &Fleet, value: &str| {
+        wait_until("it is rebuilt", || fleet.run(&["rebuild", "--yes"]).status.success());
+        fleet.run_ok(&["write", "k", value, "--timeout", "60s"]);
+        wait_for_value(&observer, "k", value);
+    };
+    let epoch = || observer.status().and_then(|status| status.view).map(|view| view.epoch);
+    stop_and_run(&mut fleet, "rm -r data-0/server; cp -a data-0 copy");
+    rebuild_and_write(&fleet, "first");
+    let first_jump = Instant::now();
+    for _ in 0..3 {
+        let before = epoch();
+        stop_and_run(&mut fleet, "true");
+        wait_until("the epoch rises", || epoch() > before);
+    }
+    let highest = epoch();
+    wait_until("the next jump will differ", || first_jump.elapsed().as_secs() >= 2);
+
+    stop_and_run(&mut fleet, "rm -r data-0; mv copy data-0");
+    rebuild_and_write(&fleet, "second");
+    assert!(observer.data.join("checkpoint.older-2").exists());
+    wait_until("it has the new view", || epoch().is_some_and(|now| Some(now) < highest));
 }
 
 /// Starts three machines and an observer, and writes the key `lost` to only the observer and two machines. Those two
