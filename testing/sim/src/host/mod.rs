@@ -219,6 +219,7 @@ impl Host {
                 meta,
                 last: epochs.last(),
                 is_rolled_back: std::mem::take(&mut self.is_rolled_back),
+                is_stateless: recovered.needs_copy,
             },
             rot: report.rot.is_some(),
             metas: self.last_meta.take().map(|last| (last, meta)),

@@ -107,5 +107,7 @@ pub enum Action {
     Rebuild {
         incarnation: u64,
         needed: Entry,
+        /// The nodes whose checkpoint is damaged. Their logs are ignored, and each counts as a loss of data.
+        stateless: Set,
     },
 }

@@ -64,7 +64,9 @@ impl Cluster {
             }
             Action::Unmark { node, epoch } => self.may_unmark(node, epoch),
             Action::LoseData { node, found } => self.may_lose_data(node, found),
-            Action::Rebuild { incarnation, needed } => self.may_rebuild(incarnation, needed),
+            Action::Rebuild { incarnation, needed, stateless } => {
+                self.may_rebuild(incarnation, needed, stateless)
+            }
         }
     }
 
@@ -168,17 +170,18 @@ impl Cluster {
         position < self.nodes[node].floor
     }
 
-    fn may_rebuild(&self, incarnation: u64, needed: Entry) -> Result<(), Reason> {
+    fn may_rebuild(&self, incarnation: u64, needed: Entry, stateless: Set) -> Result<(), Reason> {
         let runs = self.nodes.iter().any(|node| node.process == Process::Running);
         require(!(runs && self.has(Rule::RebuildAfterRestart)), "a node has not restarted")?;
-        require((incarnation, needed) == self.best_log(), "it is not the best log")
+        require((incarnation, needed) == self.best_log(stateless), "it is not the best log")
     }
 
-    /// The newest incarnation on any disk, and the best log that an unmarked node has of it.
-    pub fn best_log(&self) -> (u64, Entry) {
-        let disks = self.nodes.iter().map(|node| node.disk);
-        let logs =
-            disks.map(|it| (it.incarnation, if it.is_marked { Entry::ZERO } else { it.log }));
+    /// The newest incarnation on any disk, and the best log that an unmarked node with a state has of it.
+    pub fn best_log(&self, stateless: Set) -> (u64, Entry) {
+        let logs = self.nodes.iter().map(|node| node.disk).enumerate().map(|(node, disk)| {
+            let is_ignored = disk.is_marked || stateless.contains(node);
+            (disk.incarnation, if is_ignored { Entry::ZERO } else { disk.log })
+        });
         logs.max().unwrap_or_default()
     }
 }

@@ -73,7 +73,10 @@ impl Cluster {
                 let history_start = self.views.len();
                 self.start_over(Registry { incarnation, history_start, ..Registry::default() });
             }
-            Action::Rebuild { incarnation, needed } => self.rebuild(incarnation, needed),
+            Action::Rebuild { incarnation, needed, stateless } => {
+                self.losses += stateless.size() as u32;
+                self.rebuild(incarnation, needed);
+            }
         }
         for node in 0..self.nodes.len() {
             let Node { disk, ahead, .. } = self.nodes[node];

@@ -197,15 +197,18 @@ impl Bounds {
             Recovery::None => {}
             Recovery::Abandon => offer(&[Action::Abandon]),
             Recovery::Rebuild => {
-                let (incarnation, needed) = cluster.best_log();
-                let rebuild = Action::Rebuild { incarnation, needed };
-                offer(&[rebuild]);
-                let nodes =
-                    (0..self.nodes).filter(|it| cluster.nodes[*it].process != Process::Gone);
-                let restart = nodes.clone().map(|node| Action::Restart { node });
-                let resume =
-                    nodes.flat_map(|node| [Action::Register { node }, Action::Resume { node }]);
-                offer(&restart.chain([rebuild]).chain(resume).collect::<Vec<_>>());
+                let losses_left = (self.losses - cluster.losses) as usize;
+                for stateless in Set::subsets(self.nodes).filter(|it| it.size() <= losses_left) {
+                    let (incarnation, needed) = cluster.best_log(stateless);
+                    let rebuild = Action::Rebuild { incarnation, needed, stateless };
+                    offer(&[rebuild]);
+                    let nodes =
+                        (0..self.nodes).filter(|it| cluster.nodes[*it].process != Process::Gone);
+                    let restart = nodes.clone().map(|node| Action::Restart { node });
+                    let resume =
+                        nodes.flat_map(|node| [Action::Register { node }, Action::Resume { node }]);
+                    offer(&restart.chain([rebuild]).chain(resume).collect::<Vec<_>>());
+                }
             }
         }
     }

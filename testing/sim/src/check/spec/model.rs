@@ -1,6 +1,6 @@
 //! The state of the specification, which numbers nodes and epochs without gaps.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_node::log::Meta;
 use quorate_protocol::entry_id::EntryId;
@@ -19,6 +19,8 @@ pub(super) struct Model {
     pub(super) disks: BTreeMap<NodeId, DiskId>,
     /// The position of each node at the last rebuild.
     pub(super) rebuilt: BTreeMap<NodeId, EntryId>,
+    /// The nodes whose newest process has started without a state.
+    pub(super) stateless: BTreeSet<NodeId>,
     /// The newest process on each disk.
     pub(super) processes: BTreeMap<DiskId, ProcessId>,
 }
@@ -32,6 +34,7 @@ impl Default for Model {
             epochs: BTreeMap::from([(Epoch(0), 0)]),
             disks: BTreeMap::new(),
             rebuilt: BTreeMap::new(),
+            stateless: BTreeSet::new(),
             processes: BTreeMap::new(),
         }
     }

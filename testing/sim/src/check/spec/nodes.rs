@@ -25,6 +25,8 @@ pub(crate) struct Start {
     pub(crate) last: EntryId,
     /// A fault has replaced the disk's contents with an older copy.
     pub(crate) is_rolled_back: bool,
+    /// A fault has left the node without a checkpoint from which its log continues.
+    pub(crate) is_stateless: bool,
 }
 
 #[derive(Debug, Default)]
@@ -164,6 +166,10 @@ impl Nodes {
         }
         let Some(id) = start.node else { return Ok(()) };
         let node = model.node(id)?;
+        match start.is_stateless {
+            true => model.stateless.insert(id),
+            false => model.stateless.remove(&id),
+        };
         let found = model.disk(&start.meta, start.last)?;
         let new = Log { submitted: found, ..Log::default() };
         let writes = self.logs.insert(node, new).unwrap_or_default().in_flight;

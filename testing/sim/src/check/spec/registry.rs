@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::Incarnation;
+use quorate_protocol::ids::{Incarnation, NodeId};
 use quorate_protocol::view::Registration;
 use quorate_server::core::state::State;
 use quorate_server::seat::record::{Ballot, Step};
@@ -102,11 +102,15 @@ impl Registry {
 fn rebuild(model: &mut Model, state: &State) -> Result<(), String> {
     let best = state.directory.values().map(|known| known.floor).max().unwrap_or_default();
     let abandons = best == Registration::SOME_DATA;
+    // A node may also lose its state after the rebuild has asked for its position.
+    let is_ignored =
+        |id: &&NodeId| state.directory.get(id).is_some_and(|known| known.floor == EntryId::ZERO);
+    let stateless = model.stateless.iter().filter(is_ignored).map(|id| model.nodes[id]).collect();
     let (incarnation, needed) = match abandons {
-        true => model.cluster.best_log(),
+        true => model.cluster.best_log(stateless),
         false => (state.incarnation.0, model.entry(best)?),
     };
-    model.step(Action::Rebuild { incarnation, needed })?;
+    model.step(Action::Rebuild { incarnation, needed, stateless })?;
     model.epochs.insert(state.newest.epoch, model.cluster.newest_epoch());
     if abandons {
         model.step(Action::Abandon)?;
