@@ -65,7 +65,7 @@ impl From<RegistryError> for OperatorError {
 pub enum NoServer {
     #[error(transparent)]
     Unreachable(ConnectError),
-    /// Release 1.0 nodes do not report the addresses of their servers.
+    /// Only nodes were given, and none of them has named a server.
     #[error("the given addresses belong to nodes, not to servers")]
     OnlyNodes,
     /// Only observers were given, and they do not know the addresses of other processes.

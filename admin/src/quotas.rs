@@ -59,7 +59,7 @@ pub async fn overlapping(
     prefixes: &[&str],
     timeout: Duration,
 ) -> Result<Vec<Quota>, AdminError> {
-    // Ask the nodes only if a quota exists, because otherwise they may run release 1.0, which lacks the call.
+    // Without a quota, one read is enough, and no other shard has to respond.
     let first = Get { limit: Some(1), ..Get::system(SystemKey::quotas()) };
     if client.get(first, ReadOptions::default().timeout(timeout)).await?.0.items.is_empty() {
         return Ok(Vec::new());

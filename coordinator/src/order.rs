@@ -410,7 +410,6 @@ fn check_operation(footprint: &Footprint<'_>, patterns: &Patterns) -> Result<(),
     }
     if let Some(value) = footprint.value {
         patterns.check_value(value).map_err(|why| Refused::InvalidValue {
-            // Processes of release 1.0 recognise this wording.
             why: format!("invalid value: {why}"),
             is_too_large: patterns.is_too_large(value),
         })?;

@@ -7,7 +7,7 @@
 //! DIR/checkpoint.older      at an observer: the last checkpoint of a history that the cluster has abandoned
 //! DIR/checkpoint.older-N    the same for the second such history, and so on
 //!
-//! magic 8 bytes "quorckp1" | disk id u128 LE | crc32c of both u32 LE | the parts of a snapshot
+//! magic 8 bytes "quorckp2" | disk id u128 LE | crc32c of both u32 LE | the parts of a snapshot
 //! ```
 //!
 //! The `store` crate defines the parts. Each part has a checksum, and the last part marks the end. A new checkpoint
@@ -20,6 +20,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use quorate_protocol::ids::DiskId;
+use quorate_protocol::since::MOVE_FROM_1X;
 use quorate_store::{BadSnapshot, Loading, Part, Store};
 
 use crate::core::recover::reconcile;
@@ -31,7 +32,8 @@ use crate::log::files::Files;
 use crate::log::recover::{check_disk, io_error};
 
 const NAME: &str = "checkpoint";
-const MAGIC: &[u8; 8] = b"quorckp1";
+const MAGIC: &[u8; 8] = b"quorckp2";
+const MAGIC_OF_1X: &[u8; 8] = b"quorckp1";
 const HEADER_BYTES: usize = 28;
 
 /// The number of bytes that are written between two syncs.
@@ -67,7 +69,11 @@ fn open_file(path: &Path, disk_id: Option<DiskId>) -> Result<Option<File>, OpenE
     let mut head = Vec::new();
     (&file).take(HEADER_BYTES as u64).read_to_end(&mut head).map_err(failed)?;
     let head = head.first_chunk().ok_or_else(|| damaged("it is truncated"))?;
-    let found = owner(head).ok_or_else(|| damaged("its header is damaged"))?;
+    if owner(head, MAGIC_OF_1X).is_some() {
+        let why = format!("{name} belongs to Quorate 1.x, and this release cannot use it");
+        return Err(OpenError::Foreign(format!("{why}; {MOVE_FROM_1X}")));
+    }
+    let found = owner(head, MAGIC).ok_or_else(|| damaged("its header is damaged"))?;
     check_disk(&name, found, disk_id.unwrap_or(found))?;
     Ok(Some(file))
 }
@@ -134,9 +140,9 @@ pub fn reconcile_log(log: &mut DiskLog<impl Files>, state: &Store) -> io::Result
     Ok(Recovered { log, applied, needs_copy })
 }
 
-fn header(disk_id: DiskId) -> [u8; HEADER_BYTES] {
+fn header(magic: &[u8; 8], disk_id: DiskId) -> [u8; HEADER_BYTES] {
     let mut head = [0; HEADER_BYTES];
-    head[..8].copy_from_slice(MAGIC);
+    head[..8].copy_from_slice(magic);
     head[8..24].copy_from_slice(&disk_id.0.to_le_bytes());
     let checksum = crc32c::crc32c(&head[..24]);
     head[24..].copy_from_slice(&checksum.to_le_bytes());
@@ -144,9 +150,9 @@ fn header(disk_id: DiskId) -> [u8; HEADER_BYTES] {
 }
 
 /// Returns the disk id in a header, or `None` if the header is corrupt.
-fn owner(head: &[u8; HEADER_BYTES]) -> Option<DiskId> {
+fn owner(head: &[u8; HEADER_BYTES], magic: &[u8; 8]) -> Option<DiskId> {
     let disk_id = DiskId(u128::from_le_bytes(*head[8..].first_chunk()?));
-    (*head == header(disk_id)).then_some(disk_id)
+    (*head == header(magic, disk_id)).then_some(disk_id)
 }
 
 /// Writes a checkpoint of the local state or of another node's snapshot. Another node's snapshot is also loaded into
@@ -161,7 +167,7 @@ pub struct Writer {
 impl Writer {
     pub fn begin(dir: &Path, disk_id: DiskId) -> io::Result<Self> {
         let mut file = quorate_disk::create(&dir.join(format!("{NAME}.next")))?;
-        file.write_all(&header(disk_id))?;
+        file.write_all(&header(MAGIC, disk_id))?;
         Ok(Self { dir: dir.to_owned(), file, unsynced: 0, copied: None })
     }
 

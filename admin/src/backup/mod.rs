@@ -1,7 +1,7 @@
 //! The backup format: all keys at one revision, as JSON Lines.
 //!
 //! ```text
-//! {"quorate_backup":1,"revision":R}
+//! {"quorate_backup":2,"revision":R}
 //! {"cursor":"c","paces":true,...}          in a backup of all keys: one line for each cursor
 //! {"key":"k","value":"v",...}              one line for each key, in key order
 //! {"system":"user/ann","value_base64":"..."}   in an administrator's backup of all keys: users and roles,
@@ -11,11 +11,10 @@
 //!
 //! A backup of several shards is a consistent snapshot across all of them. Its first line has
 //! `"revisions":{"1":R,"2":R}` instead of `revision`. A *partial* backup was taken while some shards were unavailable.
-//! Its first line lists their ranges in the field `unavailable`, and it has format 2.
+//! Its first line lists their ranges in the field `unavailable`.
 //!
 //! A key with headers has the field `headers_base64`. A key with a lease has `lease` and `ttl_ms`, and is omitted if
-//! the lease's TTL is unknown. A backup that contains leases, cursors, quotas or attributes of users has format 2,
-//! which release 1.0 refuses to read.
+//! the lease's TTL is unknown. Format 1, which releases 1.x could write, is a subset of format 2.
 
 mod cursors;
 mod writer;
@@ -282,13 +281,11 @@ impl Backup {
         };
         if is_first && !self.is_plain {
             let ttls = self.read_leases().await?;
-            let has_new_records = self.includes(SystemKey::quotas()).await?
-                || self.includes(SystemKey::attributes()).await?;
             let cursors = match self.has_all_keys {
                 true => SavedCursor::read(&self.shards()?).await?,
                 false => Vec::new(),
             };
-            self.writer.begin(&self.as_of(), ttls, &cursors, has_new_records);
+            self.writer.begin(&self.as_of(), ttls, &cursors);
         }
         self.read_other_leases(&items).await?;
         self.writer.keys(&items);
@@ -340,17 +337,6 @@ impl Backup {
         let found = stream::iter(calls).buffer_unordered(LEASE_CALLS_MAX).try_concat().await?;
         self.writer.ttls.extend(found.into_iter().map(|it| (it.lease, it.ttl)));
         Ok(())
-    }
-
-    async fn includes(&self, system_keys: Range) -> Result<bool, Error> {
-        if !self.has_all_keys {
-            return Ok(false);
-        }
-        let first = Get { limit: Some(1), ..Get::system(system_keys) };
-        match self.setup_source().get(first, self.options).await {
-            Err(Error::Refused(Refused::Denied(_))) => Ok(false),
-            found => Ok(!found?.0.items.is_empty()),
-        }
     }
 
     async fn next_users(&mut self) -> Result<(), Error> {
@@ -429,10 +415,10 @@ mod tests {
     fn a_backup_of_several_shards_names_no_single_revision() {
         let as_of = AsOf::Shards([(ShardId(1), Revision(9)), (ShardId(3), Revision(4))].into());
         let mut writer = BackupWriter::default();
-        writer.begin(&as_of, Ttls::new(), &[], false);
+        writer.begin(&as_of, Ttls::new(), &[]);
         writer.end();
         let lines = writer.take_lines();
-        assert!(lines.starts_with(br#"{"quorate_backup":1,"revisions":{"1":9,"3":4}}"#));
+        assert!(lines.starts_with(br#"{"quorate_backup":2,"revisions":{"1":9,"3":4}}"#));
         let mut reader = BackupReader::new(&lines[..]);
         assert!(reader.next_key().unwrap().is_none());
         assert_eq!((reader.as_of().highest(), reader.as_of()), (Revision(9), as_of));

@@ -15,6 +15,9 @@ use serde_json::Value as Json;
 use super::{AsOf, SavedCursor, Ttls};
 use crate::json::{RangeFields, item_json, to_json};
 
+/// The format that this release writes.
+const FORMAT: u32 = 2;
+
 /// Produces the lines of a backup. Call the methods in the order in which they are declared. Calling only
 /// [`keys`](Self::keys) produces an export.
 #[derive(Debug, Default)]
@@ -57,20 +60,11 @@ struct LastLine {
 }
 
 impl BackupWriter {
-    /// Writes the first line and the cursors. `has_new_records` tells whether quotas or attributes will follow.
-    pub fn begin(
-        &mut self,
-        as_of: &AsOf,
-        ttls: Ttls,
-        cursors: &[SavedCursor],
-        has_new_records: bool,
-    ) {
-        let is_readable_by_1_0 =
-            ttls.is_empty() && cursors.is_empty() && !has_new_records && self.missing.is_empty();
-        let format = if is_readable_by_1_0 { 1 } else { 2 };
+    /// Writes the first line and the cursors.
+    pub fn begin(&mut self, as_of: &AsOf, ttls: Ttls, cursors: &[SavedCursor]) {
         self.ttls = ttls;
         let missing = self.missing.iter().map(RangeFields::of).collect();
-        self.line(&to_json(FirstLine { quorate_backup: format, as_of: as_of.json(), missing }));
+        self.line(&to_json(FirstLine { quorate_backup: FORMAT, as_of: as_of.json(), missing }));
         for cursor in cursors {
             self.line(&cursor.to_line());
         }
@@ -109,12 +103,7 @@ impl BackupWriter {
     /// Writes the settings and the revoked certificates.
     pub fn settings(&mut self, settings: &Settings) {
         let revoked: Vec<_> = settings.revoked.iter().map(ToString::to_string).collect();
-        // Release 1.0 cannot restore a setting that it does not know.
-        let defaults = Settings::default();
-        let is_needed = |(name, value): &(&str, String)| {
-            Settings::is_in_release_1_0(name) || defaults.get(name).as_ref() != Ok(value)
-        };
-        let settings = settings.iter().filter(is_needed).collect();
+        let settings = settings.iter().collect();
         self.line(&to_json(SettingsLine { settings, revoked }));
     }
 

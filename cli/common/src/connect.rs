@@ -213,8 +213,8 @@ impl ClusterTarget {
     }
 }
 
-/// Refuses the command if the environment or the directory specifies a ledger. In release 1.0, such commands went to
-/// the ledger.
+/// Refuses the command if the environment or the directory specifies a ledger. Its user probably means that ledger, and
+/// must not reach a cluster instead.
 fn check_meant_for_cluster(connect: &ConnectArgs) -> Result<(), Failure> {
     if std::env::var_os("QUORATE_LEDGER").is_some_and(|file| !file.is_empty()) {
         return Err(Failure::usage(

@@ -174,7 +174,7 @@ pub fn is_at_terminal() -> bool {
 }
 
 /// Prompts the user, and succeeds if the user confirms. Call this only [at a terminal](is_at_terminal), because scripts
-/// written for 1.0 do not expect a prompt.
+/// do not expect a prompt.
 pub fn confirm_at_terminal(question: &str) -> Result<(), Failure> {
     if ask(question)? { Ok(()) } else { Err(Failure::usage("nothing was changed")) }
 }

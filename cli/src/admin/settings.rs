@@ -3,15 +3,12 @@
 use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
-use quorate_admin::health::Health;
 use quorate_admin::restore::FixedSetting;
 use quorate_admin::{Operator, shards};
 use quorate_client::Error;
 use quorate_client::router::{ReadOptions, Router};
 use quorate_mqtt::devices::fixed_prefix;
-use quorate_protocol::settings::Settings;
 
-use super::upgrade;
 use crate::args::{self, SettingsCommand};
 use quorate_cli_common::args::Format;
 use quorate_cli_common::connect::ClusterTarget;
@@ -36,9 +33,6 @@ pub(crate) async fn perform(
         Some(SettingsCommand::Set { name, value }) => {
             if name == "mqtt_prefix" {
                 check_prefix(client, value, timeout).await?;
-            }
-            if !Settings::is_in_release_1_0(name) {
-                check_upgraded(client, name, timeout).await?;
             }
             Operator::new(client).set_setting(name, value, timeout).await?
         }
@@ -95,13 +89,4 @@ pub(crate) fn fixed_settings(
         }
         Ok(all)
     })
-}
-
-/// Requires state machine version 2 for a setting added after 1.0. Such a setting changes the format of the servers'
-/// files, after which release 1.0 cannot start from them.
-async fn check_upgraded(client: &Router, name: &str, timeout: Duration) -> Result<(), Failure> {
-    if Health::take(client, timeout).await.newest_state().is_some_and(|state| state.rules >= 2) {
-        return Ok(());
-    }
-    Err(Failure::refused(format!("{name} requires state machine version 2; {}", upgrade::FINISH)))
 }

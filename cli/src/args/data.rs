@@ -153,14 +153,6 @@ pub(crate) struct Read {
     pub(crate) common: Common,
 }
 
-/// A hidden `--level` option that has no effect. In release 1.0, the commands that change keys accepted it for use with
-/// a ledger, and scripts may still pass it.
-#[derive(Debug, Default, Args)]
-pub(crate) struct IgnoredLevel {
-    #[arg(long = "level", hide = true, value_parser = quorate_cli_common::args::level_parser())]
-    _level: Option<quorate_client::router::Level>,
-}
-
 #[derive(Debug, Args)]
 pub(crate) struct Write {
     /// The key. To include a newline in bash, write `$'a\nb'`
@@ -183,8 +175,6 @@ pub(crate) struct Write {
     pub(crate) ttl: Option<Duration>,
     #[command(flatten)]
     pub(crate) holding: Holding,
-    #[command(flatten)]
-    pub(crate) _level: IgnoredLevel,
     #[command(flatten)]
     pub(crate) common: Common,
 }
@@ -220,8 +210,6 @@ pub(crate) struct Delete {
     pub(crate) yes: bool,
     #[command(flatten)]
     pub(crate) holding: Holding,
-    #[command(flatten)]
-    pub(crate) _level: IgnoredLevel,
     #[command(flatten)]
     pub(crate) common: Common,
 }
@@ -382,8 +370,6 @@ pub(crate) struct Txn {
     #[command(flatten)]
     pub(crate) holding: Holding,
     #[command(flatten)]
-    pub(crate) _level: IgnoredLevel,
-    #[command(flatten)]
     pub(crate) common: Common,
 }
 
@@ -399,8 +385,6 @@ pub(crate) struct Add {
     pub(crate) ttl: Option<Duration>,
     #[command(flatten)]
     pub(crate) holding: Holding,
-    #[command(flatten)]
-    pub(crate) _level: IgnoredLevel,
     #[command(flatten)]
     pub(crate) common: Common,
 }
@@ -457,8 +441,6 @@ pub(crate) struct Publish {
     pub(crate) value: String,
     #[command(flatten)]
     pub(crate) holding: Holding,
-    #[command(flatten)]
-    pub(crate) _level: IgnoredLevel,
     #[command(flatten)]
     pub(crate) common: Common,
 }

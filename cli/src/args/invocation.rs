@@ -99,13 +99,6 @@ mod tests {
     }
 
     #[test]
-    fn changes_still_accept_the_level_of_the_first_release() {
-        for change in ["write k v", "delete k", "add k 1", "publish k v", "txn -"] {
-            parse(&words(&format!("--level weak {change}"))).expect(change);
-        }
-    }
-
-    #[test]
     fn the_ledger_prints_its_own_help() {
         let (command, _) = parse(&words("help ledger verify")).unwrap();
         assert!(

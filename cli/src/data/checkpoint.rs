@@ -8,6 +8,7 @@ use quorate_admin::backup::{AsOf, BackupWriter, SavedCursor};
 use quorate_client::router::command::{Answer, Get, Item, Operation, OperationResult, Range, Txn};
 use quorate_client::shards::core::common_keys;
 use quorate_node::checkpoint::load_file;
+use quorate_node::log::error::OpenError;
 use quorate_node::shell::saved_news;
 use quorate_protocol::access::SystemKey;
 
@@ -40,11 +41,12 @@ fn backup(named: &Path, args: &Backup, is_plain: bool) -> Result<(), Failure> {
     }
     let age = path.metadata().and_then(|it| it.modified()).ok().and_then(|at| at.elapsed().ok());
     let mut to = BackupFile::create(&args.file, args.force)?;
-    let loaded = load_file(&path, None).map_err(|why| {
-        Failure::refused(why).hint(
+    let loaded = load_file(&path, None).map_err(|why| match why {
+        OpenError::Foreign(_) => Failure::refused(why),
+        _ => Failure::refused(why).hint(
             "if the observer is running, stop it first, because it may have replaced the file during \
              the read",
-        )
+        ),
     })?;
     let store = loaded.ok_or_else(|| {
         let shown = path.display();
@@ -58,10 +60,9 @@ fn backup(named: &Path, args: &Backup, is_plain: bool) -> Result<(), Failure> {
     let as_of = AsOf::Revision(store.revision());
     if !is_plain {
         let ttls = store.leases().map(|(id, lease)| (id, lease.ttl)).collect();
-        let has_new_records = store.quota_count() > 0 || store.has_attributes();
         let cursors = if args.prefix.is_empty() { store.cursors() } else { Vec::new() };
         let cursors = SavedCursor::select(cursors);
-        writer.begin(&as_of, ttls, &cursors, args.prefix.is_empty() && has_new_records);
+        writer.begin(&as_of, ttls, &cursors);
     }
     let range = prefix_range(&args.prefix);
     let shard = store.shard_status();

@@ -12,8 +12,6 @@ pub(super) fn origin(found: &QueryResult, what: &str) -> String {
     let answered = format!("{by} answered: {what}");
     match heard_ms_ago {
         Some(ms) => format!("{answered}\nno other node was asked; {by} {}", last_heard(*ms)),
-        // Nodes of older releases do not report who agreed.
-        None if agreement.agreed.is_empty() => answered,
         None => format!("{answered}\n{}", describe(agreement)),
     }
 }

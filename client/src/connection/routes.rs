@@ -500,7 +500,7 @@ impl Failures {
             };
         };
         let is_busy = matches!(error, RelayedError::Busy(_));
-        // The caller needs to know that the address is a server's. A server of release 1.0 cannot say so through a relay.
+        // The caller needs to know that the address is a server's.
         let is_telling =
             |it: &ConnectError| !it.is_rejection() || matches!(it, ConnectError::NotServed { .. });
         match self.direct {

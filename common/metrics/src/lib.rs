@@ -189,7 +189,7 @@ mod tests {
 
     /// Prometheus 2 treats `le="1"` and `le="1.0"` as different series.
     #[test]
-    fn buckets_are_cumulative_and_keep_the_bounds_of_version_1_0() {
+    fn buckets_are_cumulative_and_whole_bounds_have_no_fraction() {
         let mut scrape = Scrape::default();
         let buckets = Buckets::new(&[0.0001, 0.00025, 1.0, 10.0], &[1, 0, 2, 0, 1], 12.5);
         scrape.histograms("h", "Help.", [(vec![("a", "b".to_owned())], buckets)]);

@@ -12,7 +12,7 @@
 //! * [`access`]: callers, users and roles.
 //! * [`command`], [`entry`]: requests to the state machine, and their encoding in the log and on the wire.
 //! * [`exact`], [`list`]: strict decoding, which rejects trailing bytes and overlong lists.
-//! * [`since`]: fields that older protocol versions lack; `protocol_21`: the error formats of release 1.0.
+//! * [`since`]: fields that older protocol versions lack.
 //! * [`settings`]: the settings that an operator can change at run time.
 //! * [`time`], [`seeded`]: time and randomness as plain values, for the pure cores.
 //! * [`jump`]: the revision after a loss of data.
@@ -38,7 +38,6 @@ pub mod entry;
 pub mod exact;
 pub mod list;
 pub mod since;
-mod protocol_21;
 pub mod settings;
 pub mod time;
 pub mod jump;

@@ -96,10 +96,8 @@ pub struct Metrics {
     #[serde(deserialize_with = "list::at_most::<_, _, COSTLIEST_MAX>")]
     pub costliest: Vec<UserCost>,
     /// The [`FULLEST_MAX`] fullest quotas, sorted by prefix.
-    #[serde(with = "crate::since::Since::<22>")]
     pub quotas: Vec<QuotaUsage>,
     /// The number of all quotas.
-    #[serde(with = "crate::since::Since::<22>")]
     pub quota_count: u64,
 }
 

@@ -12,7 +12,7 @@
 mod patterns;
 mod table;
 
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
 pub use self::patterns::Patterns;
 pub use self::table::docs_table;
@@ -21,7 +21,6 @@ use crate::access::Serial;
 use crate::entry::FRAME_BODY_BYTES_MAX;
 use crate::list;
 use crate::shard::ShardIdentity;
-use crate::since::wire_version;
 use crate::time::Millis;
 
 /// The maximum number of revoked certificates of machines and of root.
@@ -47,7 +46,6 @@ macro_rules! settings {
             #[serde(deserialize_with = "list::at_most::<_, _, REVOKED_MAX>")]
             pub revoked: Vec<Serial>,
             /// Set by the coordinator once the cluster is a shard, and never cleared.
-            #[serde(with = "crate::since::Since::<22>")]
             pub shard: Option<ShardIdentity>,
             $(
                 $(#[doc = $meaning])+
@@ -172,15 +170,7 @@ settings! {
 
     /// The amount of recent history that is kept even if it is older than `history_keep`, so that
     /// changes can be undone. The `history_bytes` limit and explicit compaction still drop it.
-    #[serde(serialize_with = "crate::since::Since::<22>::serialize", deserialize_with = "history_bytes_min")]
-    history_bytes_min: u64 = HISTORY_BYTES_MIN, Size(0, 1 << 40);
-}
-
-const HISTORY_BYTES_MIN: u64 = 16 * MIB;
-
-/// Deserializes `history_bytes_min`. Protocol 21 does not send this setting, so the default is used.
-fn history_bytes_min<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
-    if wire_version() < 22 { Ok(HISTORY_BYTES_MIN) } else { u64::deserialize(from) }
+    history_bytes_min: u64 = 16 * MIB, Size(0, 1 << 40);
 }
 
 const SECOND: u64 = 1_000;
@@ -218,12 +208,6 @@ impl Settings {
             value_pattern: ALPHANUMERIC.to_owned(),
             ..Self::default()
         }
-    }
-
-    /// Returns whether release 1.0 has a setting with this name.
-    #[must_use]
-    pub fn is_in_release_1_0(name: &str) -> bool {
-        name != "history_bytes_min"
     }
 
     /// Returns the size limit of the history, given the size limit of the state and the `live_bytes` that keys and

@@ -1,7 +1,7 @@
 //! Fields that older versions of the protocol lack.
 //!
 //! Each version of the protocol works with the one before, so that a cluster can be upgraded machine by machine. Both
-//! ends of a connection use the older of their two versions. A field that version 7 added is marked like this:
+//! ends of a connection use the older of their two versions. A field that version 24 added is marked like this:
 //!
 //! ```
 //! use quorate_protocol::since::Since;
@@ -10,7 +10,7 @@
 //! #[derive(Serialize, Deserialize)]
 //! struct Metrics {
 //!     refused: u64,
-//!     #[serde(with = "Since::<7>")]
+//!     #[serde(with = "Since::<24>")]
 //!     queue: Vec<u64>,
 //! }
 //! ```
@@ -23,20 +23,30 @@ use std::cell::Cell;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// This program's version of the protocol. It rises by one with each release that changes a message. Release 1.0 has 21.
-pub const PROTOCOL_VERSION: u16 = 22;
+/// This program's version of the protocol. It rises by one with each release that changes a message.
+pub const PROTOCOL_VERSION: u16 = 23;
 
-/// The previous version, which is supported as well.
-pub const PROTOCOL_VERSION_BEFORE: u16 = PROTOCOL_VERSION - 1;
+/// The oldest version that this program also speaks: that of the previous release, unless that is a release 1.x.
+pub const PROTOCOL_VERSION_MIN: u16 = 23;
 
-/// The protocol version used to encode a server's state and an observer's saved view of its cluster. It stays at the
-/// version of release 1.0, because the operator may roll back to that release until the upgrade is finished.
-pub const PROTOCOL_VERSION_OF_FILES: u16 = 21;
+/// The protocol version used to encode a server's state and an observer's saved view of its cluster. The previous release
+/// must know this version, because the operator may roll back until the upgrade is finished.
+pub const PROTOCOL_VERSION_OF_FILES: u16 = PROTOCOL_VERSION_MIN;
+
+/// The remedy for a peer or a data directory of release 1.x.
+pub const MOVE_FROM_1X: &str = "to move the data, run `quorate backup FILE` with release 1.x, start this \
+    release in new directories, and run `quorate restore FILE`: see docs/guides/upgrades.md";
 
 /// Whether this program supports a protocol version.
 #[must_use]
 pub fn supports(version: u16) -> bool {
-    (PROTOCOL_VERSION_BEFORE..=PROTOCOL_VERSION).contains(&version)
+    (PROTOCOL_VERSION_MIN..=PROTOCOL_VERSION).contains(&version)
+}
+
+/// Whether release 1.0 or 1.1 had this protocol version.
+#[must_use]
+pub fn is_of_1x(version: u32) -> bool {
+    matches!(version, 21 | 22)
 }
 
 thread_local! {
@@ -50,11 +60,6 @@ pub fn with_protocol_version<T>(version: u16, work: impl FnOnce() -> T) -> T {
     let result = work();
     WIRE_VERSION.set(previous);
     result
-}
-
-/// The protocol version that this thread encodes and decodes with.
-pub(crate) fn wire_version() -> u16 {
-    WIRE_VERSION.get()
 }
 
 /// For `#[serde(with = "Since::<VERSION>")]`.
@@ -83,17 +88,22 @@ mod tests {
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Old(u32, u32);
 
+    const NEXT: u16 = PROTOCOL_VERSION + 1;
+
+    /// `Old`, as the next release might define it.
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    struct New(u32, #[serde(with = "Since::<PROTOCOL_VERSION>")] Option<u32>, u32);
+    struct New(u32, #[serde(with = "Since::<NEXT>")] Option<u32>, u32);
 
     #[test]
     fn an_older_process_neither_gets_nor_sends_a_newer_field() {
         let old = postcard::to_stdvec(&Old(1, 3)).unwrap();
-        with_protocol_version(PROTOCOL_VERSION - 1, || {
+        with_protocol_version(PROTOCOL_VERSION, || {
             assert_eq!(postcard::to_stdvec(&New(1, Some(2), 3)).unwrap(), old);
             assert_eq!(postcard::from_bytes(&old), Ok(New(1, None, 3)));
         });
-        let new = postcard::to_stdvec(&New(1, Some(2), 3)).unwrap();
-        assert_eq!(postcard::from_bytes(&new), Ok(New(1, Some(2), 3)));
+        with_protocol_version(NEXT, || {
+            let new = postcard::to_stdvec(&New(1, Some(2), 3)).unwrap();
+            assert_eq!(postcard::from_bytes(&new), Ok(New(1, Some(2), 3)));
+        });
     }
 }

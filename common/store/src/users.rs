@@ -54,12 +54,6 @@ impl Store {
         self.write_system(raised.into_iter().collect(), origin)
     }
 
-    /// Whether any user has an attribute.
-    #[must_use]
-    pub fn has_attributes(&self) -> bool {
-        self.records.range(&SystemKey::attributes()).next().is_some()
-    }
-
     /// Whether nothing was ever written.
     #[must_use]
     pub fn is_new(&self) -> bool {

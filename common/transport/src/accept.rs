@@ -18,7 +18,7 @@ use crate::connection::ServerConnection;
 use crate::connection_limit::{
     CLIENT_CONNECTIONS_MAX, ConnectionLimit, ConnectionSlot, PEER_CONNECTIONS_MAX, ViaRelay,
 };
-use crate::hello::{self, Hello, HelloError, HelloPolicy, Route, Status};
+use crate::hello::{self, Hello, HelloError, HelloPolicy, Route, Status, version_mismatch};
 use crate::password::{PasswordKey, WRONG_PASSWORD_DELAY};
 use crate::port::{AcceptError, Port, REVOKED, in_time, secure};
 use crate::rate_limit::RateLimit;
@@ -30,7 +30,7 @@ use crate::socket::{move_here, tcp_of};
 use crate::tls::{Socket, into_tcp};
 use quorate_protocol::access::{Name, Principal, User};
 use quorate_protocol::ids::{ClusterId, DiskId};
-use quorate_protocol::since::supports;
+use quorate_protocol::since::{PROTOCOL_VERSION, supports};
 
 const BUSY: &str = "there are too many connections";
 
@@ -358,7 +358,9 @@ fn refusal(dialer: ConnectionOrigin, status: Status, theirs: &Hello) -> AcceptEr
         Status::NotRelayable => {
             return audit("a machine or an observer must connect directly, not through a relay");
         }
-        Status::OtherVersion => &format!("the peer speaks protocol version {}", theirs.version),
+        Status::OtherVersion => {
+            &format!("the peer {}", version_mismatch(PROTOCOL_VERSION, theirs.version))
+        }
         // Most likely, the dialer expects a node that used this address earlier.
         Status::OtherDisk => &format!(
             "the peer expected the node with disk {}, which is not this node; if that node has \
@@ -439,7 +441,7 @@ mod tests {
 
     use super::hello::HELLO_BYTES;
     use super::*;
-    use quorate_protocol::since::{PROTOCOL_VERSION, PROTOCOL_VERSION_BEFORE};
+    use quorate_protocol::since::PROTOCOL_VERSION_MIN;
 
     const DIALER: ConnectionOrigin = ConnectionOrigin {
         address: SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1)),
@@ -491,12 +493,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn each_hello_gets_the_right_status() {
         let local = local();
-        let mut other = from(Service::Kv, 0);
-        other.version = 1;
+        let of_version =
+            |version| Hello { version, ..from(Service::Kv, 0) }.encode(Status::Welcome);
         let mut unknown = from(Service::Kv, 0).encode(Status::Welcome);
         unknown[10] = 99;
         let cases = [
-            (other.encode(Status::Welcome), "speaks protocol version 1", 1),
+            (of_version(1), "speaks protocol version 1", 1),
+            (of_version(22), "`quorate backup FILE` with release 1.x", 1),
             (from(Service::Kv, 2).encode(Status::Welcome), "another cluster", 2),
             (from(Service::Registry, 1).encode(Status::Welcome), "does not provide", 3),
             (unknown, "does not provide", 3),
@@ -507,8 +510,8 @@ mod tests {
             assert_eq!(answer, Some((PROTOCOL_VERSION, status, 1)));
         }
         let ours = PROTOCOL_VERSION;
-        let before = PROTOCOL_VERSION_BEFORE;
-        for (cluster, version) in [(0, ours), (1, ours), (1, before)] {
+        let oldest = PROTOCOL_VERSION_MIN;
+        for (cluster, version) in [(0, ours), (1, ours), (1, oldest)] {
             let hello = Hello { version, ..from(Service::Kv, cluster) };
             let (outcome, answer) = dial(&local, &hello.encode(Status::Welcome)).await;
             assert_eq!(outcome.unwrap().0, hello);

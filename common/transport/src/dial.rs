@@ -61,10 +61,7 @@ pub enum ConnectError {
     #[error("{}", tls::OURS_IS_REVOKED)]
     Revoked,
     /// A process refused the connection because the protocol versions are incompatible.
-    #[error(
-        "{address} speaks protocol version {theirs}, but this program speaks version {ours}; run \
-         the same release on both ends"
-    )]
+    #[error("{address} {}", hello::version_mismatch(*ours, *theirs))]
     OtherVersion {
         /// The address.
         address: String,
@@ -102,10 +99,8 @@ fn serves(service: Service) -> &'static str {
     match service {
         Service::Registry => "it may be a node or an observer, so use the address of a server",
         Service::Source => "it may be an observer, so use the address of a machine",
-        Service::Relay => {
-            "it may run release 1.0, be an observer, or have been started with --no-relay"
-        }
-        Service::Relayed => "it may run release 1.0, or be an observer",
+        Service::Relay => "it may be an observer, or have been started with --no-relay",
+        Service::Relayed => "it may be an observer",
         _ => "it may be a server, so use the address of a node",
     }
 }
@@ -519,6 +514,7 @@ mod tests {
 
         let cases = [
             (with(|hello| hello.version = 99, Status::OtherVersion), "run the same release"),
+            (with(|hello| hello.version = 22, Status::OtherVersion), "with release 1.x"),
             (with(|hello| hello.cluster = ClusterId(2), Status::OtherCluster), "your own cluster"),
             (with(|_| (), Status::NotServed), "use the address of a node"),
             (with(|_| (), Status::Busy), "try again"),
@@ -596,7 +592,7 @@ mod tests {
         };
         let _ = tokio::join!(greeting, hearing);
         let expected =
-            [&b"QUORATE\n"[..], &[22, 0], &[6], &[0], &[0; 4], &[1], &[0; 15], &[3], &[0; 15]]
+            [&b"QUORATE\n"[..], &[23, 0], &[6], &[0], &[0; 4], &[1], &[0; 15], &[3], &[0; 15]]
                 .concat();
         assert_eq!(sent[..], expected);
     }

@@ -55,7 +55,7 @@ pub enum RelayedError {
     /// The relay has no capacity at the moment.
     #[error("{0}")]
     Busy(String),
-    /// The process at the relay's address does not relay. Possible reasons: it runs release 1.0, is an observer, was
+    /// The process at the relay's address does not relay. Possible reasons: it is an observer, was
     /// started with `--no-relay`, has different TLS settings, or is not Quorate.
     #[error("{0}")]
     NoRelay(String),

@@ -1,9 +1,8 @@
 //! Tells a client of Quorate's own protocol that it has dialed the port of a gateway.
 //!
-//! A gateway responds to a hello with `QUOR` and the four letters of its protocol, and closes the connection. Release
-//! 1.0 reports that response as "not Quorate". A gateway port without TLS sends the same response to the start of a TLS
-//! handshake. This tells the client that the failure is not caused by overload, so the client probes the port again
-//! without TLS.
+//! A gateway responds to a hello with `QUOR` and the four letters of its protocol, and closes the connection. A gateway
+//! port without TLS sends the same response to the start of a TLS handshake. This tells the client that the failure is
+//! not caused by overload, so the client probes the port again without TLS.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

@@ -9,8 +9,8 @@ use quorate_protocol::ids::{ClusterId, DiskId};
 use quorate_protocol::since::PROTOCOL_VERSION;
 use quorate_transport::connection_limit::CLIENT_CONNECTIONS_MAX;
 use quorate_transport::{
-    CallError, ConnectError, KnownCluster, Link, Listener, Responder, Service, Traced,
-    serve_channel,
+    CallError, ConnectError, Hello, KnownCluster, Link, Listener, Responder, Service, Traced,
+    connect, serve_channel,
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -180,33 +180,34 @@ async fn answers_in_any_order_reach_their_calls() {
 }
 
 #[tokio::test]
-async fn a_process_of_the_previous_version_is_called_in_its_version() {
+async fn the_next_release_calls_this_one_in_its_version() {
+    let process = Process::start("127.0.0.1:0").await;
+    let cluster = KnownCluster::new(ClusterId(1));
+    let hello = Hello { version: PROTOCOL_VERSION + 1, ..Hello::new(Service::Kv, ClusterId(1)) };
+    let dialing =
+        connect::<ProbeRequest, ProbeResponse>(&process.address, hello, &cluster, TEST_TIMEOUT);
+    assert_eq!(dialing.await.unwrap().peer().version, PROTOCOL_VERSION);
+}
+
+#[tokio::test]
+async fn a_response_that_is_not_a_frame_fails_its_call() {
     let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let link = link(&port.local_addr().unwrap().to_string());
     let calling = tokio::spawn(async move { [call(&link, 7).await, call(&link, 8).await] });
-    let old = PROTOCOL_VERSION - 1;
-    for (version, status) in [(PROTOCOL_VERSION, 1), (old, 0)] {
-        let (mut stream, _) = port.accept().await.unwrap();
-        let mut hello = [0; 48];
-        stream.read_exact(&mut hello).await.unwrap();
-        assert_eq!(hello[8..10], version.to_le_bytes());
-        hello[8..10].copy_from_slice(&old.to_le_bytes());
-        hello[11] = status;
-        stream.write_all(&hello).await.unwrap();
-        if status == 0 {
-            // The response to call 0 is 7. The next response is not a valid frame.
-            for answer in [&[5, 0, 0, 0, 0, 0, 0, 0, 7][..], &[0xff; 5]] {
-                let length = stream.read_u32_le().await.unwrap();
-                stream.read_exact(&mut vec![0; length as usize]).await.unwrap();
-                stream.write_all(answer).await.unwrap();
-            }
-            let [answered, failed] = within(calling).await.unwrap();
-            assert_eq!(answered, Ok(7));
-            let error = failed.unwrap_err().to_string();
-            assert!(error.contains("the frame has 4294967295 bytes"), "{error}");
-            return;
-        }
+    let (mut stream, _) = port.accept().await.unwrap();
+    let mut hello = [0; 48];
+    stream.read_exact(&mut hello).await.unwrap();
+    stream.write_all(&hello).await.unwrap();
+    // The response to call 0 is 7. The next response is not a valid frame.
+    for answer in [&[5, 0, 0, 0, 0, 0, 0, 0, 7][..], &[0xff; 5]] {
+        let length = stream.read_u32_le().await.unwrap();
+        stream.read_exact(&mut vec![0; length as usize]).await.unwrap();
+        stream.write_all(answer).await.unwrap();
     }
+    let [answered, failed] = within(calling).await.unwrap();
+    assert_eq!(answered, Ok(7));
+    let error = failed.unwrap_err().to_string();
+    assert!(error.contains("the frame has 4294967295 bytes"), "{error}");
 }
 
 #[tokio::test]

@@ -3,6 +3,6 @@ name: quorate
 description: A replicated, linearizable key-value store with an etcd-compatible API, an HTTP API and MQTT
 type: application
 # deploy/release sets both to the version of the program.
-version: 1.1.0
-appVersion: 1.1.0
+version: 2.0.0-dev
+appVersion: 2.0.0-dev
 kubeVersion: ">=1.27.0-0"

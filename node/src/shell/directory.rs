@@ -17,10 +17,10 @@ use quorate_protocol::access::{Serial, encode};
 use quorate_protocol::exact;
 use quorate_protocol::ids::{ClusterId, DiskId, NodeId};
 use quorate_protocol::rpc::source::News;
-use quorate_protocol::since::{PROTOCOL_VERSION_OF_FILES, with_protocol_version};
+use quorate_protocol::since::{MOVE_FROM_1X, PROTOCOL_VERSION_OF_FILES, with_protocol_version};
 use quorate_transport::tls::{OURS_IS_REVOKED, Tls};
 
-use super::identity::{parse, print};
+use super::identity::{is_of_1x, parse, print};
 
 /// The reason why a data directory cannot be used. Nothing in the directory was changed.
 #[derive(Debug, thiserror::Error)]
@@ -28,6 +28,9 @@ pub enum DirectoryError {
     /// The directory, or a file in it, cannot be used.
     #[error(transparent)]
     Dir(#[from] DirError),
+    /// Release 1.x wrote the directory.
+    #[error("{dir} belongs to Quorate 1.x, and this release cannot use it; {MOVE_FROM_1X}")]
+    Release1x { dir: PathBuf },
     /// The identity file cannot be read.
     #[error(
         "cannot use {file}: {why}. If the file is damaged, and only then, start the node with an \
@@ -85,6 +88,9 @@ impl DataDirectory {
             }
             read => read.map_err(DirError::at(&file))?,
         };
+        if is_of_1x(&text) {
+            return Err(DirectoryError::Release1x { dir: dir.to_owned() });
+        }
         let (disk_id, identity) =
             parse(&text).map_err(|why| DirectoryError::Unreadable { file, why })?;
         // The registry has the list too, so nothing is lost if this file is corrupt.
@@ -180,16 +186,6 @@ fn news_checksum(encoded: &[u8]) -> [u8; 4] {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn an_observer_reads_what_release_1_0_saved_of_its_cluster() {
-        let dir = tempfile::tempdir().unwrap();
-        let news = News { cluster: ClusterId(7), ..News::default() };
-        let encoded = with_protocol_version(21, || encode(&news));
-        let sum = crc32c::crc32c_append(21, encoded.as_bytes()).to_le_bytes();
-        fs::write(dir.path().join(NEWS), [&sum, encoded.as_bytes()].concat()).unwrap();
-        assert_eq!(saved_news(dir.path()), Some(news));
-    }
 
     #[test]
     fn every_flipped_byte_is_noticed() {

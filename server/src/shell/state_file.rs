@@ -17,7 +17,9 @@ use std::path::{Path, PathBuf};
 
 use quorate_disk::{DirError, DirectoryOwner};
 use quorate_protocol::exact;
-use quorate_protocol::since::{PROTOCOL_VERSION, PROTOCOL_VERSION_OF_FILES, with_protocol_version};
+use quorate_protocol::since::{
+    MOVE_FROM_1X, PROTOCOL_VERSION_OF_FILES, is_of_1x, with_protocol_version,
+};
 
 use crate::seat::record::Record;
 
@@ -26,9 +28,6 @@ const OWNER: DirectoryOwner =
 
 const MAGIC: &[u8; 8] = b"QUORREG\n";
 const HEADER_BYTES: usize = 20;
-
-/// The protocol versions that encode the state, the older first.
-const FORMATS: [u16; 2] = [PROTOCOL_VERSION_OF_FILES, PROTOCOL_VERSION];
 
 /// The maximum size of a state, which is far more than the maximum number of registrations needs.
 pub const STATE_BYTES_MAX: usize = 16 << 20;
@@ -52,9 +51,15 @@ pub enum StateFileError {
         /// A description of the corruption.
         why: String,
     },
+    /// Release 1.x wrote the state file.
+    #[error("{} belongs to Quorate 1.x, and this release cannot use it; {MOVE_FROM_1X}", .file.display())]
+    Release1x {
+        /// The file.
+        file: PathBuf,
+    },
     /// The state file has a format that this program does not know.
     #[error(
-        "{} has format {found}, but this program supports only up to format {PROTOCOL_VERSION}; \
+        "{} has format {found}, but this program supports only format {PROTOCOL_VERSION_OF_FILES}; \
          run the release that wrote it. To move the data to this release, take a backup with that \
          release, and restore it into a new cluster",
         .file.display()
@@ -114,21 +119,15 @@ pub fn read(dir: &Path) -> Result<Option<Record>, StateFileError> {
     }
 }
 
-/// Encodes a state as the contents of its file. The format is that of release 1.0, unless the state has a value that does not
-/// fit into it. An operator can set such values only after the upgrade is finished.
+/// Encodes a state as the contents of its file.
 ///
 /// # Panics
 /// Panics if the state is longer than [`STATE_BYTES_MAX`], which the limit on registrations prevents.
 #[must_use]
 pub fn encode(state: &Record) -> Vec<u8> {
-    let encode_in = |format| {
-        with_protocol_version(format, || {
-            let body = postcard::to_stdvec(state).expect("encoding into memory cannot fail");
-            let fits = format == PROTOCOL_VERSION || exact::decode(&body).as_ref() == Some(state);
-            fits.then_some((u32::from(format), body))
-        })
-    };
-    let (format, body) = FORMATS.into_iter().find_map(encode_in).expect("the newest format fits");
+    let format = u32::from(PROTOCOL_VERSION_OF_FILES);
+    let body = with_protocol_version(PROTOCOL_VERSION_OF_FILES, || postcard::to_stdvec(state));
+    let body = body.expect("encoding into memory cannot fail");
     assert!(body.len() <= STATE_BYTES_MAX, "registrations are bounded");
     let length = u32::try_from(body.len()).expect("bounded above");
     let mut bytes = Vec::with_capacity(HEADER_BYTES + body.len());
@@ -167,16 +166,19 @@ pub fn decode(path: &Path, bytes: &[u8]) -> Result<Record, StateFileError> {
     let version = number(0);
     let length = number(1);
     let expected = number(2);
-    let Some(format) = FORMATS.into_iter().find(|format| u32::from(*format) == version) else {
+    if is_of_1x(version) && checksum(version, body) == expected {
+        return Err(StateFileError::Release1x { file: path.to_owned() });
+    }
+    if version != u32::from(PROTOCOL_VERSION_OF_FILES) {
         return Err(StateFileError::OtherVersion { file: path.to_owned(), found: version });
-    };
+    }
     if body.len() != length as usize {
         return Err(damaged("its length does not match its header"));
     }
     if checksum(version, body) != expected {
         return Err(damaged("its checksum does not match"));
     }
-    with_protocol_version(format, || exact::decode(body))
+    with_protocol_version(PROTOCOL_VERSION_OF_FILES, || exact::decode(body))
         .ok_or_else(|| damaged("its contents cannot be decoded"))
 }
 
@@ -189,13 +191,6 @@ mod tests {
 
     use super::*;
     use crate::core::state::State;
-
-    #[test]
-    fn the_file_keeps_the_format_that_release_1_0_reads() {
-        let state = State::new(ClusterId(7), Settings::default());
-        let bytes = encode(&Record::alone(DiskId(1), "here:1".to_owned(), state));
-        assert_eq!(bytes[MAGIC.len()..][..4], 21u32.to_le_bytes());
-    }
 
     #[test]
     fn every_flipped_bit_and_every_cut_is_noticed_and_changes_nothing() {

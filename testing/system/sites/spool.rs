@@ -7,11 +7,6 @@ use std::process::Command;
 
 use quorate_admin::json::take_bytes;
 use quorate_harness::{Fleet, stderr, wait_until};
-use quorate_protocol::command::{Command as StoreCommand, Pace, Txn};
-use quorate_protocol::entry::Token;
-use quorate_protocol::ids::{ClientId, Index, RequestNumber};
-use quorate_protocol::rpc::kv::Change;
-use quorate_protocol::since::with_protocol_version;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value as Json;
 
@@ -427,14 +422,4 @@ fn an_idle_spool_notices_that_nobody_answers() {
     drop(device);
     // Check only that the states alternate, because a busy test machine can cause an extra outage.
     assert!(states().lines().zip(["off", "on"].iter().cycle()).all(|(is, turn)| is == *turn));
-}
-
-#[test]
-fn a_coordinator_of_release_1_0_receives_a_paced_change_as_an_ordinary_one() {
-    let request = RequestNumber(1);
-    let token = Token { client: ClientId(1), request, done: request, born: Index(1) };
-    let command = StoreCommand::Txn(Txn::publish(KEY, "1"));
-    let as_in_1_0 = postcard::to_stdvec(&(&token, &command)).unwrap();
-    let change = Change { shard: None, token, command, pace: Pace::NeedsCursor };
-    assert_eq!(with_protocol_version(21, || postcard::to_stdvec(&change).unwrap()), as_in_1_0);
 }

@@ -318,9 +318,6 @@ pub enum Denial {
 
 /// The action that a user has no permission for. Its text completes the message "user ann may not ...".
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-// `remote = "Self"` derives inherent functions instead of trait impls. The module `protocol_21` uses them to implement
-// the traits.
-#[serde(remote = "Self")]
 pub enum Forbidden {
     /// An action that no program needs to distinguish from other actions.
     #[error("{0}")]

@@ -205,9 +205,6 @@ pub struct WatchPosition {
 
 /// The reason why a command failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-// `remote = "Self"` derives inherent functions instead of trait impls. The module `protocol_21` uses them to implement
-// the traits.
-#[serde(remote = "Self")]
 pub enum CommandError {
     #[error(
         "the transaction is too large: it may return at most {answer} MiB and scan at most \

@@ -9,7 +9,6 @@ use crate::access::Name;
 use crate::ids::{LeaseId, Revision};
 use crate::range::Range;
 use crate::record::Key;
-use crate::since::Since;
 use crate::time::Timestamp;
 
 /// The maximum number of cursors in a cluster. A reserved cursor can be created even at this limit.
@@ -205,7 +204,6 @@ pub struct CursorInfo {
     /// If the history was compacted past the cursor, the revision to which it was compacted.
     pub lost_through: Option<Revision>,
     /// `None` unless this is a pacing cursor.
-    #[serde(with = "Since::<22>")]
     pub pacing: Option<Pacing>,
 }
 

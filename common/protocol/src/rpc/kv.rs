@@ -26,7 +26,6 @@ use crate::rpc::registry::CoordinatorInfo;
 use crate::rpc::shard_recovery::{ShardStatus, StewardQuery, StewardReply};
 use crate::settings::Settings;
 use crate::shard::Tenure;
-use crate::since::Since;
 use crate::time::{Millis, Timestamp};
 use crate::view::{Directory, Members, NODES_MAX};
 
@@ -109,7 +108,6 @@ pub struct Read {
     /// The revision that the node must have applied before it answers; zero for any.
     pub at_least: Revision,
     /// The shard that the read is meant for, if the client knows that the cluster is a shard.
-    #[serde(with = "Since::<22>")]
     pub shard: Option<ShardId>,
 }
 
@@ -187,10 +185,7 @@ pub struct Change {
     pub token: Token,
     pub command: Command,
     /// The shard that the change is meant for, if the client knows that the cluster is a shard.
-    #[serde(with = "Since::<22>")]
     pub shard: Option<ShardId>,
-    /// A coordinator of release 1.0 does not receive this field, and paces nothing.
-    #[serde(with = "Since::<22>")]
     pub pace: Pace,
 }
 
@@ -408,9 +403,6 @@ impl KvResponse {
 
 /// The reason why a request was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-// `remote = "Self"` derives inherent functions instead of trait impls. The module `protocol_21` uses them to implement
-// the traits.
-#[serde(remote = "Self")]
 pub enum Refused {
     /// This node is not the coordinator. Ask the node in `hint`, or ask the server again.
     #[error("this node is not the coordinator{}", .hint.as_ref().map(|(node, at)| format!("; try {node} at {at}")).unwrap_or_default())]

@@ -11,7 +11,6 @@ use crate::list;
 use crate::rpc::appoint::Announcement;
 use crate::settings::{REVOKED_MAX, Settings};
 use crate::shard::ShardIdentity;
-use crate::since::Since;
 use crate::view::{Directory, Members, NODES_MAX, Registration, View, node_beside};
 
 /// The calls that the server answers.
@@ -164,7 +163,6 @@ pub struct Live {
     #[serde(deserialize_with = "list::at_most::<_, _, NODES_MAX>")]
     pub positions: Vec<(NodeId, EntryId)>,
     /// The identity to keep in [`Settings::shard`], if the coordinator's state is that of a shard.
-    #[serde(with = "Since::<22>")]
     pub shard: Option<ShardIdentity>,
 }
 

@@ -45,9 +45,7 @@ pub struct Prepared {
     /// The base of the node's log. The log contains the entries after this one.
     pub log_base: EntryId,
     pub applied: EntryId,
-    /// The newest state machine version that the node supports. Nodes of release 1.0 support version 1 but do not send
-    /// this field, so it decodes as zero.
-    #[serde(with = "crate::since::Since::<22>")]
+    /// The newest state machine version that the node supports.
     pub rules_known: u32,
 }
 

@@ -13,7 +13,6 @@ use crate::ids::{AttemptId, Revision, ShardId};
 use crate::list;
 use crate::range::Range;
 use crate::shard::{SHARDS_MAX, ShardMap, Tenure};
-use crate::since::Since;
 use crate::time::Millis;
 
 /// The maximum number of entries in each list of lock holders.
@@ -45,9 +44,7 @@ pub struct ShardStatus {
     /// Whether the shard has lost data. If so, it serves no keys until an operator resumes it.
     pub is_suspended: bool,
     pub is_retired: bool,
-    #[serde(with = "Since::<22>")]
     pub recovery: RecoveryStatus,
-    #[serde(with = "Since::<22>")]
     pub stalls: Stalls,
 }
 

@@ -4,7 +4,7 @@
 //! segment := mark record*                         the mark is that of the line before the first record
 //! mark    := number:u64 time:u64 sum:u32 crc:u32
 //! record  := sum:u32 length:u32 time:u64 bytes
-//! done    := mark offset:u64 crc:u32              release 1.0 reads and writes only the mark
+//! done    := mark offset:u64 crc:u32
 //! ```
 //!
 //! The `sum` of a record is a CRC-32C of its other fields, seeded with the sum of the previous line. The sum detects
@@ -87,7 +87,7 @@ impl SegmentPosition {
     pub fn encode(self) -> Vec<u8> {
         let mut bytes = self.mark.encode();
         bytes.extend(self.offset.to_le_bytes());
-        // The seed ties the offset to its mark, which release 1.0 may overwrite alone.
+        // The seed ties the offset to its mark.
         bytes.extend(crc32c_append(self.mark.sum, &self.offset.to_le_bytes()).to_le_bytes());
         bytes
     }

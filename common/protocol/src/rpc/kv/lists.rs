@@ -7,7 +7,6 @@ use crate::command::{CURSORS_MAX, CursorInfo, Pacing};
 use crate::ids::Revision;
 use crate::list;
 use crate::metrics::QuotaUsage;
-use crate::since::Since;
 
 /// The maximum number of quotas in one response.
 pub const QUOTA_PAGE_MAX: usize = 2_048;
@@ -33,10 +32,8 @@ pub struct CursorCounts {
     /// The number of cursors that have lost changes.
     pub lost: u32,
     /// The number of pacing cursors that were restored from a backup, and have not moved since.
-    #[serde(with = "Since::<22>")]
     pub restored: u32,
     /// Whether a restore has begun, but has not finished.
-    #[serde(with = "Since::<22>")]
     pub is_restoring: bool,
 }
 

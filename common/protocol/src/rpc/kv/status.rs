@@ -9,7 +9,6 @@ use crate::ids::{ClusterId, DiskId, Incarnation, NodeId, Revision, ShardId};
 use crate::list;
 use crate::rpc::registry::SERVERS_MAX;
 use crate::settings::REVOKED_MAX;
-use crate::since::Since;
 use crate::time::Millis;
 use crate::view::{NODES_MAX, View};
 
@@ -105,10 +104,8 @@ pub struct NodeStatus {
     /// The shard id, if the cluster is a shard.
     pub shard: Option<ShardId>,
     /// The servers in the node's configuration, for an operator who has only the address of a node.
-    #[serde(with = "Since::<22>")]
     pub servers: Servers,
     /// Whether the cluster is a shard that has lost data, and serves no keys until an operator resumes it.
-    #[serde(with = "Since::<22>")]
     pub is_suspended: bool,
 }
 
