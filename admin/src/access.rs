@@ -13,13 +13,8 @@ use quorate_transport::stub::within;
 use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 
-use crate::{Operator, shards};
-
 /// The interval between checks of whether a shard has received a change to the users.
 const USERS_POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// The timeout for each shard to report its state machine version.
-const VERSIONS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The space that a copy of the users leaves for the shard map, and the space that it needs for each record in addition
 /// to the key and the value.
@@ -44,44 +39,7 @@ impl<'a> Access<'a> {
         changes: Vec<AccessChange>,
         options: ChangeOptions,
     ) -> Result<(), Error> {
-        self.check_versions(&changes).await?;
         self.0.command(Command::Access(changes), options).await.map(drop)
-    }
-
-    /// Refuses changes that the cluster or one of its shards would not understand. The client must do this check,
-    /// because a coordinator checks only the version of its own shard. Also, a release 1.0 coordinator closes the
-    /// connection when it receives an unknown change.
-    async fn check_versions(self, changes: &[AccessChange]) -> Result<(), Error> {
-        let needed = changes.iter().map(AccessChange::since_version).max().unwrap_or(1);
-        if needed == 1 {
-            return Ok(());
-        }
-        for (id, shard) in shards::each(self.0, VERSIONS_TIMEOUT).await? {
-            if !reports_version(&shard, needed).await {
-                let who = id.map_or("the cluster".to_owned(), |id| id.to_string());
-                let why = format!(
-                    "this change requires state machine version {needed}, which {who} does not report; \
-                     install the new release on all its machines, then run `quorate upgrade finish`"
-                );
-                return Err(Error::Refused(Refused::Invalid { why }));
-            }
-        }
-        Ok(())
-    }
-
-    /// Returns whether the cluster, and each of its shards, has at least this state machine version. A shard that does
-    /// not respond counts as older, unless it is the first shard.
-    pub async fn supports(self, version: u32, options: ReadOptions) -> Result<bool, Error> {
-        let of_first = self.system_key(&SystemKey::StateMachineVersion, options).await?;
-        if of_first.unwrap_or(1_u32) < version {
-            return Ok(false);
-        }
-        for (id, shard) in self.0.shards(VERSIONS_TIMEOUT).await? {
-            if id != ShardId::FIRST && !reports_version(&shard, version).await {
-                return Ok(false);
-            }
-        }
-        Ok(true)
     }
 
     /// Calls [`change`](Self::change), then waits up to `wait` for every shard to receive the change. Returns the
@@ -94,7 +52,6 @@ impl<'a> Access<'a> {
     ) -> Result<Vec<ShardId>, Error> {
         // List the shards first, because the change may invalidate our login.
         let shards = self.0.shards(wait).await?;
-        self.check_versions(&changes).await?;
         let (_, answer, _) = self.0.command(Command::Access(changes), options).await?;
         let (Answer::Txn(result), [(_, first), others @ ..]) = (answer, &shards[..]) else {
             return Ok(Vec::new());
@@ -206,11 +163,6 @@ impl<'a> Access<'a> {
         });
         Ok(named.collect())
     }
-}
-
-async fn reports_version(shard: &Router, version: u32) -> bool {
-    let nodes = Operator::new(shard).status(VERSIONS_TIMEOUT).await.nodes;
-    nodes.iter().flat_map(|node| &node.status).any(|status| status.rules >= version)
 }
 
 /// Returns how current this shard's copy of the users is, as a revision of the first shard.

@@ -1,8 +1,7 @@
 //! The commands that a coordinator orders after its barrier, and before it accepts requests.
 //!
-//! After data loss, the revision [jumps](jump) to a value based on the current time. Under state machine version 2, the
-//! barrier performs the jump itself. A separate command is needed if the surviving state has version 1, for example
-//! because it is empty.
+//! After data loss, the revision [jumps](jump) to a value based on the current time. The barrier performs the jump
+//! itself, unless its clock was wrong. A coordinator with a correct clock then orders it, if nothing was written since.
 //!
 //! A new cluster gets the newest state machine version, if all members support it. In a cluster with data, only the
 //! operator raises the version, because no machine can be downgraded to an older release afterwards.

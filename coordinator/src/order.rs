@@ -7,7 +7,7 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 
 use bytes::BytesMut;
-use quorate_protocol::access::{AccessChange, Author, Name, Principal};
+use quorate_protocol::access::{Author, Principal};
 use quorate_protocol::command::{
     COMMAND_BYTES_MAX, Command, CursorName, Footprint, Pace, Range, ShardCommand, Txn,
 };
@@ -272,7 +272,6 @@ fn check(
     let store = replica.store.filter(|_| now < waiting.deadline).ok_or(Refused::NotServing)?;
     store.authorize_command(&waiting.author, command)?;
     observer_mark::check(&waiting.author, command, store)?;
-    check_version(&waiting.author, command, store)?;
     match command {
         Command::Txn(txn) => check_txn(txn, patterns)?,
         Command::Layer { txn, .. } => check_layer_txn(txn, patterns)?,
@@ -338,31 +337,6 @@ fn check_lease_share(author: &Author, store: &Store, state_bytes_max: u64) -> Re
             "this user's leases have reached their memory limit of 1/{LEASE_SHARE} of \
              state_bytes_max; revoke some, or attach many keys to one lease"
         )));
-    }
-    Ok(())
-}
-
-/// Refuses a command that needs a newer state machine version than the cluster uses, because nodes of an older release
-/// could not decode its entry.
-fn check_version(author: &Author, command: &Command, store: &Store) -> Result<(), Refused> {
-    if let Command::Shard(command) = command
-        && store.state_machine_version() < command.since_version()
-    {
-        return Err(invalid(
-            "this shard command needs state machine version 2; once every machine of this shard \
-             runs the new release, run `quorate upgrade finish` there",
-        ));
-    }
-    let changes = if let Command::Access(changes) = command { &changes[..] } else { &[] };
-    let of_author = author.who.name().map(Name::since_version);
-    let of_command = if matches!(command, Command::Cursor(_)) { 2 } else { 1 };
-    let needed =
-        changes.iter().map(AccessChange::since_version).chain(of_author).fold(of_command, u32::max);
-    if needed > 1 && store.state_machine_version() < needed {
-        return Err(invalid(
-            "pacing cursors, quotas and names with _ need state machine version 2; once every machine \
-             runs the new release, run `quorate upgrade finish`",
-        ));
     }
     Ok(())
 }

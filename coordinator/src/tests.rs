@@ -30,7 +30,6 @@
 //!                                 `key=` gives a lease a key
 //! publish CALL KEY VALUE          `layer=` makes any transaction a layer's; `room=`: it needs free capacity;
 //!                                 `prepare=` makes it a part of a cross-shard transaction
-//! discard CALL PREFIX             a shard command of state machine version 2
 //! barrier CALL                    a client sends a barrier
 //! cursor CALL NAME LEASE [to=], remove-cursor CALL NAME
 //! pace CALL NAME, restore-cursor CALL NAME, begin-restore CALL    make pacing cursors, which hold back a `publish` with
@@ -233,7 +232,7 @@ impl Runner {
         epoch: Epoch,
         answer: Option<Result<EntryId, ReplicaRefused>>,
     ) -> String {
-        let rules_known = if self.world.older.contains(from) { 0 } else { self.world.rules_known };
+        let rules_known = self.world.rules_known - u32::from(self.world.older.contains(from));
         let log_base = EntryId::ZERO;
         let applied = EntryId::ZERO;
         let full = |position| Prepared { position, log_base, applied, rules_known };
@@ -489,7 +488,7 @@ impl Runner {
             "time" => self.world.time = Timestamp(args.take()?),
             "write" | "delete" | "clear" | "scan" | "compare" | "grant" | "revoke" | "raise"
             | "users" | "remove" | "publish" | "cursor" | "remove-cursor" | "pace"
-            | "restore-cursor" | "begin-restore" | "discard" | "barrier" => {
+            | "restore-cursor" | "begin-restore" | "barrier" => {
                 output = self.change(name, args)?;
             }
             "read" | "keep" | "confirm" => {

@@ -7,10 +7,12 @@
 
 use std::time::Duration;
 
-use quorate_client::router::command::{CommandError, CursorChange, CursorError, CursorName, Range};
-use quorate_client::router::{ChangeOptions, Cursors, Refused, Router};
+use quorate_client::router::command::{
+    CommandError, CursorChange, CursorError, CursorName, Get, Range,
+};
+use quorate_client::router::{ChangeOptions, Cursors, ReadOptions, Refused, Router};
 use quorate_client::{Error, Key, LeaseId, Revision};
-use quorate_protocol::access::Name;
+use quorate_protocol::access::{Name, SystemKey};
 use quorate_protocol::command::Cursor;
 use quorate_protocol::units::counted;
 
@@ -44,8 +46,7 @@ pub(super) async fn write(
         let shard = client.shard_of(cursor.range.first(), timeout).await?;
         if !may_administer(&shard, timeout).await? {
             progress.message(&format!(
-                "warning: the cursor {} was not restored, because that needs root and state machine \
-                 version 2",
+                "warning: the cursor {} was not restored, because that needs root",
                 cursor.name
             ));
             continue;
@@ -64,7 +65,7 @@ pub(super) async fn write(
 }
 
 /// Creates a pacing cursor for `range` if the backup has none for one of its spools, which are given by their position
-/// keys. Such a spool may still have a sink: release 1.0 did not save cursors, and a sink may never have paced.
+/// keys. Such a spool may still have a sink: a backup of release 1.0 has no cursors, and a sink may never have paced.
 pub(super) async fn guard_spools(
     client: &Router,
     (spools, saved, range): (&[Key], &[SavedCursor], &Range),
@@ -85,10 +86,8 @@ pub(super) async fn guard_spools(
     };
     for (_, shard) in shards::each(client, timeout).await? {
         if !may_administer(&shard, timeout).await? {
-            progress.message(
-                "warning: spools will not wait for their sinks, because that needs root and state \
-                 machine version 2",
-            );
+            progress
+                .message("warning: spools will not wait for their sinks, because that needs root");
             return Ok(());
         }
         let change = CursorChange::Restore { cursor: cursor.clone(), paces: true };
@@ -118,9 +117,11 @@ pub(super) async fn finish(client: &Router, timeout: Duration) -> Result<(), Err
     Ok(())
 }
 
+/// Returns whether the user is an administrator, who alone may read system keys.
 async fn may_administer(shard: &Router, timeout: Duration) -> Result<bool, Error> {
-    match Cursors::new(shard).can_pace(timeout).await {
+    let get = Get::system(Range::Key(SystemKey::Switch.key()));
+    match shard.pinned().get(get, ReadOptions::default().timeout(timeout)).await {
         Err(Error::Refused(Refused::Denied(_))) => Ok(false),
-        outcome => outcome,
+        outcome => outcome.map(|_| true),
     }
 }

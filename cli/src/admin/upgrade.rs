@@ -90,12 +90,12 @@ mod tests {
 
     use super::*;
 
-    /// Creates nodes that use state machine version 1 and support the versions in `known`. `None` is an unresponsive
+    /// Creates nodes that use state machine version 2 and support the versions in `known`. `None` is an unresponsive
     /// node.
     fn health_of(known: [Option<u32>; 3]) -> Health {
         let report = |(id, known): (_, Option<u32>)| {
             let status = known.map(|rules_known| NodeStatus {
-                rules: 1,
+                rules: 2,
                 rules_known,
                 ..NodeStatus::default()
             });
@@ -118,39 +118,39 @@ mod tests {
     }
 
     #[test]
-    fn the_rules_are_raised_only_if_every_node_says_that_it_knows_them() {
+    fn the_version_is_raised_only_if_every_node_supports_it() {
         let why = |known| known_to_all(&health_of(known)).unwrap_err().to_string();
-        assert!(why([Some(2), Some(1), Some(2)]).starts_with("n2 runs an older release"));
-        assert!(why([Some(2), Some(2), None]).starts_with("n3 does not answer"));
-        assert_eq!(known_to_all(&health_of([Some(2); 3])).unwrap(), 2);
+        assert!(why([Some(3), Some(2), Some(3)]).starts_with("n2 runs an older release"));
+        assert!(why([Some(3), Some(3), None]).starts_with("n3 does not answer"));
+        assert_eq!(known_to_all(&health_of([Some(3); 3])).unwrap(), 3);
     }
 
     #[test]
     fn an_observer_with_an_older_release_is_named_and_holds_up_nothing() {
-        let mut found = health_of([Some(2); 3]).found;
+        let mut found = health_of([Some(3); 3]).found;
         let report = |rules_known: u32| ObserverReport {
             observer: NodeId::of_observer(DiskId(rules_known.into())),
             address: "office".to_owned(),
             rules_known,
             ..ObserverReport::default()
         };
-        found.nodes[1].status.as_mut().unwrap().observers = vec![report(1), report(2)];
+        found.nodes[1].status.as_mut().unwrap().observers = vec![report(2), report(3)];
         let health = Health::of(found);
-        assert_eq!(known_to_all(&health).unwrap(), 2);
-        let warnings: Vec<_> = observers::outdated(&health, 2).collect();
+        assert_eq!(known_to_all(&health).unwrap(), 3);
+        let warnings: Vec<_> = observers::outdated(&health, 3).collect();
         assert_eq!(warnings.len(), 1);
         assert!(
-            warnings[0].contains("o-00000001 at office does not support state machine version 2")
+            warnings[0].contains("o-00000002 at office does not support state machine version 3")
         );
     }
 
     #[test]
     fn an_upgrade_is_unfinished_from_its_first_node_on() {
-        assert_eq!(unfinished(&health_of([Some(1), Some(1), None])), None);
-        let found = unfinished(&health_of([Some(1), Some(2), Some(1)]));
+        assert_eq!(unfinished(&health_of([Some(2), Some(2), None])), None);
+        let found = unfinished(&health_of([Some(2), Some(3), Some(2)]));
         assert_eq!(
             found.as_deref(),
-            Some("the cluster uses state machine version 1, but version 2 is available")
+            Some("the cluster uses state machine version 2, but version 3 is available")
         );
     }
 }

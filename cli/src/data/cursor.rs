@@ -281,11 +281,6 @@ pub(crate) async fn cursor(
         CursorCommand::Pace { name, off, common } => {
             let timeout = common.request.timeout;
             let pace = async |shard: Cursors<'_>| {
-                if !shard.can_pace(timeout).await? {
-                    let why = "pacing cursors need state machine version 2; once every machine runs \
-                        the new release, run `quorate upgrade finish`";
-                    return Err(Error::Refused(Refused::Invalid { why: why.to_owned() }));
-                }
                 let change = CursorChange::SetPacing { name: name.clone(), paces: !off };
                 shard.administer(change, timeout).await
             };

@@ -140,14 +140,10 @@ impl Shards for AcrossShards<'_> {
         }
         let shard = self.shard(shard).ok()?;
         let coordinator = shard.connection.calls(Route::Coordinator);
-        // Release 1.0 would close the connection. With state machine version 2, no machine runs that release.
-        let status = coordinator.shard(until(self.deadline), None).await.ok()?.ok()??;
-        if status.recovery.rules < 2 {
-            return None;
-        }
         let read = coordinator.read_shards(until(self.deadline), txn.clone(), shard.principal());
         let ShardsRead { result, applied, by, agreement, cut } = *read.await.ok()?.ok()?;
         if cut.iter().any(|(_, shard, _)| !self.map().shards.contains_key(shard)) {
+            let status = coordinator.shard(until(self.deadline), None).await.ok()?.ok()??;
             self.clusters.merge(&status);
         }
         Some((QueryResult { result, applied, by, heard_ms_ago: None, agreement }, Cut(cut)))

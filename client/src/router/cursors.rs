@@ -2,17 +2,15 @@
 
 use std::time::Duration;
 
-use quorate_protocol::access::SystemKey;
 use quorate_protocol::command::{
-    Command, CursorChange, CursorInfo, CursorName, Get, Operation, OperationResult, Range, Txn,
+    Command, CursorChange, CursorInfo, CursorName, Operation, OperationResult, Txn,
 };
-use quorate_protocol::exact;
 use quorate_protocol::ids::Revision;
 use quorate_protocol::rpc::kv::Level;
 use quorate_transport::stub::within;
 
 use super::handle::Router;
-use super::options::{ChangeOptions, ReadOptions};
+use super::options::ChangeOptions;
 use crate::error::Error;
 
 /// Lists and changes the cursors of one shard. Use [`Router::shards`] to reach the cursors of all shards.
@@ -44,16 +42,7 @@ impl<'a> Cursors<'a> {
         Cursors(&self.0.pinned()).change(remove, options).await
     }
 
-    /// Returns whether the shard has pacing cursors, which need state machine version 2. Requires an administrator.
-    pub async fn can_pace(self, timeout: Duration) -> Result<bool, Error> {
-        let get = Get::system(Range::Key(SystemKey::StateMachineVersion.key()));
-        let (found, _) = self.0.pinned().get(get, ReadOptions::default().timeout(timeout)).await?;
-        let version = found.items.first().and_then(|it| exact::decode::<u32>(it.value.as_bytes()));
-        Ok(version.is_some_and(|version| version >= 2))
-    }
-
-    /// Applies an administrator's change. Check [`can_pace`](Self::can_pace) first, because a coordinator of release
-    /// 1.0 cannot decode the request.
+    /// Applies an administrator's change.
     pub async fn administer(self, change: CursorChange, timeout: Duration) -> Result<(), Error> {
         let options = ChangeOptions::default().timeout(timeout);
         self.0.pinned().command(Command::Cursor(Box::new(change)), options).await.map(drop)

@@ -189,10 +189,8 @@ impl Store {
             // Prefer a revision derived from the clock. Adding the constant gap could move the revision ahead of the
             // clock, and the next recovery needs the clock to be ahead of all revisions.
             let by_clock = jump::by_clock(self.revision.max(least), time);
-            self.revision = match by_clock.filter(|_| self.state_machine_version() >= 2) {
-                Some(revision) => revision,
-                None => Revision(self.revision.0.saturating_add(REVISION_GAP)).max(least),
-            };
+            let by_gap = Revision(self.revision.0.saturating_add(REVISION_GAP)).max(least);
+            self.revision = by_clock.unwrap_or(by_gap);
             assert!(self.revision >= before, "a new history never lowers the revision");
             self.changes.restart_history(self.revision, time);
         }

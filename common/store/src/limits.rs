@@ -1,5 +1,4 @@
-//! Limits the number of keys that one user request can delete, directly or by revoking a lease. Since state machine
-//! version 2.
+//! Limits the number of keys that one user request can delete, directly or by revoking a lease.
 //!
 //! The limit exists because a slow entry delays all later entries, and a user can repeat a failing transaction
 //! indefinitely. Administrators and machines have no limit, so this check never prevents a prepared transaction from
@@ -14,7 +13,7 @@ use crate::{Store, cost};
 
 impl Store {
     fn is_limited(&self, who: &Principal) -> bool {
-        self.state_machine_version() >= 2 && self.rights(who) != Ok(Rights::All)
+        self.rights(who) != Ok(Rights::All)
     }
 
     /// The size of a user's leases. `None` for an administrator, whose leases have no limit.

@@ -4,7 +4,7 @@
 //! Only the choice of the pacing cursors is part of the state machine. The coordinator decides whether a paced
 //! transaction must wait, before it orders the transaction.
 
-use quorate_protocol::access::{AccessError, Name, Principal, encode};
+use quorate_protocol::access::{Name, Principal, encode};
 use quorate_protocol::command::{
     Answer, CommandError, Cursor, CursorChange, CursorError, CursorName, Holdup, Operation, Pace,
     Pacing, Txn, TxnResult, WatchPosition, WatchScope,
@@ -135,10 +135,6 @@ impl Store {
         change: CursorChange,
         origin: &Origin,
     ) -> Result<(), CommandError> {
-        if self.state_machine_version() < 2 {
-            let why = "this needs version 2; run `quorate upgrade finish`".to_owned();
-            return Err(CommandError::Access(AccessError::Invalid(why)));
-        }
         match change {
             CursorChange::SetPacing { name, paces } => {
                 if self.cursor(&name).is_none() {

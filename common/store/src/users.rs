@@ -11,7 +11,9 @@ use quorate_protocol::access::{
     Password, QUOTAS_MAX, ROLES_MAX, ROOT, Role, SERIALS_MAX, Serial, SystemKey, USER_PLACEHOLDER,
     User, encode,
 };
-use quorate_protocol::command::{Answer, CommandError, Range, TxnResult};
+use quorate_protocol::command::{
+    Answer, CommandError, Range, STATE_MACHINE_VERSION_MIN, TxnResult,
+};
 use quorate_protocol::exact;
 use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::record::{Headers, Key, Value};
@@ -40,7 +42,7 @@ impl Store {
     /// Returns the state machine version of this state.
     #[must_use]
     pub fn state_machine_version(&self) -> u32 {
-        self.system(&SystemKey::StateMachineVersion).unwrap_or(1)
+        self.system(&SystemKey::StateMachineVersion).unwrap_or(STATE_MACHINE_VERSION_MIN)
     }
 
     pub(crate) fn raise_state_machine_version(&mut self, to: u32, origin: &Origin) -> Answer {
@@ -98,12 +100,6 @@ struct Draft<'a> {
 
 impl Draft<'_> {
     fn change(&mut self, change: AccessChange) -> Result<(), AccessError> {
-        // A coordinator of release 1.0 can put such a change in the log when it restores a backup. Nodes of that
-        // release reject the change as invalid, so this node must reject it too.
-        if change.since_version() > 1 && self.store.state_machine_version() < change.since_version()
-        {
-            return Err(invalid("this needs version 2; run `quorate upgrade finish`"));
-        }
         match change {
             AccessChange::Switch { on } => {
                 self.writes.insert(SystemKey::Switch.key(), on.then(Value::default));
@@ -181,10 +177,10 @@ impl Draft<'_> {
         Ok(self.writes)
     }
 
-    /// Fails if a user name contains `_` while a role has a prefix that contains `{user}_`. Such a prefix, which
-    /// version 1 accepts, could then match the keys of another user.
+    /// Fails if a user name contains `_` while a role has a prefix that contains `{user}_`. Such a prefix could then
+    /// match the keys of another user.
     fn check_separators(&self) -> Result<(), AccessError> {
-        let has_underscore = |key: &SystemKey| matches!(key, SystemKey::User(name) if name.since_version() > 1 && self.user(name).is_ok());
+        let has_underscore = |key: &SystemKey| matches!(key, SystemKey::User(name) if name.as_str().contains('_') && self.user(name).is_ok());
         let marker = format!("{USER_PLACEHOLDER}_");
         let is_ambiguous = |grant: &Grant| {
             String::from_utf8_lossy(grant.keys.first().as_bytes()).contains(&marker)
@@ -195,8 +191,7 @@ impl Draft<'_> {
             let stored = self.store.records.keys(&range).filter_map(|key| SystemKey::of(&key));
             stored.chain(drafted()).collect::<Vec<_>>()
         };
-        let may_conflict = self.store.state_machine_version() >= 2
-            && drafted().any(|key| has_underscore(&key) || has_marker(&key));
+        let may_conflict = drafted().any(|key| has_underscore(&key) || has_marker(&key));
         if may_conflict
             && all(SystemKey::roles()).iter().any(has_marker)
             && all(SystemKey::users()).iter().any(has_underscore)

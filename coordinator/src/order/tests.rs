@@ -19,7 +19,7 @@ fn in_step<T>(test: impl FnOnce(&mut StepContext<'_>) -> T) -> T {
         promised: Promise::default(),
         has_room: true,
         state_bytes_max: u64::MAX,
-        rules_known: 1,
+        rules_known: 2,
         time: Timestamp(0),
     };
     test(&mut StepContext { now: Moment(0), replica: &replica, effects: &mut Vec::new() })

@@ -44,7 +44,6 @@ pub(super) fn command(name: &str, args: &mut Args<'_>) -> ScriptResult<Command> 
     let times = args.key("times")?.unwrap_or(1);
     let command = match name {
         "barrier" => Command::Barrier(Box::default()),
-        "discard" => ShardCommand::Discard { range: Range::prefix(&key(args)?) }.into(),
         "write" => {
             let lease = args.key("lease")?.unwrap_or(LeaseId::NONE);
             let key = key(args)?;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Bytes, BytesMut};
 use quorate_golden_scripts::{Args, ScriptResult, list};
+use quorate_protocol::command::STATE_MACHINE_VERSION_MIN;
 use quorate_protocol::entry::{Entry, decode_frames};
 use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::epoch_index::EpochIndex;
@@ -39,7 +40,7 @@ pub(super) struct World {
     pub(super) room: bool,
     pub(super) time: Timestamp,
     pub(super) rules_known: u32,
-    /// The nodes that run release 1.0.
+    /// The nodes that run the release before the one with `rules_known`.
     pub(super) older: Members,
     /// The size limit of the last pull.
     pub(super) pull_bytes_max: usize,
@@ -58,7 +59,7 @@ impl World {
             state_bytes_max: u64::MAX,
             room: true,
             time: Timestamp(0),
-            rules_known: 1,
+            rules_known: STATE_MACHINE_VERSION_MIN,
             older: Members::default(),
             pull_bytes_max: 0,
             sent: BTreeMap::new(),

@@ -7,9 +7,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::core::UserLimits;
 
-/// The state machine version that supports attributes and quotas.
-pub(crate) const UPGRADED_VERSION: u32 = 2;
-
 /// The login of a device whose name is not its user's name, or whose password was imported.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LoginRecord {

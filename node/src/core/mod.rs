@@ -82,6 +82,11 @@ impl Core {
         Self { myself, settings, replica: Replica::new(found), ..Self::default() }
     }
 
+    /// Sets the newest state machine version that this node reports as supported.
+    pub(crate) fn support_version(&mut self, version: u32) {
+        self.replica.rules_known = version;
+    }
+
     /// Handles one event and appends the resulting effects.
     pub fn step(&mut self, now: Moment, event: Event, effects: &mut Vec<Effect>) {
         match event {

@@ -13,7 +13,6 @@ mod incarnation;
 
 use std::collections::VecDeque;
 
-use quorate_protocol::command::STATE_MACHINE_VERSION;
 use quorate_protocol::entry::Frame;
 use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::{Epoch, Incarnation};
@@ -44,6 +43,8 @@ pub struct Recovered {
 /// The protocol's view of one node's log and state.
 #[derive(Clone, Debug, Default)]
 pub struct Replica {
+    /// The newest state machine version that this node supports. Each promise reports it.
+    pub(super) rules_known: u32,
     /// The log as it will be once every submitted step is durable. The promise in it never decreases, and is written
     /// before any reply that depends on it (INV-3).
     log: LogState,
@@ -258,7 +259,7 @@ impl Replica {
             true => [EntryId::ZERO; 3],
             false => [self.log.epochs.last(), self.log.epochs.base(), self.applied],
         };
-        let prepared = Prepared { position, log_base, applied, rules_known: STATE_MACHINE_VERSION };
+        let prepared = Prepared { position, log_base, applied, rules_known: self.rules_known };
         self.reply_durably(call, ReplicaResponse::Prepare(Ok(prepared)), effects);
     }
 

@@ -159,8 +159,9 @@ impl Driver {
     /// Creates the driver for a node that has not registered yet.
     #[must_use]
     pub fn new(now: Moment, initial: InitialState) -> Self {
-        let InitialState { node, store, state_bytes_max, log_bytes, part_bytes, rules_known } =
+        let InitialState { mut node, store, state_bytes_max, log_bytes, part_bytes, rules_known } =
             initial;
+        node.support_version(rules_known);
         let has_state = node.replica().has_state();
         let checkpoints = Checkpoints::after_loading(&store);
         Self {

@@ -84,7 +84,7 @@ impl Disk {
             store: load(&self.checkpoint),
             state_bytes_max: u64::MAX,
             part_bytes: PART_BYTES,
-            rules_known: 1,
+            rules_known: 2,
         };
         Driver::new(now, initial)
     }

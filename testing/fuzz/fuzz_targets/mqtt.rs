@@ -180,7 +180,7 @@ fuzz_target!(|data: &[u8]| {
             let address = ([127, 0, 0, 1], 1).into();
             let version = codec.version();
             let limits = Default::default();
-            let hello = Hello { who, address, version, connect, limits, is_upgraded: true };
+            let hello = Hello { who, address, version, connect, limits };
             gateway.codecs.insert(id, codec);
             gateway.step(Input::Connected(id, Box::new(hello)));
         } else if let Some(codec) = gateway.codecs.get_mut(&id).filter(|_| is_open) {

@@ -49,6 +49,7 @@ pub mod postgres;
 mod skip;
 mod small_disk;
 pub mod traces;
+mod unchanged;
 
 use quorate_client::router::{Credentials, Router};
 use quorate_client::{Client, ConnectError, DEFAULT_TIMEOUT, REFUSALS_TIMEOUT};
@@ -66,6 +67,7 @@ pub use program::{
 };
 pub use skip::{is_installed, skip};
 pub use small_disk::SmallDisk;
+pub use unchanged::leaves_alone;
 pub use wait::{POLL_INTERVAL, SHORT_TIMEOUT, TIMEOUT, eventually, until, wait_until, within};
 
 /// Connects with credentials that a test has put together.

@@ -1,4 +1,4 @@
-//! Checks a response of `/metrics` against the metrics that version 1.0 froze, and against the reference page.
+//! Checks a response of `/metrics` against the frozen list of metrics, and against the reference page.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -50,11 +50,11 @@ fn labels(series: &str) -> Vec<&str> {
     pairs.filter_map(|pair| Some(pair.split_once("=\"")?.0)).collect()
 }
 
-/// Asserts that `text` has every metric of version 1.0 in `group`, with the same type and labels, and
+/// Asserts that `text` has every frozen metric in `group`, with the same type and labels, and
 /// that all of its metrics are documented.
 pub fn assert_frozen_metrics(text: &str, group: &str) {
     assert_documented(text);
-    let frozen = include_str!("../../system/program/frozen/metrics-1.0.txt").lines();
+    let frozen = include_str!("../../system/program/frozen/metrics.txt").lines();
     let frozen = frozen.map(|line| line.split(' ').collect::<Vec<_>>());
     let frozen: Vec<_> = frozen.filter(|words| words[0] == group).collect();
     assert!(!frozen.is_empty(), "there is no group {group}");

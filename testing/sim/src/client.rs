@@ -8,8 +8,8 @@ use quorate_client::connection::core::{Address, Delivery, Outcome, Request, Requ
 use quorate_client::router::QueryResult;
 use quorate_protocol::access::{Author, Denial};
 use quorate_protocol::command::{
-    Answer, Command, Delete, Get, Item, Operation, OperationResult, Pace, Publish, Put, Range,
-    STATE_MACHINE_VERSION, Txn, TxnResult, WatchPosition, WatchScope,
+    Answer, Command, Delete, Get, Item, Operation, OperationResult, Pace, Publish, Put, Range, Txn,
+    TxnResult, WatchPosition, WatchScope,
 };
 use quorate_protocol::entry::Token;
 use quorate_protocol::entry_id::EntryId;
@@ -28,7 +28,7 @@ use crate::check::order::{Span, Watched};
 use crate::figures::Figures;
 use crate::keys::{everything, key, lock, random_range, unchanged};
 use crate::message::Endpoint;
-use crate::plan::Plan;
+use crate::plan::{NEXT_VERSION, Plan};
 use crate::rng::RngExt;
 use crate::unusual;
 use crate::users::Actor;
@@ -325,7 +325,7 @@ impl Client {
         let delivery = (!rng.percent(self.own_token_percent)).then_some(Delivery::NewToken);
         let command = match &mut self.actor {
             _ if self.finishes_upgrade && rng.percent(2) => {
-                Command::RaiseRules { to: STATE_MACHINE_VERSION }
+                Command::RaiseRules { to: NEXT_VERSION }
             }
             _ if rng.percent(self.unusual_percent) => unusual::command(self.lease, rng),
             Actor::Administrator(administrator) => administrator.next_command(rng),

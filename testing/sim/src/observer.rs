@@ -2,7 +2,6 @@
 
 use quorate_node::driver::CheckpointReply;
 use quorate_node::observer::{Driver, InitialState, Input, Output};
-use quorate_protocol::command::STATE_MACHINE_VERSION;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::DiskId;
 use quorate_protocol::rpc::source::News;
@@ -13,7 +12,7 @@ use quorate_store::Store;
 use crate::check::{Checks, ObserverProbe};
 use crate::host::Clock;
 use crate::host::saver::{Saver, Stepped, load};
-use crate::plan::Plan;
+use crate::plan::{NEXT_VERSION, Plan};
 
 pub(crate) struct Observer {
     name: u32,
@@ -71,7 +70,7 @@ impl Observer {
             store,
             state_bytes_max: u64::MAX,
             part_bytes: plan.part_bytes,
-            rules_known: STATE_MACHINE_VERSION,
+            rules_known: NEXT_VERSION,
         };
         self.driver = Some(Driver::new(self.clock.now(now), initial));
     }

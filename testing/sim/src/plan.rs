@@ -15,6 +15,9 @@ use crate::fault::Fault;
 use crate::network::{Chance, Delay, Network};
 use crate::rng::RngExt;
 
+/// The state machine version of a simulated next release, which changes nothing else.
+pub(crate) const NEXT_VERSION: u32 = STATE_MACHINE_VERSION + 1;
+
 /// The id of the cluster, in a run that has only one.
 pub(crate) const CLUSTER: ClusterId = ClusterId(7);
 
@@ -128,7 +131,7 @@ impl Plan {
             keys: rng.one_of(&[1, 2, 4]),
             value_bytes: if has_users { 0 } else { rng.one_of(&[0, 300, 1_500]) },
             rules_known: rng.one_of(&[
-                1,
+                NEXT_VERSION,
                 STATE_MACHINE_VERSION,
                 STATE_MACHINE_VERSION,
                 STATE_MACHINE_VERSION,
@@ -183,7 +186,7 @@ impl Plan {
         }
         if rng.percent(15) {
             self.is_upgrading = true;
-            self.rules_known = STATE_MACHINE_VERSION;
+            self.rules_known = NEXT_VERSION;
             let weight = self.faults.len().div_ceil(4);
             self.faults.extend(std::iter::repeat_n(Fault::SwapRelease, weight));
         }

@@ -67,12 +67,8 @@ impl Actor {
         }
     }
 
-    /// Logs in a user who has no login, using the state of a node, which can be outdated. For the administrator, reads
-    /// the state machine version from that state instead.
+    /// Logs in a user who has no login, using the state of a node, which can be outdated.
     pub(crate) fn log_in(&mut self, store: &Store) {
-        if let Self::Administrator(administrator) = self {
-            administrator.has_quotas |= store.state_machine_version() >= 2;
-        }
         if let Self::User { name, login: login @ None, .. } = self {
             *login = store.user(name).map(|user| Proof::Password(user.password_set_at));
         }
@@ -91,8 +87,6 @@ pub(crate) struct Administrator {
     users: Vec<Name>,
     /// The changes that restore all permissions. They are retried until they get a response.
     owed: Vec<AccessChange>,
-    /// Whether the administrator has seen state machine version 2, which supports quotas.
-    has_quotas: bool,
 }
 
 impl Administrator {
@@ -104,7 +98,7 @@ impl Administrator {
         }
         owed.extend(users.iter().flat_map(add_user));
         owed.push(AccessChange::Switch { on: true });
-        Self { users, owed, has_quotas: false }
+        Self { users, owed }
     }
 
     pub(crate) fn next_command(&mut self, rng: &mut SeededRng) -> Command {
@@ -116,10 +110,8 @@ impl Administrator {
         let set_role = |has| AccessChange::SetRole { user: user.clone(), role: role.clone(), has };
         let change;
         (change, self.owed) = match rng.below(100) {
-            0..15 if self.has_quotas => {
-                (set_quota(rng.one_of(&[0, 300, 600])), vec![set_quota(1 << 20)])
-            }
-            0..35 => (set_role(false), vec![set_role(true)]),
+            0..15 => (set_quota(rng.one_of(&[0, 300, 600])), vec![set_quota(1 << 20)]),
+            15..35 => (set_role(false), vec![set_role(true)]),
             35..50 => (
                 AccessChange::Disallow { role: role.clone(), keys: grant.keys.clone() },
                 vec![AccessChange::Allow { role, grant }],

@@ -61,7 +61,6 @@ fn a_first_shard_that_resumes_without_keys_still_spreads_its_map() {
 #[test]
 fn a_resumed_first_shard_has_a_newer_map_than_any_that_a_client_got_from_a_lost_cluster() {
     let mut store = first_shard();
-    apply(&mut store, Command::RaiseRules { to: 2 });
     apply(&mut store, ShardCommand::Suspend { id: ShardId::FIRST }.into());
     apply(&mut store, Command::SkipTo { revision: Revision(1_800_000_000_000_000) });
     apply(&mut store, ShardCommand::Resume { owned: vec![Range::all()] }.into());

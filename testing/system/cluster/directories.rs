@@ -11,7 +11,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use quorate_client::DEFAULT_TIMEOUT;
-use quorate_harness::{SmallDisk, assert_exit, exit_of};
+use quorate_harness::{leaves_alone, SmallDisk, assert_exit, exit_of};
 use quorate_protocol::since::PROTOCOL_VERSION;
 use rustix::process::Signal;
 
@@ -21,24 +21,6 @@ use crate::load::{Load, SOME};
 
 /// Enough space for a node's directory.
 const DISK_MIB: u32 = 80;
-
-/// Every file and directory below `dir`, with the length and hash of each file.
-fn fingerprint(dir: &Path) -> BTreeMap<PathBuf, (u64, u64)> {
-    let mut found = BTreeMap::new();
-    let mut left = vec![dir.to_owned()];
-    while let Some(path) = left.pop() {
-        if path.is_dir() {
-            left.extend(fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path()));
-            found.insert(path, (0, 0));
-        } else {
-            let bytes = fs::read(&path).unwrap();
-            let mut hasher = DefaultHasher::new();
-            bytes.hash(&mut hasher);
-            found.insert(path, (bytes.len() as u64, hasher.finish()));
-        }
-    }
-    found
-}
 
 /// Copies a file, or a directory with everything below it.
 fn copy(from: &Path, to: &Path) {
@@ -59,20 +41,6 @@ fn replace(to: &Path, from: &Path) {
         fs::remove_dir_all(to).unwrap();
     }
     copy(from, to);
-}
-
-/// Runs a process that must exit with this code, log these words, and change nothing in `dir`.
-async fn leaves_alone(dir: &Path, args: Vec<OsString>, code: i32, words: &[&str]) {
-    let before = fingerprint(dir);
-    let exit = exit_of(args).await;
-    assert_exit(&exit, code, words);
-    let after = fingerprint(dir);
-    let changed: Vec<_> = before
-        .keys()
-        .chain(after.keys())
-        .filter(|path| before.get(*path) != after.get(*path))
-        .collect();
-    assert!(changed.is_empty(), "it changed {changed:?}, and logged: {}", exit.1);
 }
 
 /// Gives the identity file `node` the next format version.

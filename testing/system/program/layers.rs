@@ -13,9 +13,9 @@ const MAY_USE_LAYERS: &[&str] = &["cli", "layers", "testing"];
 
 const CORE_FOLDERS: &[&str] = &["server", "coordinator", "node", "common"];
 
-/// The layer-specific names of settings and fields that 1.0 froze. These names and their doc comments are allowed to
-/// mention a layer.
-const FROZEN_NAMES: &[&str] =
+/// The layer-specific names of settings and fields that the core still has. These names and their doc comments are
+/// allowed to mention a layer.
+const ALLOWED_NAMES: &[&str] =
     &["mqtt_port", "mqtt_prefix", "mqtt_log_bytes", "mqtt_log_keep_ms", "mqtt_log_keep"];
 
 fn manifests(dir: &Path) -> Vec<PathBuf> {
@@ -50,16 +50,16 @@ fn only_the_command_line_and_the_tests_depend_on_layers() {
 fn mentions(text: &str) -> Vec<usize> {
     static MENTION: LazyLock<Regex> =
         LazyLock::new(|| Regex::new(r"(?i)\w*(mqtt|postgres|ledger)\w*").unwrap());
-    // The default of the frozen setting `mqtt_prefix`.
+    // The default of the setting `mqtt_prefix`.
     let text = text.replace(r#"mqtt_prefix: String = "mqtt/""#, "mqtt_prefix");
     let lines: Vec<_> = text.lines().map(str::trim).collect();
     let is_allowed = |at: usize| {
         let item = lines[at..].iter().position(|line| !line.starts_with("///")).unwrap_or(0);
         match item {
-            0 => MENTION.find_iter(lines[at]).all(|word| FROZEN_NAMES.contains(&word.as_str())),
+            0 => MENTION.find_iter(lines[at]).all(|word| ALLOWED_NAMES.contains(&word.as_str())),
             _ => {
                 !MENTION.is_match(lines[at])
-                    || FROZEN_NAMES.iter().any(|name| lines[at + item].contains(name))
+                    || ALLOWED_NAMES.iter().any(|name| lines[at + item].contains(name))
             }
         }
     };

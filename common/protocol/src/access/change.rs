@@ -5,8 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::principal::{Name, ROOT, Serial};
-use super::records::{Grant, Password, SystemKey, User};
-use crate::exact;
+use super::records::{Grant, Password};
 use crate::range::Range;
 use crate::record::{Key, Value};
 use crate::time::Timestamp;
@@ -74,47 +73,17 @@ pub enum AccessChange {
         key: Key,
         value: Value,
     },
-    /// Limits the size of the keys with a prefix. `None` removes the quota. Since state machine version 2.
+    /// Limits the size of the keys with a prefix. `None` removes the quota.
     SetQuota {
         prefix: String,
         bytes_max: Option<u64>,
     },
-    /// Sets an [attribute](SystemKey::Attribute) of a user. `None` removes the attribute, if it exists. Since state
-    /// machine version 2.
+    /// Sets an [attribute](super::SystemKey::Attribute) of a user. `None` removes the attribute, if it exists.
     SetAttribute {
         user: Name,
         name: Name,
         value: Option<Value>,
     },
-}
-
-impl AccessChange {
-    /// Returns the first state machine version that supports this change. Nodes of an older release cannot even decode
-    /// the change.
-    #[must_use]
-    pub fn since_version(&self) -> u32 {
-        match self {
-            Self::SetQuota { .. } | Self::SetAttribute { .. } => 2,
-            Self::Switch { .. } => 1,
-            Self::AddUser { user: name, .. }
-            | Self::SetPassword { user: name, .. }
-            | Self::RemoveUser { user: name, .. }
-            | Self::Revoke { user: name, .. }
-            | Self::RevokeAll { user: name, .. }
-            | Self::AddRole { role: name }
-            | Self::Allow { role: name, .. }
-            | Self::Disallow { role: name, .. }
-            | Self::RemoveRole { role: name } => name.since_version(),
-            Self::SetRole { user, role, .. } => user.since_version().max(role.since_version()),
-            Self::Restore { key, value } => {
-                let key = SystemKey::of(key);
-                let is_user = matches!(key, Some(SystemKey::User(_)));
-                let user = exact::decode::<User>(value.as_bytes()).filter(|_| is_user);
-                let of_roles = user.iter().flat_map(|user| &user.roles).map(Name::since_version);
-                of_roles.chain(key.map(|key| key.since_version())).max().unwrap_or(1)
-            }
-        }
-    }
 }
 
 /// Formats the change for the audit log.

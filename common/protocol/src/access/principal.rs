@@ -46,16 +46,11 @@ impl Name {
         std::str::from_utf8(self.0.as_bytes()).expect("a name is ASCII")
     }
 
-    /// Returns whether all state machine versions allow this byte in a name.
+    /// Returns whether this byte is a letter, a digit or `-`. A name may also contain `_`, unless a role uses it as a
+    /// separator.
     #[must_use]
     pub fn may_contain(byte: u8) -> bool {
         byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-'
-    }
-
-    /// Returns the first state machine version that allows this name. Version 2 adds `_`.
-    #[must_use]
-    pub fn since_version(&self) -> u32 {
-        if self.0.as_bytes().contains(&b'_') { 2 } else { 1 }
     }
 }
 

@@ -37,10 +37,10 @@ pub enum SystemKey {
     Role(Name),
     /// A [`User`].
     User(Name),
-    /// The maximum total size of the keys with this prefix, in bytes, as a `u64`. Since state machine version 2.
+    /// The maximum total size of the keys with this prefix, in bytes, as a `u64`.
     Quota(String),
     /// Data that a layer attaches to a user, under a name that the layer chooses. The store does not interpret the
-    /// value, and deletes it when the user is removed. Since state machine version 2.
+    /// value, and deletes it when the user is removed.
     Attribute { user: Name, name: Name },
 }
 
@@ -74,16 +74,6 @@ impl SystemKey {
             None if path == "access" => Some(Self::Switch),
             None if path == "rules" => Some(Self::StateMachineVersion),
             _ => None,
-        }
-    }
-
-    /// Returns the first state machine version that supports this key.
-    #[must_use]
-    pub fn since_version(&self) -> u32 {
-        match self {
-            Self::Switch | Self::StateMachineVersion => 1,
-            Self::Role(name) | Self::User(name) => name.since_version(),
-            Self::Quota(_) | Self::Attribute { .. } => 2,
         }
     }
 

@@ -26,7 +26,6 @@ pub const SCANNED_BYTES_MAX: u64 = 512 << 20;
 pub const LEASES_OF_USER_MAX: usize = 100_000;
 
 /// The maximum number of keys that a user without full permissions can delete in one request, or attach to one lease.
-/// Since state machine version 2.
 pub const USER_KEYS_MAX: usize = 20_000;
 
 /// A stored key with its value and metadata.
@@ -249,7 +248,7 @@ pub enum CommandError {
     Locked,
     #[error(transparent)]
     Shard(Box<ShardError>),
-    /// The request exceeds a limit. Since state machine version 2.
+    /// The request exceeds a limit.
     #[error(transparent)]
     Limit(Box<LimitError>),
 }

@@ -147,7 +147,7 @@ pub enum Pacing {
     Always,
 }
 
-/// An administrator's change to a cursor. Since state machine version 2.
+/// An administrator's change to a cursor.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CursorChange {
     /// Makes an existing cursor a pacing cursor, or an ordinary one.

@@ -48,8 +48,10 @@ use crate::record::Key;
 use crate::time::Millis;
 use crate::view::{Members, View};
 
-/// The newest state machine version that this program supports. A state starts at version 1, and only
-/// [`Command::RaiseRules`] changes the version.
+/// The state machine version of a new state. Only [`Command::RaiseRules`] changes the version.
+pub const STATE_MACHINE_VERSION_MIN: u32 = 2;
+
+/// The newest state machine version that this program supports.
 pub const STATE_MACHINE_VERSION: u32 = 2;
 
 /// The maximum total size of the keys and values in one command.
@@ -110,7 +112,7 @@ pub enum Command {
         needs_room: bool,
     },
     Shard(Box<ShardCommand>),
-    /// Changes a cursor in a way that only an administrator may. Since state machine version 2.
+    /// Changes a cursor in a way that only an administrator may.
     Cursor(Box<CursorChange>),
 }
 

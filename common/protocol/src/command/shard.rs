@@ -103,7 +103,6 @@ pub enum ShardCommand {
         owned: Vec<Range>,
     },
 
-    // The remaining commands need state machine version 2.
     /// Makes the state that of the suspended shard `id`. A coordinator orders this command if its registry belongs to a
     /// shard but its state does not. A recovery task sends it to its own shard if that shard was replaced.
     Suspend { id: ShardId },
@@ -192,18 +191,6 @@ impl ShardCommand {
             | Self::Order { .. }
             | Self::Cancel { .. } => false,
             Self::Add { .. } | Self::Retire | Self::Remove { .. } | Self::Resume { .. } => false,
-        }
-    }
-
-    /// Returns the first state machine version that has this command.
-    #[must_use]
-    pub fn since_version(&self) -> u32 {
-        match self {
-            Self::Suspend { .. }
-            | Self::Fence { .. }
-            | Self::Relocate { .. }
-            | Self::Discard { .. } => 2,
-            _ => 1,
         }
     }
 

@@ -59,8 +59,6 @@ impl ShardStatus {
 /// The part of a shard's state that decides how shards continue after data loss.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryStatus {
-    /// The shard's state machine version. Zero if the node runs release 1.0.
-    pub rules: u32,
     /// For a suspended shard, the ranges of which it holds a copy, and since when it owned each of them.
     #[serde(deserialize_with = "list::at_most::<_, _, RANGES_MAX>")]
     pub copies: Vec<(Range, Tenure)>,

@@ -143,7 +143,7 @@ impl Store {
     /// Fails if this is a suspended first shard, which must not change the map or the users.
     pub(super) fn is_authoritative(&self) -> Result<(), CommandError> {
         let is_first = self.shard_id() == Some(ShardId::FIRST);
-        match is_first && self.is_suspended() && self.has_version_2() {
+        match is_first && self.is_suspended() {
             true => Err(ShardError::Suspended(ShardId::FIRST).into()),
             false => Ok(()),
         }
@@ -211,7 +211,7 @@ impl Store {
         let needs_all_users = ShardAnswer::Synced { map: EntryId::ZERO, users_at: Revision(0) };
         let was_shard =
             you == ShardId::FIRST || map.owners.iter().any(|(_, owner)| owner.shard == you);
-        if self.shard.is_none() && was_shard && self.has_version_2() {
+        if self.shard.is_none() && was_shard {
             // This cluster has lost its state and its registry.
             self.suspend_as(you, at, origin)?;
         }
@@ -237,10 +237,7 @@ impl Store {
             let replaced = self.records.keys(&all).filter(|_| after.is_none());
             let mut writes: BTreeMap<_, _> = replaced.map(|key| (key, None)).collect();
             writes.extend(records);
-            let rules = self.state_machine_version();
-            let is_known =
-                |key: &Key| SystemKey::of(key).is_some_and(|it| it.since_version() <= rules);
-            writes.retain(|key, _| is_copied(key) && is_known(key));
+            writes.retain(|key, _| is_copied(key) && SystemKey::of(key).is_some());
             self.write_system(writes, origin);
         }
         let map = self.shard_mut()?.edit(|head| {

@@ -78,7 +78,6 @@ pub enum Piece {
     Outgoing(Arc<Slice>),
     Part(Arc<Prepared>),
     Decision(Decision),
-    /// Since state machine version 2.
     SiteEpochs(SiteEpochs),
 }
 
@@ -151,7 +150,7 @@ impl Shard {
         self.version += 1;
     }
 
-    /// An empty table is not part of the digest, so that a state of version 1 keeps its fingerprint.
+    /// An empty table is not part of the digest, because a snapshot omits it.
     fn set_site_epochs(&mut self, epochs: SiteEpochs) {
         let digest =
             |it: &SiteEpochs| if it.is_empty() { Digest::default() } else { Digest::of(it) };
@@ -258,11 +257,6 @@ impl Store {
 
     fn shard_mut(&mut self) -> Result<&mut Shard, CommandError> {
         self.shard.as_deref_mut().ok_or(ShardError::NotSharded.into())
-    }
-
-    /// Returns whether the commands that version 2 of the state machine has changed use their new behaviour.
-    fn has_version_2(&self) -> bool {
-        self.state_machine_version() >= 2
     }
 
     /// Returns the id of this shard, or `None` if the cluster was never sharded.

@@ -132,10 +132,8 @@ impl Store {
             // An order can cover millions of keys, so checking all leases is cheaper than finding those of the range.
             self.moving_leases(range, self.leases.iter().map(|(id, _)| id))?;
         }
-        if self.has_version_2() {
-            let ends = [Some(range.first().clone()), range.end()];
-            ends.iter().flatten().try_for_each(|end| self.check_lock_queues(end))?;
-        }
+        let ends = [Some(range.first().clone()), range.end()];
+        ends.iter().flatten().try_for_each(|end| self.check_lock_queues(end))?;
         let order = order.filter(|_| !owned.is_empty());
         self.shard_mut()?.edit(|head| (head.order, head.failure) = (order, None));
         Ok(Answer::Done)
@@ -489,7 +487,7 @@ impl Store {
         }
         self.revision = self.revision.max(after);
         // A suspended shard can still hold an older copy of the range.
-        let may_hold_copy = self.is_suspended() && self.has_version_2();
+        let may_hold_copy = self.is_suspended();
         if may_hold_copy && !self.remove_range(&range, origin).is_empty() {
             self.revision = self.revision.next();
         }

@@ -65,12 +65,10 @@ impl Shard {
 }
 
 impl Store {
-    /// Returns the identity that the registry must keep. With state machine version 1, the registry's file must remain
-    /// readable by release 1.0, so there is none.
+    /// Returns the identity that the registry must keep. Returns `None` if the cluster is not a shard.
     #[must_use]
     pub fn shard_identity(&self) -> Option<ShardIdentity> {
-        let identity = ShardIdentity { id: self.shard_id()?, rules: self.state_machine_version() };
-        self.has_version_2().then_some(identity)
+        Some(ShardIdentity { id: self.shard_id()?, rules: self.state_machine_version() })
     }
 
     /// Returns whether this is a shard that serves no keys because it has lost data.
@@ -136,19 +134,16 @@ impl Store {
     /// Suspends this shard, because it might have lost ranges, prepared transactions or decisions that other shards
     /// rely on.
     pub(crate) fn suspend(&mut self, at: EntryId, origin: &Origin) {
-        let has_version_2 = self.has_version_2();
         let revision = self.revision;
         let Some(shard) = &mut self.shard else { return };
-        if has_version_2 && shard.head.id == ShardId::FIRST && !shard.head.is_suspended {
+        if shard.head.id == ShardId::FIRST && !shard.head.is_suspended {
             // Note how current our users are, because another shard may have a newer copy of them.
             shard.edit(|head| head.users_at = revision);
         }
         shard.mark_suspended(at);
-        if has_version_2 {
-            // The slice may have arrived long ago, and the target may have lost its record of that. Delivering it again
-            // could give the range a second owner.
-            self.take_back_slice(at, origin);
-        }
+        // The slice may have arrived long ago, and the target may have lost its record of that. Delivering it again
+        // could give the range a second owner.
+        self.take_back_slice(at, origin);
     }
 
     /// Returns one page of the keys that this store holds in a range, whether or not it owns them.
@@ -186,14 +181,14 @@ impl Store {
             return Ok(Answer::Done);
         }
         // No slice is under way during a resume, so any reservation is left over from the lost history.
-        let forgets_reservations = head.is_suspended && self.has_version_2();
+        let forgets_reservations = head.is_suspended;
         // Our claims must be newer than those of any previous owner.
         let claimed =
             head.map.owners.iter().map(|(_, owner)| owner.revision).max().unwrap_or_default();
         // A lost owner kept creating revisions after its last claim. Skip past those revisions, because they might have
         // been used as fencing tokens.
         // The operator's jump by the clock does that too, and a further gap would put the revision ahead of the clock.
-        let has_jumped = self.has_version_2() && self.revision.0 >= REVISION_GAP;
+        let has_jumped = self.revision.0 >= REVISION_GAP;
         let gap = if (is_new && !has_jumped) || claimed > self.revision { REVISION_GAP } else { 0 };
         let least = Revision(claimed.0.saturating_add(gap));
         self.revision = self.revision.max(least.min(crate::SKIPPED_REVISION_MAX));
@@ -221,7 +216,7 @@ impl Store {
         self.access_changed = revision;
         // A client may have a map from a lost cluster, whose epochs were higher than ours. It takes our addresses only
         // from a map with a higher version. The revision has jumped to the time of day, so it is above all epochs.
-        let map_at = if self.has_version_2() { at.max(EntryId::new(revision.0, 0)) } else { at };
+        let map_at = at.max(EntryId::new(revision.0, 0));
         let shard = self.shard_mut()?;
         // Prepared transactions for keys that have since moved away were finished long ago.
         let stale = shard.parts.values().filter(|(part, _)| !part.is_within(&tenures));

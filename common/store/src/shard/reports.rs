@@ -15,14 +15,13 @@ use super::map::is_copied;
 use crate::Store;
 
 impl Head {
-    fn recovery_status(&self, rules: u32) -> RecoveryStatus {
+    fn recovery_status(&self) -> RecoveryStatus {
         let mut copies = Vec::new();
         if self.is_suspended {
             let held = self.tenures.iter().filter(|(_, tenure)| tenure.is_open());
             copies.extend(held.map(|(range, tenure)| (range, *tenure)));
         }
         RecoveryStatus {
-            rules,
             copies,
             last_slice: self.number,
             taken: self.taken.iter().map(|(source, number)| (*source, *number)).collect(),
@@ -73,7 +72,7 @@ impl Store {
             decisions: shard.decisions.len() as u32,
             is_suspended: head.is_suspended,
             is_retired: head.is_retired,
-            recovery: head.recovery_status(self.state_machine_version()),
+            recovery: head.recovery_status(),
             // The node fills this in.
             stalls: Stalls::default(),
         })

@@ -49,8 +49,6 @@ pub struct Hello {
     pub version: Version,
     pub connect: Connect,
     pub limits: UserLimits,
-    /// Whether `quorate upgrade finish` has run, so that no gateway of release 1.0 can be the router.
-    pub is_upgraded: bool,
 }
 
 /// The limits that an administrator has set for one user. `None` leaves only the limits that apply to every user.

@@ -14,9 +14,6 @@
 //!                          \0cu             a list of Unconfirmed
 //!                          \0dFILTER        Subscription
 //! ```
-//!
-//! Release 1.0 froze its records, so new data gets new keys. A gateway of that release ignores the keys that it does
-//! not know. The new keys of a session lie between `c` and `d`, so that it still deletes them with the session.
 
 use core::net::SocketAddr;
 use std::fmt;
@@ -262,8 +259,7 @@ pub struct Head {
     pub last: u64,
     /// The router has processed all messages up to this position.
     pub routed: Place,
-    /// Any session whose position is below this number may have lost a message. The router sets it at a gap. A router
-    /// of release 1.0 also sets it when the log is full, instead of writing [`Lost`].
+    /// Any session whose position is below this number may have lost a message. The router sets it at a gap.
     pub cut_through: u64,
     /// The number of messages that were deleted while a session still needed them.
     pub cut: u64,

@@ -9,7 +9,7 @@ use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::{escaped, json_line, print_data, print_message, size, table};
 use quorate_client::router::Listing;
 use quorate_client::router::command::{Get, Range};
-use quorate_protocol::access::{AccessChange, Grant, Name, Password, SystemKey, USER_PLACEHOLDER};
+use quorate_protocol::access::{AccessChange, Grant, Password, SystemKey, USER_PLACEHOLDER};
 use serde::Serialize;
 
 use super::account::{
@@ -30,10 +30,6 @@ const DEFAULT_QUOTA_BYTES: u64 = 4 << 20;
 
 const IS_OFF: &str = "warning: access control is off, so this device, and every other \
     client that can connect, can use every topic; enable access control with `quorate user add root`";
-
-const NOT_UPGRADED: &str = "warning: this device has no limits and no quota, so it can fill the \
-    store and disrupt other devices. Limits require that all shards respond and have finished the \
-    upgrade. Run `quorate upgrade finish`, and then `quorate device limit`";
 
 /// The settings that all devices of one command get.
 pub(super) struct DeviceTemplate<'a> {
@@ -172,8 +168,7 @@ impl<'a> DeviceTemplate<'a> {
 }
 
 pub(super) async fn add(admin: &Admin, new: &NewDevice) -> Result<(), Failure> {
-    let is_upgraded = admin.is_upgraded().await?;
-    let device = account_for(admin, &new.name, is_upgraded).await?;
+    let device = account_for(admin, &new.name).await?;
     let is_on = Access::new(&admin.client).is_on(admin.read_options()).await?;
     let template = DeviceTemplate::read(admin, &new.topics, &new.limits, DEFAULT_LIMITS).await?;
     let mut plan =
@@ -184,10 +179,7 @@ pub(super) async fn add(admin: &Admin, new: &NewDevice) -> Result<(), Failure> {
 
     let mut changes = template.setup.clone();
     changes.extend(template.create(&device, password));
-    let mut restrictions = RestrictionsJson::default();
-    if is_upgraded {
-        restrictions = template.restrict(&device, &mut plan, &mut changes);
-    }
+    let restrictions = template.restrict(&device, &mut plan, &mut changes);
     if device.is_mapped() {
         let login = LoginRecord { name: device.login.clone(), imported: None };
         changes.push(attributes::set_login(&device.user, &login));
@@ -222,20 +214,13 @@ pub(super) async fn add(admin: &Admin, new: &NewDevice) -> Result<(), Failure> {
     if !is_on {
         print_message(IS_OFF);
     }
-    if !is_upgraded {
-        print_message(NOT_UPGRADED);
-    }
     plan.print_warnings(admin).await;
     Ok(())
 }
 
 /// Returns the account for a new device. Fails if the name is taken.
-async fn account_for(
-    admin: &Admin,
-    login: &str,
-    is_upgraded: bool,
-) -> Result<DeviceAccount, Failure> {
-    let mut device = DeviceAccount::new(login).map_err(Failure::usage)?;
+async fn account_for(admin: &Admin, login: &str) -> Result<DeviceAccount, Failure> {
+    let device = DeviceAccount::new(login).map_err(Failure::usage)?;
     if let Some((found, user)) = admin.find(login).await?
         && !is_reserved(&found.user)
     {
@@ -246,14 +231,6 @@ async fn account_for(
             ),
             false => format!("a user named {} already exists; choose another name", found.user),
         }));
-    }
-    // A gateway of release 1.0 does not map names.
-    if device.is_mapped() && !is_upgraded {
-        let hint = "to use this name for a device, first run `quorate upgrade finish`";
-        device.user = login.parse::<Name>().map_err(|why| Failure::usage(why).hint(hint))?;
-        if is_reserved(&device.user) {
-            return Err(Failure::usage(format!("the name {login} is reserved")).hint(hint));
-        }
     }
     Ok(device)
 }

@@ -16,7 +16,7 @@ use quorate_protocol::time::Timestamp;
 use serde::Serialize;
 
 use super::account::{DeviceAccount, check_is_device, is_device, no_device};
-use crate::attributes::{self, LoginRecord, UPGRADED_VERSION};
+use crate::attributes::{self, LoginRecord};
 use crate::core::records::{self, SessionId, SessionPart};
 use crate::devices::{Device, Devices};
 use crate::login_name::candidates;
@@ -56,11 +56,6 @@ impl Admin {
         Ok(access.attribute(user, attributes::login_name(), self.read_options()).await?)
     }
 
-    /// Returns whether the cluster supports attributes and quotas.
-    pub(super) async fn is_upgraded(&self) -> Result<bool, Failure> {
-        Ok(Access::new(&self.client).supports(UPGRADED_VERSION, self.read_options()).await?)
-    }
-
     /// Returns the key prefix under which topics are stored.
     pub(super) async fn topics_prefix(&self) -> Result<String, Failure> {
         Ok(match crate::devices::fixed_prefix(&self.client, self.read_options()).await? {
@@ -78,10 +73,7 @@ impl Admin {
         let mut changes =
             vec![AccessChange::SetPassword { user: user.clone(), password: Some(password) }];
         // The new password alone invalidates an imported one. Also delete the old hash, which may be easy to crack.
-        // That change needs all shards, so omit it rather than fail while one is unavailable.
-        if self.login_record(&user).await?.is_some_and(|record| record.imported.is_some())
-            && self.is_upgraded().await?
-        {
+        if self.login_record(&user).await?.is_some_and(|record| record.imported.is_some()) {
             let record = LoginRecord { name: device.login, imported: None };
             changes.push(attributes::set_login(&user, &record));
         }

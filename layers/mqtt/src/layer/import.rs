@@ -68,12 +68,6 @@ pub(super) async fn import(admin: &Admin, args: &ImportArgs) -> Result<(), Failu
     if lines.is_empty() {
         return Err(Failure::usage(format!("{file} contains no users")));
     }
-    if !admin.is_upgraded().await? {
-        return Err(Failure::refused(
-            "an import requires that all shards respond and have state machine version 2; see \
-             `quorate status`, and run `quorate upgrade finish`",
-        ));
-    }
     // A whole fleet often shares one user of Mosquitto.
     let defaults = UserLimits { connections: None, sessions: None, ..DEFAULT_LIMITS };
     let template = DeviceTemplate::read(admin, &args.topics, &args.limits, defaults).await?;

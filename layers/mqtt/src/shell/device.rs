@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use super::device_authority;
 use super::hub::{Gateway, Hub};
-use super::login::{Authenticator, LoggedIn};
+use super::login::{LoggedIn, log_in};
 use super::outbox::{Outbox, State};
 use super::websocket;
 use super::wire::{Event, Wire};
@@ -57,7 +57,6 @@ pub(super) struct Port {
     pub(super) is_loopback: bool,
     /// The principal of a device that has neither a certificate nor a password.
     pub(super) nobody: Principal,
-    pub(super) authenticator: Authenticator,
 }
 
 pub(super) async fn serve(port: Arc<Port>, socket: Socket, visitor: Arc<DeviceVisitor>) {
@@ -81,7 +80,7 @@ async fn admit(port: &Port, wire: &mut Wire, visitor: &DeviceVisitor) -> Option<
         timeout(CONNECT_TIMEOUT, read_connect(wire, port.is_loopback, &mut peer)).await.ok()??;
     let (mut codec, reason) = match first {
         Ok((codec, connect)) => match wait_and_log_in(port, &connect, peer, visitor).await {
-            Ok(LoggedIn { who, limits, is_upgraded }) => {
+            Ok(LoggedIn { who, limits }) => {
                 visitor.acts_as(&who);
                 let hello = Hello {
                     who,
@@ -89,7 +88,6 @@ async fn admit(port: &Port, wire: &mut Wire, visitor: &DeviceVisitor) -> Option<
                     version: codec.version(),
                     connect,
                     limits,
-                    is_upgraded,
                 };
                 return Some(Device::new(gateway.clone(), codec, hello));
             }
@@ -121,7 +119,7 @@ async fn wait_and_log_in(
     }
     let mut standing = gateway.node.standing();
     drop(timeout(READY_TIMEOUT, standing.wait_for(|it| it.is_current)).await.map_err(unavailable)?);
-    let login = port.authenticator.log_in(&gateway.client, connect, peer, visitor.address.ip());
+    let login = log_in(&gateway.client, connect, peer, visitor.address.ip());
     let logged_in = timeout(LOGIN_TIMEOUT, login).await.map_err(unavailable)??;
     device_authority::check_login(&gateway.client, visitor, &logged_in.who).await?;
     gateway.wanted.notify_one();

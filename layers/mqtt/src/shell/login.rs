@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use quorate_client::Error;
 use quorate_client::router::command::{Get, Operation, OperationResult, Range, Txn};
@@ -20,7 +19,7 @@ use rmqtt_codec::v5::{Connect, ConnectAckReason as Reason};
 use serde::de::DeserializeOwned;
 
 use super::calls::TIMEOUT;
-use crate::attributes::{self, LoginRecord, UPGRADED_VERSION};
+use crate::attributes::{self, LoginRecord};
 use crate::core::UserLimits;
 use crate::login_name;
 use crate::mosquitto::MosquittoHash;
@@ -30,83 +29,62 @@ use crate::mosquitto::MosquittoHash;
 pub(super) struct LoggedIn {
     pub(super) who: Principal,
     pub(super) limits: UserLimits,
-    pub(super) is_upgraded: bool,
 }
 
-/// Logs in the devices of one port.
-#[derive(Debug, Default)]
-pub(super) struct Authenticator {
-    /// Whether a login has seen that the upgrade is finished. The state machine version never decreases.
-    is_upgraded: AtomicBool,
+/// Logs a device in. If the device sends no password, its principal is `peer`, which is either the owner of its
+/// certificate or an anonymous principal.
+///
+/// # Errors
+/// Fails with the reason code to send to the device.
+pub(super) async fn log_in(
+    client: &Router,
+    connect: &Connect,
+    peer: Principal,
+    from: IpAddr,
+) -> Result<LoggedIn, Reason> {
+    let credentials = connect.username.as_ref().zip(connect.password.as_ref());
+    if credentials.is_none() && peer == Principal::Stranger {
+        audit::refusal(
+            &peer,
+            format_args!("rejected a connection from {from}: the MQTT client did not log in"),
+        );
+        return Err(Reason::NotAuthorized);
+    }
+    let users = match credentials {
+        Some((login, _)) => login_name::candidates(login),
+        None => peer.name().cloned().into_iter().collect(),
+    };
+    let found = read(client, &users).await.map_err(|_| Reason::ServerUnavailable)?;
+    let who = match credentials {
+        None => peer,
+        // Many devices send a user name even if none is needed. Ignore it unless such a user exists.
+        Some(_) if peer == Principal::Unknown && found.needs_no_login(&users) => peer,
+        Some((_, password)) => found.authenticate(&users, password, from).await?,
+    };
+    let limits = who.name().and_then(|user| found.attribute(user, attributes::limits_name()));
+    Ok(LoggedIn { who, limits: limits.unwrap_or_default() })
 }
 
-impl Authenticator {
-    /// Logs a device in. If the device sends no password, its principal is `peer`, which is either the owner of its
-    /// certificate or an anonymous principal.
-    ///
-    /// # Errors
-    /// Fails with the reason code to send to the device.
-    pub(super) async fn log_in(
-        &self,
-        client: &Router,
-        connect: &Connect,
-        peer: Principal,
-        from: IpAddr,
-    ) -> Result<LoggedIn, Reason> {
-        let credentials = connect.username.as_ref().zip(connect.password.as_ref());
-        if credentials.is_none() && peer == Principal::Stranger {
-            audit::refusal(
-                &peer,
-                format_args!("rejected a connection from {from}: the MQTT client did not log in"),
-            );
-            return Err(Reason::NotAuthorized);
-        }
-        let users = match credentials {
-            Some((login, _)) => login_name::candidates(login),
-            None => peer.name().cloned().into_iter().collect(),
-        };
-        let found = self.read(client, &users).await.map_err(|_| Reason::ServerUnavailable)?;
-        let who = match credentials {
-            None => peer,
-            // Many devices send a user name even if none is needed. Ignore it unless such a user exists.
-            Some(_) if peer == Principal::Unknown && found.needs_no_login(&users) => peer,
-            Some((_, password)) => found.authenticate(&users, password, from).await?,
-        };
-        let limits = who.name().and_then(|user| found.attribute(user, attributes::limits_name()));
-        let is_upgraded = self.is_upgraded.load(Ordering::Relaxed);
-        Ok(LoggedIn { who, limits: limits.unwrap_or_default(), is_upgraded })
+/// Reads the records for a login as one of these users.
+async fn read(client: &Router, users: &[Name]) -> Result<LoginState, Error> {
+    let mut found = LoginState::default();
+    if users.is_empty() {
+        return Ok(found);
     }
-
-    /// Reads the records for a login as one of these users, and updates `is_upgraded`.
-    async fn read(&self, client: &Router, users: &[Name]) -> Result<LoginState, Error> {
-        let mut ranges = Vec::new();
-        if !self.is_upgraded.load(Ordering::Relaxed) {
-            ranges.push(Range::Key(SystemKey::StateMachineVersion.key()));
-        }
-        if !users.is_empty() {
-            ranges.push(Range::Key(SystemKey::Switch.key()));
-        }
-        for user in users {
-            ranges.push(Range::Key(SystemKey::User(user.clone()).key()));
-            ranges.push(SystemKey::attributes_of(user));
-        }
-        let mut found = LoginState::default();
-        if ranges.is_empty() {
-            return Ok(found);
-        }
-        let gets = ranges.into_iter().map(|range| Operation::Get(Get::system(range)));
-        let txn = Txn::of(gets.collect::<Vec<_>>());
-        let options = ReadOptions::default().timeout(TIMEOUT);
-        for result in client.query(txn, options).await?.result.results {
-            if let OperationResult::Get(got) = result {
-                found.0.extend(got.items.into_iter().map(|item| (item.key, item.value)));
-            }
-        }
-        if found.get::<u32>(&SystemKey::StateMachineVersion) >= Some(UPGRADED_VERSION) {
-            self.is_upgraded.store(true, Ordering::Relaxed);
-        }
-        Ok(found)
+    let mut ranges = vec![Range::Key(SystemKey::Switch.key())];
+    for user in users {
+        ranges.push(Range::Key(SystemKey::User(user.clone()).key()));
+        ranges.push(SystemKey::attributes_of(user));
     }
+    let gets = ranges.into_iter().map(|range| Operation::Get(Get::system(range)));
+    let txn = Txn::of(gets.collect::<Vec<_>>());
+    let options = ReadOptions::default().timeout(TIMEOUT);
+    for result in client.query(txn, options).await?.result.results {
+        if let OperationResult::Get(got) = result {
+            found.0.extend(got.items.into_iter().map(|item| (item.key, item.value)));
+        }
+    }
+    Ok(found)
 }
 
 /// The system keys that one login has read, all at the same revision.

@@ -38,7 +38,6 @@ use tokio::task::JoinSet;
 use self::device::Port;
 use self::hub::Gateway;
 pub use self::hub::Monitor;
-use self::login::Authenticator;
 
 /// An open port.
 #[derive(Debug)]
@@ -75,7 +74,6 @@ pub async fn serve(
             } else {
                 Principal::Unknown
             },
-            authenticator: Authenticator::default(),
         });
         let serve = move |socket, visitor| device::serve(port.clone(), socket, visitor);
         ports.spawn(serve_devices(socket, tls, sockets_max, serve));

@@ -10,6 +10,7 @@ use quorate_admin::shards::site_of;
 use quorate_admin::{Access, NodeReport, Operator};
 use quorate_client::router::command::{Answer, ShardAnswer, ShardCommand, USERS_MAX};
 use quorate_client::router::{Credentials, ReadOptions, Router, ShardId};
+use quorate_protocol::command::STATE_MACHINE_VERSION_MIN;
 use quorate_protocol::ids::Epoch;
 use quorate_protocol::rpc::kv::NodeStatus;
 use quorate_protocol::rpc::registry::AdminCommand;
@@ -111,7 +112,7 @@ pub async fn enter(
     let node = coordinator_status(&candidate).await?;
     check_empty(&node)?;
     if node.rules < first.node.rules {
-        // Refuse an older state machine version, because such a shard would ignore newer features, such as quotas.
+        // Refuse an older state machine version, because such a shard would ignore newer features.
         let why = "that cluster has an older state machine version than the first shard";
         return Err(
             Failure::refused(why).hint("upgrade it, and run `quorate upgrade finish` there")
@@ -148,7 +149,8 @@ async fn coordinator_status(candidate: &Shard) -> Result<NodeStatus, Failure> {
 }
 
 fn check_empty(node: &NodeStatus) -> Result<(), Failure> {
-    let version_bytes = if node.rules > 1 { VERSION_RECORD_BYTES_MAX } else { 0 };
+    let version_bytes =
+        if node.rules > STATE_MACHINE_VERSION_MIN { VERSION_RECORD_BYTES_MAX } else { 0 };
     let why = match node.shard {
         Some(id) => format!("is {id} of another sharded cluster, or was removed from this one"),
         None if node.keys > 0 => format!("is not empty: it has {}", counted(node.keys, "key")),
@@ -237,12 +239,7 @@ pub(super) async fn replace_first(
         if survey.reports.contains_key(&ShardId::FIRST) {
             return Err(Failure::refused("shard 1 is still running, so it cannot be replaced"));
         }
-        let node = coordinator_status(&candidate).await?;
-        check_empty(&node)?;
-        if node.rules < 2 {
-            return Err(Failure::refused("that cluster has state machine version 1")
-                .hint("upgrade it, and run `quorate upgrade finish` there"));
-        }
+        check_empty(&coordinator_status(&candidate).await?)?;
         print_message(
             "That cluster will become shard 1, with the shard map and the users of the other \
              shards. The keys of the old shard 1 are LOST, unless a backup contains them. Its \

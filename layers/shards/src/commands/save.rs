@@ -78,15 +78,7 @@ pub(super) async fn dropped(
     timeout: Duration,
 ) -> Result<Option<PathBuf>, Failure> {
     let mut left = ranges::without(&Range::all(), kept);
-    let drops_copy = || left.iter().any(|it| !ranges::within(it, &status.owned).is_empty());
-    if status.recovery.rules == 0 && drops_copy() {
-        return Err(Failure::refused(format!(
-            "{} runs release 1.0, which cannot save the keys that it would delete; upgrade its \
-             machines first",
-            shard.id
-        )));
-    }
-    if !status.is_suspended || status.recovery.rules == 0 {
+    if !status.is_suspended {
         return Ok(None);
     }
     let path = path.unwrap_or_else(|| file_name(shard.id, "dropped"));

@@ -112,7 +112,7 @@ fn obstacle(id: ShardId, gone: &[ShardId], statuses: &Statuses) -> Option<Obstac
             return Some(Obstacle::OtherFirst(*shard));
         }
         let is_ahead = status.map.version > own.map.version || status.users_at > own.users_at;
-        if id == ShardId::FIRST && own.is_suspended && own.recovery.rules >= 2 && is_ahead {
+        if id == ShardId::FIRST && own.is_suspended && is_ahead {
             return Some(Obstacle::AheadOfFirst(*shard));
         }
         // A shard that only this map lists may own ranges.
@@ -143,8 +143,8 @@ fn next_fence(
     let number_in = |numbers: &[(ShardId, u64)], source: ShardId| {
         numbers.iter().find(|(from, _)| *from == source).map_or(0, |(_, number)| *number)
     };
-    // Older shards lack the command. A shard without a map takes no slices, and is fenced when it is resumed.
-    let targets = || statuses.values().filter(|it| it.recovery.rules >= 2 && !it.awaits_map());
+    // A shard without a map takes no slices, and is fenced when it is resumed.
+    let targets = || statuses.values().filter(|it| !it.awaits_map());
     let mut sources: Vec<_> = gone.iter().map(|from| (*from, u64::MAX, true)).collect();
     for (from, status) in statuses {
         let mut number = status.recovery.last_slice;
@@ -171,11 +171,8 @@ fn next_fence(
 /// Returns the ranges that a shard serves or has a copy of.
 fn holds(status: &ShardStatus) -> Vec<(Range, Hold)> {
     let copy = |it: &Tenure| Hold::Copy { after: it.after, from: it.from };
-    let all = |hold| status.owned.iter().map(|range| (range.clone(), hold)).collect();
     match status.is_suspended {
-        false => all(Hold::Serving),
-        // Release 1.0 does not report the age of its copies.
-        true if status.recovery.rules == 0 => all(copy(&Tenure::default())),
+        false => status.owned.iter().map(|range| (range.clone(), Hold::Serving)).collect(),
         true => {
             status.recovery.copies.iter().map(|(range, it)| (range.clone(), copy(it))).collect()
         }

@@ -176,10 +176,9 @@ async fn warn_displacer(silent: &Router, shard: ShardId) -> Infallible {
         tokio::time::sleep(DISPLACER_INTERVAL).await;
         let Ok(other) = Router::open(links.given(), links.credentials().clone()) else { continue };
         for node in Operator::new(&other).status(DISPLACER_TIMEOUT).await.nodes {
-            // Release 1.0 would not understand the call.
             let is_displacer = node.status.is_ok_and(|it| {
                 let is_other_cluster = it.cluster.is_some_and(|it| it != links.cluster());
-                is_other_cluster && it.shard.is_none() && it.rules_known >= 2
+                is_other_cluster && it.shard.is_none()
             });
             if is_displacer {
                 let node = KvClient::from(other.connection().links().node(&node.address));

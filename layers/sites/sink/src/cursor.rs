@@ -102,23 +102,19 @@ impl Cursor {
         is_urgent || (!may_stay && Instant::now() >= self.may_move_at)
     }
 
-    /// Makes the cursor a pacing cursor. Only an administrator may do so, and only once the cluster's upgrade is
-    /// finished.
+    /// Makes the cursor a pacing cursor. Only an administrator may do so.
     async fn pace(&mut self) {
         let cursors = Cursors::new(&self.client);
         let outcome = async {
             let all = cursors.list(MOVE_TIMEOUT).await?;
             if all.iter().any(|it| it.cursor.name == self.name && it.pacing.is_some()) {
-                return Ok(None);
-            }
-            if !cursors.can_pace(MOVE_TIMEOUT).await? {
-                return Ok(Some(Instant::now() + PACE_INTERVAL));
+                return Ok(());
             }
             let change = CursorChange::SetPacing { name: self.name.clone(), paces: true };
-            cursors.administer(change, MOVE_TIMEOUT).await.map(|()| None)
+            cursors.administer(change, MOVE_TIMEOUT).await
         };
         self.pace_at = match outcome.await {
-            Ok(again_at) => again_at,
+            Ok(()) => None,
             Err(ClientError::Refused(Refused::Denied(_))) => {
                 tracing::warn!(
                     "spools do not wait for this sink, and can outrun it; ask root to run `quorate \

@@ -32,7 +32,7 @@ fn cursors() -> Vec<Command> {
     let set =
         SetCursor { name: name(), range: Range::all(), holder, from: None, to: Some(Revision(1)) };
     vec![
-        Command::RaiseRules { to: 2 },
+        Command::RaiseRules { to: 3 },
         Command::Grant { lease: holder, ttl: Millis(1_000), key: None },
         Command::Txn(Txn::of([Operation::SetCursor(Box::new(set))])),
         Command::Cursor(Box::new(CursorChange::SetPacing { name: name(), paces: true })),
@@ -84,5 +84,5 @@ fn shard() -> Vec<Command> {
         ShardCommand::Resume { owned: vec![Range::all()] },
         ShardCommand::Remove { shard: other },
     ];
-    [Command::RaiseRules { to: 2 }].into_iter().chain(steps.map(Command::from)).collect()
+    steps.map(Command::from).into()
 }

@@ -150,7 +150,7 @@ fn entries(first: u64) -> Vec<Entry> {
             AccessChange::Allow { role, grant },
             AccessChange::Switch { on: true },
         ]),
-        Command::RaiseRules { to: 2 },
+        Command::RaiseRules { to: 3 },
     ];
     let numbered = commands.into_iter().zip(first..);
     numbered.map(|(command, index)| Entry { command, ..entry(index) }).collect()

@@ -53,7 +53,7 @@ pub(crate) struct Applied {
     late_copies: u64,
     /// Whether to check that revisions never repeat. This guarantee needs sufficiently accurate clocks.
     pub(crate) checks_revisions: bool,
-    /// The lowest and highest revision that client changes produced in each incarnation, under state machine version 2.
+    /// The lowest and highest revision that client changes produced in each incarnation.
     revisions: BTreeMap<Incarnation, (Revision, Revision)>,
 }
 
@@ -102,7 +102,7 @@ impl Applied {
             }
             _ => return,
         }
-        if self.checks_revisions && store.state_machine_version() >= 2 {
+        if self.checks_revisions {
             let revision = store.revision();
             let (lowest, highest) =
                 self.revisions.entry(store.incarnation()).or_insert((revision, revision));

@@ -129,7 +129,7 @@ impl Host {
             slowness: 1,
             stalled_until: Moment(0),
             rules_known: if plan.is_upgrading {
-                rng.between(1, plan.rules_known.into()) as u32
+                rng.between((plan.rules_known - 1).into(), plan.rules_known.into()) as u32
             } else {
                 plan.rules_known
             },

@@ -10,7 +10,7 @@ use quorate_store::SessionLimits;
 
 use crate::fault::Fault;
 use crate::network::{Delay, Network};
-use crate::plan::{Disk, Habits, Plan as ClusterPlan};
+use crate::plan::{Disk, Habits, NEXT_VERSION, Plan as ClusterPlan};
 use crate::rng::RngExt as _;
 
 /// The longest time that a message is held up.
@@ -51,7 +51,7 @@ pub(super) struct Plan {
     pub(super) has_users: bool,
     /// The state machine version of all shards.
     pub(super) version: u32,
-    /// Whether the operator sets quotas, which need state machine version 2.
+    /// Whether the operator sets quotas.
     pub(super) has_quotas: bool,
     /// Whether the run ends with a request that deletes too many keys.
     pub(super) deletes_too_many: bool,
@@ -81,10 +81,10 @@ impl Plan {
     pub(super) fn draw(rng: &mut SeededRng) -> Self {
         let shards = rng.between(2, SHARDS_MAX);
         let few_sessions = SessionLimits { sessions: 4, answer_bytes: 4_000 };
-        let version = if rng.percent(15) { 1 } else { STATE_MACHINE_VERSION };
-        let disaster_rounds = if version >= 2 { rng.one_of(&[0, 0, 1, 1, 1, 2]) } else { 0 };
+        let version = if rng.percent(15) { NEXT_VERSION } else { STATE_MACHINE_VERSION };
+        let disaster_rounds = rng.one_of(&[0, 0, 1, 1, 1, 2]);
         let has_users = rng.percent(30);
-        let deletes_too_many = version >= 2 && has_users && disaster_rounds == 0 && rng.percent(5);
+        let deletes_too_many = has_users && disaster_rounds == 0 && rng.percent(5);
         Self {
             shards: shards as u32,
             adds_late: shards > 2 && rng.percent(30),
@@ -93,7 +93,7 @@ impl Plan {
             replicated_percent: rng.one_of(&[if disaster_rounds == 0 { 0 } else { 50 }, 50, 100]),
             has_users,
             version,
-            has_quotas: version >= 2 && rng.percent(50),
+            has_quotas: rng.percent(50),
             deletes_too_many,
             compacts: rng.percent(50),
             keys: keys(rng.between(shards, 10)),

@@ -1,7 +1,6 @@
 //! Starts, runs and ends the processes on the machines, and carries out their effects.
 
 use quorate_node::driver;
-use quorate_protocol::command::STATE_MACHINE_VERSION;
 use quorate_protocol::rpc::appoint::AppointeeRequest;
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::Moment;
@@ -11,6 +10,7 @@ use crate::check::Checks;
 use crate::host::Host;
 use crate::host::process::{Out, Process, REFUSED};
 use crate::message::{Caller, Endpoint, Purpose, Request, Response};
+use crate::plan::NEXT_VERSION;
 use crate::rng::RngExt;
 use crate::server::{Server, ServerOut};
 
@@ -266,7 +266,7 @@ impl World {
             Out::Broken(why) if why.contains("install the newer release") => {
                 self.figures.count("too old for the data");
                 self.exited(host, &why);
-                self.host(host).rules_known = STATE_MACHINE_VERSION;
+                self.host(host).rules_known = NEXT_VERSION;
             }
             Out::Broken(why) => self.report_failure(format!("h{host}: {why}")),
             Out::Exit(why) => {

@@ -15,6 +15,7 @@ use quorate_server::seat::Event;
 
 use super::{Due, World};
 use crate::message::Endpoint;
+use crate::plan::NEXT_VERSION;
 use crate::rng::RngExt;
 use crate::server::{self, Server, Written};
 
@@ -118,8 +119,8 @@ impl World {
 
     /// Restarts a node with another release. If that release is too old for the data, the node stops and is upgraded.
     pub(super) fn swap_release(&mut self, host: u32) -> bool {
-        let newest = STATE_MACHINE_VERSION;
-        self.host(host).rules_known = self.rng.one_of(&[1, newest, newest]);
+        self.host(host).rules_known =
+            self.rng.one_of(&[STATE_MACHINE_VERSION, NEXT_VERSION, NEXT_VERSION]);
         self.stop(host)
     }
 

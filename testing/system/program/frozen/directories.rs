@@ -1,22 +1,21 @@
-//! Tests that this program can use the files of earlier releases. Each archive `RELEASE.tar.gz` contains the files that
-//! a release produced by running [`write`]: two shards, an observer, a spool, a backup and a trace. The nodes'
-//! directories cover the log format. The observer's directory covers the checkpoint format, which nodes also use.
-//!
-//! The archive of 1.0.0 also has a ledger. `testing/system/ledger/upgrade.rs` checks it.
+//! Tests that this program can use its own files, and those of earlier releases since 2.0.0. Each archive `RELEASE.tar.gz`
+//! contains the files that a release produced by running [`write`]: two shards, an observer, a spool, a backup and a
+//! trace. The nodes' directories cover the log format. The observer's directory covers the checkpoint format, which nodes
+//! also use.
 
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::Duration;
 
 use quorate_harness::{
-    Detached, Process, TIMEOUT, quorate, run_ok, run_script, stderr, succeeds, wait_until,
+    Process, TIMEOUT, quorate, run_ok, run_script, stderr, succeeds, wait_until,
 };
 use rustix::process::Signal;
 
-use super::{frozen_dir, is_to_freeze};
+use super::{KEYS, check_backup, check_limits, frozen_dir, is_to_freeze, tar, unpack};
 
 // The archived files contain these addresses. No other test uses these IP addresses.
 const FIRST: &str = "127.1.0.1:11747";
@@ -159,35 +158,21 @@ fn write(dir: &Path) {
     scene.run("backup backup");
 }
 
-/// Checks the quotas, device limits and cursors that backups and state machine version 2 have had since release 1.1.
-fn check_limits(run: impl Fn(&[&str]) -> String) {
-    assert!(run(&["quota", "list"]).contains("limited/"));
-    assert!(run(&["device", "limit", "old-lamp"]).contains("mqtt/old-lamp/"));
-    assert!(run(&["cursor", "list", "--json"]).contains("\"paces\":true"));
-}
-
-fn check_shards(dir: &Path, age: Duration, is_of_1_0: bool) {
+fn check_shards(dir: &Path, age: Duration) {
     let mut scene = Scene::new(dir);
     // Start the observer before the cluster, so that its state can come only from its own files.
     scene.start_observer();
     scene.start_shards();
-    let keys = "colour\tgreen\nleased\tyes\norders/1\tbook\norders/2\tlamp\nsize\tlarge\n";
-    assert_eq!(scene.run("list"), keys);
+    assert_eq!(scene.run("list"), KEYS);
     assert_eq!(scene.run("shard of orders/1"), "2\n");
     assert_eq!(scene.run("settings get mqtt_log_keep"), "3650d\n");
     let users = scene.run("user list");
     assert!(users.contains("reader") && users.contains("config/"), "{users}");
-    let quota = scene.command("quota set config/ 1MiB").output().unwrap();
-    assert_eq!(scene.run("status --json").contains("\"rules\":1"), is_of_1_0);
-    if !is_of_1_0 {
-        check_limits(|words| scene.run(&words.join(" ")));
-    }
-    assert_eq!(stderr(&quota).contains("does not report; "), is_of_1_0, "{quota:?}");
-    let device = scene.command("device add new-lamp").output().unwrap();
-    assert!(device.status.success(), "{}", stderr(&device));
-    assert_eq!(stderr(&device).contains("has no limits"), is_of_1_0, "{device:?}");
+    check_limits(|words| scene.run(&words.join(" ")));
+    scene.run("quota set config/ 1MiB");
+    scene.run("device add new-lamp");
     let removed = scene.run("device remove new-lamp --purge --json");
-    assert_eq!(removed.contains("mqtt/new-lamp/"), !is_of_1_0, "{removed}");
+    assert!(removed.contains("mqtt/new-lamp/"), "{removed}");
     let mut as_alice = scene.command("list config/ --user alice");
     let as_alice = as_alice.env("QUORATE_PASSWORD", "frozen password").output().unwrap();
     assert!(as_alice.status.success(), "{}", stderr(&as_alice));
@@ -212,42 +197,24 @@ fn check_shards(dir: &Path, age: Duration, is_of_1_0: bool) {
     assert!(scene.run("trace explain trace --key size").contains("size"));
 }
 
-fn check_backup(dir: &Path, is_of_1_0: bool) {
-    let cluster = Detached::start(&["--nodes", "1"]);
-    run_ok(cluster.dir(), &["restore", dir.join("backup").to_str().unwrap()]);
-    let leased = if is_of_1_0 { "" } else { "leased\tyes\n" };
-    let keys = format!("colour\tgreen\n{leased}orders/1\tbook\norders/2\tlamp\nsize\tlarge\n");
-    assert_eq!(run_ok(cluster.dir(), &["list"]), keys);
-    assert!(run_ok(cluster.dir(), &["user", "list"]).contains("alice"));
-    if !is_of_1_0 {
-        check_limits(|words| run_ok(cluster.dir(), words));
-    }
-}
-
-fn tar(dir: &Path, options: &[&str], archive: &Path) {
-    let mut tar = Command::new("tar");
-    tar.current_dir(dir).stdin(Stdio::null()).arg("--file").arg(archive).args(options);
-    assert!(tar.status().expect("tar is installed").success());
-}
-
 #[test]
 fn the_files_of_every_release_are_still_used() {
-    let ours = frozen_dir().join(concat!(env!("CARGO_PKG_VERSION"), ".tar.gz"));
-    if is_to_freeze(&ours) {
-        let dir = tempfile::tempdir().unwrap();
-        write(dir.path());
-        fs::remove_file(dir.path().join("log")).unwrap();
-        tar(dir.path(), &["--create", "--gzip", "--sparse", "--numeric-owner", "."], &ours);
+    let ours = tempfile::tempdir().unwrap();
+    write(ours.path());
+    fs::remove_file(ours.path().join("log")).unwrap();
+    let version = env!("CARGO_PKG_VERSION");
+    let is_release = !version.contains('-');
+    let archive = frozen_dir().join(format!("{version}.tar.gz"));
+    if is_release && is_to_freeze(&archive) {
+        tar(ours.path(), &["--create", "--gzip", "--sparse", "--numeric-owner", "."], &archive);
     }
-    assert!(ours.exists(), "each release has an archive: see CONTRIBUTING.md");
+    assert!(!is_release || archive.exists(), "each release has an archive: see CONTRIBUTING.md");
     let files = fs::read_dir(frozen_dir()).unwrap().map(|entry| entry.unwrap().path());
-    for archive in files.filter(|path| path.extension().is_some_and(|it| it == "gz")) {
-        eprintln!("{}", archive.display());
-        let dir = tempfile::tempdir().unwrap();
-        tar(dir.path(), &["--extract", "--gzip", "--no-same-owner"], &archive);
+    let archives = files.filter(|path| path.extension().is_some_and(|it| it == "gz"));
+    for dir in std::iter::once(ours).chain(archives.map(|archive| unpack(&archive))) {
         let written = dir.path().join("backup").metadata().unwrap().modified().unwrap();
-        let is_of_1_0 = archive.ends_with("1.0.0.tar.gz");
-        check_shards(dir.path(), written.elapsed().unwrap_or_default(), is_of_1_0);
-        check_backup(dir.path(), is_of_1_0);
+        check_shards(dir.path(), written.elapsed().unwrap_or_default());
+        let cluster = check_backup(dir.path(), KEYS);
+        check_limits(|words| run_ok(cluster.dir(), words));
     }
 }

@@ -2,13 +2,21 @@
 //!
 //! * [`definitions`]: the source text of everything that is sent or stored, for each version of the protocol.
 //! * [`directories`]: the files that each release has written, which this program must still use.
+//! * [`from_1x`]: the files of releases 1.0 and 1.1, of which this program uses only the backups.
 //!
 //! `QUORATE_FREEZE=1` writes the frozen files of this version if they are missing. It never changes an existing file.
 
 mod definitions;
 mod directories;
+mod from_1x;
 
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use quorate_harness::{Detached, run_ok, succeeds};
+
+/// The keys in every archive, as `list` prints them.
+const KEYS: &str = "colour\tgreen\nleased\tyes\norders/1\tbook\norders/2\tlamp\nsize\tlarge\n";
 
 fn frozen_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../testing/system/program/frozen")
@@ -17,4 +25,32 @@ fn frozen_dir() -> PathBuf {
 /// Whether the test is asked to write this frozen file.
 fn is_to_freeze(path: &Path) -> bool {
     std::env::var_os("QUORATE_FREEZE").is_some() && !path.exists()
+}
+
+fn tar(dir: &Path, options: &[&str], archive: &Path) {
+    let mut tar = Command::new("tar");
+    succeeds(tar.current_dir(dir).stdin(Stdio::null()).arg("--file").arg(archive).args(options));
+}
+
+fn unpack(archive: &Path) -> tempfile::TempDir {
+    eprintln!("{}", archive.display());
+    let dir = tempfile::tempdir().unwrap();
+    tar(dir.path(), &["--extract", "--gzip", "--no-same-owner"], archive);
+    dir
+}
+
+/// Restores the backup in `dir` into a new cluster, checks its keys and users, and returns the cluster.
+fn check_backup(dir: &Path, keys: &str) -> Detached {
+    let cluster = Detached::start(&["--nodes", "1"]);
+    run_ok(cluster.dir(), &["restore", dir.join("backup").to_str().unwrap()]);
+    assert_eq!(run_ok(cluster.dir(), &["list"]), keys);
+    assert!(run_ok(cluster.dir(), &["user", "list"]).contains("alice"));
+    cluster
+}
+
+/// Checks the quotas, device limits and cursors of an archive.
+fn check_limits(run: impl Fn(&[&str]) -> String) {
+    assert!(run(&["quota", "list"]).contains("limited/"));
+    assert!(run(&["device", "limit", "old-lamp"]).contains("mqtt/old-lamp/"));
+    assert!(run(&["cursor", "list", "--json"]).contains("\"paces\":true"));
 }

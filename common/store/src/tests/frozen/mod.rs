@@ -1,7 +1,7 @@
 //! The frozen logs: for each state machine version, encoded entries with their results and fingerprints.
 //!
 //! ```text
-//! rules-1.txt    the limits that affect results, then one line for each entry: FRAME RESULT FINGERPRINT
+//! version-2.txt    the limits that affect results, then one line for each entry: FRAME RESULT FINGERPRINT
 //! ```
 //!
 //! The test reads only the frozen file, so no change to a script or an encoding can hide a change to `apply`. A log is
@@ -17,7 +17,7 @@ use quorate_protocol::access::{
 use quorate_protocol::command::{
     ANSWER_BYTES_MAX, ATTEMPTS_MAX, Answer, CURSORS_MAX, CURSORS_OF_USER_MAX, Command,
     CommandError, LEASES_OF_USER_MAX, Operation, SCANNED_BYTES_MAX, STATE_MACHINE_VERSION,
-    USER_KEYS_MAX,
+    STATE_MACHINE_VERSION_MIN, USER_KEYS_MAX,
 };
 use quorate_protocol::entry::{Entry, decode_frames};
 use quorate_protocol::ids::ShardId;
@@ -35,11 +35,11 @@ const LIMITS: SessionLimits = SessionLimits { sessions: 3, answer_bytes: 3_000 }
 const RULE: &str = "\
 What `apply` does has changed, or the encoding of an entry. In a rolling upgrade, old and new nodes would then make \
 different states of the same log, and acknowledged writes would be lost.
-Keep the old behaviour, and put the new one under a new version of the rules (`STATE_MACHINE_VERSION`, `Store::state_machine_version`). \
+Keep the old behaviour, and put the new one under a new state machine version (`STATE_MACHINE_VERSION`, `Store::state_machine_version`). \
 `QUORATE_FREEZE=1 cargo test -p quorate-store frozen` then writes its log.";
 
 fn path(version: u32) -> String {
-    format!("{}/src/tests/frozen/rules-{version}.txt", env!("CARGO_MANIFEST_DIR"))
+    format!("{}/src/tests/frozen/version-{version}.txt", env!("CARGO_MANIFEST_DIR"))
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -50,19 +50,15 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 /// The limits that a short log cannot reach.
-fn limits(version: u32) -> String {
+fn limits() -> String {
     let SessionLimits { sessions, answer_bytes } = SessionLimits::default();
     let scans = [SCANNED_BYTES_MAX, scan::NEXT_KEY, scan::LINK, scan::RECORD, scan::PAGE];
     let access = [ROLES_MAX, GRANTS_MAX, SERIALS_MAX];
-    let since_2 = if version >= 2 {
-        let attributes = [ATTRIBUTES_MAX, ATTRIBUTE_BYTES_MAX];
-        format!(" keys {USER_KEYS_MAX} quotas {QUOTAS_MAX} attributes {attributes:?}")
-    } else {
-        String::new()
-    };
+    let attributes = [ATTRIBUTES_MAX, ATTRIBUTE_BYTES_MAX];
     format!(
         "sessions {sessions} stored {answer_bytes} answer {ANSWER_BYTES_MAX} leases {LEASES_OF_USER_MAX} \
-         scans {scans:?} access {access:?} cursors {CURSORS_MAX} {CURSORS_OF_USER_MAX} attempts {ATTEMPTS_MAX}{since_2}"
+         scans {scans:?} access {access:?} cursors {CURSORS_MAX} {CURSORS_OF_USER_MAX} attempts {ATTEMPTS_MAX} \
+         keys {USER_KEYS_MAX} quotas {QUOTAS_MAX} attributes {attributes:?}"
     )
 }
 
@@ -95,7 +91,7 @@ fn freeze() {
     let source = std::fs::read_to_string(SOURCE).expect("the script is there");
     goldenscript::generate(&mut runner, &source).expect("the script can be run");
     let mut store = Store::with_limits(LIMITS);
-    let mut text = limits(STATE_MACHINE_VERSION) + "\n";
+    let mut text = limits() + "\n";
     for entry in runner.shards.remove(&ShardId::FIRST).unwrap().log {
         let mut frame = bytes::BytesMut::new();
         entry.encode(&mut frame);
@@ -122,8 +118,8 @@ fn kinds(command: &Command) -> Vec<usize> {
         AccessChange::Revoke { .. } => 15,
         AccessChange::RevokeAll { .. } => 16,
         AccessChange::Restore { .. } => 17,
-        AccessChange::SetQuota { .. } => 43,
-        AccessChange::SetAttribute { .. } => 44,
+        AccessChange::SetQuota { .. } => 26,
+        AccessChange::SetAttribute { .. } => 27,
     };
     let of_operation = |operation: &Operation| match operation {
         Operation::Get(_) => 1,
@@ -144,17 +140,14 @@ fn kinds(command: &Command) -> Vec<usize> {
         Command::Shrink { .. } => vec![19],
         Command::Layer { .. } => vec![25],
         // The first byte of the command's encoding is the index of its variant.
-        Command::Shard(command) => {
-            let first = if command.since_version() > 1 { 31 } else { 26 };
-            vec![first + usize::from(postcard::to_stdvec(command).unwrap()[0])]
-        }
-        Command::Cursor(change) => vec![45 + usize::from(postcard::to_stdvec(change).unwrap()[0])],
+        Command::Shard(command) => vec![31 + usize::from(postcard::to_stdvec(command).unwrap()[0])],
+        Command::Cursor(change) => vec![28 + usize::from(postcard::to_stdvec(change).unwrap()[0])],
         Command::Access(changes) => changes.iter().map(of_change).collect(),
     }
 }
 
 #[test]
-fn apply_does_what_it_did_when_its_rules_were_frozen() {
+fn apply_does_what_it_did_when_its_version_was_frozen() {
     // Freezing has its own variable instead of `UPDATE_GOLDENFILES`, so that it never happens by accident. An existing
     // log is never overwritten.
     if std::env::var_os("QUORATE_FREEZE").is_some()
@@ -163,19 +156,13 @@ fn apply_does_what_it_did_when_its_rules_were_frozen() {
         freeze();
     }
     let mut seen = BTreeSet::new();
-    for version in 1..=STATE_MACHINE_VERSION {
+    for version in STATE_MACHINE_VERSION_MIN..=STATE_MACHINE_VERSION {
         let text = std::fs::read_to_string(path(version)).expect("each version has a frozen log");
         let mut lines = text.lines();
-        assert_eq!(lines.next(), Some(&*limits(version)), "a limit of version {version}\n{RULE}");
+        assert_eq!(lines.next(), Some(&*limits()), "a limit of version {version}\n{RULE}");
         let mut store = Store::with_limits(LIMITS);
         for (entry, frozen) in lines.map(decode) {
             seen.extend(kinds(&entry.command));
-            // The log of version 1 raises the version halfway, when version 2 had no behaviour of its own yet. It still
-            // shows how version 1 runs shard commands, but not how version 2 starts a shard's new history.
-            let is_barrier = matches!(entry.command, Command::Barrier(_));
-            if is_barrier && store.state_machine_version() > version {
-                break;
-            }
             let found = outcome(&mut store, entry.clone());
             assert_eq!(found, frozen, "version {version}, {entry:?}\n{RULE}");
         }

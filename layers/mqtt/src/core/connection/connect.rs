@@ -46,7 +46,6 @@ pub(super) struct ConnectTerms {
     pub(super) expiry_s: u32,
     pub(super) will: Option<Box<Will>>,
     pub(super) limits: UserLimits,
-    pub(super) is_upgraded: bool,
     /// Whether this connection may have stored a shared subscription.
     pub(super) was_member: bool,
     /// Whether this connection resumed the session of an earlier connection.
@@ -66,7 +65,7 @@ impl ConnectTerms {
     /// # Errors
     /// Fails if the CONNECT cannot be accepted.
     pub(super) fn of(hello: Hello, link: &Link) -> Result<Self, Reason> {
-        let Hello { address, connect, limits, is_upgraded, .. } = hello;
+        let Hello { address, connect, limits, .. } = hello;
         if connect.client_id.len() > CLIENT_ID_BYTES_MAX || !topic::is_text(&connect.client_id) {
             return Err(Reason::ClientIdentifierNotValid);
         }
@@ -81,7 +80,6 @@ impl ConnectTerms {
             expiry_s: connect.session_expiry_interval_secs,
             will: connect.last_will.map(|will| will_of(will, link)).transpose()?,
             limits,
-            is_upgraded,
             was_member: false,
             is_resumed: false,
             refused_will: None,
@@ -360,7 +358,7 @@ impl Connection {
                 .has_assigned_id
                 .then(|| self.link.session.client_id().into()),
             topic_alias_max: ALIASES_MAX,
-            shared_subscription_available: self.terms.is_upgraded,
+            shared_subscription_available: true,
             ..ConnectAck::default()
         };
         self.phase = Phase::Open;

@@ -233,10 +233,6 @@ impl Connection {
                 self.link.is_allowed(|it| it.any(|to| to.read && to.keys.overlaps(&keys)));
             return if is_allowed { Ok(filter) } else { Err(Reason::NotAuthorized) };
         }
-        // A router of release 1.0 would assign no messages to the group.
-        if !self.terms.is_upgraded {
-            return Err(Reason::SharedSubscriptionNotSupported);
-        }
         let inner = topic::shared_filter(filter).ok_or(Reason::TopicFilterInvalid)?;
         // A member takes messages away from the others, so it must be allowed to read all of the group's topics.
         let first = topic::key(prefix, topic::literal_prefix(inner));

@@ -55,7 +55,7 @@ impl Runner for Rig {
 
 impl Rig {
     /// `connect NAME GATEWAY [id=] [user=] [v3=] [expiry=] [clean=] [window=] [will=TOPIC [delay=] [times=]]
-    /// [packet_max=] [connections=] [sessions=] [subscriptions=] [before_upgrade=]`. The will message always has the
+    /// [packet_max=] [connections=] [sessions=] [subscriptions=]`. The will message always has the
     /// retain flag.
     fn connect(&mut self, args: &mut Args<'_>) -> ScriptResult<()> {
         let name: String = args.take()?;
@@ -95,8 +95,7 @@ impl Rig {
             sessions: args.key("sessions")?,
             subscriptions: args.key("subscriptions")?,
         };
-        let is_upgraded = !args.flag("before_upgrade");
-        let hello = Hello { who, address, version, connect, limits, is_upgraded };
+        let hello = Hello { who, address, version, connect, limits };
         let id = ConnectionId(self.devices.len() as u64);
         self.give(&gateway, Input::Connected(id, Box::new(hello)));
         self.devices.push(Device { name, gateway, is_stalled: false });
@@ -259,7 +258,6 @@ impl Rig {
             }
             // `quota START BYTES`: limits the retained messages of the topics that start with `START`.
             "quota" => {
-                self.command(Command::RaiseRules { to: 2 });
                 let prefix = format!("{PREFIX}{}", args.take::<String>()?);
                 Command::Access(vec![AccessChange::SetQuota {
                     prefix,

@@ -22,7 +22,7 @@ pub(super) async fn reconcile(
     }
     if theirs.is_some_and(|theirs| is_replaced(own, theirs)) {
         // These machines were declared permanently lost, and another shard now serves their keys.
-        if !own.is_suspended && own.recovery.rules >= 2 {
+        if !own.is_suspended {
             host.send(own.id, ShardCommand::Suspend { id: own.id }).await?;
         }
         return Ok(());
@@ -32,7 +32,7 @@ pub(super) async fn reconcile(
     }
     let lacks_copy = |first: &ShardStatus| {
         let is_behind = first.map.version < own.map.version || first.users_at < own.users_at;
-        first.is_suspended && first.recovery.rules >= 2 && is_behind
+        first.is_suspended && is_behind
     };
     match theirs {
         Some(first) if !lacks_copy(first) => report_site(host, own.id, first).await,
@@ -61,7 +61,7 @@ pub(super) async fn report_site(
     shard: ShardId,
     first: &ShardStatus,
 ) -> Result<(), Error> {
-    let Some(mapped) = first.map.shards.get(&shard).filter(|_| first.recovery.rules >= 2) else {
+    let Some(mapped) = first.map.shards.get(&shard) else {
         return Ok(());
     };
     let is_same = |site: &Site| {

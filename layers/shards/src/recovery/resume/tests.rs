@@ -26,11 +26,8 @@ fn suspended(id: ShardId, copies: &[(Range, u64)]) -> (ShardId, ShardStatus) {
             Tenure { after: Revision(*after), from, end: TenureEnd::Open, changed: from },
         )
     };
-    let recovery = RecoveryStatus {
-        rules: 2,
-        copies: copies.iter().map(copy).collect(),
-        ..Default::default()
-    };
+    let recovery =
+        RecoveryStatus { copies: copies.iter().map(copy).collect(), ..Default::default() };
     let owned = copies.iter().map(|(range, _)| range.clone()).collect();
     (id, ShardStatus { id, map, owned, is_suspended: true, recovery, ..ShardStatus::default() })
 }

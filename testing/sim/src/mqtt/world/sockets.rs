@@ -75,7 +75,6 @@ impl World {
             version: device.traits.version,
             connect: device.connect(id, &mut self.rng),
             limits: UserLimits::default(),
-            is_upgraded: true,
         };
         self.checks.history.devices[number].dialed_at = self.cluster.store.revision();
         let is_clean = hello.connect.clean_start;
