@@ -114,14 +114,13 @@ mod tests {
 
     #[test]
     fn no_two_machines_share_a_port_and_taken_ones_are_left_out() {
-        let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-        let taken = taken.local_addr().unwrap().to_string();
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let taken = listener.local_addr().unwrap().to_string();
         let before = BTreeMap::from([(1, taken.clone()), (2, at(random()))]);
-        let held = TcpListener::bind(&taken);
         let chosen = choose(10, &before).unwrap();
         let all: std::collections::BTreeSet<_> =
             chosen.values().flat_map(|at| [at.clone(), node_beside(at).unwrap()]).collect();
         assert_eq!(all.len(), 20, "{chosen:?}");
-        assert!(held.is_err() || !all.contains(&taken));
+        assert!(!all.contains(&taken), "{chosen:?}");
     }
 }

@@ -28,7 +28,7 @@ pub struct Browser {
 }
 
 /// Finds the browser: `QUORATE_BROWSER_PATH` if it is set, otherwise Chromium on the `PATH`.
-pub fn find() -> Option<PathBuf> {
+fn find() -> Option<PathBuf> {
     if let Some(named) = std::env::var_os("QUORATE_BROWSER_PATH") {
         return Some(named.into());
     }
@@ -40,7 +40,8 @@ pub fn find() -> Option<PathBuf> {
 }
 
 impl Browser {
-    pub fn start(program: &Path) -> Self {
+    pub fn start() -> Self {
+        let program = find().expect("this test needs Chromium");
         let profile = tempfile::tempdir().unwrap();
         // The DevTools protocol uses file descriptors 3 and 4, so `sh` redirects the pipes to them.
         let mut child = Command::new("sh")

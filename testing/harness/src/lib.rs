@@ -15,7 +15,7 @@
 //! Helpers that several test programs share:
 //!
 //! * [`ask`], [`mqtt_client`]: low-level clients. [`linear`]: a linearizability checker.
-//! * [`postgres`], [`browser`], [`SmallDisk`]: external tools. Call [`skip()`] if a tool is missing.
+//! * [`postgres`], [`browser`], [`SmallDisk`]: external tools. A test fails if its tool is missing.
 //! * [`attacks`]: a machine with TLS and users. [`traces`]: checks of exported traces and of the trace page.
 //!
 //! The crate does not build `quorate`. Cargo does that for the tests of the package in `cli/`, and [`program()`] finds
@@ -46,7 +46,6 @@ mod metrics;
 pub mod mqtt_client;
 mod outside;
 pub mod postgres;
-mod skip;
 mod small_disk;
 pub mod traces;
 mod unchanged;
@@ -65,7 +64,6 @@ pub use program::{
     executable, problems_of_cluster, program, quorate, quorate_command, run_ok, run_script, stderr,
     stdout, succeeds,
 };
-pub use skip::{is_installed, skip};
 pub use small_disk::SmallDisk;
 pub use unchanged::leaves_alone;
 pub use wait::{POLL_INTERVAL, SHORT_TIMEOUT, TIMEOUT, eventually, until, wait_until, within};

@@ -11,8 +11,6 @@ use std::time::Duration;
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::skip::skip;
-
 /// A network namespace with a loopback interface of its own.
 pub struct Outside {
     namespace: File,
@@ -23,8 +21,8 @@ pub struct Outside {
 }
 
 impl Outside {
-    /// Creates the namespace. Returns `None` and skips the test if this machine does not allow network namespaces.
-    pub fn new() -> Option<Self> {
+    /// Creates the namespace.
+    pub fn create() -> Self {
         let script = "ip link set lo up && echo && read end";
         let mut command = Command::new("unshare");
         command.args(["--net", "sh", "-c", script]).stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -34,12 +32,11 @@ impl Outside {
             child.wait().unwrap();
             namespace.filter(|_| is_up)
         });
-        if namespace.is_none() {
-            skip("this machine allows no network namespaces");
-        }
+        let namespace =
+            namespace.expect("this test needs root and `ip`, to create a network namespace");
         let is_closed = Arc::default();
         let bytes = Arc::default();
-        Some(Self { namespace: namespace?, listeners: Vec::new(), is_closed, bytes })
+        Self { namespace, listeners: Vec::new(), is_closed, bytes }
     }
 
     /// Runs `work` on a thread in this network namespace. Processes and runtimes that it starts inherit the namespace.

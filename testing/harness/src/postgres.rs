@@ -10,7 +10,6 @@ use crate::daemon::Daemon;
 use crate::ports::free_pair;
 use crate::process::is_alive;
 use crate::program::{stderr, stdout};
-use crate::skip::skip;
 use crate::wait::wait_until;
 
 /// The user and group `nobody`. PostgreSQL refuses to run as root.
@@ -30,13 +29,9 @@ pub struct Postgres {
 }
 
 impl Postgres {
-    /// Starts a server with the superuser `postgres` and a database of the same name. Returns `None` and skips the test
-    /// if PostgreSQL is not installed.
-    pub fn start() -> Option<Self> {
-        let Some(programs) = find_programs() else {
-            skip("PostgreSQL is not installed");
-            return None;
-        };
+    /// Starts a server with the superuser `postgres` and a database of the same name.
+    pub fn start() -> Self {
+        let programs = find_programs().expect("this test needs PostgreSQL");
         let dir = tempfile::tempdir().unwrap();
         give_away(dir.path());
         let server = Daemon::new(dir.path().join("log"));
@@ -46,7 +41,7 @@ impl Postgres {
         assert!(made.status.success(), "initdb: {}", stderr(&made));
         this.write_file("postgresql.conf", &format!("{SETTINGS}port = {}\n", this.port));
         this.restart();
-        Some(this)
+        this
     }
 
     /// Restarts a server that was killed, and waits until it responds.

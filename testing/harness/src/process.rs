@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read as _};
+use std::io::{BufRead, BufReader, Read as _};
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 
@@ -25,14 +25,12 @@ pub struct Process {
 }
 
 impl Process {
-    /// Spawns the command. Fails if the program is not installed.
-    pub fn try_spawn(command: &mut Command) -> io::Result<Self> {
-        Ok(Self { child: command.spawn()?, address: String::new() })
-    }
-
     #[track_caller]
     pub fn spawn(command: &mut Command) -> Self {
-        Self::try_spawn(command).unwrap()
+        match command.spawn() {
+            Ok(child) => Self { child, address: String::new() },
+            Err(why) => panic!("cannot start {}: {why}", command.get_program().display()),
+        }
     }
 
     /// Spawns a process whose standard error is appended to `log`.

@@ -1,6 +1,6 @@
 //! A small file system, to be filled, enlarged or made read-only while in use.
 //!
-//! The file system is a tmpfs, which only root may mount. Tests that need it are skipped for other users.
+//! The file system is a tmpfs, which only root may mount.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -11,18 +11,14 @@ use std::process::Command;
 pub struct SmallDisk(tempfile::TempDir);
 
 impl SmallDisk {
-    /// Mounts a file system of `mib` MiB. If mounting is not allowed, prints the reason and returns `None`.
-    pub fn mount(mib: u32) -> Option<Self> {
+    /// Mounts a file system of `mib` MiB.
+    pub fn mount(mib: u32) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let size = format!("size={mib}m");
         let args = ["-t", "tmpfs", "-o", &size, "quorate-test"].map(OsStr::new);
-        match run("mount", args.into_iter().chain([dir.path().as_os_str()])) {
-            Ok(()) => Some(Self(dir)),
-            Err(why) => {
-                crate::skip::skip(&format!("no small disk can be mounted: {why}"));
-                None
-            }
-        }
+        let mounted = run("mount", args.into_iter().chain([dir.path().as_os_str()]));
+        mounted.expect("this test needs root, to mount a small disk");
+        Self(dir)
     }
 
     pub fn path(&self) -> &Path {

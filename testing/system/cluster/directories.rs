@@ -133,7 +133,7 @@ fn a_node_leaves_a_directory_that_it_cannot_use_as_it_is() {
         cluster.server().signal(Signal::CONT);
 
         // The disk is read-only. Test a directory with data, an empty directory, and a missing directory.
-        if let Some(disk) = SmallDisk::mount(DISK_MIB) {
+        let disk = SmallDisk::mount(DISK_MIB);
             let dir = disk.path().join("protected");
             let empty = disk.path().join("empty");
             copy(&dirs[0], &dir);
@@ -142,7 +142,6 @@ fn a_node_leaves_a_directory_that_it_cannot_use_as_it_is() {
             for dir in [&dir, &empty, &disk.path().join("missing")] {
                 leaves_alone(disk.path(), node(dir), 2, &["cannot use", "can write to"]).await;
             }
-        }
 
         for node in killed {
             cluster.restart(node).await;
@@ -181,7 +180,7 @@ fn a_server_leaves_a_directory_that_it_cannot_use_as_it_is() {
         fs::write(&path, state).unwrap();
         let format = format!("has format {}", PROTOCOL_VERSION + 1);
         leaves_alone(&newer, server(&newer), 2, &[&format, "run the release"]).await;
-        if let Some(disk) = SmallDisk::mount(DISK_MIB) {
+        let disk = SmallDisk::mount(DISK_MIB);
             let protected = disk.path().join("protected");
             let empty = disk.path().join("empty");
             copy(&dir, &protected);
@@ -190,7 +189,6 @@ fn a_server_leaves_a_directory_that_it_cannot_use_as_it_is() {
             for dir in [&protected, &empty, &disk.path().join("missing")] {
                 leaves_alone(disk.path(), server(dir), 2, &["cannot use", "can write to"]).await;
             }
-        }
         cluster.start_server().await;
         cluster.restart(node).await;
         cluster.settled(&cluster.up()).await;

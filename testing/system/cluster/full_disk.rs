@@ -98,8 +98,7 @@ fn full_disks_end_in_an_error_and_everything_acknowledged_is_there_once_there_is
 }
 
 async fn every_disk_is_full() {
-    let disks: Option<Vec<_>> = (0..3).map(|_| SmallDisk::mount(SMALL_MIB)).collect();
-    let Some(disks) = disks else { return };
+    let disks: Vec<_> = (0..3).map(|_| SmallDisk::mount(SMALL_MIB)).collect();
     let mut cluster = Cluster::with_server().await;
     for (n, disk) in disks.iter().enumerate() {
         let dir = disk.path().join(format!("full-{n}"));
@@ -147,7 +146,7 @@ fn one_node_on_a_full_disk_stops_and_the_others_go_on() {
 }
 
 async fn one_on_a_full_disk(small: NodeId) {
-    let Some(disk) = SmallDisk::mount(SMALL_MIB) else { return };
+    let disk = SmallDisk::mount(SMALL_MIB);
     let mut cluster = Cluster::with_server().await;
     for n in 1..=3 {
         match NodeId(n) == small {

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use quorate_harness::{skip, stderr, stdout, wait_until};
+use quorate_harness::{stderr, stdout, wait_until};
 
 use crate::parties::{Parties, copy_dir};
 
@@ -61,9 +61,6 @@ fn a_receipt_says_what_it_proves() {
 
 #[test]
 fn a_verifier_of_go_accepts_receipts_and_no_changed_one() {
-    if !Path::new(GO_PATH).join("src/golang.org/x/mod/sumdb").exists() {
-        return skip("Debian's golang-go and golang-golang-x-mod-dev are not installed");
-    }
     let parties = Parties::start();
     let source =
         concat!(env!("CARGO_MANIFEST_DIR"), "/../../../testing/system/ledger/verifier/main.go");

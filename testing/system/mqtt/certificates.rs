@@ -7,8 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use quorate_harness::attacks::web;
 use quorate_harness::{
-    Fleet, assert_frozen_metrics, free_address, free_pair, is_installed, run_ok, stderr, succeeds,
-    wait_until,
+    Fleet, assert_frozen_metrics, free_address, free_pair, run_ok, stderr, succeeds, wait_until,
 };
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use serde_json::Value as Json;
@@ -28,18 +27,15 @@ struct Site {
 }
 
 impl Site {
-    /// Creates the certificate `rsa` for the port. Returns `None` if a tool is missing.
-    fn new() -> Option<Self> {
-        if !is_installed("openssl") || !is_installed("mosquitto_pub") {
-            return None;
-        }
+    /// Creates the certificate `rsa` for the port.
+    fn new() -> Self {
         let fleet = Fleet::new(1);
         let site = Self { fleet, port: free_pair(), http: free_address(), operator: "" };
         site.shell("mkdir live");
         site.issue_chain("rsa", RSA);
         site.link("chain", "rsa");
         site.link("key", "rsa");
-        Some(site)
+        site
     }
 
     fn shell(&self, script: &str) {
@@ -144,7 +140,7 @@ fn client(common_name: &str, dns_names: &[&str]) -> CertificateParams {
 
 #[test]
 fn the_port_reloads_its_certificate_and_keeps_the_old_one_while_the_files_are_broken() {
-    let Some(mut site) = Site::new() else { return };
+    let mut site = Site::new();
     site.issue_chain("ecdsa", ECDSA);
     site.start("");
     let added: Json = serde_json::from_str(&site.run("device add lamp --json")).unwrap();
@@ -179,7 +175,7 @@ fn the_port_reloads_its_certificate_and_keeps_the_old_one_while_the_files_are_br
 
 #[test]
 fn a_machine_does_not_start_with_unusable_files_and_names_the_fix() {
-    let Some(site) = Site::new() else { return };
+    let site = Site::new();
     site.shell("cp rsa-key.pem open.pem");
     fs::set_permissions(site.fleet.dir().join("open.pem"), fs::Permissions::from_mode(0o644))
         .unwrap();
@@ -201,7 +197,7 @@ fn a_machine_does_not_start_with_unusable_files_and_names_the_fix() {
 
 #[test]
 fn a_certificate_of_the_device_authority_logs_in_only_as_the_ordinary_user_that_it_names() {
-    let Some(mut site) = Site::new() else { return };
+    let mut site = Site::new();
     let authority = site.new_authority("devices");
     site.start_with_both_authorities();
     for command in
@@ -242,7 +238,7 @@ fn a_certificate_of_the_device_authority_logs_in_only_as_the_ordinary_user_that_
 
 #[test]
 fn removing_a_device_revokes_its_certificate_even_if_the_device_is_added_again() {
-    let Some(mut site) = Site::new() else { return };
+    let mut site = Site::new();
     let authority = site.new_authority("devices");
     site.start("--mqtt-ca devices.pem");
     site.issue("old", &client("lamp", &[]), &authority);
@@ -265,7 +261,7 @@ fn removing_a_device_revokes_its_certificate_even_if_the_device_is_added_again()
 /// Mosquitto's manual creates certificates with these commands. Before OpenSSL 3.2, the results have X.509 version 1.
 #[test]
 fn certificates_from_the_commands_in_mosquittos_manual_work_with_both_versions_of_tls() {
-    let Some(mut site) = Site::new() else { return };
+    let mut site = Site::new();
     for name in ["devices", "impostor"] {
         site.shell(&format!(
             "openssl req -x509 -nodes -newkey {RSA} -subj /CN=ca -keyout {name}.key -out {name}.pem"

@@ -1,7 +1,7 @@
 //! Tests of packets that the MQTT standard forbids, and of Mosquitto's extension for bridges.
 
 use quorate_harness::mqtt_client::{Client, clean};
-use quorate_harness::{free_pair, skip};
+use quorate_harness::{free_pair, };
 use quorate_mqtt::core::Version::{V3, V5};
 use rmqtt_codec::types::QoS;
 use rmqtt_codec::v5::{ConnectAckReason, Disconnect, DisconnectReasonCode, Packet};
@@ -71,9 +71,7 @@ async fn a_mosquitto_bridge_with_default_settings_does_not_get_its_own_messages_
     let dir = tempfile::tempdir().unwrap();
     let port = free_pair();
     let bridge = format!("connection quorate\naddress {address}\ntopic # both 1\n");
-    let Some(_mosquitto) = Mosquitto::start(dir.path(), port, &bridge) else {
-        return skip("mosquitto is not installed");
-    };
+    let _mosquitto = Mosquitto::start(dir.path(), port, &bridge);
     let connect = async |id| Client::connect(&format!("127.0.0.1:{port}"), V3, clean(id)).await;
     let mut there = connect("there").await;
     there.subscribe("#", QoS::AtLeastOnce).await;

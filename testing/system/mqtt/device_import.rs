@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::process::Command;
 
 use quorate_harness::mqtt_client::clean;
-use quorate_harness::{skip, stderr};
+use quorate_harness::{stderr};
 use rmqtt_codec::v5::{ConnectAckReason, PublishAckReason};
 use serde_json::{Value as Json, json};
 
@@ -33,10 +33,6 @@ async fn accepts(cluster: &Guarded, name: &str, password: &str) -> bool {
 
 #[test]
 fn mosquittos_clients_log_in_with_the_passwords_of_mosquitto_passwd() {
-    let is_missing = |program| Command::new(program).arg("--help").output().is_err();
-    if is_missing("mosquitto_passwd") || is_missing("mosquitto_pub") {
-        return skip("Mosquitto is not installed");
-    }
     let cluster = Guarded::start();
     let file = cluster.0.fleet.dir().join("passwords");
     let users: [(&str, &[u8], &str); 4] = [

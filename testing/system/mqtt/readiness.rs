@@ -4,7 +4,7 @@ use std::process::Command;
 
 use quorate_harness::attacks::web;
 use quorate_harness::mqtt_client::{Client, clean};
-use quorate_harness::{Fleet, Process, free_address, is_installed, skip, until};
+use quorate_harness::{Fleet, Process, free_address, until};
 use quorate_mqtt::core::Version::V5;
 
 /// Waits until `/readyz` responds with this status code and text.
@@ -19,9 +19,6 @@ async fn wait_for_readyz(http: &str, code: u16, text: &str) {
 
 #[tokio::test]
 async fn a_machine_is_not_ready_while_its_broker_is_frozen_for_longer_than_its_lease() {
-    if !is_installed("strace") || !rustix::process::geteuid().is_root() {
-        return skip("pausing a thread needs strace and root");
-    }
     let [mqtt, http] = [(); 2].map(|()| free_address());
     let mut fleet = Fleet::new(1);
     fleet.start(0, 1, &["--mqtt", &mqtt, "--http", &http]);

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use quorate_harness::mqtt_client::{Client, clean};
-use quorate_harness::{Process, free_pair, skip, stderr, stdout, wait_until};
+use quorate_harness::{Process, free_pair, stderr, stdout, wait_until};
 use quorate_mqtt::core::Version;
 use rmqtt_codec::types::QoS;
 use rustix::process::Signal;
@@ -20,20 +20,17 @@ const RETAINED: u16 = 1_500;
 pub(crate) struct Mosquitto(Process);
 
 impl Mosquitto {
-    /// Starts Mosquitto. Returns `None` if it is not installed.
-    pub(crate) fn start(dir: &Path, port: u16, more: &str) -> Option<Self> {
+    /// Starts Mosquitto.
+    pub(crate) fn start(dir: &Path, port: u16, more: &str) -> Self {
         let config = format!(
             "user root\nlistener {port} 127.0.0.1\nallow_anonymous true\npersistence true\n{more}"
         );
         std::fs::write(dir.join("mosquitto.conf"), config).unwrap();
-        let child = ["mosquitto", "/usr/sbin/mosquitto"].into_iter().find_map(|program| {
-            let mut command = Command::new(program);
-            command.args(["-c", "mosquitto.conf"]).current_dir(dir).stderr(Stdio::null());
-            Process::try_spawn(&mut command).ok()
-        });
-        let mosquitto = Self(child?);
+        let mut command = Command::new("mosquitto");
+        command.args(["-c", "mosquitto.conf"]).current_dir(dir).stderr(Stdio::null());
+        let mosquitto = Self(Process::spawn(&mut command));
         wait_until("Mosquitto listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
-        Some(mosquitto)
+        mosquitto
     }
 }
 
@@ -48,9 +45,7 @@ impl Drop for Mosquitto {
 async fn the_bridge_of_the_page_brings_all_retained_messages_from_mosquitto() {
     let dir = tempfile::tempdir().unwrap();
     let port = free_pair();
-    let Some(mosquitto) = Mosquitto::start(dir.path(), port, "") else {
-        return skip("mosquitto is not installed");
-    };
+    let mosquitto = Mosquitto::start(dir.path(), port, "");
     let payload = |number: u16| [&b"\0\xff\n"[..], &number.to_be_bytes()].concat();
     let mut retained: BTreeMap<_, _> =
         (0..RETAINED).map(|number| (format!("room {number}/ä"), payload(number))).collect();
@@ -84,9 +79,6 @@ async fn the_bridge_of_the_page_brings_all_retained_messages_from_mosquitto() {
 
 #[test]
 fn the_home_prints_what_its_page_shows() {
-    if Command::new("mosquitto_pub").arg("--help").output().is_err() {
-        return skip("Mosquitto's clients are not installed");
-    }
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let programs = Path::new(quorate_harness::program()).parent().unwrap();
     let dir = tempfile::tempdir().unwrap();

@@ -150,12 +150,12 @@ impl Network {
         }
     }
 
-    /// Limits the rate at which a host sends, in the syntax of `tc`. Fails if the machine does not support that.
-    pub(crate) fn limit(&self, host: Host, rate: &str) -> Result<(), String> {
+    /// Limits the rate at which a host sends, in the syntax of `tc`.
+    pub(crate) fn limit(&self, host: Host, rate: &str) {
         let shape = ["root", "tbf", "rate", rate, "burst", "32kbit", "latency", "400ms"];
         let there = ["-n", &host.namespace(), "qdisc", "replace", "dev", "eth0"].map(str::to_owned);
         let args: Vec<&str> = there.iter().map(String::as_str).chain(shape).collect();
-        run("tc", &args)
+        run("tc", &args).unwrap();
     }
 
     /// Repairs all links.

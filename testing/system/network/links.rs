@@ -7,7 +7,7 @@ use quorate_harness::{ask, within};
 use crate::address::{HUB, Host};
 use crate::cluster::{HEAL_TIMEOUT, SERVER};
 use crate::proxy::Faults;
-use crate::scene::{SOME, Scene, Skipped, hold_fault};
+use crate::scene::{SOME, Scene, hold_fault};
 
 impl Scene {
     /// All hosts, including that of the clients.
@@ -49,7 +49,7 @@ fn flipped((one, other): (Host, Host)) -> (Host, Host) {
     (other, one)
 }
 
-pub(crate) async fn a_link_may_delay_data(scene: &mut Scene) -> Result<(), Skipped> {
+pub(crate) async fn a_link_may_delay_data(scene: &mut Scene) {
     check_proxy(scene).await;
     // 800 ms is longer than the time after which a silent node is suspected.
     for n in 0..4 {
@@ -60,7 +60,6 @@ pub(crate) async fn a_link_may_delay_data(scene: &mut Scene) -> Result<(), Skipp
     }
     let all = scene.all_directions();
     scene.run_with(&all, Faults { delay_ms: 10, jitter_ms: 20, ..Faults::default() }).await;
-    Ok(())
 }
 
 /// Checks that the faults of the proxy have an effect.
@@ -86,7 +85,7 @@ async fn check_proxy(scene: &Scene) {
     ask::server(&server).await.unwrap();
 }
 
-pub(crate) async fn a_link_may_lose_data(scene: &mut Scene) -> Result<(), Skipped> {
+pub(crate) async fn a_link_may_lose_data(scene: &mut Scene) {
     let lossy = Faults { lost_per_mille: 100, ..Faults::default() };
     let breaking = Faults { reset_per_mille: 20, ..Faults::default() };
     for n in 0..4 {
@@ -97,10 +96,9 @@ pub(crate) async fn a_link_may_lose_data(scene: &mut Scene) -> Result<(), Skippe
     let all = scene.all_directions();
     let poor = Faults { lost_per_mille: 10, reset_per_mille: 2, jitter_ms: 5, ..Faults::default() };
     scene.run_with(&all, poor).await;
-    Ok(())
 }
 
-pub(crate) async fn a_connection_may_be_half_open(scene: &mut Scene) -> Result<(), Skipped> {
+pub(crate) async fn a_connection_may_be_half_open(scene: &mut Scene) {
     for n in 0..6 {
         let coordinator = scene.cluster.coordinator().await;
         let other = [scene.follower().await, SERVER, HUB][n / 2];
@@ -130,7 +128,6 @@ pub(crate) async fn a_connection_may_be_half_open(scene: &mut Scene) -> Result<(
              after {took:.1?}"
         );
     }
-    Ok(())
 }
 
 /// Injects one of four kinds of faults between two random hosts.

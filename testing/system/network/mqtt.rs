@@ -16,7 +16,7 @@ use crate::address::Host;
 use crate::cluster::HEAL_TIMEOUT;
 use crate::devices::{Device, Kind, RETAINED_EVERY, State, parse_numbered, status_topic};
 use crate::promises::{Fault, inject, repair};
-use crate::scene::{Scene, Skipped, hold_fault};
+use crate::scene::{Scene, hold_fault};
 
 const FAULTS: [Fault; 4] = [Fault::Killed, Fault::Hangs, Fault::CutFromMachines, Fault::CutFromAll];
 
@@ -25,16 +25,14 @@ const FAULT_MS_MAX: u64 = 7_000;
 
 pub(crate) async fn the_promise_to_devices_holds_through_a_kill_a_pause_and_a_partition(
     scene: &mut Scene,
-) -> Result<(), Skipped> {
+) {
     run(scene, 3).await;
-    Ok(())
 }
 
 pub(crate) async fn devices_lose_nothing_through_fifty_faults(
     scene: &mut Scene,
-) -> Result<(), Skipped> {
+) {
     run(scene, 50).await;
-    Ok(())
 }
 
 async fn run(scene: &mut Scene, faults: usize) {

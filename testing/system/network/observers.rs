@@ -10,7 +10,7 @@ use quorate_harness::within;
 use crate::address::{HUB, Host};
 use crate::cluster::HEAL_TIMEOUT;
 use crate::proxy::Faults;
-use crate::scene::{Scene, Skipped};
+use crate::scene::{Scene};
 
 /// Hosts that no node of this scenario uses.
 const NEAR: Host = Host(15);
@@ -52,7 +52,7 @@ async fn wait_for(client: &Client, value: &str, age_ms: impl std::ops::RangeBoun
 
 pub(crate) async fn weak_reads_stay_fast_behind_a_slow_link_and_a_cut_one(
     scene: &mut Scene,
-) -> Result<(), Skipped> {
+) {
     let cluster = &scene.cluster;
     let network = &scene.cluster.network;
     let set_links = |host: Host, faults: Faults| {
@@ -122,5 +122,4 @@ pub(crate) async fn weak_reads_stay_fast_behind_a_slow_link_and_a_cut_one(
         "  cut off: {cut_time:.2?}, with ages of {ages:?} ms; current {took:.1?} after the repair"
     );
     assert_eq!(read(&far, Level::Majority).await.value(), Some(&"cut".into()));
-    Ok(())
 }

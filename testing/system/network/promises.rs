@@ -7,7 +7,7 @@ use quorate_client::router::command::Txn;
 use rustix::process::Signal;
 
 use crate::address::{HUB, Host};
-use crate::scene::{Scene, Skipped, hold_fault};
+use crate::scene::{Scene, hold_fault};
 use crate::users::Users;
 
 #[derive(Clone, Copy, Debug)]
@@ -27,7 +27,7 @@ pub(crate) const FAULTS: [Fault; 5] =
 
 pub(crate) async fn the_promise_of_short_pauses_holds_for_every_kind_of_request(
     scene: &mut Scene,
-) -> Result<(), Skipped> {
+) {
     let users = Users::start(HUB, scene.cluster.servers()).await;
     for fault in FAULTS {
         // Fail each machine in turn, starting with the coordinator, because every client stays connected to one of
@@ -37,7 +37,6 @@ pub(crate) async fn the_promise_of_short_pauses_holds_for_every_kind_of_request(
             check_pause(scene, &users, fault, host).await;
         }
     }
-    Ok(())
 }
 
 /// Injects and repairs a fault. Checks that neither the fault nor the repair makes any user wait long.
@@ -85,7 +84,7 @@ fn isolate(scene: &Scene, host: Host) {
 /// each node in turn.
 pub(crate) async fn the_promise_of_two_copies_holds_while_nodes_fail_in_turn(
     scene: &mut Scene,
-) -> Result<(), Skipped> {
+) {
     let client = scene.cluster.client().await;
     let followers = scene.cluster.followers().await;
     for host in &followers {
@@ -100,5 +99,4 @@ pub(crate) async fn the_promise_of_two_copies_holds_while_nodes_fail_in_turn(
     scene.cluster.network.unblock(followers[0]);
     client.write("again", "yes").await.unwrap();
     scene.cluster.network.unblock(followers[1]);
-    Ok(())
 }

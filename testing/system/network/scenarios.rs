@@ -16,10 +16,10 @@ use rustix::process::Signal;
 use crate::address::Host;
 use crate::cluster::{Cluster, HEAL_TIMEOUT, SERVER};
 use crate::links;
-use crate::scene::{SOME, Scene, Skipped, hold_fault};
+use crate::scene::{SOME, Scene, hold_fault};
 use crate::sync_error::SyncError;
 
-pub(crate) async fn any_one_process_may_be_killed(scene: &mut Scene) -> Result<(), Skipped> {
+pub(crate) async fn any_one_process_may_be_killed(scene: &mut Scene) {
     let coordinator = scene.cluster.coordinator().await;
     let follower = scene.follower().await;
     let registry = scene.cluster.registry(None).await;
@@ -27,10 +27,9 @@ pub(crate) async fn any_one_process_may_be_killed(scene: &mut Scene) -> Result<(
         scene.kill_and_restart(host).await;
         scene.healed().await;
     }
-    Ok(())
 }
 
-pub(crate) async fn all_processes_may_be_killed_at_once(scene: &mut Scene) -> Result<(), Skipped> {
+pub(crate) async fn all_processes_may_be_killed_at_once(scene: &mut Scene) {
     for _ in 0..2 {
         let all = scene.cluster.all();
         scene.cluster.kill_everything();
@@ -40,19 +39,16 @@ pub(crate) async fn all_processes_may_be_killed_at_once(scene: &mut Scene) -> Re
         }
         scene.healed().await;
     }
-    Ok(())
 }
 
-pub(crate) async fn any_one_process_may_be_paused(scene: &mut Scene) -> Result<(), Skipped> {
+pub(crate) async fn any_one_process_may_be_paused(scene: &mut Scene) {
     pause_each(scene, 1_000, 4_000).await;
-    Ok(())
 }
 
 pub(crate) async fn any_one_process_may_be_paused_for_long(
     scene: &mut Scene,
-) -> Result<(), Skipped> {
+) {
     pause_each(scene, 5_000, 30_000).await;
-    Ok(())
 }
 
 /// Pauses coordinator, follower and server in turn, each for `least_ms` to `most_ms`.
@@ -70,7 +66,7 @@ async fn pause_each(scene: &mut Scene, least_ms: u64, most_ms: u64) {
     }
 }
 
-pub(crate) async fn a_link_may_be_cut_in_one_direction(scene: &mut Scene) -> Result<(), Skipped> {
+pub(crate) async fn a_link_may_be_cut_in_one_direction(scene: &mut Scene) {
     for n in 0..4 {
         let coordinator = scene.cluster.coordinator().await;
         let follower = scene.follower().await;
@@ -87,10 +83,9 @@ pub(crate) async fn a_link_may_be_cut_in_one_direction(scene: &mut Scene) -> Res
         scene.load.progress(SOME).await;
         scene.healed().await;
     }
-    Ok(())
 }
 
-pub(crate) async fn a_link_may_be_cut_in_both_directions(scene: &mut Scene) -> Result<(), Skipped> {
+pub(crate) async fn a_link_may_be_cut_in_both_directions(scene: &mut Scene) {
     for n in 0..3 {
         let coordinator = scene.cluster.coordinator().await;
         let followers = scene.cluster.followers().await;
@@ -103,10 +98,9 @@ pub(crate) async fn a_link_may_be_cut_in_both_directions(scene: &mut Scene) -> R
         scene.load.progress(SOME).await;
         scene.healed().await;
     }
-    Ok(())
 }
 
-pub(crate) async fn a_process_may_be_cut_off(scene: &mut Scene) -> Result<(), Skipped> {
+pub(crate) async fn a_process_may_be_cut_off(scene: &mut Scene) {
     for n in 0..3 {
         let coordinator = scene.cluster.coordinator().await;
         let registry = scene.cluster.registry(None).await;
@@ -118,23 +112,21 @@ pub(crate) async fn a_process_may_be_cut_off(scene: &mut Scene) -> Result<(), Sk
         scene.load.progress(SOME).await;
         scene.healed().await;
     }
-    Ok(())
 }
 
 pub(crate) async fn nodes_may_be_restarted_one_after_the_other(
     scene: &mut Scene,
-) -> Result<(), Skipped> {
+) {
     for host in scene.cluster.nodes() {
         scene.cluster.stop(host).await;
         scene.load.progress(SOME).await;
         scene.cluster.restart(host).await;
         scene.healed().await;
     }
-    Ok(())
 }
 
 /// Cuts off and kills each initial machine in turn, and replaces it with a new machine.
-pub(crate) async fn every_machine_may_be_replaced(scene: &mut Scene) -> Result<(), Skipped> {
+pub(crate) async fn every_machine_may_be_replaced(scene: &mut Scene) {
     for (n, old) in scene.cluster.nodes().into_iter().enumerate() {
         if n == 2 {
             // Wait for the clients to discover the new machines, which they do every ten seconds. Afterwards they no
@@ -154,17 +146,14 @@ pub(crate) async fn every_machine_may_be_replaced(scene: &mut Scene) -> Result<(
         scene.healed().await;
     }
     scene.load.reconnect(&scene.cluster).await;
-    Ok(())
 }
 
-pub(crate) async fn the_server_may_be_away(scene: &mut Scene) -> Result<(), Skipped> {
+pub(crate) async fn the_server_may_be_away(scene: &mut Scene) {
     outage(scene, Duration::from_secs(5)).await;
-    Ok(())
 }
 
-pub(crate) async fn the_server_may_be_away_for_a_minute(scene: &mut Scene) -> Result<(), Skipped> {
+pub(crate) async fn the_server_may_be_away_for_a_minute(scene: &mut Scene) {
     outage(scene, Duration::from_secs(60)).await;
-    Ok(())
 }
 
 async fn outage(scene: &mut Scene, length: Duration) {
@@ -183,9 +172,9 @@ async fn outage(scene: &mut Scene, length: Duration) {
     scene.healed().await;
 }
 
-pub(crate) async fn a_disk_may_be_full(scene: &mut Scene) -> Result<(), Skipped> {
+pub(crate) async fn a_disk_may_be_full(scene: &mut Scene) {
     // Enough space for one file of a log, but not for two.
-    let disk = SmallDisk::mount(28).ok_or("no small disk can be mounted")?;
+    let disk = SmallDisk::mount(28);
     let host = scene.cluster.join_with(disk.path().join("node")).await;
     let disk = scene.disk.insert(disk);
     scene.cluster.healed().await;
@@ -199,17 +188,16 @@ pub(crate) async fn a_disk_may_be_full(scene: &mut Scene) -> Result<(), Skipped>
     disk.resize(400);
     scene.cluster.restart(host).await;
     scene.healed().await;
-    Ok(())
 }
 
-pub(crate) async fn a_disk_may_fail_to_sync(scene: &mut Scene) -> Result<(), Skipped> {
+pub(crate) async fn a_disk_may_fail_to_sync(scene: &mut Scene) {
     // The log uses fdatasync often. Checkpoints and new log files use fsync rarely.
     for (n, (call, calls)) in [("fdatasync", 20), ("fsync", 3)].repeat(2).into_iter().enumerate() {
         let coordinator = scene.cluster.coordinator().await;
         let host = [coordinator, scene.follower().await][n / 2];
         let pid = scene.cluster.process(host).pid();
         let when = 1 + scene.rng.below(calls);
-        let _strace = SyncError::attach(pid, call, when).await?;
+        let _strace = SyncError::attach(pid, call, when).await;
         let status = scene.cluster.wait_for_exit(host).await;
         let last = scene.cluster.last_log_line(host);
         assert!(status.code().is_some_and(|code| code > 0), "{host:?}: {status}: {last}");
@@ -217,23 +205,20 @@ pub(crate) async fn a_disk_may_fail_to_sync(scene: &mut Scene) -> Result<(), Ski
         scene.cluster.restart(host).await;
         scene.healed().await;
     }
-    Ok(())
 }
 
-pub(crate) async fn a_bit_of_a_stopped_node_may_flip(scene: &mut Scene) -> Result<(), Skipped> {
+pub(crate) async fn a_bit_of_a_stopped_node_may_flip(scene: &mut Scene) {
     for _ in 0..4 {
         damage(scene, flip).await;
     }
-    Ok(())
 }
 
 pub(crate) async fn a_file_of_a_stopped_node_may_be_cut_short(
     scene: &mut Scene,
-) -> Result<(), Skipped> {
+) {
     for _ in 0..4 {
         damage(scene, cut_short).await;
     }
-    Ok(())
 }
 
 /// Damages one file of a killed node, which must recover by itself.
@@ -252,31 +237,28 @@ async fn damage(scene: &mut Scene, how: fn(&Path, u64, &mut SeededRng) -> String
     scene.healed().await;
 }
 
-pub(crate) async fn a_link_may_be_slow(scene: &mut Scene) -> Result<(), Skipped> {
+pub(crate) async fn a_link_may_be_slow(scene: &mut Scene) {
     let coordinator = scene.cluster.coordinator().await;
     let follower = scene.follower().await;
     for (host, rate) in [(follower, "64kbit"), (coordinator, "2mbit")] {
-        scene.cluster.network.limit(host, rate)?;
+        scene.cluster.network.limit(host, rate);
         scene.load.set_value_bytes(1 << 10);
         scene.load.progress(2 * SOME).await;
         scene.load.set_value_bytes(64);
         scene.healed().await;
     }
-    Ok(())
 }
 
 pub(crate) async fn processes_may_be_killed_again_and_again(
     scene: &mut Scene,
-) -> Result<(), Skipped> {
+) {
     kill_again_and_again(scene, 40).await;
-    Ok(())
 }
 
 pub(crate) async fn processes_may_be_killed_five_hundred_times(
     scene: &mut Scene,
-) -> Result<(), Skipped> {
+) {
     kill_again_and_again(scene, 500).await;
-    Ok(())
 }
 
 /// Kills processes at random times. Large values and small log files ensure that kills also interrupt the creation of
@@ -320,9 +302,8 @@ async fn kill_again_and_again(scene: &mut Scene, kills: usize) {
     }
 }
 
-pub(crate) async fn everything_may_happen_at_once(scene: &mut Scene) -> Result<(), Skipped> {
+pub(crate) async fn everything_may_happen_at_once(scene: &mut Scene) {
     random_faults(scene).await;
-    Ok(())
 }
 
 /// Injects random faults into a cluster of five nodes, without waiting for the cluster to recover between faults.
@@ -436,7 +417,6 @@ fn files(dir: &Path) -> Vec<PathBuf> {
 
 pub(crate) async fn everything_may_happen_to_links_at_once(
     scene: &mut Scene,
-) -> Result<(), Skipped> {
+) {
     random_faults(scene).await;
-    Ok(())
 }

@@ -25,9 +25,6 @@ pub(crate) struct Scene {
     pub(crate) disk: Option<SmallDisk>,
 }
 
-/// The reason why a scenario cannot run on this machine.
-pub(crate) type Skipped = String;
-
 impl Scene {
     /// Starts three nodes and a load.
     pub(crate) async fn start(scenario: &Scenario, seed: u64) -> Self {

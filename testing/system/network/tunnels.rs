@@ -4,7 +4,7 @@ use quorate_harness::{Daemon, wait_until};
 
 use crate::address::{HUB, Host, LAPTOP};
 use crate::promises::{FAULTS, check_pause, inject, repair};
-use crate::scene::{Scene, Skipped};
+use crate::scene::{Scene};
 use crate::users::Users;
 
 /// The port of HAProxy in the hub.
@@ -12,20 +12,19 @@ const PORT: u16 = 5_000;
 
 pub(crate) async fn the_promise_of_short_pauses_holds_behind_a_load_balancer(
     scene: &mut Scene,
-) -> Result<(), Skipped> {
-    let (_haproxy, users) = behind_haproxy(scene, &scene.cluster.nodes()).await?;
+) {
+    let (_haproxy, users) = behind_haproxy(scene, &scene.cluster.nodes()).await;
     for fault in FAULTS {
         let coordinator = scene.cluster.coordinator().await;
         for host in [vec![coordinator], scene.cluster.followers().await].concat() {
             check_pause(scene, &users, fault, host).await;
         }
     }
-    Ok(())
 }
 
 pub(crate) async fn the_promise_of_short_pauses_holds_behind_one_forwarded_port(
     scene: &mut Scene,
-) -> Result<(), Skipped> {
+) {
     // Connect through the node with the highest id. The lowest id wins an election, so one of the other two nodes will
     // be the coordinator.
     let entrance = scene.cluster.newest_node();
@@ -34,7 +33,7 @@ pub(crate) async fn the_promise_of_short_pauses_holds_behind_one_forwarded_port(
         scene.load.progress(1).await;
         repair(scene, FAULTS[0], entrance).await;
     }
-    let (_haproxy, users) = behind_haproxy(scene, &[entrance]).await?;
+    let (_haproxy, users) = behind_haproxy(scene, &[entrance]).await;
     for fault in FAULTS {
         let coordinator = scene.cluster.coordinator().await;
         let victims = [vec![coordinator], scene.cluster.followers().await].concat();
@@ -42,12 +41,11 @@ pub(crate) async fn the_promise_of_short_pauses_holds_behind_one_forwarded_port(
             check_pause(scene, &users, fault, host).await;
         }
     }
-    Ok(())
 }
 
 pub(crate) async fn the_promise_of_short_pauses_holds_without_a_route_to_the_coordinator(
     scene: &mut Scene,
-) -> Result<(), Skipped> {
+) {
     // The users know only the coordinator's machine, and must discover the others by themselves.
     let coordinator = scene.cluster.coordinator().await;
     let users = Users::start(LAPTOP, vec![coordinator.address()]).await;
@@ -56,13 +54,11 @@ pub(crate) async fn the_promise_of_short_pauses_holds_without_a_route_to_the_coo
     users.outlast_longest_pause().await;
     users.check_pauses("no route to the coordinator").await;
     assert_eq!(scene.cluster.coordinator().await, coordinator);
-    Ok(())
 }
 
 /// Starts users who can reach only HAProxy. HAProxy is configured without health checks, so it also routes users to a
 /// machine that hangs.
-async fn behind_haproxy(scene: &Scene, machines: &[Host]) -> Result<(Daemon, Users), Skipped> {
-    std::process::Command::new("haproxy").arg("-v").output().map_err(|_| "haproxy is missing")?;
+async fn behind_haproxy(scene: &Scene, machines: &[Host]) -> (Daemon, Users) {
     let address = format!("{}:{PORT}", HUB.ip());
     let mut config = format!(
         "global\n maxconn 1000\nlisten quorate\n mode tcp\n bind {address}\n balance roundrobin\n \
@@ -79,5 +75,5 @@ async fn behind_haproxy(scene: &Scene, machines: &[Host]) -> Result<(Daemon, Use
     for machine in scene.cluster.nodes() {
         scene.cluster.network.hide(machine, LAPTOP);
     }
-    Ok((haproxy, Users::start(LAPTOP, vec![address]).await))
+    (haproxy, Users::start(LAPTOP, vec![address]).await)
 }

@@ -1,5 +1,4 @@
-//! The HTTP port of a real cluster: health checks, metrics, and the dashboard in a real browser. The dashboard tests
-//! are skipped if no browser is installed.
+//! The HTTP port of a real cluster: health checks, metrics, and the dashboard in a real browser.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -9,8 +8,7 @@ use std::time::{Duration, Instant};
 
 use quorate_harness::browser::Browser;
 use quorate_harness::{
-    Detached, Fleet, TIMEOUT, browser, free_address, free_pairs, quorate, run_ok, stderr,
-    wait_until,
+    Detached, Fleet, TIMEOUT, free_address, free_pairs, quorate, run_ok, stderr, wait_until,
 };
 use rustix::process::Signal;
 use serde_json::{Value as Json, json};
@@ -155,16 +153,12 @@ fn set_color_scheme(browser: &mut Browser, scheme: &str) {
     browser.call("Emulation.setEmulatedMedia", &json!({ "features": features }));
 }
 
-/// Opens the dashboard. `None` without a browser.
-fn open(address: &str, section: &str) -> Option<Browser> {
-    let Some(program) = browser::find() else {
-        quorate_harness::skip("there is no chromium in the path (apt-get install chromium)");
-        return None;
-    };
-    let mut browser = Browser::start(&program);
+/// Opens the dashboard.
+fn open(address: &str, section: &str) -> Browser {
+    let mut browser = Browser::start();
     browser.size(1280, 1000, false);
     browser.call("Page.navigate", &json!({ "url": format!("http://{address}/#{section}") }));
-    Some(browser)
+    browser
 }
 
 /// Waits until an expression is true in the page.
@@ -208,7 +202,7 @@ fn the_dashboard_shows_a_takeover_and_then_an_outage() {
     // The machine collects chart data even though no page is open.
     let has_points = || machines.get(0, "/api/cluster").matches("p99_us").count() > 1;
     wait_until("the charts have points", has_points);
-    let Some(mut browser) = open(&machines.http[0], "") else { return };
+    let mut browser = open(&machines.http[0], "");
     let browser = &mut browser;
     until(browser, "document.querySelectorAll('.node.good, .node.lead').length == 3");
     until(browser, "document.querySelector('.curve')");
@@ -260,7 +254,7 @@ fn the_dashboard_browses_and_edits_keys() {
         request(&http, &format!("PUT /v1/kv/a/{at}"), "", "");
     }
     run(&["write", "app/db/main", r#"{"id":12345678901234567890,"host":"<b>db-1"}"#]);
-    let Some(mut browser) = open(&http, "keys") else { return };
+    let mut browser = open(&http, "keys");
     let browser = &mut browser;
     press(browser, ".folder", "app/");
     press(browser, ".folder", "db/");
@@ -358,20 +352,18 @@ fn the_dashboard_hides_internal_keys_until_they_are_requested() {
     let mut leader = quorate(cluster.dir(), &elect).spawn().unwrap();
     let candidates = || request(&http, "GET /v1/kv?prefix=elections/", "", "");
     wait_until("the election has a leader", || candidates().contains("worker-7"));
-    if let Some(browser) = &mut open(&http, "keys") {
-        see(browser, "#name", "cluster ");
-        let tree = "document.querySelector('.tree')?.textContent";
-        until(browser, &format!("{tree} === 'web/'"));
-        press(browser, "label", "Show internal keys");
-        until(browser, &format!("{tree} === 'a/elections/web/'"));
-        // More internal keys than the page skips must not hide the keys after them.
-        let line = |at| format!("{{\"key\":\"b/{at}.spool\",\"value\":\"\"}}\n");
-        std::fs::write(cluster.dir().join("keys"), (0..2_300).map(line).collect::<String>())
-            .unwrap();
-        run_ok(cluster.dir(), &["import", "keys", "--merge"]);
-        press(browser, "label", "Show internal keys");
-        until(browser, &format!("{tree} === 'b/elections/web/'"));
-    }
+    let browser = &mut open(&http, "keys");
+    see(browser, "#name", "cluster ");
+    let tree = "document.querySelector('.tree')?.textContent";
+    until(browser, &format!("{tree} === 'web/'"));
+    press(browser, "label", "Show internal keys");
+    until(browser, &format!("{tree} === 'a/elections/web/'"));
+    // More internal keys than the page skips must not hide the keys after them.
+    let line = |at| format!("{{\"key\":\"b/{at}.spool\",\"value\":\"\"}}\n");
+    std::fs::write(cluster.dir().join("keys"), (0..2_300).map(line).collect::<String>()).unwrap();
+    run_ok(cluster.dir(), &["import", "keys", "--merge"]);
+    press(browser, "label", "Show internal keys");
+    until(browser, &format!("{tree} === 'b/elections/web/'"));
     leader.kill().unwrap();
     leader.wait().unwrap();
 }
@@ -394,7 +386,7 @@ fn the_dashboard_shows_devices_their_messages_and_cursors() {
     let mut fleet = Fleet::new(1);
     fleet.start(0, 1, &["--http", &http, "--mqtt", &mqtt]);
     fleet.wait_whole(1);
-    let Some(mut browser) = open(&http, "devices") else { return };
+    let mut browser = open(&http, "devices");
     let browser = &mut browser;
     let _door = device(&mqtt, "front-door", "door/set");
     drop(device(&mqtt, "<b>lamp", "lamp/#"));
@@ -453,7 +445,7 @@ fn the_dashboards_of_a_machine_and_of_its_observer_show_the_observer() {
     let mut fleet = Fleet::new(1);
     fleet.start(0, 1, &["--http", &at_machine]);
     fleet.wait_whole(1);
-    let Some(mut browser) = open(&at_machine, "") else { return };
+    let mut browser = open(&at_machine, "");
     let browser = &mut browser;
     let args = ["observe", &fleet.addresses[0], "--listen", &listen, "--http", &at_observer];
     // The observer stops when its standard input closes, so it also stops if the test fails.

@@ -84,7 +84,7 @@ fn check_timeline(text: &str) {
 /// Checks that the trace page first shows the demo's chapters. Each chapter has a short sequence diagram, whose rows
 /// link to the trace of the whole run.
 fn check_page(page: &Path, forged: &str) {
-    let Some(mut stage) = Stage::new() else { return };
+    let mut stage = Stage::start();
     stage.browser.open(page, "");
     assert_eq!(stage.run("document.querySelector('#chapter h2').checkVisibility()"), true);
     let chapters = stage.run(

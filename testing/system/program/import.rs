@@ -70,18 +70,11 @@ struct Move {
 }
 
 impl Move {
-    fn start() -> Option<Self> {
+    fn start() -> Self {
         Self::start_with(false)
     }
 
-    fn start_with(has_tls: bool) -> Option<Self> {
-        let is_there = |program| Command::new(program).arg("--help").output().is_ok();
-        if !is_there("etcd") || !is_there("etcdctl") {
-            quorate_harness::skip(
-                "etcd or etcdctl is missing (apt-get install etcd-server etcd-client)",
-            );
-            return None;
-        }
+    fn start_with(has_tls: bool) -> Self {
         let mut fleet = Fleet::new(1);
         let [address, peer, new] = [(); 3].map(|()| free_address());
         fleet.start(0, 1, &["--etcd", &new]);
@@ -108,7 +101,7 @@ impl Move {
         wait_until("etcd listens", || TcpStream::connect(&both.address).is_ok());
         wait_until("etcd serves", || both.old.run(&["get", "k"], b"").status.success());
         both.fleet.wait_whole(1);
-        Some(both)
+        both
     }
 
     fn import(&self, more: &[&str]) -> Output {
@@ -177,7 +170,7 @@ fn assert_ends(output: &Output, code: i32, texts: &[&str]) {
 
 #[test]
 fn all_keys_are_copied_or_those_of_a_prefix() {
-    let Some(both) = Move::start() else { return };
+    let both = Move::start();
     assert_eq!(result(&both.import(&["--json"]))["keys"], 0);
     both.old.fill("app/", 1_200, 10);
     both.old.put(b"app0", b"\0\xff\n");
@@ -196,7 +189,7 @@ fn all_keys_are_copied_or_those_of_a_prefix() {
 
 #[test]
 fn large_values_after_small_ones_are_copied() {
-    let Some(both) = Move::start() else { return };
+    let both = Move::start();
     // The import increases its page size while it reads the small values. A page of large values then exceeds the size
     // limit of a response.
     both.old.fill("a", 600, 10);
@@ -209,7 +202,7 @@ fn large_values_after_small_ones_are_copied() {
 
 #[test]
 fn keys_keep_their_leases() {
-    let Some(both) = Move::start() else { return };
+    let both = Move::start();
     let long = both.old.grant(3_600);
     let short = both.old.grant(600);
     both.old.ok(&format!("put event e --lease {long}"));
@@ -230,7 +223,7 @@ fn keys_keep_their_leases() {
 
 #[test]
 fn changes_during_the_import_are_not_copied_but_an_ended_lease_takes_its_keys() {
-    let Some(both) = Move::start() else { return };
+    let both = Move::start();
     both.old.fill("k", 40, 10_000);
     let before = both.old.contents();
     let lease = both.old.grant(600);
@@ -248,7 +241,7 @@ fn changes_during_the_import_are_not_copied_but_an_ended_lease_takes_its_keys() 
 
 #[test]
 fn a_compaction_during_the_import_leaves_the_cluster_empty() {
-    let Some(both) = Move::start() else { return };
+    let both = Move::start();
     both.old.fill("k", 40, 10_000);
     let output = both.import_while(|etcd| {
         etcd.ok("put z new");
@@ -264,7 +257,7 @@ fn a_compaction_during_the_import_leaves_the_cluster_empty() {
 
 #[test]
 fn refused_keys_are_named_and_left_out_only_on_request() {
-    let Some(both) = Move::start() else { return };
+    let both = Move::start();
     both.old.put(b"fine", b"1");
     both.old.put(b"large", &[b'v'; 2_000]);
     both.old.put(&[b'k'; 1_025], b"2");
@@ -284,7 +277,7 @@ fn refused_keys_are_named_and_left_out_only_on_request() {
 
 #[test]
 fn https_needs_the_right_certificates() {
-    let Some(both) = Move::start_with(true) else { return };
+    let both = Move::start_with(true);
     both.old.ok("put k v");
     let client = ["--etcd-cert", "client.pem", "--etcd-key", "client.key"];
     let trusting = |authority| both.import(&[&["--etcd-cacert", authority][..], &client].concat());
@@ -298,7 +291,7 @@ fn https_needs_the_right_certificates() {
 
 #[test]
 fn a_user_logs_in_with_a_password_from_the_environment() {
-    let Some(both) = Move::start() else { return };
+    let both = Move::start();
     let lease = both.old.grant(600);
     both.old.ok(&format!("put k v --lease {lease}"));
     for line in ["user add root:secret", "user grant-role root root", "auth enable"] {

@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
-use quorate_harness::{Daemon, Fleet, free_address, skip, stderr, stdout, succeeds, wait_until};
+use quorate_harness::{Daemon, Fleet, free_address, stderr, stdout, succeeds, wait_until};
 use rustix::process::Signal;
 
 #[test]
@@ -22,9 +22,6 @@ fn a_machine_waits_for_its_name_and_still_stops_on_a_signal() {
 
 #[test]
 fn a_machine_uses_a_certificate_of_another_authority() {
-    if Command::new("openssl").arg("version").output().is_err() {
-        return skip("there is no openssl in the path");
-    }
     let mut fleet = Fleet::new(1);
     let script = "mkdir tls && cd tls && new='openssl req -x509 -newkey rsa:2048 -nodes -days 1' &&
         $new -subj /CN=other -keyout ../ca-key.pem -out ca.pem &&

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use quorate_harness::{Detached, is_installed, pids, quorate, stderr, stdout};
+use quorate_harness::{Detached, pids, quorate, stderr, stdout};
 
 /// Each command in the examples, with its expected output.
 pub(crate) fn examples(text: &str) -> Vec<(String, String)> {
@@ -66,9 +66,6 @@ fn http_address(cluster: &Detached) -> String {
 
 #[test]
 fn the_tour_of_the_readme_works_as_written() {
-    if !["curl", "python3"].into_iter().all(is_installed) {
-        return;
-    }
     let cluster = Detached::start(&["--temporary"]);
     // The clusters of other tests compete for the default HTTP port, and a machine can get another one when it restarts.
     // This cluster also serves no etcd API, because the test harness occupies the default ports.

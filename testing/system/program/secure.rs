@@ -444,9 +444,6 @@ const MACHINE_TLS: [&str; 2] = ["--tls", "quorate-certs/machine"];
 
 #[test]
 fn the_http_port_speaks_every_version_that_its_tls_offers() {
-    if !quorate_harness::is_installed("curl") {
-        return;
-    }
     // Listen on all interfaces, because the port does not use TLS on a loopback address.
     let port = free_pair();
     let fleet = fleet_with_tls(&["--http", &format!("0.0.0.0:{port}")]);

@@ -21,8 +21,8 @@ struct Terminal {
 }
 
 impl Terminal {
-    /// Starts `quorate` on a terminal. Returns `None` if `script` is not installed.
-    fn start(home: &Path, args: &str) -> Option<Self> {
+    /// Starts `quorate` on a terminal.
+    fn start(home: &Path, args: &str) -> Self {
         let line = format!("{} {args}", quorate_harness::program());
         let mut command = Command::new("script");
         for (name, _) in quorate_harness::quorate(home, &[]).get_envs() {
@@ -31,11 +31,7 @@ impl Terminal {
         command.args(["-q", "-e", "-c", &line, "/dev/null"]).current_dir(home);
         command.env("HOME", home).env_remove("XDG_STATE_HOME").env("TERM", "xterm");
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
-        let mut script = match command.spawn() {
-            Ok(script) => script,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return None,
-            Err(error) => panic!("{error}"),
-        };
+        let mut script = command.spawn().expect("this test needs `script`");
         let keys = script.stdin.take().unwrap();
         let mut out = script.stdout.take().unwrap();
         let (sender, screen) = mpsc::channel();
@@ -47,7 +43,7 @@ impl Terminal {
                 }
             }
         });
-        Some(Self { script, keys, screen, seen: String::new() })
+        Self { script, keys, screen, seen: String::new() }
     }
 
     /// Consumes the output up to and including `text`.
@@ -81,9 +77,7 @@ impl Terminal {
 fn the_shell_has_editing_completion_and_history() {
     const UP: &str = "\x1b[A";
     let home = tempfile::tempdir().unwrap();
-    let Some(mut terminal) = Terminal::start(home.path(), "up --temporary --nodes 1") else {
-        return;
-    };
+    let mut terminal = Terminal::start(home.path(), "up --temporary --nodes 1");
     terminal.wait_for(PROMPT);
     terminal.press("wri\tkey valu\r");
     terminal.wait_for("(written)");
@@ -129,9 +123,7 @@ fn the_shell_has_editing_completion_and_history() {
 #[test]
 fn the_shell_waits_for_an_interrupted_command() {
     let home = tempfile::tempdir().unwrap();
-    let Some(mut terminal) = Terminal::start(home.path(), "up --temporary --nodes 1") else {
-        return;
-    };
+    let mut terminal = Terminal::start(home.path(), "up --temporary --nodes 1");
     terminal.wait_for(PROMPT);
     let command = "trap \"sleep 1; echo ended; exit\" INT; echo begun; while :; do sleep 0.1; done";
     terminal.press(&format!("lock a -- sh -c '{command}'\r"));
@@ -147,9 +139,7 @@ fn the_shell_waits_for_an_interrupted_command() {
 fn the_shell_works_without_a_history_file() {
     let home = tempfile::tempdir().unwrap();
     std::fs::write(home.path().join(".local"), "in the way").unwrap();
-    let Some(mut terminal) = Terminal::start(home.path(), "up --temporary --nodes 1") else {
-        return;
-    };
+    let mut terminal = Terminal::start(home.path(), "up --temporary --nodes 1");
     terminal.wait_for(PROMPT);
     terminal.press("write k v\r");
     terminal.wait_for("(written)");
@@ -166,14 +156,14 @@ fn deleting_a_prefix_asks_a_person_and_never_a_script() {
     };
     fleet.run_ok(&["txn", "write a/1 v", "write a/2 v", "write b v", "write c v", "write d v"]);
     for (answer, code, left) in [("\r", 2, "5\n"), ("y\r", 0, "3\n")] {
-        let Some(mut terminal) = start("delete --prefix a/") else { return };
+        let mut terminal = start("delete --prefix a/");
         terminal.wait_for("  a/2\r\nDelete 2 keys? [y/N]");
         terminal.press(answer);
         assert_eq!(terminal.wait(), Some(code));
         assert_eq!(fleet.run_ok(&["list", "--count"]), left);
     }
 
-    let mut terminal = start("delete --prefix b").unwrap();
+    let mut terminal = start("delete --prefix b");
     terminal.wait_for("Delete 1 key? [y/N]");
     fleet.run_ok(&["write", "b/late", "v"]);
     terminal.press("y\r");
@@ -182,11 +172,11 @@ fn deleting_a_prefix_asks_a_person_and_never_a_script() {
 
     std::fs::write(fleet.dir().join("script"), "delete --prefix b").unwrap();
     for args in ["run script", "delete --prefix c --yes"] {
-        let mut terminal = start(args).unwrap();
+        let mut terminal = start(args);
         terminal.wait_for("1\r\n");
         assert_eq!(terminal.wait(), Some(0));
     }
-    let mut shell = start("shell").unwrap();
+    let mut shell = start("shell");
     shell.wait_for(PROMPT);
     shell.press("delete --all\r");
     shell.wait_for("Delete 1 key? [y/N]");
@@ -202,7 +192,7 @@ fn adding_an_existing_user_asks_first() {
     let fleet = Fleet::founded(1);
     succeeds(fleet.command(&["user", "add", "ada"]).env("QUORATE_NEW_PASSWORD", "old"));
     let add = format!("user add ada --server {}", fleet.addresses[0]);
-    let Some(mut terminal) = Terminal::start(fleet.dir(), &add) else { return };
+    let mut terminal = Terminal::start(fleet.dir(), &add);
     terminal.wait_for("The user ada already exists.");
     terminal.press("n\r");
     assert_eq!(terminal.wait(), Some(2));
@@ -214,7 +204,7 @@ fn undo_does_nothing_if_a_key_changes_while_it_asks() {
     fleet.run_ok(&["write", "a/1", "old"]);
     fleet.run_ok(&["write", "a/1", "new"]);
     let undo = format!("undo --prefix a/ --server {}", fleet.addresses[0]);
-    let Some(mut terminal) = Terminal::start(fleet.dir(), &undo) else { return };
+    let mut terminal = Terminal::start(fleet.dir(), &undo);
     terminal.wait_for("[y/N]");
     fleet.run_ok(&["write", "a/2", "meanwhile"]);
     terminal.press("y\r");
@@ -227,7 +217,7 @@ fn a_new_password_must_be_typed_twice() {
     let fleet = Fleet::founded(1);
     let add = format!("user add ada --server {}", fleet.addresses[0]);
     for (repeated, code) in [("secrte\r", 2), ("secret\r", 0)] {
-        let Some(mut terminal) = Terminal::start(fleet.dir(), &add) else { return };
+        let mut terminal = Terminal::start(fleet.dir(), &add);
         terminal.wait_for("New password for ada:");
         terminal.press("secret\r");
         terminal.wait_for("Repeat the password:");

@@ -11,7 +11,7 @@ use std::net::TcpStream;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use quorate_harness::{Fleet, Process, free_pairs, skip, wait_until, within};
+use quorate_harness::{Fleet, Process, free_pairs, wait_until, within};
 
 /// The threads that wait for sockets.
 const KILLED_HERE: [&str; 8] =
@@ -55,9 +55,6 @@ fn thread_id(pid: u32, name: &str) -> String {
 
 #[test]
 fn the_death_of_any_long_running_thread_ends_the_process() {
-    if !can_strace() {
-        return skip("killing a thread needs strace and root");
-    }
     for name in KILLED_HERE {
         let (mut fleet, ports) = machine();
         let mut strace = Command::new("strace");
@@ -83,9 +80,6 @@ fn the_death_of_any_long_running_thread_ends_the_process() {
 
 #[tokio::test]
 async fn readiness_fails_on_both_ports_while_a_thread_of_the_node_or_the_server_hangs() {
-    if !can_strace() {
-        return skip("pausing a thread needs strace and root");
-    }
     // Start all machines at once, so that their 30-second timeouts run concurrently.
     let hung = ["heartbeats", "log", "checkpoint", "disk"].map(|name| {
         let (fleet, ports) = machine();
@@ -109,9 +103,4 @@ fn readyz(address: &str) -> String {
     let mut stream = TcpStream::connect(address).unwrap();
     write!(stream, "GET /readyz HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").unwrap();
     io::read_to_string(stream).unwrap()
-}
-
-/// Where ptrace is restricted, only root may attach to a process that is not its child.
-fn can_strace() -> bool {
-    Command::new("strace").arg("-V").output().is_ok() && rustix::process::geteuid().is_root()
 }

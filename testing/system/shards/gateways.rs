@@ -101,9 +101,7 @@ fn etcd_and_mqtt_serve_their_own_shard_and_name_the_other() {
         command.env("ETCDCTL_API", "3").args(["--endpoints", &etcd[shard - 1]]);
         command.args(line.split(' ')).output()
     };
-    let Ok(put) = etcdctl(2, "put b/k v") else {
-        return quorate_harness::skip("there is no etcdctl");
-    };
+    let put = etcdctl(2, "put b/k v").expect("this test needs etcdctl");
     assert!(put.status.success(), "{}", stderr(&put));
     // A Kubernetes API server checks the health of each shard, and compacts it.
     let status = etcdctl(2, "put b/k v --write-out json").unwrap();
@@ -126,7 +124,7 @@ fn etcd_and_mqtt_serve_their_own_shard_and_name_the_other() {
 
 #[test]
 fn a_sink_finds_the_shard_of_its_prefix_and_refuses_several() {
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let cluster = two_shards();
     // The two halves of the prefix arrive at the second shard at different revisions.
     ok(&cluster, "write s/1 old");

@@ -116,7 +116,8 @@ fn the_part_of_a_dead_client_is_unlocked_as_its_home_has_decided() {
     assert_eq!(waits, [(ShardId(2), 1)]);
     let brief = ChangeOptions::default().timeout(BRIEF);
     let locked = cluster.block_on(client.router().txn_with(Txn::put("3/abandoned", ""), brief));
-    assert!(locked.is_err(), "{locked:?}");
+    let why = format!("shard 3: {}", CommandError::Locked);
+    assert_eq!(locked.unwrap_err(), Error::Unavailable { why });
     cluster.start_machine(2, 0, &[]);
     assert_eq!(read(&cluster, &client, "3/abandoned"), "");
 

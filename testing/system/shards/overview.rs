@@ -72,10 +72,7 @@ fn a_shard_that_is_down_is_named_with_all_that_waits_for_it() {
     }
     fails(&cluster, &["read", "b/k", "--timeout", "200ms"], 5, "shard 2");
 
-    let Some(program) = browser::find() else {
-        return quorate_harness::skip("there is no chromium");
-    };
-    let mut browser = Browser::start(&program);
+    let mut browser = Browser::start();
     browser.call("Page.navigate", &json!({ "url": format!("http://{http}/") }));
     wait_until("the dashboard shows the shards", || {
         let card = browser.run("document.getElementById('shards')?.innerText ?? ''");

@@ -67,9 +67,10 @@ fn a_shard_that_has_lost_its_state_answers_for_no_key() {
     cluster.fleet_mut(1).kill(0);
     lose_state(&mut cluster, 2);
     cluster.wait_whole(2);
+    // The shard has lost its map too, so it cannot name the owner of a key.
     for line in ["write 1/k wrong --if-absent", "read 1/k", "backup - ", "role allow app app/"] {
         let output = run_at(&cluster, 2, &format!("{} --timeout 1s", line.trim()));
-        assert!(!matches!(output.status.code(), Some(0 | 1)), "{line}: {output:?}");
+        expect(&output, 5, "shard 1 does not exist");
     }
     expect(&run_at(&cluster, 2, "status --timeout 1s"), 7, "shard 2 has lost data");
 

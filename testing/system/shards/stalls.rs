@@ -57,7 +57,7 @@ impl Drop for Repeating {
 
 #[test]
 fn a_distant_client_reads_all_shards_while_others_write() {
-    let Some(mut outside) = Outside::new() else { return };
+    let mut outside = Outside::create();
     let cluster = two_shards();
     let client = cluster.client(1);
     cluster.block_on(client.router().txn(put_both("0"))).unwrap();
@@ -101,7 +101,7 @@ fn with_users() -> Cluster {
 
 #[test]
 fn a_cut_link_between_shards_is_reported_and_locks_nothing_more() {
-    let Some(mut outside) = Outside::new() else { return };
+    let mut outside = Outside::create();
     let mut cluster = with_users();
     let alice = cluster.client_with(2, cluster.credentials("alice"));
     cluster.fleet(1).signal(0, Signal::STOP);

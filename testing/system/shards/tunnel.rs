@@ -25,7 +25,7 @@ fn json(output: &Output) -> Json {
 
 #[test]
 fn commands_work_through_one_port_with_tls_users_and_shards() {
-    let Some(mut outside) = Outside::new() else { return };
+    let mut outside = Outside::create();
     let cluster = Cluster::apart_with_tls(2, &["root"]);
     cluster.run_ok(&["user", "add", "root", "--certificate"]);
     cluster.join(2);
@@ -83,7 +83,7 @@ fn commands_work_through_one_port_with_tls_users_and_shards() {
 
 #[test]
 fn status_and_a_failover_work_through_one_port() {
-    let Some(mut outside) = Outside::new() else { return };
+    let mut outside = Outside::create();
     let mut fleet = Fleet::founded(3);
     let coordinator = fleet.coordinator();
     let tunnel = outside.forward(&fleet.addresses[(coordinator + 1) % 3]);
@@ -108,7 +108,7 @@ fn status_and_a_failover_work_through_one_port() {
 
 #[test]
 fn a_slow_tunnel_does_not_look_like_an_outage() {
-    let Some(mut outside) = Outside::new() else { return };
+    let mut outside = Outside::create();
     let fleet = Fleet::founded(3);
     let server = &fleet.addresses[0];
     for port in [server.clone(), node_beside(server).unwrap()] {
@@ -122,7 +122,7 @@ fn a_slow_tunnel_does_not_look_like_an_outage() {
 #[test]
 fn another_cluster_at_an_advertised_address_gets_no_request() {
     for (args, relays) in [(&[][..], true), (&["--no-relay"], false)] {
-        let Some(mut outside) = Outside::new() else { return };
+        let mut outside = Outside::create();
         let mut fleet = Fleet::new(1);
         fleet.start(0, 1, args);
         fleet.wait_whole(1);
@@ -145,7 +145,7 @@ fn another_cluster_at_an_advertised_address_gets_no_request() {
 
 #[test]
 fn without_a_relay_a_healthy_cluster_gets_no_destructive_advice() {
-    let Some(mut outside) = Outside::new() else { return };
+    let mut outside = Outside::create();
     let mut fleet = Fleet::new(3);
     (0..3).for_each(|machine| fleet.start(machine, 3, &["--no-relay"]));
     fleet.wait_whole(3);
@@ -167,7 +167,7 @@ fn without_a_relay_a_healthy_cluster_gets_no_destructive_advice() {
 fn the_traffic_of_a_lock_grows_linearly_with_its_waiters() {
     const WAITERS: u64 = 300;
     const BYTES_PER_WAITER_MAX: u64 = 5_000;
-    let Some(mut outside) = Outside::new() else { return };
+    let mut outside = Outside::create();
     let fleet = Fleet::founded(1);
     let tunnel = outside.forward(&fleet.addresses[0]);
     let take_turns = async {

@@ -68,7 +68,7 @@ fn three_sites_have_each_reading_once_whatever_is_killed() {
     eprintln!(
         "QUORATE_SEED={seed} QUORATE_ACTS={acts} cargo test --workspace --test sites -- scene::"
     );
-    let Some(mut scene) = Scene::start(seed) else { return };
+    let mut scene = Scene::start(seed);
     for act in 1..=acts {
         scene.kill_at_random();
         let site = scene.random.below(SITES as u64) as usize;
@@ -89,10 +89,9 @@ fn three_sites_have_each_reading_once_whatever_is_killed() {
 }
 
 impl Scene {
-    fn start(seed: u64) -> Option<Self> {
+    fn start(seed: u64) -> Self {
         let starting = [(); SITES].map(|()| std::thread::spawn(Postgres::start));
-        let databases = starting.map(|thread| thread.join().unwrap());
-        let databases = databases.into_iter().collect::<Option<_>>()?;
+        let databases = starting.map(|thread| thread.join().unwrap()).into();
         let fleet = Fleet::founded(SITES);
         let mut scene = Self {
             random: SeededRng::new(seed),
@@ -112,7 +111,7 @@ impl Scene {
         scene.fleet.run_ok(&["settings", "set", "history_bytes_min", "0B"]);
         scene.fleet.run_ok(&["settings", "set", "history_keep", "0ms"]);
         scene.fleet.run_ok(&["settings", "set", "history_bytes", &format!("{HISTORY_BYTES}B")]);
-        Some(scene)
+        scene
     }
 
     fn kill_at_random(&mut self) {

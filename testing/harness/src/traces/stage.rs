@@ -2,31 +2,21 @@
 
 use std::fs;
 
-use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 
-use crate::browser::{self, Browser};
-
-/// One browser at a time: several would only slow each other down.
-static ONE: Mutex<()> = Mutex::new(());
+use crate::browser::Browser;
 
 pub struct Stage {
     pub browser: Browser,
     dir: tempfile::TempDir,
-    _one: MutexGuard<'static, ()>,
 }
 
 impl Stage {
-    /// Starts a browser. If none is installed, prints the reason and returns `None`.
-    pub fn new() -> Option<Self> {
-        let Some(program) = browser::find() else {
-            crate::skip::skip("there is no chromium in the path (apt-get install chromium)");
-            return None;
-        };
-        let one = ONE.lock();
-        let mut browser = Browser::start(&program);
+    /// Starts a browser.
+    pub fn start() -> Self {
+        let mut browser = Browser::start();
         browser.size(1440, 900, false);
-        Some(Self { browser, dir: tempfile::tempdir().unwrap(), _one: one })
+        Self { browser, dir: tempfile::tempdir().unwrap() }
     }
 
     pub fn show(&mut self, document: &str, hash: &str) -> Value {

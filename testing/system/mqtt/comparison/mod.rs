@@ -26,8 +26,8 @@ struct Mosquitto {
 }
 
 impl Mosquitto {
-    /// Starts Mosquitto. Returns `None` if it is not installed.
-    fn start(more_settings: &str) -> Option<Self> {
+    /// Starts Mosquitto.
+    fn start(more_settings: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let port = free_pair();
         let path = dir.path().join("mosquitto.conf");
@@ -39,14 +39,10 @@ impl Mosquitto {
         );
         std::fs::write(&path, settings).unwrap();
         let mut command = Command::new("mosquitto");
-        let Ok(process) = Process::try_spawn(command.arg("-c").arg(path).stderr(Stdio::null()))
-        else {
-            quorate_harness::skip("there is no mosquitto in the path (apt-get install mosquitto)");
-            return None;
-        };
+        let process = Process::spawn(command.arg("-c").arg(path).stderr(Stdio::null()));
         let mosquitto = Self { address: format!("127.0.0.1:{port}"), _process: process, _dir: dir };
         wait_until("Mosquitto listens", || TcpStream::connect(&mosquitto.address).is_ok());
-        Some(mosquitto)
+        mosquitto
     }
 }
 
@@ -88,7 +84,7 @@ async fn clients_get_the_same_as_from_mosquitto() {
     let count: u64 = number("QUORATE_SEEDS", 3);
     let brokers = Brokers::start(3);
     for seed in first..first + count {
-        let Some(mosquitto) = Mosquitto::start("") else { return };
+        let mosquitto = Mosquitto::start("");
         match compare(&brokers, &mosquitto, seed).await {
             Ok(packets) => eprintln!("seed {seed}: {packets} packets are the same"),
             Err(difference) => panic!("{difference}"),
@@ -99,7 +95,7 @@ async fn clients_get_the_same_as_from_mosquitto() {
 #[tokio::test]
 async fn a_broker_that_behaves_differently_is_noticed() {
     // With this setting, Mosquitto differs from Quorate by queueing QoS 0 messages for offline sessions.
-    let Some(mosquitto) = Mosquitto::start("queue_qos0_messages true") else { return };
+    let mosquitto = Mosquitto::start("queue_qos0_messages true");
     let difference = compare(&Brokers::start(1), &mosquitto, 0).await.unwrap_err();
     assert!(difference.contains("differs in step"), "{difference}");
 }

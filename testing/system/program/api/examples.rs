@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use quorate_harness::attacks::web::{call, get, json, post};
 use quorate_harness::browser::{self, Browser};
 use quorate_harness::{
-    Process, is_installed, read_log, skip, stderr, stdout, succeeds, wait_until,
+    Process, read_log, stderr, stdout, succeeds, wait_until,
 };
 use serde_json::json;
 
@@ -62,13 +62,11 @@ fn check(command: impl Fn(&str) -> Command) {
 }
 
 fn check_script(interpreter: &str, folder: &str, extension: &str) {
-    if is_installed(interpreter) {
         check(|name| {
             let mut command = Command::new(interpreter);
             command.arg(example(&format!("{folder}/{name}.{extension}")));
             command
         });
-    }
 }
 
 #[test]
@@ -84,7 +82,6 @@ fn the_examples_for_node_work() {
 #[test]
 fn the_examples_in_go_work() {
     let dir = tempfile::tempdir().unwrap();
-    if is_installed("go") {
         check(|name| {
             let program = dir.path().join(name);
             let source = example(&format!("go/{name}/main.go"));
@@ -97,15 +94,11 @@ fn the_examples_in_go_work() {
             );
             Command::new(program)
         });
-    }
 }
 
 #[test]
 fn the_examples_in_rust_work() {
     let built = Path::new(quorate_harness::program()).with_file_name("examples");
-    if !built.join("lock").exists() {
-        return skip("the examples are not built; run `cargo test --workspace`");
-    }
     check(|name| Command::new(built.join(name)));
 }
 
@@ -130,13 +123,10 @@ fn serve_page() -> String {
 
 #[test]
 fn only_a_page_of_an_allowed_origin_can_read_write_and_watch() {
-    let Some(program) = browser::find() else {
-        return skip("there is no chromium in the path (apt-get install chromium)");
-    };
     let [allowed, other] = [serve_page(), serve_page()];
     let (fleet, http) = start(&["--http-origin", &allowed]);
     put(&http, "app/colour", "blue");
-    let mut browser = Browser::start(&program);
+    let mut browser = Browser::start();
     let see = |browser: &mut Browser, text: &str| {
         wait_until(text, || browser.run("document.body?.innerText").to_string().contains(text));
     };
@@ -169,9 +159,6 @@ fn only_a_page_of_an_allowed_origin_can_read_write_and_watch() {
 
 #[test]
 fn every_command_of_the_guide_prints_what_the_page_shows() {
-    if !is_installed("curl") {
-        return;
-    }
     let (_fleet, http) = start(&[]);
     let examples = crate::recipes::examples(
         &std::fs::read_to_string(root().join("docs/reference/http-api.md")).unwrap(),

@@ -78,23 +78,20 @@ pub(crate) struct Both {
 }
 
 impl Both {
-    /// Starts one etcd and one Quorate machine. Returns `None` if etcd is not installed.
-    pub(crate) async fn start() -> Option<Self> {
+    /// Starts one etcd and one Quorate machine.
+    pub(crate) async fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let ports = free_pairs::<2>();
-        let Some(etcd) = start_etcd(dir.path(), ports[0]) else {
-            quorate_harness::skip("there is no etcd in the path (apt-get install etcd-server)");
-            return None;
-        };
+        let etcd = start_etcd(dir.path(), ports[0]);
         let quorate = start_quorate(dir.path(), ports[1]);
         let seed = std::env::var("QUORATE_SEED").ok().and_then(|seed| seed.parse().ok());
-        Some(Self {
+        Self {
             channels: [connect(ports[0]).await, connect(ports[1]).await],
             tokens: Default::default(),
             seed: seed.unwrap_or(1),
             _servers: [etcd, quorate],
             _dir: dir,
-        })
+        }
     }
 
     /// Sends a request to both. Keeps only the revision of each header, since the other fields always differ.
@@ -140,7 +137,7 @@ impl Both {
     }
 }
 
-fn start_etcd(dir: &Path, port: u16) -> Option<Process> {
+fn start_etcd(dir: &Path, port: u16) -> Process {
     let client = format!("http://127.0.0.1:{port}");
     let peer = format!("http://{}", free_address());
     let args = ["--listen-client-urls", &client, "--advertise-client-urls", &client];
@@ -151,5 +148,5 @@ fn start_etcd(dir: &Path, port: u16) -> Option<Process> {
         .args(peers)
         .args(["--initial-cluster", &cluster, "--data-dir"])
         .arg(dir.join("etcd"));
-    Process::try_spawn(etcd.stdout(Stdio::null()).stderr(Stdio::null())).ok()
+    Process::spawn(etcd.stdout(Stdio::null()).stderr(Stdio::null()))
 }

@@ -30,7 +30,7 @@ fn duplicate_key() -> (Code, String) {
 
 #[tokio::test]
 async fn rare_requests_are_answered_as_by_etcd() {
-    let Some(both) = Both::start().await else { return };
+    let both = Both::start().await;
     compare_starts(&both).await;
     for ttl in [-1, 0, 1, 2] {
         assert_eq!(alike(&both, "a short TTL", async |it| grant(it, 0, ttl).await.ttl).await, 2);

@@ -35,7 +35,7 @@ async fn resign(both: &Both, leader: LeaderKey) {
 
 #[tokio::test]
 async fn elections_and_locks_end_as_those_of_etcd() {
-    let Some(both) = Both::start().await else { return };
+    let both = Both::start().await;
     let mut random = RandomRequests(SeededRng::new(both.seed));
     for id in 1..=LEASES {
         let request = pb::LeaseGrantRequest { ttl: 1_000, id };

@@ -134,7 +134,7 @@ async fn compare_lease(both: &Both, random: &mut RandomRequests) -> Option<i64> 
 
 #[tokio::test]
 async fn it_answers_as_etcd_does() {
-    let Some(both) = Both::start().await else { return };
+    let both = Both::start().await;
     let mut random = RandomRequests(SeededRng::new(both.seed));
     let mut newest = 1;
     let mut compacted = 0;

@@ -1,8 +1,7 @@
 //! The etcd API: users and roles, locks and watches.
 //!
 //! The modules [`keys`], [`elections`] and [`users`] send random requests to both Quorate and etcd, and compare the
-//! responses. [`corners`] does the same with rare requests. These tests are skipped if etcd is not installed (`apt-get
-//! install etcd-server`).
+//! responses. [`corners`] does the same with rare requests.
 //!
 //! [`ranges`], [`watches`], [`layers`], [`machines`], [`details`] and [`port`] test Quorate alone, with the helpers in [`calls`].
 //!

@@ -125,10 +125,6 @@ async fn old_clients_are_served_although_their_authority_is_malformed() {
         }
     }
     let args = ["--endpoints", &format!("http://127.0.0.1:{port}"), "endpoint", "status"];
-    let Ok(output) = Command::new("etcdctl").args(args).output() else {
-        return quorate_harness::skip(
-            "there is no etcdctl in the path (apt-get install etcd-client)",
-        );
-    };
+    let output = Command::new("etcdctl").args(args).output().expect("this test needs etcdctl");
     assert!(stdout(&output).contains(VERSION), "{}", stderr(&output));
 }

@@ -90,7 +90,7 @@ async fn compare<Req: Request, Resp: Answer>(both: &Both, method: &'static str, 
 
 #[tokio::test]
 async fn users_and_roles_allow_what_they_allow_in_etcd() {
-    let Some(mut both) = Both::start().await else { return };
+    let mut both = Both::start().await;
     turn_on(&mut both).await;
     let both = &both;
     let mut random = RandomRequests(SeededRng::new(both.seed));

@@ -299,7 +299,7 @@ fn a_cluster_that_cannot_write_traces_warns_once_and_works() {
 
 #[test]
 fn the_page_shows_a_real_run() {
-    let Some(mut stage) = Stage::new() else { return };
+    let mut stage = Stage::start();
     let run = run();
     run.trace(&["view", "traces", "-o", "page.html"]);
     let page = std::fs::read_to_string(run.dir().join("page.html")).unwrap();

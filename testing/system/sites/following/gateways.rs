@@ -201,7 +201,7 @@ async fn the_gateways_of_an_observer_check_rights_and_do_nothing_for_root() {
 #[test]
 fn a_sink_needs_only_the_address_of_an_observer() {
     let fleet = Fleet::founded(1);
-    let Some(postgres) = Postgres::start() else { return };
+    let postgres = Postgres::start();
     let mut observer = Observer::of(&fleet, &[]);
     let catch_up = |observer: &Observer| {
         observer.run_ok(&["sink", "postgres", &postgres.url(), "--prefix", "sensors/", "--once"]);

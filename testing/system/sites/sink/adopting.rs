@@ -26,7 +26,7 @@ pub(super) fn named_cluster(said: &str) -> String {
 
 #[test]
 fn a_sink_stops_at_a_cluster_that_was_rolled_back_until_it_is_adopted() {
-    let Some(mut site) = Site::start() else { return };
+    let mut site = Site::start();
     let data = site.fleet.dir().join("data-0");
     let copy = site.fleet.dir().join("copy");
     let running = site.schema("running");
@@ -77,7 +77,7 @@ fn a_sink_stops_at_a_cluster_that_was_rolled_back_until_it_is_adopted() {
 
 #[test]
 fn a_database_adopts_a_restored_cluster_and_its_siblings_follow() {
-    let Some(site) = Site::start() else { return };
+    let site = Site::start();
     let [first, late, new] = ["first", "late", "added"].map(|it| site.schema(it));
     site.apply([put("a", "saved")]);
     site.catch_up(&late, &[]);
@@ -112,7 +112,7 @@ fn a_database_adopts_a_restored_cluster_and_its_siblings_follow() {
 
 #[test]
 fn a_database_that_has_missed_one_of_two_restores_is_filled_from_its_sibling() {
-    let Some(site) = Site::start() else { return };
+    let site = Site::start();
     let [first, late] = ["first", "late"].map(|it| site.schema(it));
     site.apply([put("a", "old")]);
     [&first, &late].into_iter().for_each(|url| site.catch_up(url, &[]));

@@ -10,7 +10,7 @@ const COUNT: &str = "SELECT count(*) FROM changes";
 
 #[test]
 fn a_sink_waits_with_one_line_and_goes_on_from_the_databases_position() {
-    let Some(mut site) = Site::start() else { return };
+    let mut site = Site::start();
     let sink = site.spawn(&site.postgres.url(), &[]);
     let first = site.apply([put("a", "1")]);
     site.apply([put("a", "2")]);
@@ -37,7 +37,7 @@ fn a_sink_waits_with_one_line_and_goes_on_from_the_databases_position() {
 
 #[test]
 fn a_sink_leaves_a_backend_that_hangs() {
-    let Some(site) = Site::start() else { return };
+    let site = Site::start();
     let url = format!("{}?options=-csearch_path%3Dmissing", site.postgres.url());
     let mut refused = site.spawn(&url, &[]);
     assert_eq!(refused.wait(), 3);
@@ -57,7 +57,7 @@ fn a_sink_leaves_a_backend_that_hangs() {
 
 #[test]
 fn two_sinks_on_one_database_write_each_change_once() {
-    let Some(site) = Site::start() else { return };
+    let site = Site::start();
     let url = site.postgres.url();
     let mut sinks = [site.spawn(&url, &[]), site.spawn(&url, &[])];
     sinks.iter().for_each(|sink| sink.wait_for_log("caught up"));
@@ -78,8 +78,8 @@ fn two_sinks_on_one_database_write_each_change_once() {
 
 #[test]
 fn a_missing_right_or_a_full_disk_is_named_and_nothing_is_skipped() {
-    let Some(disk) = SmallDisk::mount(1) else { return };
-    let Some(site) = Site::start() else { return };
+    let disk = SmallDisk::mount(1);
+    let site = Site::start();
     site.postgres.query("CREATE ROLE sink LOGIN; REVOKE CREATE ON SCHEMA public FROM PUBLIC");
     let url = site.postgres.url_of("sink", "postgres");
     let mut refused = site.spawn(&url, &[]);

@@ -19,7 +19,7 @@ fn gaps(site: &Site, schema: &str) -> String {
 
 #[test]
 fn a_gap_is_filled_from_a_sibling_or_recorded_with_the_current_keys() {
-    let Some(site) = Site::start() else { return };
+    let site = Site::start();
     let [whole, filled, alone, new] = ["whole", "filled", "alone", "new"].map(|it| site.schema(it));
     site.apply([put("stays", "1"), put("goes", "1")]);
     for url in [&filled, &alone] {
@@ -105,7 +105,7 @@ fn write_and_drop(site: &Site, value: &str, present: &str) {
 
 #[test]
 fn a_gap_is_filled_from_all_siblings_even_if_each_has_only_a_part() {
-    let Some(site) = Site::start() else { return };
+    let site = Site::start();
     let [first, second, away] = ["first", "second", "away"].map(|it| site.schema(it));
     [&first, &second, &away].into_iter().for_each(|url| site.catch_up(url, &[]));
     write_and_drop(&site, "1", &first);
@@ -124,7 +124,7 @@ fn a_gap_is_filled_from_all_siblings_even_if_each_has_only_a_part() {
 
 #[test]
 fn a_running_sink_reports_an_unusable_sibling_and_fills_an_old_gap_when_it_returns() {
-    let Some(site) = Site::start() else { return };
+    let site = Site::start();
     let [whole, away] = ["whole", "away"].map(|it| site.schema(it));
     [&whole, &away].into_iter().for_each(|url| site.catch_up(url, &[]));
     write_and_drop(&site, "1", &whole);
@@ -140,7 +140,7 @@ fn a_running_sink_reports_an_unusable_sibling_and_fills_an_old_gap_when_it_retur
 
 #[test]
 fn a_copy_of_a_database_is_filled_from_its_original_and_warns_of_the_shared_cursor() {
-    let Some(site) = Site::start() else { return };
+    let site = Site::start();
     let [original, copy] = ["original", "copied"].map(|it| site.schema(it));
     [&original, &copy].into_iter().for_each(|url| site.catch_up(url, &[]));
     site.postgres.query("UPDATE copied.sink SET cursor = (SELECT cursor FROM original.sink)");
@@ -159,7 +159,7 @@ fn a_copy_of_a_database_is_filled_from_its_original_and_warns_of_the_shared_curs
 
 #[test]
 fn a_new_history_is_a_gap_and_its_rows_name_it() {
-    let Some(mut site) = Site::start() else { return };
+    let mut site = Site::start();
     let sink = site.spawn(&site.postgres.url(), &[]);
     site.apply([put("a", "old")]);
     site.wait_for("SELECT count(*) FROM changes", "1");

@@ -11,7 +11,7 @@ const RULES: &str =
 
 #[test]
 fn a_sink_logs_in_over_tls_with_a_password_that_is_no_argument() {
-    let Some(mut site) = Site::start() else { return };
+    let mut site = Site::start();
     let dir = site.fleet.dir().to_owned();
     let authority = |name: &str| {
         let mut params = rcgen::CertificateParams::default();

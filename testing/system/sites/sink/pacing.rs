@@ -45,7 +45,7 @@ fn status(fleet: &Fleet) -> String {
 
 #[test]
 fn spools_do_not_outrun_a_running_sink() {
-    let Some(site) = Site::start() else { return };
+    let site = Site::start();
     site.fleet.run_ok(&["settings", "set", "history_bytes", "1MiB"]);
     let sink = site.spawn(&site.postgres.url(), &[]);
     sink.wait_for_log("caught up");
@@ -71,7 +71,7 @@ fn spools_do_not_outrun_a_running_sink() {
 
 #[test]
 fn no_reading_is_lost_while_a_cluster_is_replaced_and_restored() {
-    let Some(mut site) = Site::start() else { return };
+    let mut site = Site::start();
     site.fleet.run_ok(&["settings", "set", "history_bytes", "1MiB"]);
     let url = site.postgres.url();
     let mut sink = site.spawn(&url, &[]);
@@ -114,7 +114,7 @@ fn no_reading_is_lost_while_a_cluster_is_replaced_and_restored() {
 
 #[test]
 fn spools_wait_after_a_restore_from_a_backup_without_cursors() {
-    let Some(mut site) = Site::start() else { return };
+    let mut site = Site::start();
     site.fleet.run_ok(&["settings", "set", "history_bytes", "1MiB"]);
     let mut device = spool(&site.fleet, "a");
     device.write(lines(100));
@@ -144,7 +144,7 @@ fn spools_wait_after_a_restore_from_a_backup_without_cursors() {
 
 #[test]
 fn a_new_spool_can_require_a_sink() {
-    let Some(site) = Site::start() else { return };
+    let site = Site::start();
     let command = site.fleet.command(&["spool", "sensors/a", "--dir", "a", "--require-sink"]);
     let mut device = Device::spawn(&site.fleet, "a", command);
     device.write(lines(10));
@@ -157,7 +157,7 @@ fn a_new_spool_can_require_a_sink() {
 
 #[test]
 fn a_running_sink_exits_when_another_cluster_replaces_its_own() {
-    let Some(mut site) = Site::start() else { return };
+    let mut site = Site::start();
     let url = site.postgres.url();
     let mut device = spool(&site.fleet, "a");
     let mut sink = site.spawn(&url, &[]);
@@ -177,7 +177,7 @@ fn a_running_sink_exits_when_another_cluster_replaces_its_own() {
 
 #[test]
 fn spools_wait_for_an_interrupted_restore_which_takes_only_the_cursors_of_its_range() {
-    let Some(mut site) = Site::start() else { return };
+    let mut site = Site::start();
     site.catch_up(&site.postgres.url(), &[]);
     wait_until_pacing(&site);
     site.fleet.run_ok(&["watch", "--prefix", "other/", "--cursor", "other", "--limit", "0"]);
@@ -205,7 +205,7 @@ fn spools_wait_for_an_interrupted_restore_which_takes_only_the_cursors_of_its_ra
 
 #[test]
 fn a_sink_stops_quickly_during_an_outage() {
-    let Some(mut site) = Site::start() else { return };
+    let mut site = Site::start();
     let mut sink = site.spawn(&site.postgres.url(), &[]);
     sink.wait_for_log("caught up");
     site.fleet.run_ok(&["write", "sensors/a", "1"]);

@@ -18,7 +18,7 @@ fn blocks(language: &str) -> Vec<&'static str> {
 
 #[test]
 fn the_commands_and_the_sql_of_the_page_work() {
-    let Some(site) = Site::start() else { return };
+    let site = Site::start();
     let sql = blocks("sql");
     let [database, reader, queries @ ..] = &sql[..] else { panic!("the page has its SQL") };
     database.lines().for_each(|statement| drop(site.postgres.query(statement)));

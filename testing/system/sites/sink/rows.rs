@@ -7,7 +7,7 @@ use super::site::{Running, Site, key, put, reading};
 
 #[test]
 fn a_sink_writes_every_change_and_no_payload_stops_it() {
-    let Some(site) = Site::start() else { return };
+    let site = Site::start();
     writes_changes_and_current(&site);
     takes_any_payload(&site);
     shows_each_reading_once(&site);

@@ -29,15 +29,15 @@ pub(super) struct Running {
 }
 
 impl Site {
-    /// Starts a machine and PostgreSQL. Returns `None` and skips the test if PostgreSQL is not installed.
-    pub(super) fn start() -> Option<Self> {
+    /// Starts a machine and PostgreSQL.
+    pub(super) fn start() -> Self {
         let mut fleet = Fleet::new(1);
         fleet.start(0, 1, &[]);
-        let postgres = Postgres::start()?;
+        let postgres = Postgres::start();
         fleet.wait_whole(1);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let client = runtime.block_on(Client::connect(&fleet.addresses)).unwrap();
-        Some(Self { fleet, postgres, client, runtime })
+        Self { fleet, postgres, client, runtime }
     }
 
     /// Creates a schema, and returns the URL for a sink that uses it. A schema stands in for a separate database, and

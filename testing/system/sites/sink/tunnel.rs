@@ -6,7 +6,8 @@ use super::site::{PREFIX, Site};
 
 #[test]
 fn a_reading_passes_a_spool_and_a_sink_behind_a_tunnel() {
-    let (Some(site), Some(mut outside)) = (Site::start(), Outside::new()) else { return };
+    let site = Site::start();
+    let mut outside = Outside::create();
     let tunnel = outside.forward(&site.fleet.addresses[0]);
     let url = site.postgres.url();
     let database = url.split(['@', '/']).find(|part| part.starts_with("127.")).unwrap();

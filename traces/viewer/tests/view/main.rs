@@ -1,7 +1,6 @@
 //! Tests the trace page in a real browser.
 //!
-//! Without Chromium, the tests are skipped, except in the gate: see [`quorate_harness::skip`]. `QUORATE_BROWSER_PATH`
-//! selects another browser. The screenshots are saved in `target/tmp/view/`.
+//! The tests need Chromium, or the browser in `QUORATE_BROWSER_PATH`. The screenshots are saved in `target/tmp/view/`.
 
 #![allow(clippy::unwrap_used, reason = "test helpers may panic, like tests")]
 
@@ -17,7 +16,7 @@ const SMALL: ClusterShape = ClusterShape { nodes: 3, clients: 2, events: 3000, t
 
 #[test]
 fn a_selected_event_shades_its_past_and_future() {
-    let Some(mut stage) = Stage::new() else { return };
+    let mut stage = Stage::start();
     let document = cluster::document(&SMALL);
     let expected = Expected::new(&document);
     stage.show(&document.to_string(), "");
@@ -46,7 +45,7 @@ fn a_selected_event_shades_its_past_and_future() {
 
 #[test]
 fn the_pointer_selects_and_the_panel_follows_messages() {
-    let Some(mut stage) = Stage::new() else { return };
+    let mut stage = Stage::start();
     let document = cluster::document(&SMALL);
     let expected = Expected::new(&document);
     stage.show(&document.to_string(), "");
@@ -86,7 +85,7 @@ fn the_pointer_selects_and_the_panel_follows_messages() {
 
 #[test]
 fn a_message_whose_other_end_is_missing_is_still_a_message() {
-    let Some(mut stage) = Stage::new() else { return };
+    let mut stage = Stage::start();
     let mut document = cluster::document(&SMALL);
     let expected = Expected::new(&document);
     let receipt = (600..).find(|&event| expected.from(event).is_some()).unwrap();
@@ -107,7 +106,7 @@ fn a_message_whose_other_end_is_missing_is_still_a_message() {
 
 #[test]
 fn filters_find_the_matching_events() {
-    let Some(mut stage) = Stage::new() else { return };
+    let mut stage = Stage::start();
     let document = cluster::document(&SMALL);
     stage.show(&document.to_string(), "");
     let texts = strings_of(&document, "text");
@@ -158,7 +157,7 @@ fn filters_find_the_matching_events() {
 
 #[test]
 fn every_key_works() {
-    let Some(mut stage) = Stage::new() else { return };
+    let mut stage = Stage::start();
     stage.show(&cluster::document(&SMALL).to_string(), "#select=1000&filter=key:user/3");
     let start = stage.state();
     assert_eq!((&start["selected"], &start["query"]), (&json!(1000), &json!("key:user/3")));
@@ -192,7 +191,7 @@ fn every_key_works() {
 
 #[test]
 fn damaged_documents_are_shown_as_far_as_possible() {
-    let Some(mut stage) = Stage::new() else { return };
+    let mut stage = Stage::start();
     let notice = "document.getElementById('notice').hidden ? '' : document.getElementById('notice').textContent";
     stage.show("{}", "");
     assert!(stage.run(notice).as_str().unwrap().contains("empty"));
@@ -230,7 +229,7 @@ fn damaged_documents_are_shown_as_far_as_possible() {
 /// Takes the pictures for the docs, and some more in other sizes and themes.
 #[test]
 fn pictures() {
-    let Some(mut stage) = Stage::new() else { return };
+    let mut stage = Stage::start();
     let document = cluster::document(&ClusterShape { events: 6000, ..SMALL }).to_string();
     for theme in ["light", "dark"] {
         stage.show(&document, &format!("#theme={theme}"));
@@ -255,7 +254,7 @@ fn pictures() {
 #[test]
 #[ignore = "takes minutes, and prints figures instead of judging them"]
 fn a_million_events_without_stutter() {
-    let Some(mut stage) = Stage::new() else { return };
+    let mut stage = Stage::start();
     for (nodes, clients) in [(3, 2), (20, 38)] {
         let shape = ClusterShape { nodes, clients, events: 1_000_000, think_us: 2_000 };
         let document = cluster::document(&shape).to_string();

@@ -29,9 +29,8 @@ impl Cluster {
         Self::started(fleet, ports, commands)
     }
 
-    /// Creates a cluster of etcd. Returns `None` if etcd is not installed.
-    pub(super) fn of_etcd() -> Option<Self> {
-        Command::new("etcd").arg("--version").output().ok()?;
+    /// Creates a cluster of etcd.
+    pub(super) fn of_etcd() -> Self {
         let fleet = Fleet::new(MACHINES);
         let ports = free_pairs();
         let peers = ports.map(|port| format!("http://127.0.0.1:{}", port + 1));
@@ -47,7 +46,7 @@ impl Cluster {
             etcd.args(["--heartbeat-interval", "50", "--election-timeout", "500", "--pre-vote"]);
             etcd
         });
-        Some(Self::started(fleet, ports, commands))
+        Self::started(fleet, ports, commands)
     }
 
     fn started(fleet: Fleet, ports: [u16; MACHINES], commands: [Command; MACHINES]) -> Self {

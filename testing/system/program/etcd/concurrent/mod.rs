@@ -53,10 +53,7 @@ async fn watches_and_reads_are_exact_through_kills_and_compactions() {
 
 #[tokio::test]
 async fn etcd_passes_the_same_checks_but_for_its_known_faults() {
-    match Cluster::of_etcd() {
-        Some(cluster) => test(cluster, ETCD_FAILS).await,
-        None => quorate_harness::skip("there is no etcd in the path (apt-get install etcd-server)"),
-    }
+    test(Cluster::of_etcd(), ETCD_FAILS).await;
 }
 
 async fn test(mut cluster: Cluster, tolerated: &[Fault]) {
