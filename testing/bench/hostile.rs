@@ -1,5 +1,9 @@
 //! Measures what a hostile machine of a ledger costs: the latency of a write under each attack, against the latency with
-//! that machine down. Run it with `cargo bench -p quorate-ledger-cli --bench hostile`.
+//! that machine down.
+//!
+//! ```text
+//! cargo build --release -p quorate-ledger-cli && cargo bench -p quorate-system-tests --bench hostile
+//! ```
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a benchmark prints, and may panic")]
 
@@ -20,7 +24,7 @@ struct Local(tempfile::TempDir);
 
 impl Local {
     fn run(&self, args: &[&str]) {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_quorate-ledger"));
+        let mut command = Command::new(quorate_harness::executable("quorate-ledger"));
         assert!(command.args(args).current_dir(&self.0).output().unwrap().status.success());
     }
 

@@ -1,6 +1,6 @@
 //! Runs real Quorate processes and clusters for the tests in `testing/system`.
 //!
-//! Many tests run at once, in several test programs. This crate gives each test its own ports and directory, kills its
+//! Many tests run at once, each in its own process. This crate gives each test its own ports and directory, kills its
 //! processes when it ends, and prints their logs when it fails.
 //!
 //! The building blocks:
@@ -12,14 +12,14 @@
 //! * [`Fleet`]: a cluster of machines. The fixtures for gateways, shards and sites wrap it.
 //! * [`Detached`]: a cluster that `quorate up` manages.
 //!
-//! Helpers that several test programs share:
+//! Other helpers:
 //!
 //! * [`ask`], [`mqtt_client`]: low-level clients. [`linear`]: a linearizability checker.
 //! * [`postgres`], [`browser`], [`SmallDisk`]: external tools. A test fails if its tool is missing.
 //! * [`attacks`]: a machine with TLS and users. [`traces`]: checks of exported traces and of the trace page.
 //!
-//! The crate does not build `quorate`. Cargo does that for the tests of the package in `cli/`, and [`program()`] finds
-//! the result. Nothing here is simulated: see `testing/sim` for that.
+//! The crate does not build `quorate`. `.ci/test` does that, and [`program()`] finds the result.
+//! Nothing here is simulated: see `testing/sim` for that.
 
 #![allow(clippy::unwrap_used, reason = "a helper fails its test by panicking")]
 #![allow(clippy::print_stderr, reason = "a failed test prints its logs")]

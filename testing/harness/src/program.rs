@@ -14,8 +14,7 @@ pub fn executable(name: &str) -> PathBuf {
     hold_default_ports();
     let test = std::env::current_exe().unwrap();
     let found = test.ancestors().skip(1).map(|dir| dir.join(name)).find(|file| file.is_file());
-    found
-        .unwrap_or_else(|| panic!("{name} is not built: no folder above {} has it", test.display()))
+    found.unwrap_or_else(|| panic!("{name} is not built beside {}; use .ci/test", test.display()))
 }
 
 /// The path of `quorate`, as text for arguments and scripts.

@@ -5,19 +5,29 @@ use std::time::{Duration, Instant};
 /// The default timeout. Generous, because tests run in parallel on busy machines.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The timeout for tests that run one at a time. These tests can expect faster responses.
+/// The timeout for conditions that must hold soon.
 pub const SHORT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The pause between two checks of a condition, which leaves the processor to the processes under test.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// The longest pause of [`wait_until`].
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+
 /// Blocks until `holds` returns true. Panics after [`TIMEOUT`].
+///
+/// Many checks start a process. The pause therefore grows with the duration of a check, and with the time waited so far.
 #[track_caller]
 pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !holds() {
-        assert!(Instant::now() < deadline, "not in time: {what}");
-        std::thread::sleep(POLL_INTERVAL);
+    let begun = Instant::now();
+    loop {
+        let checked_at = Instant::now();
+        if holds() {
+            return;
+        }
+        assert!(begun.elapsed() < TIMEOUT, "not in time: {what}");
+        let pause = (checked_at.elapsed() * 2).max(begun.elapsed() / 10);
+        std::thread::sleep(pause.clamp(POLL_INTERVAL, PAUSE_MAX));
     }
 }
 

@@ -1,7 +1,7 @@
 //! A benchmark that measures how much an attack slows down a well-behaved user of the same cluster.
 //!
 //! ```text
-//! cargo bench --bench attacks [-- NAME...]
+//! cargo build --release && cargo bench -p quorate-system-tests --bench attacks [-- NAME...]
 //! ```
 //!
 //! Three machines run on loopback, with TLS and users. Bob writes a small value every 10 ms, while Alice, Carol or an

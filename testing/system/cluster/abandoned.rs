@@ -7,10 +7,10 @@ use quorate_client::DEFAULT_TIMEOUT;
 use quorate_harness::{ask, assert_exit, exit_of, quorate_command, until};
 use quorate_protocol::ids::{Incarnation, NodeId};
 
-use crate::alone;
-use crate::cluster::Cluster;
-use crate::contents::all_have;
-use crate::load::Load;
+use super::contents::all_have;
+use super::fixture::Cluster;
+use super::load::Load;
+use crate::block_on;
 
 /// The number of changes made before the loss.
 const SOME: usize = 100;
@@ -19,8 +19,8 @@ const SOME: usize = 100;
 fn abandoning_data_continues_with_that_of_the_survivor() {
     // In the first case, the survivor was the coordinator and keeps running. In the second, it was a follower and
     // restarts.
-    alone(two_of_three_are_lost(NodeId(1), false));
-    alone(two_of_three_are_lost(NodeId(3), true));
+    block_on(two_of_three_are_lost(NodeId(1), false));
+    block_on(two_of_three_are_lost(NodeId(3), true));
 }
 
 async fn two_of_three_are_lost(survivor: NodeId, restarts: bool) {

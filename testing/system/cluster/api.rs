@@ -12,13 +12,13 @@ use quorate_client::{
 };
 use serde_json::{Value as Json, json};
 
-use crate::alone;
-use crate::cluster::Cluster;
+use super::fixture::Cluster;
+use crate::block_on;
 
 const TTL: Duration = Duration::from_secs(60);
 
 fn with_client(test: impl AsyncFnOnce(Client)) {
-    alone(async {
+    block_on(async {
         let cluster = Cluster::start(1).await;
         test(cluster.client().await).await;
         cluster.end();

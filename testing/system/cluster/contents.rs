@@ -7,8 +7,8 @@ use quorate_harness::{ask, until};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::record::Value;
 
-use crate::alone;
-use crate::cluster::Cluster;
+use super::fixture::Cluster;
+use crate::block_on;
 
 const KEYS: usize = 60;
 
@@ -42,7 +42,7 @@ async fn expect(client: &Client, contents: &BTreeMap<String, Option<Value>>) {
 
 #[test]
 fn what_was_written_and_deleted_is_the_same_on_every_node() {
-    alone(async {
+    block_on(async {
         let cluster = Cluster::start(3).await;
         let client = cluster.client().await;
         let mut contents = BTreeMap::new();
@@ -71,7 +71,7 @@ fn what_was_written_and_deleted_is_the_same_on_every_node() {
 
 #[test]
 fn a_delete_returns_whether_the_key_existed() {
-    alone(async {
+    block_on(async {
         let cluster = Cluster::start(3).await;
         let client = cluster.client().await;
         assert_eq!(client.read("k").await.unwrap(), None);

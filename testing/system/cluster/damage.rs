@@ -10,10 +10,10 @@ use quorate_client::DEFAULT_TIMEOUT;
 use quorate_harness::{SHORT_TIMEOUT, assert_exit, exit_of, until};
 use quorate_protocol::record::Value;
 
-use crate::alone;
-use crate::cluster::Cluster;
-use crate::contents::{all_have, node_has};
-use crate::load::Load;
+use super::contents::{all_have, node_has};
+use super::fixture::Cluster;
+use super::load::Load;
+use crate::block_on;
 
 /// The number of changes made before each corruption.
 const SOME: usize = 60;
@@ -77,7 +77,7 @@ fn flip(path: &Path, at: u64) {
 
 #[test]
 fn a_flipped_byte_in_any_file_of_a_node_is_noticed_and_heals() {
-    alone(async {
+    block_on(async {
         let mut cluster = Cluster::start(3).await;
         let members = cluster.up();
         let client = cluster.client().await;
@@ -116,7 +116,7 @@ fn a_flipped_byte_in_any_file_of_a_node_is_noticed_and_heals() {
 
 #[test]
 fn a_log_that_is_damaged_under_a_running_node_is_noticed_once_a_peer_needs_it() {
-    alone(async {
+    block_on(async {
         let mut cluster = Cluster::start(3).await;
         let members = cluster.up();
         let client = cluster.client().await;
@@ -150,7 +150,7 @@ fn a_log_that_is_damaged_under_a_running_node_is_noticed_once_a_peer_needs_it() 
 
 #[test]
 fn a_damaged_identity_or_server_state_refuses_to_start() {
-    alone(async {
+    block_on(async {
         let mut cluster = Cluster::start(3).await;
         let members = cluster.up();
         let load = Load::start(cluster.client().await, DEFAULT_TIMEOUT);

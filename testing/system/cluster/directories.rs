@@ -3,21 +3,19 @@
 //!
 //! The directories come from processes killed under load, so a normal start would repair and change files in them.
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, File};
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::os::unix::fs::FileExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use quorate_client::DEFAULT_TIMEOUT;
-use quorate_harness::{leaves_alone, SmallDisk, assert_exit, exit_of};
+use quorate_harness::{SmallDisk, leaves_alone};
 use quorate_protocol::since::PROTOCOL_VERSION;
 use rustix::process::Signal;
 
-use crate::alone;
-use crate::cluster::Cluster;
-use crate::load::{Load, SOME};
+use super::fixture::Cluster;
+use super::load::{Load, SOME};
+use crate::block_on;
 
 /// Enough space for a node's directory.
 const DISK_MIB: u32 = 80;
@@ -92,7 +90,7 @@ const CASES: [Case; 5] = [
 
 #[test]
 fn a_node_leaves_a_directory_that_it_cannot_use_as_it_is() {
-    alone(async {
+    block_on(async {
         let mut cluster = Cluster::start(3).await;
         let other = Cluster::start(1).await;
         let load = Load::start(cluster.client().await, DEFAULT_TIMEOUT);
@@ -134,14 +132,14 @@ fn a_node_leaves_a_directory_that_it_cannot_use_as_it_is() {
 
         // The disk is read-only. Test a directory with data, an empty directory, and a missing directory.
         let disk = SmallDisk::mount(DISK_MIB);
-            let dir = disk.path().join("protected");
-            let empty = disk.path().join("empty");
-            copy(&dirs[0], &dir);
-            fs::create_dir(&empty).unwrap();
-            disk.make_read_only();
-            for dir in [&dir, &empty, &disk.path().join("missing")] {
-                leaves_alone(disk.path(), node(dir), 2, &["cannot use", "can write to"]).await;
-            }
+        let dir = disk.path().join("protected");
+        let empty = disk.path().join("empty");
+        copy(&dirs[0], &dir);
+        fs::create_dir(&empty).unwrap();
+        disk.make_read_only();
+        for dir in [&dir, &empty, &disk.path().join("missing")] {
+            leaves_alone(disk.path(), node(dir), 2, &["cannot use", "can write to"]).await;
+        }
 
         for node in killed {
             cluster.restart(node).await;
@@ -155,7 +153,7 @@ fn a_node_leaves_a_directory_that_it_cannot_use_as_it_is() {
 
 #[test]
 fn a_server_leaves_a_directory_that_it_cannot_use_as_it_is() {
-    alone(async {
+    block_on(async {
         let mut cluster = Cluster::start(1).await;
         let server = |dir: &Path| -> Vec<OsString> {
             let args = ["server", "--listen", "127.0.0.1:0", "--data"].map(OsString::from);
@@ -181,14 +179,14 @@ fn a_server_leaves_a_directory_that_it_cannot_use_as_it_is() {
         let format = format!("has format {}", PROTOCOL_VERSION + 1);
         leaves_alone(&newer, server(&newer), 2, &[&format, "run the release"]).await;
         let disk = SmallDisk::mount(DISK_MIB);
-            let protected = disk.path().join("protected");
-            let empty = disk.path().join("empty");
-            copy(&dir, &protected);
-            fs::create_dir(&empty).unwrap();
-            disk.make_read_only();
-            for dir in [&protected, &empty, &disk.path().join("missing")] {
-                leaves_alone(disk.path(), server(dir), 2, &["cannot use", "can write to"]).await;
-            }
+        let protected = disk.path().join("protected");
+        let empty = disk.path().join("empty");
+        copy(&dir, &protected);
+        fs::create_dir(&empty).unwrap();
+        disk.make_read_only();
+        for dir in [&protected, &empty, &disk.path().join("missing")] {
+            leaves_alone(disk.path(), server(dir), 2, &["cannot use", "can write to"]).await;
+        }
         cluster.start_server().await;
         cluster.restart(node).await;
         cluster.settled(&cluster.up()).await;

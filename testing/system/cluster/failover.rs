@@ -9,15 +9,15 @@ use quorate_protocol::command::{Answer, Command, Txn};
 use quorate_protocol::rpc::kv::{Change, ChangeReply, ReadReply, Role};
 use rustix::process::Signal;
 
-use crate::alone;
-use crate::cluster::Cluster;
-use crate::contents::all_have;
-use crate::load::{Load, SOME, token};
-use crate::status_monitor::StatusMonitor;
+use super::contents::all_have;
+use super::fixture::Cluster;
+use super::load::{Load, SOME, token};
+use super::status_monitor::StatusMonitor;
+use crate::block_on;
 
 #[test]
 fn a_cluster_recovers_from_the_kill_of_a_node() {
-    alone(async {
+    block_on(async {
         let mut cluster = Cluster::start(3).await;
         let load = Load::start(cluster.client().await, DEFAULT_TIMEOUT);
         let monitor = StatusMonitor::start(cluster.client().await, &cluster.server_address);
@@ -40,7 +40,7 @@ fn a_cluster_recovers_from_the_kill_of_a_node() {
 
 #[test]
 fn a_cluster_recovers_from_the_kill_of_its_coordinator_again_and_again() {
-    alone(async {
+    block_on(async {
         let mut cluster = Cluster::start(3).await;
         let load = Load::start(cluster.client().await, DEFAULT_TIMEOUT);
         let monitor = StatusMonitor::start(cluster.client().await, &cluster.server_address);
@@ -72,7 +72,7 @@ fn a_cluster_recovers_from_the_kill_of_its_coordinator_again_and_again() {
 
 #[test]
 fn a_cluster_recovers_when_a_node_dies_and_then_the_coordinator() {
-    alone(async {
+    block_on(async {
         let mut cluster = Cluster::start(5).await;
         let load = Load::start(cluster.client().await, DEFAULT_TIMEOUT);
         let monitor = StatusMonitor::start(cluster.client().await, &cluster.server_address);
@@ -93,7 +93,7 @@ fn a_cluster_recovers_when_a_node_dies_and_then_the_coordinator() {
 
 #[test]
 fn a_coordinator_that_is_stopped_hands_over_without_an_error() {
-    alone(async {
+    block_on(async {
         let mut cluster = Cluster::start(3).await;
         let load = Load::start(cluster.client().await, DEFAULT_TIMEOUT);
         let monitor = StatusMonitor::start(cluster.client().await, &cluster.server_address);
@@ -117,7 +117,7 @@ fn a_coordinator_that_is_stopped_hands_over_without_an_error() {
 
 #[test]
 fn a_coordinator_that_wakes_up_deposed_serves_nothing() {
-    alone(async {
+    block_on(async {
         let mut cluster = Cluster::start(3).await;
         let client = cluster.client().await;
         client.write("watched", "before").await.unwrap();
@@ -178,7 +178,7 @@ fn a_coordinator_that_wakes_up_deposed_serves_nothing() {
 
 #[test]
 fn a_coordinator_that_hears_no_majority_says_how_old_its_weak_reads_may_be() {
-    alone(async {
+    block_on(async {
         let cluster = Cluster::start(3).await;
         cluster.client().await.write("k", "v").await.unwrap();
         let coordinator = cluster.coordinator().await;

@@ -11,10 +11,10 @@ use quorate_harness::{SmallDisk, free_address, quorate_command, until};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::record::Value;
 
-use crate::alone;
-use crate::cluster::Cluster;
-use crate::contents::node_has;
-use crate::load::{Load, SOME};
+use super::contents::node_has;
+use super::fixture::Cluster;
+use super::load::{Load, SOME};
+use crate::block_on;
 
 /// Enough space for the first file of a log, but not for a second.
 const SMALL_MIB: u32 = 28;
@@ -94,7 +94,7 @@ fn check_last_line(cluster: &Cluster, node: NodeId) {
 
 #[test]
 fn full_disks_end_in_an_error_and_everything_acknowledged_is_there_once_there_is_room() {
-    alone(every_disk_is_full());
+    block_on(every_disk_is_full());
 }
 
 async fn every_disk_is_full() {
@@ -141,7 +141,7 @@ async fn every_disk_is_full() {
 fn one_node_on_a_full_disk_stops_and_the_others_go_on() {
     // The first node is the coordinator, the last one a follower.
     for small in [1, 3] {
-        alone(one_on_a_full_disk(NodeId(small)));
+        block_on(one_on_a_full_disk(NodeId(small)));
     }
 }
 

@@ -28,10 +28,10 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::task::{JoinHandle, JoinSet};
 
-use crate::alone;
-use crate::cluster::Cluster;
-use crate::load::{Load, SOME};
-use crate::refusals::{expect_close, hello};
+use super::fixture::Cluster;
+use super::load::{Load, SOME};
+use super::refusals::{expect_close, hello};
+use crate::block_on;
 
 /// The maximum growth of a process's memory during the attack. The limit leaves space for partly received large frames,
 /// for unread responses, and for normal operation.
@@ -212,7 +212,7 @@ async fn nonsense(address: &str, services: &[Service]) {
 
 #[test]
 fn hostile_peers_kill_nobody_fill_no_memory_and_disturb_no_client() {
-    alone(async {
+    block_on(async {
         let cluster = Cluster::start(3).await;
         let client = cluster.client().await;
         client.write("large", Value::from(vec![b'x'; VALUE_BYTES])).await.unwrap();
@@ -283,7 +283,7 @@ fn answers_beyond_the_queue_of_a_connection_all_arrive() {
     /// The number of parallel reads. Their responses total several times the size of a connection's queue.
     const READS: usize = 4 * QUEUED_ANSWER_BYTES_MAX / VALUE_BYTES;
     const KEYS: usize = 8;
-    alone(async {
+    block_on(async {
         let cluster = Cluster::start(3).await;
         let client = cluster.client().await;
         let value =
@@ -326,7 +326,7 @@ fn hashes_everything(times: usize) -> Vec<Compare> {
 #[test]
 fn costly_requests_stop_no_heartbeat() {
     const KEYS: usize = 80;
-    alone(async {
+    block_on(async {
         let cluster = Cluster::start(3).await;
         let client = cluster.client().await;
         let keys = || (0..KEYS).map(|n| format!("large-{n}"));

@@ -8,8 +8,8 @@ use quorate_client::router::{ChangeOptions, Changes, Listing, ReadOptions};
 use quorate_client::{Error, Key, Value};
 use quorate_harness::{SHORT_TIMEOUT, until};
 
-use crate::alone;
-use crate::cluster::Cluster;
+use super::fixture::Cluster;
+use crate::block_on;
 
 const ADDERS: usize = 4;
 const ADDITIONS: usize = 40;
@@ -20,7 +20,7 @@ fn number(value: Option<&Value>) -> usize {
 
 #[test]
 fn concurrent_transactions_lose_no_update() {
-    alone(async {
+    block_on(async {
         let mut cluster = Cluster::start(3).await;
         let client = cluster.client().await;
         let adders = (0..ADDERS).map(|_| {
@@ -62,7 +62,7 @@ fn concurrent_transactions_lose_no_update() {
 fn transfers_during_twenty_kills_keep_the_total() {
     const ACCOUNTS: usize = 5;
     const EACH: usize = 100;
-    alone(async {
+    block_on(async {
         let mut cluster = Cluster::start(3).await;
         let client = cluster.client().await;
         for account in 0..ACCOUNTS {
@@ -123,7 +123,7 @@ fn transfers_during_twenty_kills_keep_the_total() {
 #[test]
 fn a_watch_misses_nothing_when_the_coordinator_is_lost() {
     const KEYS: usize = 60;
-    alone(async {
+    block_on(async {
         let mut cluster = Cluster::start(3).await;
         let client = cluster.client().await;
         let begun = client.write("before", "v").await.unwrap();
@@ -159,7 +159,7 @@ fn a_watch_misses_nothing_when_the_coordinator_is_lost() {
 #[test]
 fn the_pages_of_a_long_list_are_one_snapshot() {
     const KEYS: usize = 300;
-    alone(async {
+    block_on(async {
         let cluster = Cluster::start(3).await;
         let client = cluster.client().await;
         for n in 0..KEYS {
@@ -182,7 +182,7 @@ fn the_pages_of_a_long_list_are_one_snapshot() {
 
 #[test]
 fn the_keys_of_a_lease_live_while_it_is_kept_alive() {
-    alone(async {
+    block_on(async {
         let cluster = Cluster::start(3).await;
         let client = cluster.client().await;
         let lease = client.lease(Duration::from_secs(1)).await.unwrap();
@@ -211,7 +211,7 @@ fn the_keys_of_a_lease_live_while_it_is_kept_alive() {
 
 #[test]
 fn a_transaction_over_a_limit_is_refused() {
-    alone(async {
+    block_on(async {
         let cluster = Cluster::start(3).await;
         let client = cluster.client().await;
         let key = |n: usize| Key::from(format!("k{n}"));

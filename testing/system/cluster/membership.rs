@@ -7,18 +7,18 @@ use quorate_client::DEFAULT_TIMEOUT;
 use quorate_harness::{ask, until};
 use quorate_protocol::ids::NodeId;
 
-use crate::alone;
-use crate::cluster::Cluster;
-use crate::contents::all_have;
-use crate::load::{Load, SOME};
-use crate::status_monitor::StatusMonitor;
+use super::contents::all_have;
+use super::fixture::Cluster;
+use super::load::{Load, SOME};
+use super::status_monitor::StatusMonitor;
+use crate::block_on;
 
 /// The deadline of requests that may get no answer.
 const SHORT: Duration = Duration::from_millis(300);
 
 #[test]
 fn nodes_join_under_load_and_an_emptied_one_gets_a_new_id() {
-    alone(async {
+    block_on(async {
         let mut cluster = Cluster::start(1).await;
         let load = Load::start(cluster.client().await, DEFAULT_TIMEOUT);
         let monitor = StatusMonitor::start(cluster.client().await, &cluster.server_address);
@@ -52,7 +52,7 @@ fn nodes_join_under_load_and_an_emptied_one_gets_a_new_id() {
 
 #[test]
 fn with_one_copy_the_last_node_standing_has_everything() {
-    alone(async {
+    block_on(async {
         let mut cluster = Cluster::start(3).await;
         Operator::new(cluster.client().await.router())
             .set_setting("one_copy", "on", DEFAULT_TIMEOUT)
@@ -89,7 +89,7 @@ fn with_one_copy_the_last_node_standing_has_everything() {
 
 #[test]
 fn without_a_majority_clients_get_errors_and_no_wrong_answers() {
-    alone(async {
+    block_on(async {
         let mut cluster = Cluster::start(3).await;
         let load = Load::start(cluster.client().await, SHORT);
         let monitor = StatusMonitor::start(cluster.client().await, &cluster.server_address);

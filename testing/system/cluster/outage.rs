@@ -5,14 +5,14 @@ use std::time::Instant;
 use quorate_client::{Client, DEFAULT_TIMEOUT};
 use quorate_harness::{ask, assert_exit, exit_of, until};
 
-use crate::alone;
-use crate::cluster::Cluster;
-use crate::load::{Load, SOME};
-use crate::status_monitor::StatusMonitor;
+use super::fixture::Cluster;
+use super::load::{Load, SOME};
+use super::status_monitor::StatusMonitor;
+use crate::block_on;
 
 #[test]
 fn nothing_acknowledged_is_lost_when_every_process_is_killed_at_once() {
-    alone(async {
+    block_on(async {
         let mut cluster = Cluster::start(3).await;
         let load = Load::start(cluster.client().await, DEFAULT_TIMEOUT);
         let monitor = StatusMonitor::start(cluster.client().await, &cluster.server_address);
@@ -37,7 +37,7 @@ fn nothing_acknowledged_is_lost_when_every_process_is_killed_at_once() {
 
 #[test]
 fn a_cluster_goes_on_without_its_server() {
-    alone(async {
+    block_on(async {
         let mut cluster = Cluster::start(3).await;
         let members = cluster.up();
         let view = cluster.settled(&members).await;
@@ -74,7 +74,7 @@ fn a_cluster_goes_on_without_its_server() {
 
 #[test]
 fn a_coordinator_lost_while_the_server_is_away_is_replaced_once_it_is_back() {
-    alone(async {
+    block_on(async {
         let mut cluster = Cluster::start(3).await;
         let load = Load::start(cluster.client().await, DEFAULT_TIMEOUT);
         let monitor = StatusMonitor::start(cluster.client().await, &cluster.server_address);
@@ -107,7 +107,7 @@ fn a_coordinator_lost_while_the_server_is_away_is_replaced_once_it_is_back() {
 
 #[test]
 fn a_cluster_whose_servers_disk_is_lost_serves_on_and_follows_no_other_server() {
-    alone(async {
+    block_on(async {
         let mut cluster = Cluster::start(3).await;
         let members = cluster.up();
         let view = cluster.settled(&members).await;
@@ -138,7 +138,7 @@ fn a_cluster_whose_servers_disk_is_lost_serves_on_and_follows_no_other_server() 
 
 #[test]
 fn a_server_that_was_put_back_to_an_older_state_says_so_and_stops() {
-    alone(async {
+    block_on(async {
         let mut cluster = Cluster::start(3).await;
         let load = Load::start(cluster.client().await, DEFAULT_TIMEOUT);
         load.progress(SOME).await;

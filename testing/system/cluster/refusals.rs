@@ -10,9 +10,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::alone;
-use crate::cluster::Cluster;
-use crate::load::{Load, SOME};
+use super::fixture::Cluster;
+use super::load::{Load, SOME};
+use crate::block_on;
 
 /// The first bytes of a connection to a service.
 pub(crate) fn hello(version: u16, service: u8) -> Vec<u8> {
@@ -35,7 +35,7 @@ pub(crate) async fn expect_close(address: &str, what: &str, bytes: &[u8]) {
 
 #[test]
 fn garbage_on_a_port_disturbs_nobody() {
-    alone(async {
+    block_on(async {
         let cluster = Cluster::start(3).await;
         let load = Load::start(cluster.client().await, DEFAULT_TIMEOUT);
         load.progress(SOME).await;
@@ -69,7 +69,7 @@ fn garbage_on_a_port_disturbs_nobody() {
 
 #[test]
 fn a_node_of_another_cluster_is_refused_and_unharmed() {
-    alone(async {
+    block_on(async {
         let mut cluster = Cluster::start(3).await;
         let other = Cluster::start(1).await;
         let members = cluster.up();
@@ -94,7 +94,7 @@ fn a_node_of_another_cluster_is_refused_and_unharmed() {
 
 #[test]
 fn an_unusable_directory_is_reported_and_left_alone() {
-    alone(async {
+    block_on(async {
         let mut cluster = Cluster::start(2).await;
         let members = cluster.up();
         let [first, second] = members[..] else { panic!("two nodes") };

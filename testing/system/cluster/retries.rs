@@ -4,16 +4,16 @@ use quorate_client::DEFAULT_TIMEOUT;
 use quorate_client::router::ChangeOptions;
 use quorate_client::router::command::Txn;
 
-use crate::alone;
-use crate::cluster::Cluster;
-use crate::load::{Load, token};
+use super::fixture::Cluster;
+use super::load::{Load, token};
+use crate::block_on;
 
 /// The number of requests that are retried.
 const REQUESTS: usize = 20;
 
 #[test]
 fn a_retry_is_answered_as_the_first_time_by_the_next_coordinator_and_after_a_restart() {
-    alone(async {
+    block_on(async {
         let mut cluster = Cluster::start(3).await;
         let client = cluster.client().await;
         let mut done = Vec::new();
@@ -76,7 +76,7 @@ fn a_retry_is_answered_as_the_first_time_by_the_next_coordinator_and_after_a_res
 
 #[test]
 fn requests_under_way_when_the_coordinator_is_killed_are_done_once() {
-    alone(async {
+    block_on(async {
         let mut cluster = Cluster::start(3).await;
         let client = cluster.client().await;
         let load = Load::start(client.clone(), DEFAULT_TIMEOUT);

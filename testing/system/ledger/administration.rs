@@ -4,7 +4,7 @@ use std::fs;
 
 use quorate_harness::{stderr, wait_until};
 
-use crate::parties::Parties;
+use super::parties::Parties;
 
 fn keygen(parties: &Parties, name: &str) -> String {
     parties.ok(&format!("keygen {name}.key")).trim().to_owned()

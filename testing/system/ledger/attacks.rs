@@ -12,9 +12,9 @@ use quorate_ledger::{CallError, Error, Ledger, Options, SecretKey};
 use quorate_protocol::time::Millis;
 use quorate_transport::wire;
 
-use crate::hostile::{Attack, Hostile, Rpc, call, dial};
-use crate::load::{Load, STRONG, block_on};
-use crate::parties::Parties;
+use super::hostile::{Attack, Hostile, Rpc, call, dial};
+use super::load::{Load, STRONG, block_on};
+use super::parties::Parties;
 
 fn read_key(parties: &Parties, name: &str) -> SecretKey {
     SecretKey::from_text(&fs::read_to_string(parties.dir().join(name)).unwrap()).unwrap()

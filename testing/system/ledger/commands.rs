@@ -12,7 +12,7 @@ use quorate_harness::{
 };
 use rustix::process::Signal;
 
-use crate::parties::Parties;
+use super::parties::Parties;
 
 #[track_caller]
 fn assert_refused(output: &Output, code: i32, words: &str) {

@@ -7,8 +7,8 @@ use quorate_harness::{stdout, wait_until};
 use quorate_ledger::lies::Lie;
 use rustix::process::Signal;
 
-use crate::load::Load;
-use crate::parties::{Parties, copy_dir};
+use super::load::Load;
+use super::parties::{Parties, copy_dir};
 
 fn flip(path: &Path, percent: usize) {
     let mut bytes = fs::read(path).unwrap();

@@ -9,8 +9,8 @@ use quorate_harness::{TIMEOUT, wait_until};
 use quorate_ledger::format::{Action, AdminAction, Failure, Outcome};
 use quorate_ledger::{Committed, Error, Ledger, LedgerFile, Options, Receipt};
 
-use crate::load::{STRONG, block_on};
-use crate::parties::Parties;
+use super::load::{STRONG, block_on};
+use super::parties::Parties;
 
 #[test]
 fn concurrent_writers_each_get_their_own_receipt() {

@@ -10,7 +10,7 @@ use quorate_client::{Revision, Value};
 use quorate_harness::{TIMEOUT, wait_until};
 use quorate_ledger::{Ledger, Options, Strength};
 
-use crate::parties::Parties;
+use super::parties::Parties;
 
 const KEY: &str = "counter";
 

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use quorate_harness::{stderr, stdout, wait_until};
 
-use crate::parties::{Parties, copy_dir};
+use super::parties::{Parties, copy_dir};
 
 /// The location of Go libraries on Debian.
 const GO_PATH: &str = "/usr/share/gocode";
@@ -62,8 +62,7 @@ fn a_receipt_says_what_it_proves() {
 #[test]
 fn a_verifier_of_go_accepts_receipts_and_no_changed_one() {
     let parties = Parties::start();
-    let source =
-        concat!(env!("CARGO_MANIFEST_DIR"), "/../../../testing/system/ledger/verifier/main.go");
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/ledger/verifier/main.go");
     let verifier = parties.dir().join("verifier");
     let mut go = Command::new("go");
     go.envs([("GO111MODULE", "off"), ("GOPATH", GO_PATH), ("CGO_ENABLED", "0")])

@@ -9,8 +9,8 @@ use rmqtt_codec::v5::{
     SubscribeAckReason,
 };
 
-use crate::brokers::Brokers;
-use crate::stored::Stored;
+use super::brokers::Brokers;
+use super::stored::Stored;
 
 #[tokio::test]
 async fn a_malformed_or_oversized_packet_ends_only_its_own_connection() {

@@ -1,13 +1,13 @@
 //! Tests of packets that the MQTT standard forbids, and of Mosquitto's extension for bridges.
 
+use quorate_harness::free_pair;
 use quorate_harness::mqtt_client::{Client, clean};
-use quorate_harness::{free_pair, };
 use quorate_mqtt::core::Version::{V3, V5};
 use rmqtt_codec::types::QoS;
 use rmqtt_codec::v5::{ConnectAckReason, Disconnect, DisconnectReasonCode, Packet};
 
-use crate::brokers::Brokers;
-use crate::recipes::Mosquitto;
+use super::brokers::Brokers;
+use super::recipes::Mosquitto;
 
 #[tokio::test]
 async fn a_connect_is_accepted_only_if_it_is_well_formed() {

@@ -9,7 +9,7 @@ use rmqtt_codec::types::QoS;
 use rmqtt_codec::v5::{Connect, ConnectAckReason, PublishAckReason, SubscribeAckReason};
 use serde_json::{Value as Json, json};
 
-use crate::brokers::Brokers;
+use super::brokers::Brokers;
 
 /// Root's password. It has the format of a generated password, because hashing a user-chosen password is slow.
 pub(crate) const ROOT_PASSWORD: &str = "qd-0123456789abcdef0123456789abcdef";

@@ -6,12 +6,12 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::process::Command;
 
 use quorate_harness::mqtt_client::clean;
-use quorate_harness::{stderr};
+use quorate_harness::stderr;
 use rmqtt_codec::v5::{ConnectAckReason, PublishAckReason};
 use serde_json::{Value as Json, json};
 
-use crate::brokers::Brokers;
-use crate::device_commands::{Guarded, ROOT_PASSWORD, lines, login};
+use super::brokers::Brokers;
+use super::device_commands::{Guarded, ROOT_PASSWORD, lines, login};
 
 /// The users `pbkdf2`, `sha512`, `costly` and `argon`, each with the password `secret`.
 const FILE: &str = include_str!("../../../layers/mqtt/src/mosquitto_passwords.txt");

@@ -5,7 +5,7 @@ use quorate_harness::{stderr, wait_until};
 use rmqtt_codec::v5::PublishAckReason;
 use serde_json::{Value as Json, json};
 
-use crate::device_commands::{Guarded, lines, login};
+use super::device_commands::{Guarded, lines, login};
 
 /// Returns the prefix and the size of each quota.
 fn quotas(cluster: &Guarded) -> Vec<(String, u64)> {

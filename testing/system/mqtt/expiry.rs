@@ -8,8 +8,8 @@ use quorate_mqtt::core::Version::{V3, V5};
 use rmqtt_codec::types::{Publish, QoS};
 use rmqtt_codec::v5::{self, DisconnectReasonCode, Packet};
 
-use crate::brokers::Brokers;
-use crate::stored::Stored;
+use super::brokers::Brokers;
+use super::stored::Stored;
 
 /// A CONNECT whose will has the client's id as its payload.
 fn with_will(client_id: &str, delay_s: u32, expiry_s: u32) -> v5::Connect {

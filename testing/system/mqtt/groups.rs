@@ -7,8 +7,8 @@ use quorate_mqtt::core::Version::{V3, V5};
 use rmqtt_codec::types::QoS;
 use rmqtt_codec::v5::{Packet, SubscribeAckReason};
 
-use crate::brokers::Brokers;
-use crate::stored::Stored;
+use super::brokers::Brokers;
+use super::stored::Stored;
 
 const GROUP: &str = "$share/workers/jobs/#";
 

@@ -6,7 +6,7 @@ use quorate_mqtt::core::Version::V5;
 use rmqtt_codec::types::QoS;
 use rmqtt_codec::v5::{Connect, ConnectAckReason, PublishAckReason, SubscribeAckReason};
 
-use crate::device_commands::{Guarded, lines, login};
+use super::device_commands::{Guarded, lines, login};
 
 #[tokio::test]
 async fn a_device_cannot_fill_the_store_with_retained_messages_sessions_or_queued_messages() {

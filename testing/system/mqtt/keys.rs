@@ -7,7 +7,7 @@ use quorate_harness::{TIMEOUT, stderr};
 use quorate_mqtt::core::Version;
 use rmqtt_codec::types::QoS;
 
-use crate::brokers::Brokers;
+use super::brokers::Brokers;
 
 #[tokio::test]
 async fn read_shows_the_retained_message() {

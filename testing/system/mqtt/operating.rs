@@ -14,7 +14,7 @@ use rmqtt_codec::v5::{DisconnectReasonCode, Packet, PublishAckReason};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-use crate::brokers::Brokers;
+use super::brokers::Brokers;
 
 /// One machine with an MQTT port and an HTTP port, and the addresses of both.
 fn machine() -> (Fleet, String, String) {

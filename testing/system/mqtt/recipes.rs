@@ -11,7 +11,7 @@ use quorate_mqtt::core::Version;
 use rmqtt_codec::types::QoS;
 use rustix::process::Signal;
 
-use crate::device_commands::{Guarded, login};
+use super::device_commands::{Guarded, login};
 
 /// More than Mosquitto queues by default.
 const RETAINED: u16 = 1_500;
@@ -62,7 +62,7 @@ async fn the_bridge_of_the_page_brings_all_retained_messages_from_mosquitto() {
     let bridge = bridge
         .replace("10.0.0.1:1883", &cluster.0.addresses[0])
         .replace("PASSWORD", &cluster.add(&["mosquitto", "--write", ""]));
-    let _mosquitto = Mosquitto::start(dir.path(), port, &bridge).unwrap();
+    let _mosquitto = Mosquitto::start(dir.path(), port, &bridge);
     wait_until("all are keys", || {
         cluster.run_ok(&["list", "mqtt/", "--json"]).lines().count() == retained.len()
     });
@@ -79,7 +79,7 @@ async fn the_bridge_of_the_page_brings_all_retained_messages_from_mosquitto() {
 
 #[test]
 fn the_home_prints_what_its_page_shows() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+    let root = crate::source::root();
     let programs = Path::new(quorate_harness::program()).parent().unwrap();
     let dir = tempfile::tempdir().unwrap();
     let mut run = Command::new(root.join("examples/home/run"));

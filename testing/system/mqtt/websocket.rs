@@ -7,7 +7,7 @@ use rmqtt_codec::v5::{self, ConnectAckReason};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 
-use crate::brokers::Brokers;
+use super::brokers::Brokers;
 
 /// Opens a WebSocket as a page from `origin` would. Frame boundaries can fall anywhere within a packet.
 async fn open(address: &str, host: &str, origin: &str) -> Client {

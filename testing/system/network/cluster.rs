@@ -15,8 +15,8 @@ use quorate_protocol::rpc::registry::ServerStatus;
 use quorate_protocol::view::View;
 use rustix::process::Signal;
 
-use crate::address::{Host, LAPTOP, PORT};
-use crate::hosts::Network;
+use super::address::{Host, LAPTOP, PORT};
+use super::hosts::Network;
 
 /// The timeout for a cluster to recover after all faults are repaired. Generous, for busy machines.
 pub(crate) const HEAL_TIMEOUT: Duration = Duration::from_secs(60);

@@ -18,7 +18,7 @@ use rmqtt_codec::types::{Publish, QoS};
 use rmqtt_codec::v5::{self, Packet};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use crate::address::Host;
+use super::address::Host;
 
 /// A device publishes [`BURST`] messages in each tick, and has at most [`WINDOW`] unacknowledged.
 const TICK: Duration = Duration::from_millis(200);

@@ -20,8 +20,8 @@ use std::process::Command;
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::address::{HUB, Host, PORT};
-use crate::proxy::{Faults, Proxy};
+use super::address::{HUB, Host, PORT};
+use super::proxy::{Faults, Proxy};
 
 /// The prefix of all namespaces. The pid of the test follows.
 const PREFIX: &str = "quorate-test";

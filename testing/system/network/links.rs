@@ -4,10 +4,10 @@ use std::time::{Duration, Instant};
 
 use quorate_harness::{ask, within};
 
-use crate::address::{HUB, Host};
-use crate::cluster::{HEAL_TIMEOUT, SERVER};
-use crate::proxy::Faults;
-use crate::scene::{SOME, Scene, hold_fault};
+use super::address::{HUB, Host};
+use super::cluster::{HEAL_TIMEOUT, SERVER};
+use super::proxy::Faults;
+use super::scene::{SOME, Scene, hold_fault};
 
 impl Scene {
     /// All hosts, including that of the clients.

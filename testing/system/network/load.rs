@@ -23,7 +23,7 @@ use quorate_protocol::record::{Key, Value};
 use quorate_protocol::seeded::SeededRng;
 use tokio::task::JoinHandle;
 
-use crate::cluster::{Cluster, HEAL_TIMEOUT};
+use super::cluster::{Cluster, HEAL_TIMEOUT};
 
 const CLIENTS: u64 = 3;
 const WORKERS_EACH: u64 = 2;
@@ -86,16 +86,6 @@ pub(crate) struct Figures {
     pub(crate) unavailable: usize,
     /// The longest time without an acknowledged change.
     pub(crate) longest_gap: Duration,
-}
-
-impl Figures {
-    pub(crate) fn add(&mut self, other: &Self) {
-        self.changes += other.changes;
-        self.reads += other.reads;
-        self.unknown += other.unknown;
-        self.unavailable += other.unavailable;
-        self.longest_gap = self.longest_gap.max(other.longest_gap);
-    }
 }
 
 impl fmt::Display for Figures {

@@ -1,4 +1,4 @@
-//! Tests the MQTT broker's guarantees, with [devices](crate::devices) at all three machines while those machines fail.
+//! Tests the MQTT broker's guarantees, with [devices](super::devices) at all three machines while those machines fail.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -12,11 +12,11 @@ use quorate_mqtt::core::Version;
 use rmqtt_codec::types::QoS;
 use tokio::task::JoinHandle;
 
-use crate::address::Host;
-use crate::cluster::HEAL_TIMEOUT;
-use crate::devices::{Device, Kind, RETAINED_EVERY, State, parse_numbered, status_topic};
-use crate::promises::{Fault, inject, repair};
-use crate::scene::{Scene, hold_fault};
+use super::address::Host;
+use super::cluster::HEAL_TIMEOUT;
+use super::devices::{Device, Kind, RETAINED_EVERY, State, parse_numbered, status_topic};
+use super::promises::{Fault, inject, repair};
+use super::scene::{Scene, hold_fault};
 
 const FAULTS: [Fault; 4] = [Fault::Killed, Fault::Hangs, Fault::CutFromMachines, Fault::CutFromAll];
 
@@ -29,9 +29,7 @@ pub(crate) async fn the_promise_to_devices_holds_through_a_kill_a_pause_and_a_pa
     run(scene, 3).await;
 }
 
-pub(crate) async fn devices_lose_nothing_through_fifty_faults(
-    scene: &mut Scene,
-) {
+pub(crate) async fn devices_lose_nothing_through_fifty_faults(scene: &mut Scene) {
     run(scene, 50).await;
 }
 

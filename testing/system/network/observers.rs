@@ -7,10 +7,10 @@ use quorate_client::router::command::Txn;
 use quorate_client::router::{ChangeOptions, Level, QueryResult, ReadOptions};
 use quorate_harness::within;
 
-use crate::address::{HUB, Host};
-use crate::cluster::HEAL_TIMEOUT;
-use crate::proxy::Faults;
-use crate::scene::{Scene};
+use super::address::{HUB, Host};
+use super::cluster::HEAL_TIMEOUT;
+use super::proxy::Faults;
+use super::scene::Scene;
 
 /// Hosts that no node of this scenario uses.
 const NEAR: Host = Host(15);
@@ -50,9 +50,7 @@ async fn wait_for(client: &Client, value: &str, age_ms: impl std::ops::RangeBoun
     .await
 }
 
-pub(crate) async fn weak_reads_stay_fast_behind_a_slow_link_and_a_cut_one(
-    scene: &mut Scene,
-) {
+pub(crate) async fn weak_reads_stay_fast_behind_a_slow_link_and_a_cut_one(scene: &mut Scene) {
     let cluster = &scene.cluster;
     let network = &scene.cluster.network;
     let set_links = |host: Host, faults: Faults| {

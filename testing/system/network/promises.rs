@@ -6,9 +6,9 @@ use quorate_client::router::ChangeOptions;
 use quorate_client::router::command::Txn;
 use rustix::process::Signal;
 
-use crate::address::{HUB, Host};
-use crate::scene::{Scene, hold_fault};
-use crate::users::Users;
+use super::address::{HUB, Host};
+use super::scene::{Scene, hold_fault};
+use super::users::Users;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Fault {
@@ -25,9 +25,7 @@ pub(crate) enum Fault {
 pub(crate) const FAULTS: [Fault; 5] =
     [Fault::Killed, Fault::Stopped, Fault::Hangs, Fault::CutFromMachines, Fault::CutFromAll];
 
-pub(crate) async fn the_promise_of_short_pauses_holds_for_every_kind_of_request(
-    scene: &mut Scene,
-) {
+pub(crate) async fn the_promise_of_short_pauses_holds_for_every_kind_of_request(scene: &mut Scene) {
     let users = Users::start(HUB, scene.cluster.servers()).await;
     for fault in FAULTS {
         // Fail each machine in turn, starting with the coordinator, because every client stays connected to one of
@@ -82,9 +80,7 @@ fn isolate(scene: &Scene, host: Host) {
 
 /// Cuts off the nodes one after another, but not their servers. The registry therefore stays available, and could evict
 /// each node in turn.
-pub(crate) async fn the_promise_of_two_copies_holds_while_nodes_fail_in_turn(
-    scene: &mut Scene,
-) {
+pub(crate) async fn the_promise_of_two_copies_holds_while_nodes_fail_in_turn(scene: &mut Scene) {
     let client = scene.cluster.client().await;
     let followers = scene.cluster.followers().await;
     for host in &followers {

@@ -1,7 +1,7 @@
 //! A proxy between all hosts. It can delay and lose data, reset connections, and leave them half open.
 //!
 //! The proxy runs in the hub and accepts the connections to all advertised addresses. The processes listen on hidden
-//! addresses, which only the proxy connects to (see [`hosts`](crate::hosts)). The proxy therefore sees all traffic, and
+//! addresses, which only the proxy connects to (see [`hosts`](super::hosts)). The proxy therefore sees all traffic, and
 //! identifies both ends of a connection by its source and destination addresses.
 //!
 //! Each direction between two hosts has its own [`Faults`]. The proxy imitates TCP over a bad network. A lost chunk
@@ -24,7 +24,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use crate::address::{HIDDEN, HUB, Host, PORT};
+use super::address::{HIDDEN, HUB, Host, PORT};
 
 /// Data is delayed and lost in chunks of at most this size.
 const CHUNK_BYTES_MAX: usize = 16 << 10;

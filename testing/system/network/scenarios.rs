@@ -13,11 +13,11 @@ use quorate_harness::SmallDisk;
 use quorate_protocol::seeded::SeededRng;
 use rustix::process::Signal;
 
-use crate::address::Host;
-use crate::cluster::{Cluster, HEAL_TIMEOUT, SERVER};
-use crate::links;
-use crate::scene::{SOME, Scene, hold_fault};
-use crate::sync_error::SyncError;
+use super::address::Host;
+use super::cluster::{Cluster, HEAL_TIMEOUT, SERVER};
+use super::links;
+use super::scene::{SOME, Scene, hold_fault};
+use super::sync_error::SyncError;
 
 pub(crate) async fn any_one_process_may_be_killed(scene: &mut Scene) {
     let coordinator = scene.cluster.coordinator().await;
@@ -45,9 +45,7 @@ pub(crate) async fn any_one_process_may_be_paused(scene: &mut Scene) {
     pause_each(scene, 1_000, 4_000).await;
 }
 
-pub(crate) async fn any_one_process_may_be_paused_for_long(
-    scene: &mut Scene,
-) {
+pub(crate) async fn any_one_process_may_be_paused_for_long(scene: &mut Scene) {
     pause_each(scene, 5_000, 30_000).await;
 }
 
@@ -114,9 +112,7 @@ pub(crate) async fn a_process_may_be_cut_off(scene: &mut Scene) {
     }
 }
 
-pub(crate) async fn nodes_may_be_restarted_one_after_the_other(
-    scene: &mut Scene,
-) {
+pub(crate) async fn nodes_may_be_restarted_one_after_the_other(scene: &mut Scene) {
     for host in scene.cluster.nodes() {
         scene.cluster.stop(host).await;
         scene.load.progress(SOME).await;
@@ -213,9 +209,7 @@ pub(crate) async fn a_bit_of_a_stopped_node_may_flip(scene: &mut Scene) {
     }
 }
 
-pub(crate) async fn a_file_of_a_stopped_node_may_be_cut_short(
-    scene: &mut Scene,
-) {
+pub(crate) async fn a_file_of_a_stopped_node_may_be_cut_short(scene: &mut Scene) {
     for _ in 0..4 {
         damage(scene, cut_short).await;
     }
@@ -249,15 +243,11 @@ pub(crate) async fn a_link_may_be_slow(scene: &mut Scene) {
     }
 }
 
-pub(crate) async fn processes_may_be_killed_again_and_again(
-    scene: &mut Scene,
-) {
+pub(crate) async fn processes_may_be_killed_again_and_again(scene: &mut Scene) {
     kill_again_and_again(scene, 40).await;
 }
 
-pub(crate) async fn processes_may_be_killed_five_hundred_times(
-    scene: &mut Scene,
-) {
+pub(crate) async fn processes_may_be_killed_five_hundred_times(scene: &mut Scene) {
     kill_again_and_again(scene, 500).await;
 }
 
@@ -415,8 +405,6 @@ fn files(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-pub(crate) async fn everything_may_happen_to_links_at_once(
-    scene: &mut Scene,
-) {
+pub(crate) async fn everything_may_happen_to_links_at_once(scene: &mut Scene) {
     random_faults(scene).await;
 }

@@ -5,14 +5,22 @@ use std::time::Duration;
 use quorate_harness::SmallDisk;
 use quorate_protocol::seeded::SeededRng;
 
-use crate::Scenario;
-use crate::address::Host;
-use crate::cluster::{Cluster, hosts};
-use crate::hosts::Network;
-use crate::load::{Figures, Load};
+use super::address::Host;
+use super::cluster::{Cluster, Segments, hosts};
+use super::hosts::{Network, Topology};
+use super::load::{Figures, Load};
 
 /// The number of acknowledged changes that counts as progress.
 pub(crate) const SOME: usize = 200;
+
+/// The cluster that a scenario needs.
+#[derive(Clone, Copy)]
+pub(crate) struct Setup {
+    pub(crate) topology: Topology,
+    pub(crate) segments: Segments,
+    /// If set, one host runs `quorate server` and the others `quorate node`. Otherwise, all run `quorate serve`.
+    pub(crate) has_own_server: bool,
+}
 
 /// A cluster under load, and the random choices of its scenario.
 pub(crate) struct Scene {
@@ -27,10 +35,10 @@ pub(crate) struct Scene {
 
 impl Scene {
     /// Starts three nodes and a load.
-    pub(crate) async fn start(scenario: &Scenario, seed: u64) -> Self {
-        let network = Network::enter(&hosts(), scenario.topology).unwrap();
-        let segments = scenario.segments;
-        let has_own_server = scenario.has_own_server;
+    pub(crate) async fn start(setup: Setup, seed: u64) -> Self {
+        let Setup { topology, segments, has_own_server } = setup;
+        let network = Network::enter(&hosts(), topology);
+        let network = network.expect("this test needs root and `ip`, to create network namespaces");
         let cluster = Cluster::start(network, segments, has_own_server, 3).await;
         let load = Load::start(&cluster, seed).await;
         load.progress(SOME).await;

@@ -2,17 +2,15 @@
 
 use quorate_harness::{Daemon, wait_until};
 
-use crate::address::{HUB, Host, LAPTOP};
-use crate::promises::{FAULTS, check_pause, inject, repair};
-use crate::scene::{Scene};
-use crate::users::Users;
+use super::address::{HUB, Host, LAPTOP};
+use super::promises::{FAULTS, check_pause, inject, repair};
+use super::scene::Scene;
+use super::users::Users;
 
 /// The port of HAProxy in the hub.
 const PORT: u16 = 5_000;
 
-pub(crate) async fn the_promise_of_short_pauses_holds_behind_a_load_balancer(
-    scene: &mut Scene,
-) {
+pub(crate) async fn the_promise_of_short_pauses_holds_behind_a_load_balancer(scene: &mut Scene) {
     let (_haproxy, users) = behind_haproxy(scene, &scene.cluster.nodes()).await;
     for fault in FAULTS {
         let coordinator = scene.cluster.coordinator().await;
@@ -22,9 +20,7 @@ pub(crate) async fn the_promise_of_short_pauses_holds_behind_a_load_balancer(
     }
 }
 
-pub(crate) async fn the_promise_of_short_pauses_holds_behind_one_forwarded_port(
-    scene: &mut Scene,
-) {
+pub(crate) async fn the_promise_of_short_pauses_holds_behind_one_forwarded_port(scene: &mut Scene) {
     // Connect through the node with the highest id. The lowest id wins an election, so one of the other two nodes will
     // be the coordinator.
     let entrance = scene.cluster.newest_node();

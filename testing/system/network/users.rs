@@ -19,8 +19,8 @@ use tokio::sync::oneshot;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::sleep;
 
-use crate::address::Host;
-use crate::cluster::HEAL_TIMEOUT;
+use super::address::Host;
+use super::cluster::HEAL_TIMEOUT;
 
 /// The longest time that any kind of request is allowed to stall while one of three machines is unavailable.
 const PAUSE_MAX: Duration = Duration::from_millis(2_500);

@@ -10,7 +10,7 @@ use quorate_harness::{
 use quorate_transport::tls::{MACHINE_NAME, USER_SUFFIX};
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair};
 
-use crate::http::get;
+use super::http::get;
 
 /// Writes a certificate of this authority into a directory. It has this DNS name, and expires at `end`.
 pub(crate) fn issue_until(authority: &Path, directory: &Path, name: &str, end: SystemTime) {

@@ -1,4 +1,4 @@
-//! `quorate import --from-etcd`, from a real etcd. Skipped without it (`apt-get install etcd-server etcd-client`).
+//! `quorate import --from-etcd`, from a real etcd.
 
 use std::ffi::OsStr;
 use std::fs;

@@ -21,7 +21,7 @@ use quorate_transport::port::{HANDSHAKES_MAX, Visitor};
 use quorate_transport::tls::MACHINE_NAME;
 use quorate_transport::{ConnectError, Hello, KnownCluster, Link, Service, connect};
 
-use crate::expiry::issue_until;
+use super::expiry::issue_until;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 

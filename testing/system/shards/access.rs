@@ -6,7 +6,7 @@ use quorate_client::{Client, Error, Revision};
 use quorate_harness::eventually;
 use quorate_protocol::ids::AttemptId;
 
-use crate::cluster::Cluster;
+use super::cluster::Cluster;
 
 fn put_both(one: &str, other: &str) -> Txn {
     Txn::of([Txn::put(one, "1").then, Txn::put(other, "1").then].concat())

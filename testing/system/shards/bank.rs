@@ -21,7 +21,7 @@ use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::seeded::SeededRng;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::{Cluster, Operator};
+use super::cluster::{Cluster, Operator};
 
 /// The accounts are those of `quorate bench --workload transfer`, so that a client can be a process.
 const ACCOUNTS: u64 = 12;

@@ -7,7 +7,7 @@ use quorate_client::router::{ChangeOptions, Listing, ReadOptions, Refused};
 use quorate_client::{Client, Error, Value};
 use quorate_harness::{TIMEOUT, eventually};
 
-use crate::cluster::Cluster;
+use super::cluster::Cluster;
 
 const STATE_BYTES_MAX: u64 = 256 << 20;
 const VALUE_BYTES: usize = 64 << 10;

@@ -8,7 +8,7 @@ use quorate_client::router::{ReadOptions, ShardListing};
 use quorate_harness::{stderr, wait_until};
 use serde_json::Value as Json;
 
-use crate::cluster::Cluster;
+use super::cluster::Cluster;
 
 pub(crate) fn two_shards() -> Cluster {
     let cluster = Cluster::start(2, 1);

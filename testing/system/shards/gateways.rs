@@ -13,8 +13,8 @@ use quorate_harness::postgres::Postgres;
 use quorate_harness::{TIMEOUT, free_pairs, stderr, wait_until};
 use quorate_transport::budget::Budget;
 
-use crate::cluster::Cluster;
-use crate::commands::{fails, ok, two_shards};
+use super::cluster::Cluster;
+use super::commands::{fails, ok, two_shards};
 
 /// The next deliveries: for each watch, whether it has ended with `Compacted`.
 async fn next(subscriber: &mut Subscriber<()>, count: usize) -> Vec<(WatchId, bool)> {

@@ -4,7 +4,7 @@ use quorate_harness::attacks::web::{Events, call, get, json, post};
 use quorate_harness::free_address;
 use serde_json::{Value as Json, json};
 
-use crate::cluster::Cluster;
+use super::cluster::Cluster;
 
 fn two_clusters() -> (Cluster, [String; 2]) {
     let ports = [free_address(), free_address()];

@@ -9,7 +9,7 @@ use quorate_harness::{quorate, succeeds};
 use rustix::process::Signal;
 use tokio::time::sleep;
 
-use crate::cluster::Cluster;
+use super::cluster::Cluster;
 
 /// Starts two shards, of which the second owns the prefix `2/`.
 fn two_shards() -> Cluster {

@@ -8,7 +8,7 @@ use quorate_client::{Client, Error, Lease};
 use quorate_harness::{TIMEOUT, eventually};
 use tokio::time::timeout;
 
-use crate::cluster::Cluster;
+use super::cluster::Cluster;
 
 /// The next changes of a watch, as `KEY=VALUE`, or `KEY` for a delete.
 async fn next(changes: &mut Changes, count: usize) -> Vec<String> {

@@ -13,7 +13,7 @@ use quorate_protocol::rpc::registry::AdminCommand;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value as Json, json};
 
-use crate::cluster::Cluster;
+use super::cluster::Cluster;
 
 /// The timeout of commands, which is generous to allow for busy machines.
 const TIMEOUT: (&str, &str) = ("QUORATE_TIMEOUT", "30s");

@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
-use quorate_client::router::command::{Answer, Attempt, Get, Range, ShardCommand, ShardError, Txn};
+use quorate_client::router::command::{
+    Answer, Attempt, CommandError, Get, Range, ShardCommand, ShardError, Txn,
+};
 use quorate_client::router::{ChangeOptions, Listing, ReadOptions, Refused, ShardId};
 use quorate_client::{Client, Error};
 use quorate_harness::TIMEOUT;
 use quorate_protocol::ids::AttemptId;
 
-use crate::cluster::Cluster;
+use super::cluster::Cluster;
 
 /// The timeout of a request that must fail.
 const BRIEF: Duration = Duration::from_millis(300);

@@ -6,13 +6,13 @@ use std::net::TcpStream;
 
 use quorate_client::router::command::{Attempt, Range, ShardCommand, Txn};
 use quorate_client::router::{EntryId, ShardId};
-use quorate_harness::browser::{self, Browser};
+use quorate_harness::browser::Browser;
 use quorate_harness::{assert_frozen_metrics, free_address, stderr, stdout, wait_until};
 use quorate_protocol::ids::AttemptId;
 use serde_json::json;
 
-use crate::cluster::Cluster;
-use crate::commands::{fails, json_lines, ok};
+use super::cluster::Cluster;
+use super::commands::{fails, json_lines, ok};
 
 fn get(address: &str, path: &str) -> String {
     let mut stream = TcpStream::connect(address).unwrap();

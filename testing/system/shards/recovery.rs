@@ -10,9 +10,9 @@ use quorate_protocol::ids::AttemptId;
 use rustix::process::Signal;
 use serde_json::{Value as Json, json};
 
-use crate::cluster::Cluster;
-use crate::commands::ok;
-use crate::operator::{addresses, column, expect, run};
+use super::cluster::Cluster;
+use super::commands::ok;
+use super::operator::{addresses, column, expect, run};
 
 fn start(shards: u32, spare: u32) -> Cluster {
     let cluster = Cluster::apart(shards + spare, 1);

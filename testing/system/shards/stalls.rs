@@ -12,9 +12,9 @@ use quorate_protocol::ids::AttemptId;
 use rustix::process::Signal;
 use serde_json::Value as Json;
 
-use crate::cluster::Cluster;
-use crate::commands::{ok, two_shards};
-use crate::operator::{addresses, expect, run};
+use super::cluster::Cluster;
+use super::commands::{ok, two_shards};
+use super::operator::{addresses, expect, run};
 
 const BRIEF: Duration = Duration::from_millis(500);
 
@@ -71,7 +71,7 @@ fn a_distant_client_reads_all_shards_while_others_write() {
         command.env("QUORATE_SERVER", &tunnel).env("QUORATE_TIMEOUT", "20s");
         outside.run(|| succeeds(&mut command))
     };
-    let listed = crate::commands::json_lines(&from_afar(&["list", "--json"]));
+    let listed = super::commands::json_lines(&from_afar(&["list", "--json"]));
     assert_eq!(listed[0]["value"], listed[1]["value"]);
     from_afar(&["backup", "from-afar"]);
     let backup = std::fs::read_to_string(cluster.dir().join("from-afar")).unwrap();

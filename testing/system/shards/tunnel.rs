@@ -11,7 +11,7 @@ use quorate_harness::{
 use quorate_protocol::view::node_beside;
 use serde_json::Value as Json;
 
-use crate::cluster::Cluster;
+use super::cluster::Cluster;
 
 fn command(fleet: &Fleet, tunnel: &str, line: &str) -> Command {
     let mut command = quorate(fleet.dir(), &line.split(' ').collect::<Vec<_>>());

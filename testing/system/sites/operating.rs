@@ -11,7 +11,7 @@ use quorate_harness::{
 };
 use serde_json::Value as Json;
 
-use crate::observers::{Observer, signal};
+use super::observers::{Observer, signal};
 
 /// Checks the exit code, and that standard output or standard error contains `said`.
 #[track_caller]

@@ -14,7 +14,7 @@ use quorate_harness::postgres::Postgres;
 use quorate_harness::{Daemon, Fleet, stderr, wait_until};
 use quorate_protocol::seeded::SeededRng;
 
-use crate::device::{Device, KEY};
+use super::device::{Device, KEY};
 
 const SITES: usize = 3;
 
@@ -65,9 +65,7 @@ fn three_sites_have_each_reading_once_whatever_is_killed() {
     let number = |name| std::env::var(name).map_or(1, |text| text.parse::<u64>().unwrap());
     let seed = number("QUORATE_SEED");
     let acts = number("QUORATE_ACTS");
-    eprintln!(
-        "QUORATE_SEED={seed} QUORATE_ACTS={acts} cargo test --workspace --test sites -- scene::"
-    );
+    eprintln!("QUORATE_SEED={seed} QUORATE_ACTS={acts} .ci/test sites::scene");
     let mut scene = Scene::start(seed);
     for act in 1..=acts {
         scene.kill_at_random();

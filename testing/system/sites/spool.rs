@@ -10,7 +10,7 @@ use quorate_harness::{Fleet, stderr, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value as Json;
 
-use crate::device::{Device, KEY};
+use super::device::{Device, KEY};
 
 const POSITION_KEY: &str = "boiler/temperature.spool";
 

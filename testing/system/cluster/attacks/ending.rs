@@ -14,7 +14,7 @@ use quorate_protocol::access::AccessChange;
 use serde_json::json;
 use tokio::time::timeout;
 
-use crate::alone;
+use crate::block_on;
 
 /// Waits until a command has ended by itself.
 async fn output_of(mut child: Child) -> Output {
@@ -24,7 +24,7 @@ async fn output_of(mut child: Child) -> Output {
 
 #[test]
 fn a_new_password_ends_every_login_with_the_old_one() {
-    alone(async {
+    block_on(async {
         let machine = Machine::with_passwords().await;
         let spawn = |args: &[&str]| {
             let mut command = machine.command(Some("alice"), args);
@@ -77,7 +77,7 @@ fn a_new_password_ends_every_login_with_the_old_one() {
 
 #[test]
 fn a_removed_user_gets_nothing_more_even_if_the_name_returns() {
-    alone(async {
+    block_on(async {
         let machine = Machine::with_certificates().await;
         let alice = machine.client("alice").await;
         let written = alice.write("app/k", "before").await.unwrap();
@@ -101,7 +101,7 @@ fn a_removed_user_gets_nothing_more_even_if_the_name_returns() {
 
 #[test]
 fn a_revoked_certificate_stays_out_and_the_users_next_one_gets_in() {
-    alone(async {
+    block_on(async {
         let machine = Machine::with_certificates().await;
         let write = ["write", "app/k", "v"];
         for user in ["alice", "root"] {
@@ -147,7 +147,7 @@ fn a_revoked_certificate_stays_out_and_the_users_next_one_gets_in() {
 
 #[test]
 fn the_certificate_of_a_replaced_or_removed_machine_is_revoked() {
-    alone(async {
+    block_on(async {
         let mut machines = Machine::with_tls(["first", "removed", "replaced", "new"]);
         let cluster = Machine::found(&mut machines[..3]).await;
         let [first, removed, replaced, new] = &mut machines;
@@ -172,7 +172,7 @@ fn the_certificate_of_a_replaced_or_removed_machine_is_revoked() {
 
 #[test]
 fn a_change_of_rights_holds_on_every_machine_once_it_is_acknowledged() {
-    alone(async {
+    block_on(async {
         let mut machines = Machine::with_tls(["first", "second", "third"]);
         Machine::found(&mut machines).await;
         let root = machines[0].client("root").await;

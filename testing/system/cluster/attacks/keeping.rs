@@ -7,11 +7,11 @@ use quorate_harness::attacks::machine::{Machine, PASSWORD};
 use quorate_harness::attacks::web;
 use quorate_harness::{stderr, succeeds, until};
 
-use crate::alone;
+use crate::block_on;
 
 #[test]
 fn a_rebuild_keeps_users_and_revoked_certificates() {
-    alone(async {
+    block_on(async {
         let mut machine = Machine::with_certificates().await;
         machine.run_ok("root", &["write", "secret", "v"]);
         machine.run_ok("first", &["certs", "revoke", "quorate-certs/root"]);
@@ -39,7 +39,7 @@ fn a_rebuild_keeps_users_and_revoked_certificates() {
 
 #[test]
 fn a_backup_brings_users_roles_and_settings_to_another_cluster() {
-    alone(async {
+    block_on(async {
         let old = Machine::with_passwords().await;
         old.run_ok("root", &["txn", "write secret v", "write app/k v"]);
         old.run_ok("root", &["settings", "set", "client_rate", "98765"]);
@@ -60,7 +60,7 @@ fn a_backup_brings_users_roles_and_settings_to_another_cluster() {
 
 #[test]
 fn changes_of_users_roles_and_settings_are_in_the_audit_log() {
-    alone(async {
+    block_on(async {
         let machine = Machine::with_certificates().await;
         machine.run_ok("root", &["settings", "set", "client_rate", "98765"]);
         machine.run_ok("root", &["user", "remove", "bob"]);
@@ -97,15 +97,14 @@ fn private_files(path: &Path) -> usize {
 
 #[test]
 fn only_their_owner_may_read_data_and_traces() {
-    alone(async {
+    block_on(async {
         let [mut machine] = Machine::with_tls(["first"]);
-        let has_traces = cfg!(feature = "trace");
-        machine.start_alone(if has_traces { &["--trace", "traces"] } else { &[] }).await;
+        machine.start_alone(&["--trace", "traces"]).await;
         machine.run_ok("root", &["write", "k", "v"]);
         machine.kill();
         assert!(private_files(&machine.data()) >= 3);
         let traces = std::fs::read_dir(machine.path("traces")).into_iter().flatten();
         let count: usize = traces.map(|entry| private_files(&entry.unwrap().path())).sum();
-        assert_eq!(count > 0, has_traces);
+        assert!(count > 0);
     });
 }

@@ -17,7 +17,7 @@ use quorate_transport::connection_limit::CLIENT_CONNECTIONS_MAX;
 use quorate_transport::{KnownCluster, Link, Service};
 use tokio::task::JoinSet;
 
-use crate::alone;
+use crate::block_on;
 
 /// The maximum growth of a machine's memory during an attack.
 const GROWTH_BYTES_MAX: u64 = 256 << 20;
@@ -49,7 +49,7 @@ async fn waiting_reads(machine: &Machine) -> JoinSet<()> {
 
 #[test]
 fn the_waiting_reads_of_one_user_lock_nobody_out_and_prevent_no_failover() {
-    alone(async {
+    block_on(async {
         let mut machines = Machine::with_tls(["first", "second", "third"]);
         let cluster = Machine::found(&mut machines).await;
         let mut waiting = Vec::new();
@@ -78,7 +78,7 @@ fn the_waiting_reads_of_one_user_lock_nobody_out_and_prevent_no_failover() {
 #[test]
 fn a_write_does_not_wait_for_all_costly_requests_of_another_user() {
     const COSTLY: usize = 100;
-    alone(async {
+    block_on(async {
         let machine = Machine::with_certificates().await;
         let alice = machine.client("alice").await;
         let bob = machine.client("bob").await;
@@ -106,7 +106,7 @@ fn a_write_does_not_wait_for_all_costly_requests_of_another_user() {
 
 #[test]
 fn a_lease_and_a_stored_answer_belong_to_one_user() {
-    alone(async {
+    block_on(async {
         let machine = Machine::with_certificates().await;
         let alice = machine.client("alice").await;
         let bob = machine.client("bob").await;
@@ -142,7 +142,7 @@ fn a_lease_and_a_stored_answer_belong_to_one_user() {
 
 #[test]
 fn the_stored_answers_of_one_user_fill_neither_the_store_nor_the_memory() {
-    alone(async {
+    block_on(async {
         let machine = Machine::with_certificates().await;
         machine.run_ok("root", &["settings", "set", "state_bytes_max", "16MiB"]);
         let bob = machine.client("bob").await;
@@ -160,7 +160,7 @@ fn the_stored_answers_of_one_user_fill_neither_the_store_nor_the_memory() {
 
 #[test]
 fn the_unread_responses_of_one_etcd_user_fail_no_put_of_another() {
-    alone(async {
+    block_on(async {
         let machine = Machine::with_passwords().await;
         machine.client("bob").await.write("app/large", large_value()).await.unwrap();
         let [alice, bob] = ["alice", "bob"].map(|user| web::token(&machine.etcd, user, PASSWORD));
@@ -186,7 +186,7 @@ fn the_unread_responses_of_one_etcd_user_fail_no_put_of_another() {
 
 #[test]
 fn the_keys_of_etcd_watches_count_for_their_user() {
-    alone(async {
+    block_on(async {
         let machine = Machine::with_passwords().await;
         let alice = web::token(&machine.etcd, "alice", PASSWORD);
         // A setting limits the length of a key, but not the length of a range's end key.
@@ -212,7 +212,7 @@ fn the_keys_of_etcd_watches_count_for_their_user() {
 
 #[test]
 fn those_who_wait_for_an_etcd_lock_do_not_keep_its_queue() {
-    alone(async {
+    block_on(async {
         let machine = Machine::with_passwords().await;
         let client = machine.client("alice").await;
         let lease = async |id| {

@@ -9,11 +9,11 @@ use quorate_harness::{SHORT_TIMEOUT, rss_anon_bytes};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 
-use crate::alone;
+use crate::block_on;
 
 #[test]
 fn no_web_page_can_use_the_ports_on_loopback() {
-    alone(async {
+    block_on(async {
         let machine = Machine::plain().await;
         let put = |method: &str, headers: &str| {
             let mut connection = Connection::open(&machine.etcd);
@@ -40,7 +40,7 @@ fn no_web_page_can_use_the_ports_on_loopback() {
 
 #[test]
 fn etcds_usual_set_up_shuts_strangers_out_at_its_last_step() {
-    alone(async {
+    block_on(async {
         let machine = Machine::plain().await;
         let call = |path, token: &str, body| web::etcd(&machine.etcd, path, token, &body);
         let (_, early) = call("auth/enable", "", json!({}));
@@ -71,7 +71,7 @@ fn etcds_usual_set_up_shuts_strangers_out_at_its_last_step() {
 
 #[test]
 fn idle_connections_block_neither_health_checks_nor_etcd() {
-    alone(async {
+    block_on(async {
         let maximum = getrlimit(Resource::Nofile).maximum;
         setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
         let machine = Machine::plain().await;
@@ -90,7 +90,7 @@ fn idle_connections_block_neither_health_checks_nor_etcd() {
 
 #[test]
 fn a_stranger_gets_no_body_read_and_no_name_logged() {
-    alone(async {
+    block_on(async {
         let machine = Machine::with_passwords().await;
         // The response arrives even though the request body is never completed.
         for (path, token, why) in
@@ -120,7 +120,7 @@ fn a_stranger_gets_no_body_read_and_no_name_logged() {
 
 #[test]
 fn a_flood_of_wrong_logins_takes_little_memory_and_keeps_no_other_user_out() {
-    alone(async {
+    block_on(async {
         let machine = Machine::with_passwords().await;
         let before = rss_anon_bytes(machine.pid());
         let guess = |_| {
@@ -150,7 +150,7 @@ fn responses_that_a_stranger_never_reads_are_counted() {
         let length = (payload.len() as u32).to_be_bytes();
         [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
     }
-    alone(async {
+    block_on(async {
         let machine = Machine::with_passwords().await;
         let mut stream = TcpStream::connect(&machine.etcd).unwrap();
         stream.set_read_timeout(Some(SHORT_TIMEOUT)).unwrap();
@@ -178,7 +178,7 @@ fn responses_that_a_stranger_never_reads_are_counted() {
 
 #[test]
 fn who_came_while_access_control_was_off_gets_no_body_read_once_it_is_on() {
-    alone(async {
+    block_on(async {
         let machine = Machine::plain().await;
         assert_eq!(web::etcd(&machine.etcd, "kv/put", "", &web::key("k")).0, 200);
         machine.add_users(&[]);

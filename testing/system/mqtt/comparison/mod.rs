@@ -14,8 +14,8 @@ use quorate_harness::{Process, free_pair, wait_until};
 
 use self::script::Script;
 use self::side::Side;
-use crate::brokers::Brokers;
-use crate::stored::Stored;
+use super::brokers::Brokers;
+use super::stored::Stored;
 
 const STEPS: usize = 100;
 

@@ -10,7 +10,7 @@ use rmqtt_codec::v5::{self, Packet};
 
 use super::peer::{MARKER, Peer};
 use super::script::{CLIENTS, ScriptStep, Withhold};
-use crate::stored::Stored;
+use crate::mqtt::stored::Stored;
 
 const WITHHOLDER: &str = "withholder";
 const WITHHELD: &str = "$withheld";

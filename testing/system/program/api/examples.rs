@@ -6,10 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use quorate_harness::attacks::web::{call, get, json, post};
-use quorate_harness::browser::{self, Browser};
-use quorate_harness::{
-    Process, read_log, stderr, stdout, succeeds, wait_until,
-};
+use quorate_harness::browser::Browser;
+use quorate_harness::{Process, read_log, stderr, stdout, succeeds, wait_until};
 use serde_json::json;
 
 use super::{put, start};
@@ -62,11 +60,11 @@ fn check(command: impl Fn(&str) -> Command) {
 }
 
 fn check_script(interpreter: &str, folder: &str, extension: &str) {
-        check(|name| {
-            let mut command = Command::new(interpreter);
-            command.arg(example(&format!("{folder}/{name}.{extension}")));
-            command
-        });
+    check(|name| {
+        let mut command = Command::new(interpreter);
+        command.arg(example(&format!("{folder}/{name}.{extension}")));
+        command
+    });
 }
 
 #[test]
@@ -82,18 +80,18 @@ fn the_examples_for_node_work() {
 #[test]
 fn the_examples_in_go_work() {
     let dir = tempfile::tempdir().unwrap();
-        check(|name| {
-            let program = dir.path().join(name);
-            let source = example(&format!("go/{name}/main.go"));
-            let cache = Path::new(env!("CARGO_TARGET_TMPDIR")).join("go-cache");
-            succeeds(
-                Command::new("go")
-                    .args(["build", "-o"])
-                    .args([&program, &source])
-                    .env("GOCACHE", cache),
-            );
-            Command::new(program)
-        });
+    check(|name| {
+        let program = dir.path().join(name);
+        let source = example(&format!("go/{name}/main.go"));
+        let cache = Path::new(env!("CARGO_TARGET_TMPDIR")).join("go-cache");
+        succeeds(
+            Command::new("go")
+                .args(["build", "-o"])
+                .args([&program, &source])
+                .env("GOCACHE", cache),
+        );
+        Command::new(program)
+    });
 }
 
 #[test]
@@ -160,7 +158,7 @@ fn only_a_page_of_an_allowed_origin_can_read_write_and_watch() {
 #[test]
 fn every_command_of_the_guide_prints_what_the_page_shows() {
     let (_fleet, http) = start(&[]);
-    let examples = crate::recipes::examples(
+    let examples = crate::program::recipes::examples(
         &std::fs::read_to_string(root().join("docs/reference/http-api.md")).unwrap(),
     );
     assert!(examples.len() > 8);

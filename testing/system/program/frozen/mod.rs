@@ -15,11 +15,13 @@ use std::process::{Command, Stdio};
 
 use quorate_harness::{Detached, run_ok, succeeds};
 
+use crate::source::root;
+
 /// The keys in every archive, as `list` prints them.
 const KEYS: &str = "colour\tgreen\nleased\tyes\norders/1\tbook\norders/2\tlamp\nsize\tlarge\n";
 
 fn frozen_dir() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../testing/system/program/frozen")
+    root().join("testing/system/program/frozen")
 }
 
 /// Whether the test is asked to write this frozen file.

@@ -5,9 +5,8 @@ mod logs;
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Stdio;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use quorate_harness::traces::expected::{Expected, strings_of};
@@ -21,7 +20,7 @@ const SOME: usize = 60;
 
 /// A finished run of the cluster, with its traces in `dir`.
 struct Run {
-    dir: PathBuf,
+    dir: tempfile::TempDir,
     /// The names of the killed processes in the traces.
     killed: BTreeSet<String>,
     clients: usize,
@@ -29,7 +28,7 @@ struct Run {
 
 impl Run {
     fn dir(&self) -> &Path {
-        &self.dir
+        self.dir.path()
     }
 
     /// Runs `quorate trace`, and returns its standard output and standard error.
@@ -40,35 +39,24 @@ impl Run {
     }
 }
 
-/// All tests share one run, since it takes some seconds.
-fn run() -> &'static Run {
-    static RUN: OnceLock<Run> = OnceLock::new();
-    RUN.get_or_init(|| {
-        // Use a fixed directory, because a `TempDir` in a static would never be deleted.
-        let place = Path::new(env!("CARGO_TARGET_TMPDIR"));
-        let kept = place.join("trace-run");
-        let _ = std::fs::remove_dir_all(&kept);
-        std::fs::create_dir(&kept).unwrap();
-        let dir = tempfile::tempdir_in(place).unwrap();
-        let cluster = Detached::start_in(dir, &["--nodes", "4", "--trace", "traces"]);
-        let stop = AtomicBool::new(false);
-        let answers = AtomicUsize::new(0);
-        let clients = 3;
-        let killed = std::thread::scope(|scope| {
-            for client in 0..clients {
-                let dir = cluster.dir();
-                let stop = &stop;
-                let answers = &answers;
-                scope.spawn(move || load(dir, client, stop, answers));
-            }
-            // Stop the load even if `kill_two` panics, because the scope waits for the load's threads.
-            let _stop = Stop(&stop);
-            kill_two(cluster.dir(), &answers)
-        });
-        let dir = cluster.stop();
-        std::fs::rename(dir.path().join("traces"), kept.join("traces")).unwrap();
-        Run { dir: kept, killed, clients }
-    })
+/// Runs the cluster, which takes some seconds.
+fn run() -> Run {
+    let cluster = Detached::start(&["--nodes", "4", "--trace", "traces"]);
+    let stop = AtomicBool::new(false);
+    let answers = AtomicUsize::new(0);
+    let clients = 3;
+    let killed = std::thread::scope(|scope| {
+        for client in 0..clients {
+            let dir = cluster.dir();
+            let stop = &stop;
+            let answers = &answers;
+            scope.spawn(move || load(dir, client, stop, answers));
+        }
+        // Stop the load even if `kill_two` panics, because the scope waits for the load's threads.
+        let _stop = Stop(&stop);
+        kill_two(cluster.dir(), &answers)
+    });
+    Run { dir: cluster.stop(), killed, clients }
 }
 
 /// Ends the load when dropped.

@@ -6,7 +6,7 @@ use quorate_harness::{Fleet, quorate};
 
 use super::recovery::wait_for_value;
 use super::secured::{Secured, assert_fails};
-use crate::observers::Observer;
+use crate::sites::observers::Observer;
 
 /// A machine, and an observer that has the key `k`.
 fn observed() -> (Fleet, Observer) {

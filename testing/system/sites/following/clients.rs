@@ -10,7 +10,7 @@ use quorate_client::{Client, Delivery, Value};
 use quorate_harness::{Fleet, TIMEOUT};
 use quorate_protocol::ids::NodeId;
 
-use crate::observers::{Observer, signal};
+use crate::sites::observers::{Observer, signal};
 
 /// A TTL so long that no lease expires by accident.
 const TTL: Duration = Duration::from_secs(120);

@@ -14,7 +14,7 @@ use rmqtt_codec::v5::{self, ConnectAckReason as Greeting, PublishAckReason};
 use serde_json::{Value as Json, json};
 
 use super::secured::Secured;
-use crate::observers::Observer;
+use crate::sites::observers::Observer;
 
 /// Calls the JSON gateway of an etcd port. Returns the HTTP status and the body.
 fn post(address: &str, path: &str, token: &str, body: &Json) -> (u16, Json) {

@@ -11,7 +11,7 @@ use quorate_protocol::ids::Revision;
 use quorate_protocol::rpc::kv::AGE_UNKNOWN;
 
 use super::secured::assert_fails;
-use crate::observers::Observer;
+use crate::sites::observers::Observer;
 
 /// Waits until a weak read at the observer gives this value.
 #[track_caller]

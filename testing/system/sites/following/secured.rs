@@ -6,7 +6,7 @@ use std::process::Output;
 use quorate_client::router::{Credentials, Tls};
 use quorate_harness::{Fleet, run_ok, stderr, wait_until};
 
-use crate::observers::Observer;
+use crate::sites::observers::Observer;
 
 /// One machine with TLS, and certificates for a machine, an observer, and the users root, admin, alice and bob.
 pub(super) struct Secured {

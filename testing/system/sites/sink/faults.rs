@@ -4,7 +4,7 @@ use quorate_harness::postgres::give_away;
 use quorate_harness::{SmallDisk, wait_until};
 
 use super::site::{Site, put, reading};
-use crate::observers::signal;
+use crate::sites::observers::signal;
 
 const COUNT: &str = "SELECT count(*) FROM changes";
 

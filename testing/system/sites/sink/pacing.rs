@@ -7,8 +7,8 @@ use serde_json::Value as Json;
 
 use super::adopting::named_cluster;
 use super::site::Site;
-use crate::device::Device;
-use crate::observers::signal;
+use crate::sites::device::Device;
+use crate::sites::observers::signal;
 
 const READINGS: &str = "SELECT count(*) FROM readings";
 

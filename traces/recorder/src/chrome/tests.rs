@@ -125,7 +125,7 @@ fn a_full_file_is_followed_by_the_next() {
 
 #[test]
 fn a_full_disk_ends_the_trace_and_not_the_process() {
-    let Ok(full) = File::options().write(true).open("/dev/full") else { return };
+    let full = File::options().write(true).open("/dev/full").unwrap();
     let shared = Arc::new(Shared::new(PathBuf::new()));
     let mut writer = SpanFile::new(full, &SpanHeader::default(), &shared);
     writer.write_all(b"[\n{\"lost\":1}").unwrap();

@@ -133,7 +133,7 @@ fn a_full_disk_ends_the_log_and_is_reported_once() {
     });
     let recorder =
         start(dir.path(), "n", Options { on_error: Some(on_error), ..Options::default() });
-    let Ok(full) = File::options().write(true).open("/dev/full") else { return };
+    let full = File::options().write(true).open("/dev/full").unwrap();
     recorder.0.files.lock().file = full;
     assert!(recorder.prepare_send(Level::Debug, "send", |_| ()).is_some());
     for _ in 0..3 {

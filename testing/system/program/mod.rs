@@ -1,4 +1,4 @@
-//! Tests of the program `quorate`, as a user runs it. They are one test program, because linking takes long.
+//! Tests of the program `quorate`, as a user runs it.
 //!
 //! * [`cli`], [`data`], [`terminal`], [`recipes`], [`bench`], [`up`]: the commands, and the examples in the documents.
 //! * [`everyday`], [`context`]: the key tree, expiry, `watch --exec` and errors as JSON; saved connections.
@@ -12,10 +12,6 @@
 //! * [`threads`]: a machine exits when one of its threads dies.
 //! * [`wrong_turns`]: common mistakes, and the hints for them; [`mistakes`]: quoting, prompts and `undo`.
 //! * [`tidy`], [`layers`]: rules about the source text; [`frozen`]: the formats of the releases.
-
-#![allow(clippy::unwrap_used, clippy::print_stderr, reason = "test helpers may panic, like tests")]
-
-mod source;
 
 mod api;
 mod bench;

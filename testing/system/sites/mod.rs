@@ -1,7 +1,5 @@
 //! Tests of observers, the spool and the sink, with real processes.
 
-#![allow(clippy::unwrap_used, clippy::print_stderr, reason = "test helpers may panic, like tests")]
-
 #[allow(dead_code, reason = "each test binary uses only some of the helpers")]
 mod observers;
 mod operating;

@@ -1,7 +1,5 @@
 //! Tests of the MQTT broker, with real processes.
 
-#![allow(clippy::unwrap_used, clippy::print_stderr, reason = "test helpers may panic, like tests")]
-
 mod brokers;
 mod device_commands;
 mod device_limits;
