@@ -32,7 +32,7 @@ use clap::CommandFactory;
 
 use admin::{certs, doctor, machine, recovery, settings, status, upgrade, users};
 use args::{Certs, Cli, Command, UpgradeCommand, invocation};
-use data::{backup, lock};
+use data::{backup, running};
 use quorate_cli_common::args::ConnectArgs;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::process::block_on;
@@ -63,7 +63,8 @@ fn run(command: Command) -> Result<Code, Failure> {
             output::print_data(script)?;
             Ok(Code::Done)
         }
-        Command::RunHeld { parent, command } => lock::held_command(parent, &command),
+        Command::RunHeld { parent, command } => running::held_command(parent, &command),
+        Command::RunGuard { command, group } => running::guard(command, group),
         Command::Sleep { ms } => {
             std::thread::sleep(std::time::Duration::from_millis(ms));
             Ok(Code::Done)

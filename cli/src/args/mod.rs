@@ -241,6 +241,16 @@ pub(crate) enum Command {
         #[arg(last = true, required = true)]
         command: Vec<String>,
     },
+    /// Kill a command when standard input closes. Used internally by `lock`, `elect` and `register`
+    #[command(hide = true)]
+    RunGuard {
+        /// The process ID of the command
+        #[arg(value_parser = clap::value_parser!(i32).range(2..))]
+        command: i32,
+        /// Kill its whole process group
+        #[arg(long, hide = true)]
+        group: bool,
+    },
 }
 
 #[derive(Debug, Args)]

@@ -8,12 +8,12 @@ use quorate_admin::shards;
 use quorate_client::router::command::{
     CommandError, CursorChange, CursorError, CursorInfo, CursorName, KeyChange, Pacing, Range,
 };
-use quorate_client::router::{ChangeOptions, Cursors, Refused, Router, ShardId};
+use quorate_client::router::{ChangeOptions, Cursors, Router, ShardId};
 use quorate_client::{Client, CursorReader, Delivery, Error, Revision};
 use rustix::process::Signal;
 use serde::Serialize;
 
-use super::lock::{RunningCommand, STOP_TIMEOUT};
+use super::running::{RunningCommand, STOP_TIMEOUT};
 use super::watch::{ExecRun, print, watched_range};
 use crate::args::{self, CursorCommand};
 use quorate_cli_common::args::{Format, RequestArgs};

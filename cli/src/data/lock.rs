@@ -1,28 +1,22 @@
 //! `lock` and `elect`: run a command while holding a lock, or being the leader.
 
 use std::convert::Infallible;
-use std::io::IsTerminal;
-use std::os::unix::process::{CommandExt, parent_id};
 use std::pin::pin;
-use std::process::{Child, Command};
 use std::time::Duration;
 
 use quorate_client::router::command::Get;
 use quorate_client::router::{
     BreakOutcome, LOCKS_PREFIX, Listing, LockQueue, ReadOptions, Router, is_in_queue,
 };
-use quorate_client::{Client, Election, Lock, Loss};
-use rustix::process::{
-    Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, set_child_subreaper,
-    set_parent_process_death_signal, waitpgid,
-};
+use quorate_client::{Client, Election, Loss};
+use rustix::process::Signal;
 use rustix::system::uname;
 use serde::Serialize;
 
 use super::keys::prefix_range;
+use super::running::{RunningCommand, STOP_TIMEOUT};
 use crate::args::{self, LeaseTime};
 use quorate_cli_common::args::{Format, RequestArgs};
-use quorate_cli_common::connect::variable_for_child;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{CommandOutput, escaped, json_line, print_data, print_message};
 use quorate_cli_common::signals::Signals;
@@ -30,10 +24,6 @@ use quorate_cli_common::signals::Signals;
 /// The prefix of the keys of elections.
 const ELECTIONS: &str = "elections/";
 
-/// The maximum interval between checks of whether the command has exited.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The time that a command gets to stop after its lock is lost, before it is killed.
-pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time after which `lock` and `elect` print that they are waiting.
 const SILENT_WAIT: Duration = Duration::from_millis(500);
 
@@ -199,129 +189,6 @@ async fn report_wait(election: &Election, what: &str, own: &str) -> Infallible {
         print_message(&format!("waiting for {what}, held by {name} with token {}", holder.token));
     }
     std::future::pending().await
-}
-
-/// Replaces this process with the command of `lock`, `elect` or `register`, and asks the kernel to kill the command
-/// when the parent process dies. Otherwise the command would keep running after another process gets the lock, or after
-/// the registered key expires.
-pub(crate) fn held_command(parent: u32, command: &[String]) -> Result<Code, Failure> {
-    let (program, rest) = command.split_first().expect("clap requires one");
-    set_parent_process_death_signal(Some(Signal::KILL))
-        .map_err(Failure::cannot("run a command"))?;
-    // The parent may have died before the death signal was set.
-    if parent_id() != parent {
-        return Err(Failure::unavailable(format!(
-            "{program} was not run, because its parent process has exited"
-        )));
-    }
-    Err(Failure::cannot_run(program, &Command::new(program).args(rest).exec()))
-}
-
-pub(super) struct RunningCommand {
-    child: Child,
-    /// Whether the command has its own process group, so that signals also reach its children. False on a terminal,
-    /// because only the foreground process group can read from the terminal.
-    has_group: bool,
-    /// Whether the command has been sent a signal. If so, it counts as finished only when its whole process group has
-    /// exited.
-    is_signalled: bool,
-}
-
-impl RunningCommand {
-    pub(super) fn start(command: &[String], lock: Option<&Lock>) -> Result<Self, Failure> {
-        Self::start_with(command, |starter| {
-            let Some(lock) = lock else { return Ok(()) };
-            let token = lock.token().to_string();
-            let mut holding = format!("{}@{token}", String::from_utf8_lossy(lock.key().as_bytes()));
-            // If this process itself runs under a lock, the command needs both.
-            let outer = std::env::var("QUORATE_HOLDING").unwrap_or_default();
-            if !outer.is_empty() {
-                holding = format!("{outer}\n{holding}");
-            }
-            starter.env("QUORATE_TOKEN", &token).env("QUORATE_HOLDING", holding);
-            Ok(())
-        })
-    }
-
-    /// Starts the command through [`held_command`]. Call this on the main thread, because the kernel kills the command
-    /// when the thread that started it exits.
-    pub(super) fn start_with(
-        command: &[String],
-        configure: impl FnOnce(&mut Command) -> Result<(), Failure>,
-    ) -> Result<Self, Failure> {
-        let has_group = !std::io::stdin().is_terminal();
-        // This path refers to the running program even if an upgrade has replaced its file.
-        let mut starter = Command::new("/proc/self/exe");
-        starter.args(["run-held", &std::process::id().to_string(), "--"]).args(command);
-        configure(starter.envs(variable_for_child()))?;
-        if has_group {
-            starter.process_group(0);
-        }
-        let child = starter.spawn().map_err(|error| {
-            // Mention /proc in the error. If /proc is not mounted, "file not found" would wrongly seem to refer to the
-            // user's command.
-            Failure::cannot_run(&format!("{} through /proc/self/exe", command[0]), &error)
-        })?;
-        Ok(Self { child, has_group, is_signalled: false })
-    }
-
-    /// Waits until the command exits. If the command fails, this process fails too.
-    pub(super) async fn wait(&mut self) -> Result<(), Failure> {
-        // Poll quickly at first: most `watch --cursor` commands exit immediately, and the next one has to wait for
-        // them.
-        let mut pause = Duration::from_millis(1);
-        loop {
-            match self.child.try_wait().map_err(Failure::cannot("wait for the command"))? {
-                Some(_) if self.is_signalled && self.reap_group() => {}
-                Some(status) if status.success() => return Ok(()),
-                Some(status) => return Err(Failure::command_failed(status)),
-                None => {}
-            }
-            tokio::time::sleep(pause).await;
-            pause = POLL_INTERVAL.min(pause * 2);
-        }
-    }
-
-    /// Reaps those of the command's children that outlived it and have now exited. Returns whether any are still
-    /// running.
-    fn reap_group(&self) -> bool {
-        loop {
-            match waitpgid(Pid::from_child(&self.child), WaitOptions::NOHANG) {
-                Ok(Some(_)) => {}
-                Ok(None) => return true,
-                Err(_) => return false,
-            }
-        }
-    }
-
-    pub(super) fn forward(&mut self, signal: Signal) {
-        // On a terminal, Ctrl-C has reached the command already.
-        if self.has_group || signal != Signal::INT {
-            self.send(signal);
-        }
-    }
-
-    fn send(&mut self, signal: Signal) {
-        // A shell exits on a signal without waiting for its children. Become a subreaper, so that those children are
-        // reparented to this process and it can wait for them.
-        self.is_signalled = self.has_group && set_child_subreaper(Some(getpid())).is_ok();
-        let id = Pid::from_child(&self.child);
-        // Sending fails if the command has already exited.
-        let _ =
-            if self.has_group { kill_process_group(id, signal) } else { kill_process(id, signal) };
-    }
-
-    pub(super) async fn stop(&mut self, timeout: Duration) {
-        self.send(Signal::TERM);
-        let _ = tokio::time::timeout(timeout * 2 / 3, self.wait()).await;
-        // Kill the command even if it has exited, because its children may still be running.
-        self.kill();
-    }
-
-    pub(super) fn kill(&mut self) {
-        self.send(Signal::KILL);
-        let _ = self.child.wait();
-    }
 }
 
 #[derive(Serialize)]

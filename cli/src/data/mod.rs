@@ -1,6 +1,7 @@
 //! The commands that read and write keys, for applications and their developers.
 //!
 //! * `keys`, `delete`, [`tree`], `txn`, `undo`, `watch`, `cursor`, `lock`, `register`, `backup`: the commands.
+//! * [`running`]: the user's command, which must not outlive its lock.
 //! * `checkpoint`: creates a backup from an observer's files.
 //! * `from_etcd`: imports from a running etcd.
 //! * [`hints`]: suggests another command if a command finds nothing.
@@ -14,7 +15,8 @@ pub(crate) mod tree;
 mod txn;
 mod undo;
 mod watch;
-pub(crate) mod lock;
+mod lock;
+pub(crate) mod running;
 mod register;
 mod cursor;
 mod origin;

@@ -15,7 +15,7 @@ use rustix::process::Signal;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::keys::{LOCK_LOST, fenced, unfenced};
-use super::lock::RunningCommand;
+use super::running::RunningCommand;
 use super::shards;
 use crate::args;
 

@@ -3,6 +3,9 @@
 //! Syncing a file makes its contents durable, but not its directory entry. That requires a sync of the directory.
 //! Likewise, a new directory is durable only after its parent is synced.
 //!
+//! All syncs use `sync_all` or `sync_data` of the standard library. On macOS, those use `F_FULLFSYNC`, whereas `fsync`
+//! would leave the data in the drive's cache.
+//!
 //! A process [claims](claim) its data directory before using it. Small files are [replaced](replace) atomically, and a
 //! [`RecordFile`] is append-only.
 

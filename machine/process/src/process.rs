@@ -221,8 +221,10 @@ fn print_address(bound: SocketAddr) -> Result<(), Error> {
 /// Raises the soft limit of open files to the hard limit, because each connection needs one.
 pub fn raise_open_files() {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
+    // macOS reports no hard limit, but may refuse a soft limit above its `OPEN_MAX`.
+    let current = maximum.or(Some(10_240));
     // If this fails, the connections above the limit fail with an error.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    let _ = setrlimit(Resource::Nofile, Rlimit { current, maximum });
 }
 
 /// Returns the maximum number of files that this process may have open.

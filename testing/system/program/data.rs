@@ -302,6 +302,22 @@ fn a_leader_that_is_killed_takes_its_command_along() {
     wait_until("the command has ended", || !quorate_harness::is_alive(pid));
 }
 
+/// Linux itself kills only the command, so this tests the guard process, on which other systems rely.
+#[test]
+fn a_holder_that_is_killed_takes_the_children_of_its_command_along() {
+    let cluster = Detached::start(&["--temporary", "--nodes", "1"]);
+    let dir = cluster.dir();
+    let command = "sleep 120 & echo $! > part; mv part pid; wait";
+    let mut holder =
+        quorate(dir, &["lock", "x", "--ttl", "1h", "--", "sh", "-c", command]).spawn().unwrap();
+    wait_until("the command runs", || dir.join("pid").exists());
+    holder.kill().unwrap();
+    holder.wait().unwrap();
+    let pid = std::fs::read_to_string(dir.join("pid")).unwrap();
+    let pid = pid.trim().parse().unwrap();
+    wait_until("the child has ended", || !quorate_harness::is_alive(pid));
+}
+
 #[test]
 fn a_registered_key_exists_while_its_command_runs() {
     let cluster = Detached::start(&["--temporary", "--nodes", "1"]);

@@ -12,6 +12,7 @@
 //! With `--temporary`, data and logs are in a temporary directory, which is removed when the cluster stops.
 
 pub mod runtime;
+mod process_table;
 pub mod process;
 
 use std::path::{Path, PathBuf};

@@ -11,7 +11,11 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal};
 use serde::{Deserialize, Serialize};
 
+use super::process_table::ProcessTable;
 use crate::exit::Failure;
+
+const TABLE: ProcessTable =
+    if cfg!(target_os = "linux") { ProcessTable::Proc } else { ProcessTable::Programs };
 
 /// The interval for polling processes, locks and files while waiting for them.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -23,14 +27,14 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Process {
     pub pid: u32,
-    /// The start time from `/proc`, in clock ticks; `None` if the process had ended.
+    /// The start time, in the units of the process table; `None` if the process had ended.
     began: Option<u64>,
 }
 
 impl Process {
     /// Returns the process that currently has this id.
     pub fn of(pid: u32) -> Self {
-        Self { pid, began: running_since(pid) }
+        Self { pid, began: TABLE.running_since(pid) }
     }
 
     pub fn current() -> Self {
@@ -39,7 +43,7 @@ impl Process {
 
     /// Returns whether the process is running. A zombie does not count as running.
     pub fn is_alive(&self) -> bool {
-        self.began.is_some() && running_since(self.pid) == self.began
+        self.began.is_some() && TABLE.running_since(self.pid) == self.began
     }
 
     /// Sends a signal if the process runs.
@@ -88,37 +92,9 @@ pub async fn lock_file(path: &Path) -> Result<File, Failure> {
 /// The servers, nodes and observers that have one of these files open.
 pub fn processes_using(files: &[PathBuf]) -> Vec<Process> {
     let files: Vec<_> = files.iter().filter_map(|file| file.canonicalize().ok()).collect();
-    let Ok(entries) = std::fs::read_dir("/proc") else { return Vec::new() };
-    let pids = entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     // Other programs may read the files too.
-    let is_quorate = |pid: &u32| {
-        let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        matches!(
-            line.split(|byte| *byte == 0).nth(1),
-            Some(b"serve" | b"server" | b"node" | b"observe")
-        )
-    };
-    let holds = |pid: &u32| {
-        let open = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-        let mut open = open.filter_map(|entry| std::fs::read_link(entry.path()).ok());
-        open.any(|path| files.contains(&path))
-    };
-    pids.filter(is_quorate).filter(holds).map(Process::of).collect()
-}
-
-/// The start time of a process; `None` if it has ended.
-///
-/// Parses `/proc/PID/stat`. After the name in parentheses, field 1 is the state, field 18 the number of threads, and
-/// field 20 the start time. The threads of a killed process exit one by one, and the process keeps its locks and ports
-/// until the last thread has exited.
-fn running_since(pid: u32) -> Option<u64> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let (_, fields) = text.rsplit_once(')')?;
-    let mut fields = fields.split_whitespace();
-    let is_ending = matches!(fields.next()?, "Z" | "X");
-    let threads: u32 = fields.nth(16)?.parse().ok()?;
-    let began = fields.nth(1)?.parse().ok()?;
-    (!is_ending || threads > 1).then_some(began)
+    let pids = TABLE.users_of(&files, &["serve", "server", "node", "observe"]);
+    pids.into_iter().map(Process::of).collect()
 }
 
 #[cfg(test)]
