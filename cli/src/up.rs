@@ -14,7 +14,7 @@ use crate::args::{Control, LocalCluster, Start, Up};
 use crate::daemon;
 use crate::shell;
 use crate::shell::session::ShellSession;
-use quorate_cli_common::address::ETCD_PORT;
+use quorate_cli_common::address::{ETCD_PORT, MQTT_PORT};
 use quorate_cli_common::args::{Launch, Tracing};
 use quorate_cli_common::connect::{ClusterTarget, data_dir};
 use quorate_cli_common::exit::{Code, Failure};
@@ -234,7 +234,7 @@ fn print_addresses(cluster: &Cluster, status: &ClusterStatus) {
     let brokers: Vec<_> = ports.map(|port| format!("127.0.0.1:{port}")).collect();
     print_message(&match brokers.is_empty() {
         true => {
-            format!("MQTT is not available: port {} may be in use", quorate_mqtt::PORT)
+            format!("MQTT is not available: port {} may be in use", MQTT_PORT)
         }
         false => format!("for MQTT clients: {}", brokers.join(", ")),
     });

@@ -65,7 +65,6 @@
 //! * [`service`]: the service that a connection is for.
 //! * [`hello`]: the handshake before the first frame.
 //! * [`tls`]: certificates, and the identities in them; [`password`]: password authentication.
-//! * `pinned`: TLS with pinned raw public keys instead of certificates.
 //! * `record_stream`: the socket below TLS.
 //! * [`cluster`]: the process's cluster and its credentials.
 //! * [`frame`]: bounded frames.
@@ -133,7 +132,6 @@
 pub mod service;
 pub mod hello;
 pub mod tls;
-mod pinned;
 pub mod password;
 mod record_stream;
 pub mod cluster;

@@ -37,7 +37,6 @@ use tokio_rustls::rustls::{
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tokio_util::either::Either;
 
-use crate::pinned;
 use crate::record_stream::RecordStream;
 use crate::sync::{Mutex, MutexGuard};
 use quorate_protocol::access::{Principal, Proof, Serial};
@@ -106,16 +105,16 @@ pub enum TlsError {
     },
 }
 
-/// A function that returns the owner of a raw public key.
-pub type KeyOwners = Box<dyn Fn(&[u8; 32]) -> Principal + Send + Sync>;
+/// A function that returns the owner of what a peer presented in place of a certificate.
+pub type Identify = Box<dyn Fn(&CertificateDer<'_>) -> Principal + Send + Sync>;
 
 /// The source of peer identities.
 enum IdentitySource {
     Directory(PathBuf),
-    BareKeys(KeyOwners),
+    Custom(Identify),
 }
 
-/// A TLS configuration, from the certificates in one directory or from a raw public key.
+/// A TLS configuration, from the certificates in one directory or from its user's own rustls configurations.
 pub struct Tls {
     source: IdentitySource,
     loaded: Mutex<Arc<Loaded>>,
@@ -177,16 +176,9 @@ impl Tls {
         }))
     }
 
-    /// Creates a configuration that presents the Ed25519 key of this seed instead of a certificate. When dialing, it
-    /// accepts only the key `expected`. When accepting, it allows any key, and `owners` identifies the key's owner.
+    /// Creates a configuration without a certificate authority. `client` and `server` verify the peers themselves.
     #[must_use]
-    pub fn with_bare_key(
-        seed: &[u8; 32],
-        expected: Option<[u8; 32]>,
-        owners: KeyOwners,
-    ) -> Arc<Self> {
-        let (client, server) = pinned::configs(provider(), seed, expected)
-            .expect("the provider has Ed25519 and TLS 1.3");
+    pub fn custom(client: ClientConfig, server: ServerConfig, identify: Identify) -> Arc<Self> {
         let acceptor = TlsAcceptor::from(Arc::new(server));
         let loaded = Loaded {
             modified: SystemTime::UNIX_EPOCH,
@@ -199,7 +191,7 @@ impl Tls {
         };
         let loaded = Mutex::new(Arc::new(loaded));
         Arc::new(Self {
-            source: IdentitySource::BareKeys(owners),
+            source: IdentitySource::Custom(identify),
             loaded,
             revocations: Mutex::default(),
         })
@@ -262,9 +254,8 @@ impl Tls {
         peer: &CommonState,
     ) -> io::Result<Option<Principal>> {
         let theirs = peer.peer_certificates().and_then(<[_]>::first);
-        if let IdentitySource::BareKeys(owners) = &self.source {
-            let key = theirs.and_then(pinned::key_of);
-            return Ok(Some(key.map_or(Principal::Stranger, |key| owners(&key))));
+        if let IdentitySource::Custom(identify) = &self.source {
+            return Ok(Some(theirs.map_or(Principal::Stranger, identify)));
         }
         let Some((owner, serial)) = theirs.and_then(identify) else {
             return Ok(Some(Principal::Stranger));
@@ -412,9 +403,12 @@ impl Loaded {
     }
 }
 
+/// Returns the algorithms of all TLS connections.
+///
 /// `ring` lacks post-quantum key exchange, but the alternative, `aws-lc-rs`, takes minutes to build.
 #[expect(deprecated, reason = "the alternative to `ring` needs another C library")]
-pub(crate) fn provider() -> Arc<CryptoProvider> {
+#[must_use]
+pub fn provider() -> Arc<CryptoProvider> {
     let mut provider = ring::default_provider();
     // Omit P-384, which would be preferred, and costs both ends milliseconds for each connection.
     provider.kx_groups = vec![kx_group::X25519, kx_group::SECP256R1];

@@ -38,6 +38,7 @@
 //!
 //! These modules use sockets and files:
 //!
+//! * [`pinned`]: TLS with raw public keys instead of certificates.
 //! * `links`: connections, with the keys of the ledger's file pinned.
 //! * [`client`]: the client.
 //! * [`shell`]: a machine as a process.
@@ -55,6 +56,7 @@ pub mod caller;
 pub mod survey;
 pub mod audit;
 pub mod lies;
+pub mod pinned;
 mod links;
 pub mod client;
 pub mod shell;

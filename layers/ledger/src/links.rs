@@ -17,6 +17,7 @@ use crate::format::{
     Action, Ask, BLOCK_BYTES_MAX, BLOCKS_AT_ONCE_BYTES, Gossip, Hash, Member, PublicKey, Query,
     Reply, Request, SecretKey, VoteKind,
 };
+use crate::pinned;
 
 /// The maximum length of a call, which is a block with its votes.
 pub(crate) const ASK_BYTES_MAX: usize = BLOCK_BYTES_MAX + MARGIN_BYTES;
@@ -56,8 +57,7 @@ impl Links {
     ) -> impl Future<Output = Result<Reply, String>> + Send + use<> {
         let mut links = self.links.lock();
         if links.get(&member.key).is_none_or(|(address, _)| *address != member.address) {
-            let nobody = Box::new(|_: &_| Principal::Stranger);
-            let tls = Tls::with_bare_key(self.key.seed(), Some(member.key.0), nobody);
+            let tls = pinned::tls(self.key.seed(), Some(member.key.0), |_: &_| Principal::Stranger);
             let link = Link::new(&member.address, Service::Extension, known(&self.ledger, tls));
             links.insert(member.key, (member.address.clone(), link));
         }

@@ -35,7 +35,3 @@ mod layer;
 pub use layer::{DeviceCommand, ImportArgs, LimitArgs, Mqtt, NewDevice, device};
 #[cfg(feature = "layer")]
 pub use shell::{Listener, Monitor, serve};
-
-/// The standard MQTT ports, without and with TLS.
-pub const PORT: u16 = 1883;
-pub const TLS_PORT: u16 = 8883;

@@ -21,7 +21,7 @@ use quorate_transport::connection::{ClientConnection, ServerConnection};
 use quorate_transport::dial::connect;
 use quorate_transport::hello::Hello;
 use quorate_transport::wire::{self, Call};
-use quorate_transport::{Credentials, KnownCluster, Listener, Service, Tls, Traced};
+use quorate_transport::{Credentials, KnownCluster, Listener, Service, Traced};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
@@ -147,7 +147,7 @@ fn foreign_amendments(real: &LedgerFile) -> Amendments {
 fn credentials(file: &LedgerFile, key: &SecretKey, peer: Option<&Member>) -> KnownCluster {
     let hex = key.to_text().split_whitespace().last().unwrap().to_owned();
     let seed = std::array::from_fn(|at| u8::from_str_radix(&hex[2 * at..][..2], 16).unwrap());
-    let tls = Tls::with_bare_key(&seed, peer.map(|it| it.key.0), Box::new(|_| Principal::Machine));
+    let tls = quorate_ledger::pinned::tls(&seed, peer.map(|it| it.key.0), |_| Principal::Machine);
     let known =
         KnownCluster::with_credentials(Credentials { tls: Some(tls), ..Default::default() });
     known.set_id(ClusterId(file.id().short()));

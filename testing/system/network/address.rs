@@ -5,6 +5,8 @@ use std::net::Ipv4Addr;
 /// The port of `quorate serve`, `server` and `node`.
 pub(crate) const PORT: u16 = 4747;
 
+const MQTT_PORT: u16 = 1_883;
+
 /// The host of the clients and of the proxy.
 pub(crate) const HUB: Host = Host(254);
 
@@ -30,7 +32,7 @@ impl Host {
 
     /// The address of the MQTT gateway on this host.
     pub(crate) fn mqtt_address(self) -> String {
-        format!("{}:{}", self.ip(), quorate_mqtt::PORT)
+        format!("{}:{}", self.ip(), MQTT_PORT)
     }
 
     /// The address on which a process behind the proxy listens.

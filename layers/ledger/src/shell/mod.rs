@@ -23,7 +23,7 @@ use quorate_protocol::access::{Principal, Proof, Serial};
 use quorate_protocol::ids::DiskId;
 use quorate_protocol::time::Millis;
 use quorate_transport::connection::READ_CHUNK_BYTES;
-use quorate_transport::{Accepted, Listener, Service, Tls, serve_channel};
+use quorate_transport::{Accepted, Listener, Service, serve_channel};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
@@ -34,6 +34,7 @@ use crate::core::Config;
 use crate::format::{Ask, LedgerFile, PublicKey, Query};
 use crate::lies::{Liar, Lie};
 use crate::links::{ASK_BYTES_MAX, LedgerRequest, Links, known};
+use crate::pinned;
 use disk::Disk;
 use inbox::{Inbox, Queue, Source};
 use runner::{Arrival, Runner, Shared, WaitingCall};
@@ -89,8 +90,7 @@ impl Server {
         let ledger = *config.file.id();
         let key = config.key.clone();
         let owners = Arc::clone(&shared);
-        let tls =
-            Tls::with_bare_key(key.seed(), None, Box::new(move |key| principal(&owners, key)));
+        let tls = pinned::tls(key.seed(), None, move |key| principal(&owners, key));
         let mut listener =
             Listener::from_tcp(port, &[Service::Extension], known(&ledger, tls), DiskId::default());
         let runner = Runner {

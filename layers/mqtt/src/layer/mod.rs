@@ -24,6 +24,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::Args;
+use quorate_cli_common::address::MQTT_PORT;
 use quorate_client::router::Router;
 use quorate_http::{ApiResponse, Extension, Section};
 use quorate_machine::{Assembly, Error, Layer};
@@ -36,7 +37,9 @@ use serde_json::Value as Json;
 pub use self::args::{DeviceCommand, ImportArgs, LimitArgs, NewDevice};
 pub use self::dispatch::device;
 use crate::shell::{Listener, Monitor, serve};
-use crate::{PORT, TLS_PORT};
+
+/// The default port of MQTT with TLS.
+const TLS_PORT: u16 = 8_883;
 
 /// The MQTT layer. Without an address, it opens no port, and only shows the cluster's devices in the dashboard.
 #[derive(Clone, Debug, Default, Args)]
@@ -101,10 +104,10 @@ impl Mqtt {
         let tls = match &certificate {
             Some(own) => Some(DeviceTls::Own(own.clone())),
             // Local clients need no certificate.
-            None if is_loopback(&with_port(address, PORT)) => None,
+            None if is_loopback(&with_port(address, MQTT_PORT)) => None,
             None => process.tls().map(DeviceTls::Cluster),
         };
-        let address = with_port(address, if tls.is_some() { TLS_PORT } else { PORT });
+        let address = with_port(address, if tls.is_some() { TLS_PORT } else { MQTT_PORT });
         let first = match certificate {
             // This port is encrypted and requires a login even without --tls, so it needs no --insecure.
             Some(_) => Some(Port::open(&address, "--mqtt")?),
@@ -123,7 +126,7 @@ impl Mqtt {
                      already unencrypted",
                 ));
             }
-            let address = with_port(address, PORT);
+            let address = with_port(address, MQTT_PORT);
             ports.push((Port::open(&address, "--mqtt-plain")?, None, true));
             process.say(&format!(
                 "MQTT clients with a password can also connect to {address}, without TLS"

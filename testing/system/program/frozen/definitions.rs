@@ -12,8 +12,17 @@ use super::{frozen_dir, is_to_freeze};
 use crate::source::{root, sources, without_comments};
 
 /// The folders with types that are sent or stored. A type may move between them.
-const FOLDERS: &[&str] =
-    &["common", "server", "node", "client", "admin", "layers", "traces/recorder", "cli"];
+const FOLDERS: &[&str] = &[
+    "common",
+    "server",
+    "node",
+    "client",
+    "admin",
+    "layers",
+    "traces/recorder",
+    "commands",
+    "cli",
+];
 
 const RULE: &str = "A message or a file format has changed. See \"Change a message or a file format\" in CONTRIBUTING.md.";
 

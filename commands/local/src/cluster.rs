@@ -16,7 +16,7 @@ use quorate_transport::boxed;
 
 use super::child::{self, ChildProcess};
 use super::ports;
-use quorate_cli_common::address::ETCD_PORT;
+use quorate_cli_common::address::{ETCD_PORT, MQTT_PORT};
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::local::process::{POLL_INTERVAL, Process};
 use quorate_cli_common::local::runtime::{MachineEntry, RuntimeFile};
@@ -256,7 +256,7 @@ impl Cluster {
         // Each additional shard has its own etcd ports: 2381 for the second, 2383 for the third. Only the first shard
         // runs MQTT.
         let (etcd, mqtt) = match self.runtime.shard {
-            None => (Some(ETCD_PORT), Some(quorate_mqtt::PORT)),
+            None => (Some(ETCD_PORT), Some(MQTT_PORT)),
             Some(shard) => {
                 (u16::try_from(u64::from(ETCD_PORT) + 2 * u64::from(shard) - 2).ok(), None)
             }

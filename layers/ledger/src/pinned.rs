@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use quorate_protocol::access::Principal;
+use quorate_transport::tls::{Tls, provider};
 use tokio_rustls::rustls::client::AlwaysResolvesClientRawPublicKeys;
 use tokio_rustls::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
@@ -26,14 +28,30 @@ use tokio_rustls::rustls::{
 const SECRET_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 const PUBLIC_PREFIX: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
 
+/// Creates a configuration that presents the key of this seed. When dialing, it accepts only the key `expected`. When
+/// accepting, it allows any key, and `owner` identifies the peer.
+#[must_use]
+pub fn tls(
+    seed: &[u8; 32],
+    expected: Option<[u8; 32]>,
+    owner: impl Fn(&[u8; 32]) -> Principal + Send + Sync + 'static,
+) -> Arc<Tls> {
+    let (client, server) =
+        configs(provider(), seed, expected).expect("the provider has Ed25519 and TLS 1.3");
+    let identify = move |shown: &CertificateDer<'_>| {
+        key_of(shown).map_or(Principal::Stranger, |key| owner(&key))
+    };
+    Tls::custom(client, server, Box::new(identify))
+}
+
 /// Returns the raw public key that a peer presented instead of a certificate.
-pub(crate) fn key_of(shown: &CertificateDer<'_>) -> Option<[u8; 32]> {
+fn key_of(shown: &CertificateDer<'_>) -> Option<[u8; 32]> {
     shown.strip_prefix(PUBLIC_PREFIX)?.try_into().ok()
 }
 
 /// Returns a client configuration that accepts only the key `expected`, and a server configuration that accepts any
 /// key.
-pub(crate) fn configs(
+fn configs(
     provider: Arc<CryptoProvider>,
     seed: &[u8; 32],
     expected: Option<[u8; 32]>,

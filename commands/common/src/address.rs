@@ -8,6 +8,9 @@ use super::exit::Failure;
 /// The default port of etcd.
 pub const ETCD_PORT: u16 = 2_379;
 
+/// The default port of MQTT without TLS.
+pub const MQTT_PORT: u16 = 1_883;
+
 /// The default port of an observer. It is higher than the ports of the machines that `quorate up` starts.
 pub const OBSERVER_PORT: u16 = 4_770;
 
