@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use quorate_client::router::Router;
 use quorate_protocol::access::Serial;
 use quorate_protocol::ids::NodeId;
-use quorate_protocol::rpc::registry::{AdminCommand, SeatStatus, ServerStatus};
+use quorate_protocol::rpc::registry::{AdminCommand, RegistryMemberStatus, ServerStatus};
 use quorate_protocol::shard::Site;
 use quorate_protocol::view::{Members, node_beside};
 use quorate_transport::boxed;
@@ -60,7 +60,7 @@ impl MachineParts {
             Machine::Address(address) => node_beside(address).unwrap_or_default(),
         };
         let parts = Self {
-            server: status.seat_beside(&node_address),
+            server: status.server_beside(&node_address),
             nodes: status.nodes.at(&node_address),
         };
         match machine {
@@ -203,7 +203,8 @@ impl<'a> Registry<'a> {
         // Look up all machines first, so that a typo does not leave only some of them removed.
         let found = machines.iter().map(|machine| MachineParts::of(machine, &status));
         let found = found.collect::<Result<Vec<_>, _>>()?;
-        let is_named = |seat: &SeatStatus| found.iter().any(|it| it.has_server(&seat.address));
+        let is_named =
+            |member: &RegistryMemberStatus| found.iter().any(|it| it.has_server(&member.address));
         if status.servers.iter().all(is_named) {
             let why = "cannot remove all registry members; add another machine first";
             return Err(AdminError::refused(why));
@@ -284,7 +285,7 @@ impl<'a> Registry<'a> {
             // The operator can give the address of the machine's server or of its node. If the command is being
             // repeated, the registry may no longer know either address.
             Machine::Address(address) => {
-                self.status().await?.seat_beside(&address).unwrap_or(address)
+                self.status().await?.server_beside(&address).unwrap_or(address)
             }
             Machine::Node(node) => {
                 MachineParts::of(&old, &self.status().await?)?.server.ok_or_else(|| {
@@ -339,5 +340,5 @@ impl<'a> Registry<'a> {
 }
 
 fn votes(status: &ServerStatus, address: &String) -> bool {
-    status.servers.iter().any(|seat| seat.address == *address && seat.votes)
+    status.servers.iter().any(|member| member.address == *address && member.votes)
 }

@@ -12,8 +12,8 @@ use quorate_protocol::ids::{ClusterId, NodeId};
 use quorate_protocol::metrics::{Metrics, QuotaUsage};
 use quorate_protocol::rpc::kv::{KvClient, Level, NodeStatus, Read, ReadReply, Role};
 use quorate_protocol::rpc::registry::{
-    AdminCommand, RegistryClient, RegistryRequest, RegistryResponse, SeatStatus, ServerStatus,
-    SettingChange,
+    AdminCommand, RegistryClient, RegistryMemberStatus, RegistryRequest, RegistryResponse,
+    ServerStatus, SettingChange,
 };
 use quorate_protocol::settings::Settings;
 use quorate_protocol::view::{Registration, node_beside};
@@ -122,7 +122,7 @@ impl<'a> Operator<'a> {
         let mut statuses = BTreeMap::new();
         let mut silent = BTreeMap::new();
         let mut servers_of_nodes = BTreeSet::new();
-        let mut other_seats = BTreeSet::new();
+        let mut other_servers = BTreeSet::new();
         // Each later round queries the processes discovered in the previous round.
         for _ in 0..STATUS_ROUNDS {
             let asks = asked.iter().map(|at| self.probe(at, named.contains_key(at), timeout));
@@ -138,7 +138,7 @@ impl<'a> Operator<'a> {
                         statuses.insert(address, status);
                         add_named(&mut named, nodes);
                     }
-                    Probed::Silent(_) if other_seats.contains(&address) => {}
+                    Probed::Silent(_) if other_servers.contains(&address) => {}
                     Probed::Silent(why) => drop(silent.insert(address, why)),
                 }
             }
@@ -149,10 +149,10 @@ impl<'a> Operator<'a> {
             // A load balancer may have chosen a machine that is cut off from the others.
             if let [(_, only)] = &servers[..]
                 && only.is_leaderless()
-                && other_seats.is_empty()
+                && other_servers.is_empty()
             {
-                other_seats.extend(unnamed_seats(only, &given));
-                asked.extend(other_seats.iter().cloned());
+                other_servers.extend(unnamed_servers(only, &given));
+                asked.extend(other_servers.iter().cloned());
             }
             if asked.is_empty() {
                 break;
@@ -394,11 +394,11 @@ impl<'a> Operator<'a> {
             // A single address may be a load balancer that has picked a machine that is cut off from the leader.
             let [only] = &given[..] else { return Ok(given) };
             let status = RegistryClient::from(self.links().registry(only));
-            let seats = match status.status(until(deadline)).await {
-                Ok(status) if status.is_leaderless() => unnamed_seats(&status, &given),
+            let registry_members = match status.status(until(deadline)).await {
+                Ok(status) if status.is_leaderless() => unnamed_servers(&status, &given),
                 _ => Vec::new(),
             };
-            return Ok([given, seats].concat());
+            return Ok([given, registry_members].concat());
         }
         let asks = given.iter().map(|address| Box::pin(self.node_status(address, deadline)));
         match select_ok(asks).await {
@@ -469,13 +469,13 @@ fn merge(
         (it.leads, it.active.as_ref().map(|view| view.epoch), !it.nodes.is_empty())
     });
     let (address, mut best) = servers.pop()?;
-    for seat in &mut best.servers {
+    for member in &mut best.servers {
         // The leader takes a moment to notice that a server has stopped or lost its disk.
-        let votes = |own: &SeatStatus| own.address == seat.address && own.votes;
+        let votes = |own: &RegistryMemberStatus| own.address == member.address && own.votes;
         let denies =
-            |it: &ServerStatus| it.address == seat.address && !it.servers.iter().any(votes);
-        if silent.contains_key(&seat.address) || servers.iter().any(|(_, it)| denies(it)) {
-            seat.votes = false;
+            |it: &ServerStatus| it.address == member.address && !it.servers.iter().any(votes);
+        if silent.contains_key(&member.address) || servers.iter().any(|(_, it)| denies(it)) {
+            member.votes = false;
         }
     }
     best.zones.extend(servers.iter().flat_map(|(_, it)| it.zones.clone()));
@@ -487,12 +487,12 @@ fn merge(
 
 /// Returns the addresses of the other registry members that `status` lists. Returns an empty list if `given` already
 /// contains the address of a member.
-fn unnamed_seats(status: &ServerStatus, given: &[String]) -> Vec<String> {
-    let seats = status.servers.iter().map(|seat| &seat.address);
-    if status.nodes.is_empty() || seats.clone().any(|seat| given.contains(seat)) {
+fn unnamed_servers(status: &ServerStatus, given: &[String]) -> Vec<String> {
+    let registry_members = status.servers.iter().map(|member| &member.address);
+    if status.nodes.is_empty() || registry_members.clone().any(|member| given.contains(member)) {
         return Vec::new();
     }
-    seats.filter(|seat| **seat != status.address).cloned().collect()
+    registry_members.filter(|member| **member != status.address).cloned().collect()
 }
 
 /// Returns whether the cluster advertises addresses and none of them is a given address.
@@ -503,7 +503,7 @@ fn is_outside(
 ) -> bool {
     let is_advertised = |address: &String| {
         let names = |(_, it): &(String, ServerStatus)| {
-            it.address == *address || it.servers.iter().any(|seat| seat.address == *address)
+            it.address == *address || it.servers.iter().any(|member| member.address == *address)
         };
         // The registry records client addresses only for nodes. So recognize a server's client address by the node on
         // the next port.

@@ -43,9 +43,9 @@ pub async fn site_of(client: &Router, timeout: Duration) -> Result<Site, AdminEr
         let why = "the registry has no leader, so the addresses of its machines are unknown";
         return Err(Error::Unavailable { why: why.to_owned() }.into());
     }
-    let seats = server.servers.iter().map(|seat| seat.address.clone());
+    let registry_members = server.servers.iter().map(|member| member.address.clone());
     let public = server.nodes.values().filter_map(|node| node.public_address.clone());
-    let all: BTreeSet<_> = seats.chain([server.address.clone()]).chain(public).collect();
+    let all: BTreeSet<_> = registry_members.chain([server.address.clone()]).chain(public).collect();
     let addresses = all.into_iter().filter(|it| !it.is_empty()).take(ADDRESSES_MAX).collect();
     Ok(Site { cluster: server.cluster, addresses })
 }

@@ -8,7 +8,7 @@
 //! The modules, in reading order:
 //!
 //! * [`core`]: every decision, as a pure state machine. Start there.
-//! * [`seat`]: makes several servers act as one, by electing a leader and replicating the state to a majority.
+//! * [`member`]: makes several servers act as one, by electing a leader and replicating the state to a majority.
 //! * [`rebuild`]: creates a new registry from the nodes' data, if the servers' disks are lost.
 //! * [`shell`]: the event loop, the sockets and the state file around a registry member. The simulator builds without
 //!   the shell.
@@ -17,7 +17,7 @@
 //! registry would stop as soon as it sees an epoch that it never issued.
 
 pub mod core;
-pub mod seat;
+pub mod member;
 pub mod rebuild;
 #[cfg(feature = "shell")]
 pub mod shell;

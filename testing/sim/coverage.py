@@ -9,7 +9,7 @@ import sys
 CORES = {
     "coordinator": ("coordinator/src/",),
     "registry": ("server/src/core/", "server/src/rebuild.rs"),
-    "registry replication": ("server/src/seat/",),
+    "registry replication": ("server/src/member/",),
     "node": ("node/src/core/",),
 }
 

@@ -54,7 +54,7 @@ enum ServerJson<'a> {
         reporters: Vec<u32>,
         waiting_for: Option<&'a str>,
         leads: bool,
-        all: Vec<SeatJson<'a>>,
+        all: Vec<RegistryMemberJson<'a>>,
     },
     Unreachable {
         reachable: bool,
@@ -63,7 +63,7 @@ enum ServerJson<'a> {
 }
 
 #[derive(Serialize)]
-struct SeatJson<'a> {
+struct RegistryMemberJson<'a> {
     address: &'a str,
     heard: bool,
     votes: bool,
@@ -130,10 +130,10 @@ impl Health {
                 all: server
                     .servers
                     .iter()
-                    .map(|seat| SeatJson {
-                        address: &seat.address,
-                        heard: seat.heard,
-                        votes: seat.votes,
+                    .map(|member| RegistryMemberJson {
+                        address: &member.address,
+                        heard: member.heard,
+                        votes: member.votes,
                     })
                     .collect(),
             },

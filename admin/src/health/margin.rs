@@ -4,7 +4,7 @@
 //! only once it votes. A node counts only once it is a member, responds and has its data.
 
 use quorate_protocol::ids::NodeId;
-use quorate_protocol::rpc::registry::{SeatStatus, ServerStatus};
+use quorate_protocol::rpc::registry::{RegistryMemberStatus, ServerStatus};
 use quorate_protocol::units::counted;
 use quorate_protocol::view::{Members, View};
 
@@ -20,7 +20,7 @@ pub struct Warning {
 impl Health {
     /// Returns how many arbitrary machines can fail right now without an outage or data loss.
     pub fn may_lose(&self) -> usize {
-        self.serving_view().map_or(0, |view| self.spare_seats().min(self.spare_nodes(view)))
+        self.serving_view().map_or(0, |view| self.spare_servers().min(self.spare_nodes(view)))
     }
 
     /// Describes [`may_lose`](Self::may_lose) and the number of machines in words. During an outage, gives only the
@@ -33,7 +33,7 @@ impl Health {
         if server.active.is_none() {
             return "unknown until the cluster has a coordinator".to_owned();
         }
-        let with_node = seats_with_node(server);
+        let with_node = servers_with_node(server);
         let without_node = server.servers.len() - with_node;
         let has_separate_servers = with_node == 0 && without_node > 0;
         let size = match without_node {
@@ -66,9 +66,10 @@ impl Health {
             0 => "no node failures".to_owned(),
             count => counted(count, "node failure"),
         };
-        match self.spare_seats() {
+        match self.spare_servers() {
             0 => {
-                let server = if self.seats().len() == 1 { "the server" } else { "a server" };
+                let server =
+                    if self.registry_members().len() == 1 { "the server" } else { "a server" };
                 format!(
                     "tolerates {nodes}; if {server} fails, reads and writes continue, but no new \
                      coordinator can be elected"
@@ -82,8 +83,8 @@ impl Health {
     /// the failure of machines that do not vote in the registry.
     fn tolerance_outside_registry(&self, server: &ServerStatus, view: &View) -> String {
         let votes = |node| {
-            let mut voters = server.servers.iter().filter(|seat| seat.votes);
-            voters.any(|seat| server.nodes.beside(&seat.address).contains(node))
+            let mut voters = server.servers.iter().filter(|member| member.votes);
+            voters.any(|member| server.nodes.beside(&member.address).contains(node))
         };
         let outside = self.present(view).iter().filter(|node| !votes(*node)).count();
         match self.spare_nodes(view).min(outside) {
@@ -98,10 +99,13 @@ impl Health {
     /// Returns whether the cluster stays available without the machine that runs this server and this node.
     pub fn can_do_without(&self, server: Option<&str>, node: Option<NodeId>) -> bool {
         let Some(view) = self.serving_view() else { return false };
-        let votes = self.seats().iter().any(|it| it.votes && Some(it.address.as_str()) == server);
+        let votes = self
+            .registry_members()
+            .iter()
+            .any(|it| it.votes && Some(it.address.as_str()) == server);
         let is_present = node
             .is_some_and(|node| self.present(view).contains(node) || self.is_out_of_reach(node));
-        let needs_server = votes && self.spare_seats() == 0;
+        let needs_server = votes && self.spare_servers() == 0;
         let needs_node = is_present && self.spare_nodes(view) == 0;
         !needs_server && !needs_node
     }
@@ -117,11 +121,13 @@ impl Health {
             );
         }
         // A fault in this client's own network does not make the cluster degraded.
-        let is_cut_off = |seat: &SeatStatus| {
-            let beside = self.server().map(|server| server.nodes.beside(&seat.address));
-            seat.heard && beside.is_some_and(|it| it.iter().any(|node| self.is_out_of_reach(node)))
+        let is_cut_off = |member: &RegistryMemberStatus| {
+            let beside = self.server().map(|server| server.nodes.beside(&member.address));
+            member.heard
+                && beside.is_some_and(|it| it.iter().any(|node| self.is_out_of_reach(node)))
         };
-        let absent_servers = self.seats().iter().filter(|seat| !seat.votes && !is_cut_off(seat));
+        let absent_servers =
+            self.registry_members().iter().filter(|member| !member.votes && !is_cut_off(member));
         let absent_servers: Vec<_> = absent_servers.collect();
         let present = self.present(view);
         let nodes = self.found.nodes.iter().filter_map(|report| report.node);
@@ -129,7 +135,7 @@ impl Health {
         let absent_nodes: Vec<_> = nodes.filter(is_absent).collect();
         let spare_nodes =
             self.spare_of(view, present.len() + self.members_out_of_reach(view).len());
-        let lacks_servers = !absent_servers.is_empty() && self.spare_seats() == 0;
+        let lacks_servers = !absent_servers.is_empty() && self.spare_servers() == 0;
         let lacks_nodes = !absent_nodes.is_empty() && spare_nodes == 0;
         if !lacks_servers && !lacks_nodes {
             if spare_nodes > 0 {
@@ -142,14 +148,14 @@ impl Health {
             ));
         }
         // List a machine only once if both its server and its node are absent.
-        let is_named = |seat: &SeatStatus| {
-            let beside = self.server().map(|server| server.nodes.beside(&seat.address));
+        let is_named = |member: &RegistryMemberStatus| {
+            let beside = self.server().map(|server| server.nodes.beside(&member.address));
             beside.is_some_and(|nodes| nodes.iter().any(|node| absent_nodes.contains(&node)))
         };
         let missing: Vec<_> = absent_servers
             .into_iter()
-            .filter(|seat| !is_named(seat))
-            .map(|seat| format!("the server at {}", seat.address))
+            .filter(|member| !is_named(member))
+            .map(|member| format!("the server at {}", member.address))
             .chain(absent_nodes.iter().map(ToString::to_string))
             .collect();
         let verb = if missing.len() == 1 { "is" } else { "are" };
@@ -176,7 +182,7 @@ impl Health {
         let server = self.server().filter(|server| server.size > 1 && server.copies == 1)?;
         self.serving_view()?;
         // Two machines without a witness stop accepting writes if one fails, because the registry needs both.
-        let is_pair = (server.size, server.servers.len(), seats_with_node(server)) == (2, 2, 2);
+        let is_pair = (server.size, server.servers.len(), servers_with_node(server)) == (2, 2, 2);
         let when = match self.has_one_copy() {
             true => "writes are currently stored on only one disk",
             false if is_pair => return None,
@@ -195,30 +201,34 @@ impl Health {
 
     /// Returns warnings for mismatches between the registry members and the `--cluster` lists.
     pub fn list_warnings(&self) -> impl Iterator<Item = Warning> {
-        self.alone_in_list().into_iter().chain(self.seatless())
+        self.alone_in_list().into_iter().chain(self.outside_registry())
     }
 
     /// Warns about machines that could bootstrap a second cluster because their `--cluster` lists only themselves.
     pub fn alone_in_list(&self) -> Option<Warning> {
         let alone = self.found.alone_in_list.join(" and ");
-        let seats: Vec<_> = self.seats().iter().map(|seat| seat.address.as_str()).collect();
-        (seats.len() > 1 && !alone.is_empty()).then(|| Warning {
+        let registry_members: Vec<_> =
+            self.registry_members().iter().map(|member| member.address.as_str()).collect();
+        (registry_members.len() > 1 && !alone.is_empty()).then(|| Warning {
             what: format!(
                 "{alone} lists no other machine in --cluster, so it would create a second cluster if \
                  it started with an empty disk while the other machines are unreachable"
             ),
-            remedy: format!("restart it with --cluster {}", seats.join(",")),
+            remedy: format!("restart it with --cluster {}", registry_members.join(",")),
         })
     }
 
     /// Warns about machines that should be registry members but are not.
-    fn seatless(&self) -> Option<Warning> {
+    fn outside_registry(&self) -> Option<Warning> {
         let server = self.server().filter(|server| !server.is_leaderless())?;
-        let has_seat = |address: &String| self.seats().iter().any(|seat| seat.address == *address);
-        let listed = server.listed.iter().filter(|it| !has_seat(it)).map(String::as_str);
-        let seatless: Vec<_> = listed.collect();
-        if !seatless.is_empty() {
-            let any_running = seatless.iter().any(|at| server.applicants.iter().any(|it| it == at));
+        let is_registry_member = |address: &String| {
+            self.registry_members().iter().any(|member| member.address == *address)
+        };
+        let listed = server.listed.iter().filter(|it| !is_registry_member(it)).map(String::as_str);
+        let outside_registry: Vec<_> = listed.collect();
+        if !outside_registry.is_empty() {
+            let any_running =
+                outside_registry.iter().any(|at| server.applicants.iter().any(|it| it == at));
             let remedy = match any_running {
                 true => {
                     "add them to the registry with `quorate machine add`, or remove them from --cluster"
@@ -231,33 +241,37 @@ impl Health {
             return Some(Warning {
                 what: format!(
                     "--cluster lists machines that are not registry members: {}",
-                    seatless.join(" ")
+                    outside_registry.join(" ")
                 ),
                 remedy: remedy.to_owned(),
             });
         }
         // More than five registry members are rarely worth their cost.
-        let tolerates = |seats: usize| seats.min(5).saturating_sub(1) / 2;
-        let seats = self.seats().len();
+        let tolerates = |registry_members: usize| registry_members.min(5).saturating_sub(1) / 2;
+        let registry_members = self.registry_members().len();
         let applicants = server.applicants.join(" ");
-        (tolerates(seats + server.applicants.len()) > tolerates(seats)).then(|| Warning {
-            what: format!("these running machines are not registry members: {applicants}"),
-            remedy: format!("to tolerate more failures, run `quorate machine add {applicants}`"),
-        })
+        (tolerates(registry_members + server.applicants.len()) > tolerates(registry_members)).then(
+            || Warning {
+                what: format!("these running machines are not registry members: {applicants}"),
+                remedy: format!(
+                    "to tolerate more failures, run `quorate machine add {applicants}`"
+                ),
+            },
+        )
     }
 
     pub(super) fn serving_view(&self) -> Option<&View> {
         self.view.as_ref().filter(|_| !self.is_of_observers() && self.outage().is_none())
     }
 
-    fn seats(&self) -> &[SeatStatus] {
+    fn registry_members(&self) -> &[RegistryMemberStatus] {
         self.server().map_or(&[], |server| &server.servers)
     }
 
     /// Returns the number of voting servers in excess of a majority.
-    fn spare_seats(&self) -> usize {
-        let votes = self.seats().iter().filter(|seat| seat.votes).count();
-        votes.saturating_sub(self.seats().len() / 2 + 1)
+    fn spare_servers(&self) -> usize {
+        let votes = self.registry_members().iter().filter(|member| member.votes).count();
+        votes.saturating_sub(self.registry_members().len() / 2 + 1)
     }
 
     /// Returns how many present members can fail while enough remain for a takeover and for the required number of
@@ -292,6 +306,6 @@ impl Health {
 }
 
 /// Returns the number of registry members that have a node on the same machine.
-fn seats_with_node(server: &ServerStatus) -> usize {
-    server.servers.iter().filter(|seat| !server.nodes.beside(&seat.address).is_empty()).count()
+fn servers_with_node(server: &ServerStatus) -> usize {
+    server.servers.iter().filter(|member| !server.nodes.beside(&member.address).is_empty()).count()
 }

@@ -113,7 +113,7 @@ impl Health {
         }
         if let Ok((_, server)) = &found.server {
             // The registry lists all servers, so any other unresponsive address is shown with the nodes.
-            found.silent.retain(|at, _| !server.servers.iter().any(|seat| seat.address == *at));
+            found.silent.retain(|at, _| !server.servers.iter().any(|member| member.address == *at));
             // A node may still list another node that has been removed.
             let is_removed = |node| !server.nodes.contains_key(&node) && server.leads;
             found.nodes.retain(|report| !report.node.is_some_and(is_removed));
@@ -202,9 +202,11 @@ impl Health {
             return Some(gone(present, all, "nodes"));
         }
         let server = self.server().filter(|server| server.is_leaderless())?;
-        let seats = &server.servers;
-        let heard = seats.iter().filter(|it| it.heard || it.address == server.address).count();
-        (seats.len() > 1 && heard * 2 <= seats.len()).then(|| gone(heard, seats.len(), "servers"))
+        let registry_members = &server.servers;
+        let heard =
+            registry_members.iter().filter(|it| it.heard || it.address == server.address).count();
+        (registry_members.len() > 1 && heard * 2 <= registry_members.len())
+            .then(|| gone(heard, registry_members.len(), "servers"))
     }
 
     /// Returns whether this member counts towards write quorums. A member counts if it is registered, has not lost

@@ -26,7 +26,7 @@ impl Health {
         }
         // In a new cluster, no server has a registry yet, and nothing is lost.
         let server = self.server().filter(|it| it.is_leaderless() && !it.nodes.is_empty())?;
-        let mut members = server.servers.iter().map(|seat| &seat.address);
+        let mut members = server.servers.iter().map(|member| &member.address);
         members
             .any(|at| is_here(at) && self.found.without_registry.contains(at))
             .then_some(Obstacle::EmptyDisk)
@@ -37,7 +37,7 @@ impl Health {
     fn majority_obstacle(&self) -> Option<Obstacle> {
         let servers: Vec<_> = match self.server() {
             Some(server) if !server.is_leaderless() => return None,
-            Some(server) => server.servers.iter().map(|seat| &seat.address).collect(),
+            Some(server) => server.servers.iter().map(|member| &member.address).collect(),
             None => self.found.silent.keys().collect(),
         };
         [Obstacle::EmptyDisk, Obstacle::Rejected].into_iter().find(|obstacle| {

@@ -73,8 +73,8 @@ impl Health {
             return Some(false);
         }
         // Assume that the node is running if the server on the same machine is running.
-        let beside = server.seat_beside(&server.nodes.get(&node)?.address)?;
-        server.servers.iter().find(|seat| seat.address == beside).map(|seat| seat.heard)
+        let beside = server.server_beside(&server.nodes.get(&node)?.address)?;
+        server.servers.iter().find(|member| member.address == beside).map(|member| member.heard)
     }
 
     /// Returns true if this client cannot determine whether the cluster is available. [`outage`](Self::outage) then

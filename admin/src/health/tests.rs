@@ -1,6 +1,6 @@
 use quorate_protocol::ids::{ClusterId, DiskId, Epoch, Incarnation, Revision};
 use quorate_protocol::rpc::kv::ObserverReport;
-use quorate_protocol::rpc::registry::SeatStatus;
+use quorate_protocol::rpc::registry::RegistryMemberStatus;
 use quorate_protocol::time::Millis;
 use quorate_protocol::view::Registration;
 use serde_json::{Value as Json, json};
@@ -211,8 +211,9 @@ fn it_is_degraded_if_it_would_not_survive_another_loss() {
         });
         let mut health = health(Some(view(3, 1)), None, nodes.collect());
         let (_, server) = health.found.server.as_mut().unwrap();
-        let seat = |(id, votes)| SeatStatus { address: format!("s{id}"), heard: true, votes };
-        server.servers = (1..).zip(servers).map(seat).collect();
+        let member =
+            |(id, votes)| RegistryMemberStatus { address: format!("s{id}"), heard: true, votes };
+        server.servers = (1..).zip(servers).map(member).collect();
         health.degraded()
     };
     let all = [true; 3];
@@ -264,11 +265,12 @@ fn from_outside(answering: &[u32]) -> ClusterStatus {
     };
     let mut found = health(Some(view(3, 1)), None, [1, 2, 3].map(report).to_vec()).found;
     let server = server_of(&mut found);
-    let seat = |id| SeatStatus { address: format!("m{id}:4747"), heard: true, votes: true };
+    let member =
+        |id| RegistryMemberStatus { address: format!("m{id}:4747"), heard: true, votes: true };
     let register = |id| {
         (NodeId(id), Registration { address: format!("m{id}:4748"), ..Registration::default() })
     };
-    server.servers = [1, 2, 3].map(seat).to_vec();
+    server.servers = [1, 2, 3].map(member).to_vec();
     server.nodes = [1, 2, 3].map(register).into_iter().collect();
     server.heard_ms_ago = [1, 2, 3].map(|id| (NodeId(id), 300)).to_vec();
     server.leads = true;
@@ -366,8 +368,12 @@ fn the_tolerance_distinguishes_servers_from_nodes() {
     // The three nodes are on the hosts m1, m2 and m3. The servers are on the given hosts.
     let tolerance = |hosts: &[&str]| {
         let mut found = ClusterStatus { is_outside: false, ..from_outside(&[1, 2, 3]) };
-        let seat = |host| SeatStatus { address: format!("{host}:4747"), heard: true, votes: true };
-        server_of(&mut found).servers = hosts.iter().map(seat).collect();
+        let member = |host| RegistryMemberStatus {
+            address: format!("{host}:4747"),
+            heard: true,
+            votes: true,
+        };
+        server_of(&mut found).servers = hosts.iter().map(member).collect();
         let health = Health::of(found);
         (health.may_lose(), health.tolerance())
     };
@@ -463,9 +469,10 @@ fn an_observer_alone_says_whether_it_follows() {
 
 #[test]
 fn lost_disks_are_diagnosed_only_if_too_many_servers_report_an_empty_registry() {
-    let seat = |host| SeatStatus { address: format!("{host}:4747"), heard: true, votes: false };
+    let member =
+        |host| RegistryMemberStatus { address: format!("{host}:4747"), heard: true, votes: false };
     let server = ServerStatus {
-        servers: ["a", "b", "c"].map(seat).to_vec(),
+        servers: ["a", "b", "c"].map(member).to_vec(),
         nodes: [(NodeId(1), Registration::default())].into_iter().collect(),
         waiting_for: Some("the servers to elect a leader".to_owned()),
         ..ServerStatus::default()

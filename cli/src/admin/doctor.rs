@@ -340,7 +340,7 @@ fn is_run_by_up(target: &ClusterTarget) -> bool {
 fn is_local(target: &ClusterTarget, health: &Health) -> bool {
     let servers = health.server().into_iter().flat_map(|server| &server.servers);
     let nodes = health.found.nodes.iter().map(|node| &node.address);
-    let all = servers.map(|seat| &seat.address).chain(nodes).chain(&target.addresses);
+    let all = servers.map(|member| &member.address).chain(nodes).chain(&target.addresses);
     // The address of a node that does not answer may be unknown.
     all.filter(|address| !address.is_empty()).all(|address| is_loopback(address))
 }
@@ -388,7 +388,7 @@ fn servers(health: &Health) -> Finding {
             if let Some(remedy) = health.majority_remedy() {
                 return bad(what, remedy);
             }
-            if server.servers.iter().all(|seat| seat.heard) {
+            if server.servers.iter().all(|member| member.heard) {
                 return bad(what, "if this persists, see docs/runbooks/registry-lost.md");
             }
             // A missing response does not prove that a machine is lost. It may be unreachable or have an expired
@@ -401,21 +401,21 @@ fn servers(health: &Health) -> Finding {
             )
         }
         Ok((_, server)) => {
-            let silent: Vec<_> = server.servers.iter().filter(|seat| !seat.votes).collect();
+            let silent: Vec<_> = server.servers.iter().filter(|member| !member.votes).collect();
             if silent.is_empty() {
                 return good(format!(
                     "all servers answer ({} in total)",
                     server.servers.len().max(1)
                 ));
             }
-            let remedy = match silent.iter().any(|seat| seat.heard) {
+            let remedy = match silent.iter().any(|member| member.heard) {
                 true => {
                     "start those servers, check the network, or wait until they have caught up and vote"
                 }
                 false if health.outage().is_some() => "start those servers, or check the network",
                 false => "start those servers, or replace them with `quorate machine replace`",
             };
-            let silent: Vec<_> = silent.iter().map(|seat| seat.address.as_str()).collect();
+            let silent: Vec<_> = silent.iter().map(|member| member.address.as_str()).collect();
             bad(
                 format!(
                     "these servers do not answer, or do not vote in the registry yet: {}",

@@ -33,7 +33,7 @@ pub(crate) async fn machine(command: MachineCommand, args: &OperatorArgs) -> Res
     let health = registry.health().await;
     print_message(&format!("cluster size: {}", health.tolerance()));
     if let Some(server) = health.server() {
-        let servers: Vec<_> = server.servers.iter().map(|seat| seat.address.as_str()).collect();
+        let servers: Vec<_> = server.servers.iter().map(|member| member.address.as_str()).collect();
         print_message(&format!(
             "the registry members are now {}; update --cluster on each machine before its next start, \
              and --server on the clients",

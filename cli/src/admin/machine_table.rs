@@ -7,7 +7,7 @@ use quorate_admin::NodeReport;
 use quorate_admin::health::{Health, Obstacle, Reach};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
-use quorate_protocol::rpc::registry::SeatStatus;
+use quorate_protocol::rpc::registry::RegistryMemberStatus;
 use quorate_protocol::units::counted;
 
 use quorate_cli_common::output::table;
@@ -50,18 +50,18 @@ pub(super) fn rows(health: &Health) -> Vec<Row> {
 
     let has_row = |rows: &[Row], address: &str| rows.iter().any(|row| row.address == address);
     // If no registry member has a node on the next port, the servers run separately from the nodes.
-    let is_combined = seats(health).iter().any(|seat| has_row(&rows, &seat.address));
+    let is_combined = registry_members(health).iter().any(|member| has_row(&rows, &member.address));
     let role = if is_combined { "witness" } else { "server" };
     // In a new or recovering cluster, a machine may have a node that has not registered yet.
     let role = health.server().and_then(|server| server.active.as_ref()).map(|_| role);
-    for seat in seats(health) {
-        if !has_row(&rows, &seat.address) {
-            let state = match (seat.heard, seat.votes) {
+    for member in registry_members(health) {
+        if !has_row(&rows, &member.address) {
+            let state = match (member.heard, member.votes) {
                 (false, _) => DOWN,
                 (true, false) => "joining",
                 (true, true) => "up",
             };
-            rows.push(Row::bare(&seat.address, state, role));
+            rows.push(Row::bare(&member.address, state, role));
         }
     }
     for report in unknown {
@@ -92,7 +92,7 @@ pub(super) fn text(rows: &[Row]) -> String {
     table(&lines)
 }
 
-fn seats(health: &Health) -> &[SeatStatus] {
+fn registry_members(health: &Health) -> &[RegistryMemberStatus] {
     health.server().map_or(&[], |server| &server.servers)
 }
 
@@ -111,7 +111,8 @@ fn node_row(health: &Health, report: &NodeReport) -> Row {
         };
         return Row { state, notes, ..row };
     };
-    if seats(health).iter().any(|seat| seat.address == row.address && !seat.votes) {
+    if registry_members(health).iter().any(|member| member.address == row.address && !member.votes)
+    {
         notes.push("does not vote in the registry yet".to_owned());
     }
     notes.extend(node_notes(health, status));
@@ -206,15 +207,19 @@ mod tests {
     }
 
     /// The table's lines, with single spaces. Node 1 coordinates, and node 2 is the other member.
-    fn lines(seats: &[&str], nodes: Vec<NodeReport>, silent: &[&str]) -> Vec<String> {
+    fn lines(registry_members: &[&str], nodes: Vec<NodeReport>, silent: &[&str]) -> Vec<String> {
         let members = [NodeId(1), NodeId(2)].into_iter().collect();
-        let seat = |host| SeatStatus { address: format!("{host}:4747"), heard: true, votes: true };
+        let member = |host| RegistryMemberStatus {
+            address: format!("{host}:4747"),
+            heard: true,
+            votes: true,
+        };
         let register = |it: &NodeReport| {
             (it.node.unwrap(), Registration { address: it.address.clone(), ..Default::default() })
         };
         let server = ServerStatus {
             active: Some(View { coordinator: NodeId(1), members, ..View::default() }),
-            servers: seats.iter().map(seat).collect(),
+            servers: registry_members.iter().map(member).collect(),
             nodes: nodes.iter().map(register).collect(),
             ..ServerStatus::default()
         };

@@ -210,11 +210,11 @@ fn cluster_details(health: &Health) -> String {
     lines.extend(health.found.cluster.map(|cluster| format!("cluster {cluster}")));
     lines.push(match &health.found.server {
         Ok((address, server)) => {
-            let others = server.servers.iter().filter(|seat| seat.address != server.address);
-            let others = others.map(|seat| match (seat.heard, seat.votes) {
-                (false, _) => format!(", {} (does not answer)", seat.address),
-                (true, false) => format!(", {} (does not vote)", seat.address),
-                (true, true) => format!(", {}", seat.address),
+            let others = server.servers.iter().filter(|member| member.address != server.address);
+            let others = others.map(|member| match (member.heard, member.votes) {
+                (false, _) => format!(", {} (does not answer)", member.address),
+                (true, false) => format!(", {} (does not vote)", member.address),
+                (true, true) => format!(", {}", member.address),
             });
             let leads = if server.servers.len() > 1 && server.leads { " (leader)" } else { "" };
             format!("server  {address}{leads}{}", others.collect::<String>())

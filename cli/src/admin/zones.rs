@@ -9,19 +9,21 @@ use quorate_protocol::rpc::registry::ServerStatus;
 /// part of a zone name before `/`.
 pub(super) fn warnings(server: &ServerStatus) -> Vec<Warning> {
     let mut held = BTreeMap::new();
-    for zone in server.servers.iter().filter_map(|seat| zone_of(server, &seat.address)) {
+    for zone in server.servers.iter().filter_map(|member| zone_of(server, &member.address)) {
         *held.entry(("zone", zone)).or_insert(0) += 1;
         if let Some((provider, _)) = zone.split_once('/') {
             *held.entry(("provider", provider)).or_insert(0) += 1;
         }
     }
-    let seats = server.servers.len();
+    let registry_members = server.servers.len();
     // Exactly half of the registry members is also too many, because the other half is not a majority. Fewer than three
     // members cannot be spread safely, so they get no warning.
-    let needed = held.into_iter().filter(|(_, count)| seats >= 3 && count * 2 >= seats);
+    let needed = held
+        .into_iter()
+        .filter(|(_, count)| registry_members >= 3 && count * 2 >= registry_members);
     let warning = |((kind, name), count)| Warning {
         what: format!(
-            "{kind} {name} has {count} of {seats} registry members: if it fails, the cluster becomes \
+            "{kind} {name} has {count} of {registry_members} registry members: if it fails, the cluster becomes \
              unavailable"
         ),
         remedy: format!(
@@ -34,8 +36,8 @@ pub(super) fn warnings(server: &ServerStatus) -> Vec<Warning> {
 
 /// Returns the registry members whose zone is unknown.
 pub(super) fn unknown(server: &ServerStatus) -> Vec<String> {
-    let seats = server.servers.iter().map(|seat| &seat.address);
-    seats.filter(|address| zone_of(server, address).is_none()).cloned().collect()
+    let registry_members = server.servers.iter().map(|member| &member.address);
+    registry_members.filter(|address| zone_of(server, address).is_none()).cloned().collect()
 }
 
 fn zone_of<'a>(server: &'a ServerStatus, address: &str) -> Option<&'a str> {
@@ -44,7 +46,7 @@ fn zone_of<'a>(server: &'a ServerStatus, address: &str) -> Option<&'a str> {
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::rpc::registry::SeatStatus;
+    use quorate_protocol::rpc::registry::RegistryMemberStatus;
 
     use super::*;
 
@@ -52,7 +54,10 @@ mod tests {
     fn warned(zones: &str) -> Vec<String> {
         let mut server = ServerStatus::default();
         for (at, zone) in zones.split(' ').enumerate() {
-            server.servers.push(SeatStatus { address: at.to_string(), ..SeatStatus::default() });
+            server.servers.push(RegistryMemberStatus {
+                address: at.to_string(),
+                ..RegistryMemberStatus::default()
+            });
             server.zones.extend((zone != "-").then(|| (at.to_string(), zone.to_owned())));
         }
         let warnings = warnings(&server);
@@ -60,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn no_zone_or_provider_may_hold_half_of_the_seats() {
+    fn no_zone_or_provider_may_hold_half_of_the_registry_members() {
         for zones in ["a", "a b c", "a a b b c", "- - a", "x/a y/a z/a"] {
             assert_eq!(warned(zones), [""; 0], "{zones}");
         }

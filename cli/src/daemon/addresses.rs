@@ -9,22 +9,22 @@ use quorate_protocol::units::counted;
 use crate::args::Server;
 
 /// Parses `--cluster`: the servers of a new cluster.
-pub(super) fn seats(cluster: &[String]) -> Result<Vec<String>, Failure> {
-    let seats = cluster.iter().map(|args| server_address(args));
-    let mut seats: Vec<String> = seats.collect::<Result<_, _>>()?;
-    seats.sort();
-    seats.dedup();
-    if seats.len() > SERVERS_MAX {
+pub(super) fn registry_members(cluster: &[String]) -> Result<Vec<String>, Failure> {
+    let registry_members = cluster.iter().map(|args| server_address(args));
+    let mut registry_members: Vec<String> = registry_members.collect::<Result<_, _>>()?;
+    registry_members.sort();
+    registry_members.dedup();
+    if registry_members.len() > SERVERS_MAX {
         return Err(Failure::usage(format!(
             "--cluster lists {} machines, but the registry can have at most {SERVERS_MAX} members; \
              list three or five. Additional machines need to list only some of the existing machines",
-            seats.len()
+            registry_members.len()
         )));
     }
-    if let Some(warning) = even_count_warning(seats.len()) {
+    if let Some(warning) = even_count_warning(registry_members.len()) {
         print_message(&warning);
     }
-    Ok(seats)
+    Ok(registry_members)
 }
 
 /// Returns a warning if `--cluster` lists an even number of machines.
@@ -40,24 +40,24 @@ fn even_count_warning(machines: usize) -> Option<String> {
     ))
 }
 
-/// Returns the address that this server advertises. It must be in `seats`, unless that list is empty.
-pub(super) fn own_seat(
+/// Returns the address that this server advertises. It must be in `registry_members`, unless that list is empty.
+pub(super) fn own_address(
     args: &Server,
     listen: &str,
-    seats: &[String],
+    registry_members: &[String],
 ) -> Result<Option<String>, Failure> {
     let given = args.process.advertise.as_deref().map(server_address).transpose()?;
-    if seats.is_empty() {
+    if registry_members.is_empty() {
         return Ok(given);
     }
     let address = given.unwrap_or_else(|| listen.to_owned());
-    if seats.contains(&address) {
+    if registry_members.contains(&address) {
         return Ok(Some(address));
     }
     Err(Failure::usage(format!(
         "--cluster lists {}, but this server's address is {address}; add that address to the list, or \
          use --advertise to specify which of the listed addresses belongs to this server",
-        seats.join(", ")
+        registry_members.join(", ")
     )))
 }
 

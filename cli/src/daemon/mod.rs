@@ -21,7 +21,7 @@ use quorate_protocol::settings::Settings;
 use quorate_transport::Tls;
 use tokio::time::timeout;
 
-use self::addresses::{own_seat, seats};
+use self::addresses::{own_address, registry_members};
 use self::placement::{Placement, wait_for_placement};
 use crate::args;
 
@@ -58,8 +58,8 @@ pub(crate) fn serve(args: &args::Serve) -> Result<Code, Failure> {
 
 pub(crate) fn server(args: args::Server) -> Result<Code, Failure> {
     let listen = with_port(&args.listen, DEFAULT_PORT);
-    let cluster = seats(&args.cluster)?;
-    let address = own_seat(&args, &listen, &cluster)?;
+    let cluster = registry_members(&args.cluster)?;
+    let address = own_address(&args, &listen, &cluster)?;
     if args.alphanumeric {
         warn_existing_cluster(&args.data);
     }

@@ -19,7 +19,7 @@ use quorate_protocol::units::counted;
 use rustix::process::Signal;
 use tokio::time::timeout;
 
-use super::addresses::seats;
+use super::addresses::registry_members;
 use crate::args::Serve;
 
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(500);
@@ -78,7 +78,7 @@ pub(super) fn wait_for_placement(args: &Serve) -> Result<Option<Placement>, Fail
 /// single-machine cluster.
 fn listed(args: &Serve) -> Result<Vec<String>, Failure> {
     if !args.cluster.is_empty() {
-        return seats(&args.cluster);
+        return registry_members(&args.cluster);
     }
     let own = server_address(args.listen.as_deref().unwrap_or("127.0.0.1"))?;
     // These options suggest that the machine should join others, so it must not bootstrap a new cluster.
@@ -149,7 +149,7 @@ fn expand(
             size = counted(size, "address")
         )));
     }
-    Ok(if is_new { seats(&found)? } else { found })
+    Ok(if is_new { registry_members(&found)? } else { found })
 }
 
 /// Returns the list entry that is a local address, or else the local address that routes to the other machines.

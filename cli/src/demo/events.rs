@@ -49,7 +49,7 @@ impl Events {
         let start_ns = mark.map_or(0, |mark| mark.at_ns()) - BEFORE_MARK_NS;
         let needed = trace.events().filter(|event| match event.at_ns() >= start_ns {
             // Most events are polls among the servers. No step needs them.
-            true => !event.text().contains("rpc=seat."),
+            true => !event.text().contains("rpc=member."),
             false => event.kind() == "registered",
         });
         Self(needed.map(Event::of).collect())

@@ -82,12 +82,12 @@ impl Cluster {
         known.extend(before.into_iter().flatten().map(|node| (node.slot, node.server)));
         let addresses = ports::choose(nodes, &known)?;
         // Use an odd number of registry members. Four tolerate one failure, the same as three.
-        let seats = match nodes {
+        let registry_members = match nodes {
             ..3 => 1,
             3 | 4 => 3,
             _ => 5,
         };
-        self.runtime.servers = addresses.values().take(seats).cloned().collect();
+        self.runtime.servers = addresses.values().take(registry_members).cloned().collect();
         self.runtime.write(&self.dir)?;
         let mut failed = Vec::new();
         for (slot, server) in addresses {

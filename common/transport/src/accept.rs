@@ -223,7 +223,7 @@ impl Acceptor {
             Service::Relayed => Some(DialPurpose::Relayed(relay::read(stream).await?)),
             _ => None,
         };
-        let is_server = theirs.service == Service::Seat
+        let is_server = theirs.service == Service::RegistryMember
             && dialer.relay.is_none()
             && peer.clone().is_some_and(|peer| self.is_machine(&theirs, peer));
         let judged = self.admit(&theirs, dialer, peer).and_then(|peer| {
@@ -343,7 +343,7 @@ impl Acceptor {
         who: &Principal,
         dialer: ConnectionOrigin,
     ) -> Option<ConnectionSlot> {
-        let is_peer = service.is_for_peers() || service == Service::Seat;
+        let is_peer = service.is_for_peers() || service == Service::RegistryMember;
         let limit = if is_peer { &self.peers } else { &self.clients };
         limit.take_via(service, who, dialer.relay)
     }

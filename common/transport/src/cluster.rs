@@ -132,7 +132,7 @@ impl KnownCluster {
             Service::Relayed => *peer == Principal::Machine,
             _ if self.is_machine(peer) => true,
             Service::Source => *peer == Principal::Observer,
-            _ => !service.is_for_peers() && service != Service::Seat,
+            _ => !service.is_for_peers() && service != Service::RegistryMember,
         }
     }
 

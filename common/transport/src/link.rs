@@ -425,7 +425,7 @@ async fn run<Req: Message, Resp: Message>(link: Weak<Shared<Req, Resp>>) {
     let mut failures = 0_u32;
     while let Some(shared) = poll_fn(|cx| poll_queue(&link, cx)).await {
         let redial_ms_max = match shared.service {
-            Service::Heartbeat | Service::Seat => REDIAL_HEARTBEAT_MS_MAX,
+            Service::Heartbeat | Service::RegistryMember => REDIAL_HEARTBEAT_MS_MAX,
             _ => REDIAL_MS_MAX,
         };
         let dialed = shared.dial().await;

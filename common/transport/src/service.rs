@@ -21,7 +21,7 @@ pub enum Service {
     /// [`rpc::kv`](quorate_protocol::rpc::kv), from clients to nodes.
     Kv = 6,
     /// Between the servers of the registry.
-    Seat = 7,
+    RegistryMember = 7,
     /// [`rpc::source`](quorate_protocol::rpc::source), from observers to nodes.
     Source = 8,
     /// The calls of another program that uses this transport. No process of a cluster serves it.
@@ -41,7 +41,7 @@ impl Service {
         Self::Bulk,
         Self::Heartbeat,
         Self::Kv,
-        Self::Seat,
+        Self::RegistryMember,
         Self::Source,
         Self::Extension,
         Self::Relay,
@@ -49,7 +49,7 @@ impl Service {
     ];
 
     /// The services of the server.
-    pub const OF_SERVER: &[Self] = &[Self::Registry, Self::Seat];
+    pub const OF_SERVER: &[Self] = &[Self::Registry, Self::RegistryMember];
 
     /// The services of a node.
     pub const OF_NODE: &[Self] =
@@ -67,7 +67,7 @@ impl Service {
             Self::Unknown
             | Self::Registry
             | Self::Kv
-            | Self::Seat
+            | Self::RegistryMember
             | Self::Source
             | Self::Extension
             | Self::Relay
@@ -90,7 +90,7 @@ impl fmt::Display for Service {
             Self::Bulk => "bulk",
             Self::Heartbeat => "heartbeat",
             Self::Kv => "kv",
-            Self::Seat => "seat",
+            Self::RegistryMember => "member",
             Self::Source => "observers",
             Self::Extension => "extension",
             Self::Relay => "relay",

@@ -21,7 +21,7 @@ use quorate_protocol::rpc::kv::{
     KvRequest, KvResponse, NodeStatus, Read, ReadReply, Refused, WatchReply,
 };
 use quorate_protocol::rpc::registry::{
-    CoordinatorInfo, Live, RegistryRequest, RegistryResponse, SeatStatus, ServerStatus,
+    CoordinatorInfo, Live, RegistryMemberStatus, RegistryRequest, RegistryResponse, ServerStatus,
 };
 use quorate_protocol::rpc::source::{News, SourceRequest, SourceResponse};
 use quorate_protocol::time::Timestamp;
@@ -186,7 +186,7 @@ fn registries() {
     check("reporters", |n| status(ServerStatus { reporters: vec![NodeId(1); n], ..default() }));
     check("heard", |n| status(ServerStatus { heard_ms_ago: vec![(NodeId(1), 0); n], ..default() }));
     check("servers", |n| {
-        status(ServerStatus { servers: vec![SeatStatus::default(); n], ..default() })
+        status(ServerStatus { servers: vec![RegistryMemberStatus::default(); n], ..default() })
     });
     check("listed", |n| status(ServerStatus { listed: vec![String::new(); n], ..default() }));
     check("zones", |n| status(ServerStatus { zones: vec![Default::default(); n], ..default() }));

@@ -149,7 +149,7 @@ pub(crate) async fn remove(
     let status = Operator::new(&caller.client).status(TIMEOUT).await.server;
     let (_, status) = status.map_err(|_| errors::timed_out())?;
     let address = &status.nodes.get(&node).ok_or_else(errors::member_not_found)?.address;
-    let server = status.seat_beside(address);
+    let server = status.server_beside(address);
     let nodes = status.nodes.at(address);
     let command = AdminCommand::RemoveMachine { server, nodes };
     let deadline = Instant::now() + TIMEOUT;

@@ -130,7 +130,7 @@ fn render(
         gauge("members", "Number of members in the active view.", view.members.len() as u64);
     }
     if let Some(server) = server {
-        let silent = server.servers.iter().filter(|seat| !seat.heard).count();
+        let silent = server.servers.iter().filter(|member| !member.heard).count();
         gauge(
             "servers_silent",
             "Number of registry members that are not responding.",

@@ -52,7 +52,7 @@ fn route<D: Send + 'static>(
         Service::Source => serve(accepted, inbox, connections, Input::Source),
         Service::Unknown
         | Service::Registry
-        | Service::Seat
+        | Service::RegistryMember
         | Service::Extension
         | Service::Relay
         | Service::Relayed => drop(accepted),

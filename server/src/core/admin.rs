@@ -27,7 +27,7 @@ impl Core {
                 }
                 Ok(())
             }
-            // For these three commands, the `seat` module has checked that a majority of the new registry members is
+            // For these three commands, the `member` module has checked that a majority of the new registry members is
             // reachable.
             AdminCommand::ReplaceServer { old, new } => self.replace_machine(&old, new),
             AdminCommand::AddServer { address } => {
@@ -163,7 +163,7 @@ impl Core {
         let state = self.change();
         if let Some(server) = server {
             state.servers.remove(server);
-            state.seats.retain(|_, address| address != server);
+            state.registry_members.retain(|_, address| address != server);
         }
         for (_, known) in state.directory.iter_mut().filter(|(node, _)| nodes.contains(**node)) {
             known.removed = true;

@@ -38,7 +38,7 @@ pub enum StopReason {
         "this server was started with the server list {0}, but another server was started with {1}; start all \
          servers with the same list"
     )]
-    OtherSeats(String, String),
+    OtherRegistryMembers(String, String),
     /// This server has founded a cluster at an address that belongs to another cluster.
     #[error(
         "this machine runs its own cluster, but cluster {0} expects one of its servers at this \

@@ -7,7 +7,7 @@ use quorate_protocol::ids::{Epoch, NodeId};
 use quorate_protocol::rpc::appoint::{AppointRefused, Survey};
 use quorate_protocol::rpc::registry::RegistryRequest;
 
-use crate::core::state::Seats;
+use crate::core::state::RegistryMembers;
 
 /// Identifies a call until it is answered. The shell assigns the ids, and never reuses one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,7 +36,7 @@ pub enum Event {
     Tick,
     /// The registry members or their addresses changed. Carries the addresses of all servers that should be registry
     /// members, and the current registry members.
-    Seats(BTreeSet<String>, Seats),
+    RegistryMembers(BTreeSet<String>, RegistryMembers),
 }
 
 /// The reason why a node did not respond.

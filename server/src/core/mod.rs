@@ -189,10 +189,10 @@ impl Core {
                 self.tick_election();
                 self.tick_activation();
             }
-            Event::Seats(servers, seats) => {
+            Event::RegistryMembers(servers, registry_members) => {
                 let state = self.change();
                 state.servers = servers;
-                state.seats = seats;
+                state.registry_members = registry_members;
             }
         }
         self.finish_step(effects);

@@ -115,7 +115,7 @@ impl Core {
             leads: true,
             size: copies.size(&members) as u32,
             copies: copies.needed(&members) as u32,
-            // The `seat` module fills in the remaining fields.
+            // The `member` module fills in the remaining fields.
             ..ServerStatus::default()
         }
     }

@@ -12,7 +12,7 @@ use quorate_protocol::view::{Directory, Members, Registration, View, node_beside
 use serde::{Deserialize, Serialize};
 
 /// The members of a registry: the disk id and the address of each.
-pub type Seats = BTreeMap<DiskId, String>;
+pub type RegistryMembers = BTreeMap<DiskId, String>;
 
 /// The durable state. Every response of the server depends on it.
 ///
@@ -30,7 +30,7 @@ pub struct State {
     /// The addresses of all servers that should be registry members.
     pub servers: BTreeSet<String>,
     /// The current registry members: the disk id and the address of each.
-    pub seats: Seats,
+    pub registry_members: RegistryMembers,
     /// The current settings.
     pub settings: Settings,
     /// The next node id to be handed out.
@@ -100,7 +100,7 @@ impl State {
             cluster,
             incarnation: Incarnation(0),
             servers: BTreeSet::new(),
-            seats: Seats::new(),
+            registry_members: RegistryMembers::new(),
             settings,
             next_node: NodeId(1),
             newest: Promise::default(),
@@ -114,9 +114,13 @@ impl State {
 
     /// Sets the members of a new registry. The servers at the addresses `with_nodes` have a node on the same machine,
     /// which counts towards the cluster size from the start.
-    pub(crate) fn found(&mut self, seats: Seats, with_nodes: &BTreeSet<String>) {
-        self.servers = seats.values().cloned().collect();
-        self.seats = seats;
+    pub(crate) fn found(
+        &mut self,
+        registry_members: RegistryMembers,
+        with_nodes: &BTreeSet<String>,
+    ) {
+        self.servers = registry_members.values().cloned().collect();
+        self.registry_members = registry_members;
         // A rebuilt registry has its nodes already.
         if self.directory.is_empty() {
             for address in with_nodes.iter().filter_map(|server| node_beside(server)) {

@@ -60,7 +60,7 @@ use super::Core;
 use super::effect::Effect;
 use super::event::{CallId, Event, NotAppointed, Silence, SurveyId, Ticket};
 use super::state::{Kind, State};
-use crate::core::state::Seats;
+use crate::core::state::RegistryMembers;
 
 const CLUSTER: ClusterId = ClusterId(7);
 const TICK: Millis = Millis(10);
@@ -395,11 +395,11 @@ impl Runner {
             "restart" => self.restart(),
             "founded" => {
                 let servers: BTreeSet<String> = args.rest()?;
-                self.durable.found(Seats::new(), &servers);
+                self.durable.found(RegistryMembers::new(), &servers);
                 self.restart()
             }
             "rebuilt" => self.rebuilt(args)?,
-            "servers" => self.step(Event::Seats(args.rest()?, Seats::new())),
+            "servers" => self.step(Event::RegistryMembers(args.rest()?, RegistryMembers::new())),
             "activity" => format!(
                 "electing {}, at rest {}, reaches too few nodes {}",
                 self.core.is_electing(),

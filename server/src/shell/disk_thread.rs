@@ -7,7 +7,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::state_file::StateFileError;
 use crate::core::event::Ticket;
-use crate::seat::record::Record;
+use crate::member::record::Record;
 
 /// The next record to write. A newer one replaces it, because each record is complete.
 type NextRecord = Option<(Ticket, Box<Record>)>;

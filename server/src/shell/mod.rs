@@ -3,20 +3,20 @@
 //! ```text
 //!   callers ──▶ connection tasks ──▶ inbox ─┐                ┌─▶ replies ──▶ callers
 //!   peers  ──▶ call tasks ──▶ answers ──────┤                ├─▶ calls to nodes and other servers
-//!   disk thread ──▶ done ───────────────────┼──▶ seat.step ──┤
+//!   disk thread ──▶ done ───────────────────┼─▶ member.step ─┤
 //!   interval ──▶ tick ──────────────────────┘                └─▶ records ──▶ disk thread
 //! ```
 //!
 //! The loop never waits for a disk or a peer. All tracing of the core happens here.
 //!
 //! * [`state_file`]: the state on disk, checksummed and replaced as a whole. `disk_thread` writes it.
-//! * `node_calls`, `seat_links`: calls to nodes, and to the other registry members.
+//! * `node_calls`, `member_links`: calls to nodes, and to the other registry members.
 //! * `forward`: the calls that a server forwards if it is not a registry member.
 
 pub mod state_file;
 mod disk_thread;
 mod node_calls;
-mod seat_links;
+mod member_links;
 mod forward;
 
 use std::collections::BTreeMap;
@@ -50,15 +50,15 @@ use tracing::{debug, info, warn};
 
 use self::disk_thread::Disk;
 use self::forward::Forwarder;
+use self::member_links::{MemberLinks, RegistryMemberRequest, RegistryMemberResponse};
 use self::node_calls::{NodeAddress, NodeCalls};
-use self::seat_links::{SeatLinks, SeatRequest, SeatResponse};
 use self::state_file::{StateFile, StateFileError};
 use crate::core::Core;
 use crate::core::effect::{Effect as CoreEffect, StopReason};
 use crate::core::event::CallId;
 use crate::core::state::State;
-use crate::seat::record::Record;
-use crate::seat::{Effect, Event, Seat, Start};
+use crate::member::record::Record;
+use crate::member::{Effect, Event, RegistryMember, Start};
 
 /// The interval between `Tick` events, unless the server is idle.
 const TICK: Duration = Duration::from_millis(20);
@@ -211,13 +211,13 @@ async fn run(
     let rng = SeededRng::new(getrandom::u64().expect("the system gives out randomness"));
     let mut shell = Shell {
         forwarder: Forwarder::new(start.servers.clone()),
-        seat: Seat::new(start, rng, Moment(0)),
+        member: RegistryMember::new(start, rng, Moment(0)),
         started: Instant::now(),
         calls: BTreeMap::new(),
         questions: BTreeMap::new(),
         last_call: 0,
         nodes: NodeCalls { cluster: known.clone(), answers: answers.clone() },
-        seat_links: SeatLinks { links: BTreeMap::new(), cluster: known.clone(), answers },
+        member_links: MemberLinks { links: BTreeMap::new(), cluster: known.clone(), answers },
         known,
         zone,
         logged: Logged::Follows,
@@ -247,7 +247,7 @@ async fn run(
                 shell.step(Event::Tick);
             }
             accepted = listener.accept() => match accepted {
-                Ok(accepted) if accepted.service() == Service::Seat => {
+                Ok(accepted) if accepted.service() == Service::RegistryMember => {
                     connections.spawn(serve(accepted, asked.clone()));
                 }
                 Ok(accepted) => { connections.spawn(serve(accepted, inbox.clone())); }
@@ -258,11 +258,11 @@ async fn run(
                     }
                 }
             },
-            Some(ended) = connections.join_next() => if matches!(ended, Ok(Service::Seat)) {
+            Some(ended) = connections.join_next() => if matches!(ended, Ok(Service::RegistryMember)) {
                 alert_until = Instant::now() + ALERT_FOR;
             },
         }
-        let rest = shell.seat.rests_until().filter(|_| ticked_at >= alert_until);
+        let rest = shell.member.rests_until().filter(|_| ticked_at >= alert_until);
         let next = rest.map_or(ticked_at + TICK, |at| shell.started + Duration::from_micros(at.0));
         tick.as_mut().reset(next.into());
         if let Some(reason) = shell.stopped.take() {
@@ -331,14 +331,14 @@ impl PendingCall {
 
 /// The registry member, and the resources that are needed to perform its effects.
 struct Shell {
-    seat: Seat,
+    member: RegistryMember,
     started: Instant,
     calls: BTreeMap<CallId, PendingCall>,
     /// The unanswered requests from other registry members.
-    questions: BTreeMap<CallId, Responder<SeatResponse>>,
+    questions: BTreeMap<CallId, Responder<RegistryMemberResponse>>,
     last_call: u64,
     nodes: NodeCalls,
-    seat_links: SeatLinks,
+    member_links: MemberLinks,
     forwarder: Forwarder,
     known: KnownCluster,
     zone: Option<String>,
@@ -380,7 +380,8 @@ impl Shell {
             return responder
                 .send(refusal(RegistryError::Denied { who: who.to_string(), for_machines }));
         }
-        if let Some((_, leader)) = self.seat.leader_to_ask().filter(|_| Forwarder::takes(&request))
+        if let Some((_, leader)) =
+            self.member.leader_to_ask().filter(|_| Forwarder::takes(&request))
         {
             let is_machine = *who == Principal::Machine;
             return self.forwarder.forward((leader, &self.known), request, is_machine, responder);
@@ -392,7 +393,7 @@ impl Shell {
             RegistryRequest::Admin { command } => Some(command.to_string()),
             _ => None,
         };
-        let leads = self.seat.follows().is_none();
+        let leads = self.member.follows().is_none();
         let waiting = PendingCall {
             responder,
             audited: what.map(|what| (who.clone(), what)),
@@ -404,8 +405,12 @@ impl Shell {
         self.step(Event::Call(call, request));
     }
 
-    fn peer_call(&mut self, incoming: SeatRequest, responder: Responder<SeatResponse>) {
-        let SeatRequest::Ask { to, question } = incoming;
+    fn peer_call(
+        &mut self,
+        incoming: RegistryMemberRequest,
+        responder: Responder<RegistryMemberResponse>,
+    ) {
+        let RegistryMemberRequest::Ask { to, question } = incoming;
         let call = self.next_call();
         self.questions.insert(call, responder);
         self.step(Event::PeerRequest(call, to, question));
@@ -421,11 +426,11 @@ impl Shell {
         let now = Moment(u64::try_from(micros).expect("a process lives less than 500,000 years"));
         let happened = tracing::enabled!(tracing::Level::TRACE).then(|| format!("{event:?}"));
         let mut effects = Vec::new();
-        self.seat.step(now, event, &mut effects);
+        self.member.step(now, event, &mut effects);
         if let Some(event) = happened.filter(|_| !effects.is_empty()) {
             tracing::trace!(event, ?effects, "step");
         }
-        if let Some((cluster, _)) = self.seat.leader_to_ask() {
+        if let Some((cluster, _)) = self.member.leader_to_ask() {
             self.known.set_id(cluster);
         }
         self.log_election();
@@ -437,7 +442,7 @@ impl Shell {
 
     /// Logs when this server becomes or stops being the leader, and each new view.
     fn log_view(&mut self) {
-        let state = self.seat.core().map(Core::state);
+        let state = self.member.core().map(Core::state);
         let active = state.and_then(|state| state.active.as_ref());
         let now = match (state, active) {
             (None, _) => Logged::Follows,
@@ -463,7 +468,7 @@ impl Shell {
 
     /// Logs the start and the end of an election.
     fn log_election(&mut self) {
-        match (self.seat.core().is_some_and(Core::is_electing), &self.election) {
+        match (self.member.core().is_some_and(Core::is_electing), &self.election) {
             (true, None) => {
                 debug!("an election begins");
                 self.election = Some(tracing::info_span!(parent: None, "election"));
@@ -496,17 +501,17 @@ impl Shell {
                 if let (RegistryResponse::Status(status), Some(zone)) = (&mut *answer, &self.zone) {
                     status.zones = vec![(status.address.clone(), zone.clone())];
                 }
-                let state = self.seat.core().map(Core::state);
+                let state = self.member.core().map(Core::state);
                 waiting.send(*answer, state.map(|state| &state.directory));
             }
             Effect::PeerReply(call, answer) => {
                 if let Some(responder) = self.questions.remove(&call) {
-                    responder.send(SeatResponse::Ask(*answer));
+                    responder.send(RegistryMemberResponse::Ask(*answer));
                 }
             }
             Effect::Ask(ask, to, address, question) => {
-                let timeout = Duration::from(self.seat.campaign_timeout());
-                self.seat_links.ask(ask, (to, address), *question, timeout);
+                let timeout = Duration::from(self.member.campaign_timeout());
+                self.member_links.ask(ask, (to, address), *question, timeout);
             }
             Effect::Core(effect) => self.act_for_core(effect),
             Effect::Stop(reason) => self.stopped = Some(reason),
@@ -515,7 +520,7 @@ impl Shell {
 
     fn act_for_core(&mut self, effect: CoreEffect) {
         // The timeout for a node's response.
-        let timeout = Duration::from(self.seat.settings().suspect_after_ms);
+        let timeout = Duration::from(self.member.settings().suspect_after_ms);
         match effect {
             CoreEffect::Survey(id, nodes) => {
                 for (node, address) in nodes {
@@ -534,7 +539,7 @@ impl Shell {
                     self.nodes.announce(place, (*announcement).clone(), timeout);
                 }
             }
-            // The `seat` module handles these effects.
+            // The `member` module handles these effects.
             CoreEffect::Persist(..) | CoreEffect::Reply(..) | CoreEffect::Stop(_) => {}
         }
     }
@@ -542,7 +547,7 @@ impl Shell {
     /// Returns a node's disk id and address. A node that was removed in the meantime gets disk id zero, which no
     /// process has.
     fn place(&self, node: NodeId, address: String) -> NodeAddress {
-        let known = self.seat.core().and_then(|core| core.state().directory.get(&node));
+        let known = self.member.core().and_then(|core| core.state().directory.get(&node));
         (known.map(|known| known.disk_id).unwrap_or_default(), address)
     }
 }

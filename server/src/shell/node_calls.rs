@@ -19,7 +19,7 @@ use quorate_transport::{CallError, ConnectError, KnownCluster, Link, Service};
 use tokio::sync::mpsc;
 
 use crate::core::event::{Event, NotAppointed, Silence, SurveyId};
-use crate::seat;
+use crate::member;
 
 /// The disk id that must respond, and its address.
 pub(crate) type NodeAddress = (DiskId, String);
@@ -29,7 +29,7 @@ pub(crate) struct NodeCalls {
     pub(crate) cluster: KnownCluster,
     /// The results of calls. Their number is bounded by the calls in flight: a survey or two, and an announcement to
     /// every node.
-    pub(crate) answers: mpsc::UnboundedSender<seat::Event>,
+    pub(crate) answers: mpsc::UnboundedSender<member::Event>,
 }
 
 impl NodeCalls {
@@ -81,7 +81,7 @@ impl NodeCalls {
         let answers = self.answers.clone();
         tokio::spawn(essential("a call to a node", async move {
             // Fails only when the server stops.
-            let _ = answers.send(seat::Event::Core(call.await));
+            let _ = answers.send(member::Event::Core(call.await));
         }));
     }
 }
@@ -146,15 +146,15 @@ mod tests {
         (listener, cluster, (disk_id, address))
     }
 
-    fn nodes() -> (NodeCalls, mpsc::UnboundedReceiver<seat::Event>) {
+    fn nodes() -> (NodeCalls, mpsc::UnboundedReceiver<member::Event>) {
         let (answers, heard) = mpsc::unbounded_channel();
         (NodeCalls { cluster: KnownCluster::new(ClusterId(1)), answers }, heard)
     }
 
-    async fn answer(heard: &mut mpsc::UnboundedReceiver<seat::Event>) -> Result<Survey, Silence> {
+    async fn answer(heard: &mut mpsc::UnboundedReceiver<member::Event>) -> Result<Survey, Silence> {
         let event = tokio::time::timeout(TEST_TIMEOUT, heard.recv()).await.unwrap().unwrap();
         match event {
-            seat::Event::Core(Event::SurveyAnswer(_, _, result)) => result,
+            member::Event::Core(Event::SurveyAnswer(_, _, result)) => result,
             other => panic!("{other:?}"),
         }
     }

@@ -21,7 +21,7 @@ use quorate_protocol::since::{
     MOVE_FROM_1X, PROTOCOL_VERSION_OF_FILES, is_of_1x, with_protocol_version,
 };
 
-use crate::seat::record::Record;
+use crate::member::record::Record;
 
 const OWNER: DirectoryOwner =
     DirectoryOwner { role: "server", file: "server.state", lock: "server.lock" };

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use libfuzzer_sys::fuzz_target;
 use quorate_fuzz::{checksums, choose};
-use quorate_server::seat::record::Record;
+use quorate_server::member::record::Record;
 use quorate_server::shell::state_file;
 
 fn decode(file: &[u8]) -> Option<Record> {

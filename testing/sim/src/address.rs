@@ -23,7 +23,7 @@ pub(crate) fn other(address: &str) -> String {
 /// The address at which clients reach a process.
 pub(crate) fn for_clients(end: Endpoint) -> Address {
     match end {
-        Endpoint::Seat(seat) => format!("h{seat}:1").into(),
+        Endpoint::ServerHost(server_id) => format!("h{server_id}:1").into(),
         Endpoint::Host(host) => address(host).into(),
         Endpoint::Observer(observer) => format!("h{observer}:3").into(),
         Endpoint::Client(_) => unreachable!("nobody calls a client"),
@@ -35,7 +35,7 @@ pub(crate) fn end_of(address: &str) -> Option<Endpoint> {
     let (number, port) = address.strip_prefix(['h', 'm'])?.split_once(':')?;
     let number = number.parse().ok()?;
     match port {
-        "1" => Some(Endpoint::Seat(number)),
+        "1" => Some(Endpoint::ServerHost(number)),
         "2" => Some(Endpoint::Host(number)),
         "3" => Some(Endpoint::Observer(number)),
         _ => None,

@@ -153,7 +153,7 @@ impl Client {
     /// Chooses the client's initial addresses. The last client gets the addresses of all nodes, so it can reach any
     /// majority.
     pub(crate) fn draw_addresses(&self, plan: &Plan, rng: &mut SeededRng) -> Vec<Address> {
-        let servers = (1..=plan.seats).map(Endpoint::Seat);
+        let servers = (1..=plan.server_count).map(Endpoint::ServerHost);
         let nodes = (1..=plan.nodes).map(Endpoint::Host);
         let mut some_of = |all: Vec<Endpoint>| match rng.percent(60) {
             true => vec![rng.one_of(&all)],

@@ -70,7 +70,7 @@ pub(crate) enum Fault {
     /// The operator removes a running node. The node exits, and restarts with an empty disk.
     RemoveNode,
     /// The operator removes a registry member, and adds it again later.
-    RemoveSeat,
+    RemoveServer,
     /// A machine restarts with another address.
     MoveMachine,
     /// A machine is lost, and the operator replaces it with an empty one at another address.
@@ -139,7 +139,7 @@ impl Fault {
         Self::ServerCut,
         Self::Join,
         Self::RemoveNode,
-        Self::RemoveSeat,
+        Self::RemoveServer,
         Self::FlipLog,
         Self::RollBackDisk,
         Self::DamageRecord,
@@ -174,7 +174,7 @@ impl Fault {
             Self::KillInTurn => "kill-in-turn",
             Self::LaggingSuccessor => "lagging-successor",
             Self::RemoveNode => "remove-node",
-            Self::RemoveSeat => "remove-seat",
+            Self::RemoveServer => "remove-server",
             Self::Power => "power",
             Self::PowerAll => "power-all",
             Self::KillAll => "kill-all",

@@ -8,14 +8,14 @@ use quorate_protocol::rpc::heartbeat::Beat;
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
 use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse};
 use quorate_server::core::event::SurveyId;
-use quorate_server::seat::AskId;
-use quorate_server::seat::message::{PeerRequest, PeerResponse};
+use quorate_server::member::AskId;
+use quorate_server::member::message::{PeerRequest, PeerResponse};
 
 /// A machine, as one end of a network link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Endpoint {
     /// A server, which is one member of the registry.
-    Seat(u32),
+    ServerHost(u32),
     /// The host of a node.
     Host(u32),
     Observer(u32),
@@ -39,7 +39,7 @@ pub(crate) enum Request {
     Beat(Box<Beat>),
     Registry(Box<RegistryRequest>),
     /// A request from one registry member to another. The receiver must have the given disk id.
-    Seat(DiskId, Box<PeerRequest>),
+    RegistryMember(DiskId, Box<PeerRequest>),
 }
 
 #[derive(Clone, Debug)]
@@ -47,7 +47,7 @@ pub(crate) enum Response {
     Node(Box<driver::Response>),
     Beat(Box<Beat>),
     Registry(Box<RegistryResponse>),
-    Seat(Box<PeerResponse>),
+    RegistryMember(Box<PeerResponse>),
 }
 
 /// Why a call failed.

@@ -29,7 +29,7 @@ pub(crate) struct Plan {
     /// The number of nodes after all joins.
     pub(crate) nodes_max: u32,
     /// The number of registry members.
-    pub(crate) seats: u32,
+    pub(crate) server_count: u32,
     /// The number of initial nodes that share a machine with a server. These nodes count towards the cluster's size
     /// from the first start.
     pub(crate) founders: u32,
@@ -116,14 +116,14 @@ impl Plan {
             segment_bytes: rng.one_of(&[8 << 10, 12 << 10, 32 << 10]),
             save_ms: rng.one_of(&[1, 5, 60, 400]),
         };
-        let seats = rng.one_of(&[1, nodes | 1, nodes | 1, 3, 5]);
+        let server_count = rng.one_of(&[1, nodes | 1, nodes | 1, 3, 5]);
         let has_users = rng.percent(35);
         let mut plan = Self {
             cluster: CLUSTER,
             nodes,
             nodes_max: nodes + 2,
-            seats,
-            founders: if rng.percent(70) { nodes.min(seats) } else { 0 },
+            server_count,
+            founders: if rng.percent(70) { nodes.min(server_count) } else { 0 },
             observers: rng.one_of(&[0, 0, 0, 1, 1, 2]),
             observer_fault_gap_ms: rng.one_of(&[400, 1_500, 5_000]),
             clients: rng.one_of(&[3, 4, 5, 6]) + usize::from(has_users),
@@ -204,7 +204,7 @@ impl Plan {
             let of_users = if self.has_users { 4 << 10 } else { 0 };
             self.settings.state_bytes_max = of_users + key_bytes * rng.one_of(&[2, 4, 16]);
         }
-        if self.seats >= 3 && rng.percent(8) {
+        if self.server_count >= 3 && rng.percent(8) {
             self.faults = machine_faults(rng);
         }
         match rng.below(200) {

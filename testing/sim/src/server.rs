@@ -10,9 +10,9 @@ use quorate_server::core::Core;
 use quorate_server::core::effect::Effect as CoreEffect;
 use quorate_server::core::event::{CallId as ServerCall, Ticket};
 use quorate_server::core::state::State;
-use quorate_server::seat::message::{PeerRequest, PeerResponse};
-use quorate_server::seat::record::{Record, Step, is_majority};
-use quorate_server::seat::{AskId, Effect, Event, Seat, Start};
+use quorate_server::member::message::{PeerRequest, PeerResponse};
+use quorate_server::member::record::{Record, Step, is_majority};
+use quorate_server::member::{AskId, Effect, Event, RegistryMember, Start};
 
 use crate::check::Checks;
 use crate::message::CallId;
@@ -21,12 +21,12 @@ use crate::rng::RngExt;
 
 /// Returns a server's address, which is one port below the address of the node with the same number. The server and the
 /// node still fail independently.
-pub(crate) fn address(seat: u32) -> String {
-    format!("h{seat}:1")
+pub(crate) fn address(server_id: u32) -> String {
+    format!("h{server_id}:1")
 }
 
 /// The inverse of [`address`].
-pub(crate) fn seat_of(address: &str) -> Option<u32> {
+pub(crate) fn server_id_of(address: &str) -> Option<u32> {
     address.strip_prefix(['h', 'm'])?.strip_suffix(":1")?.parse().ok()
 }
 
@@ -37,7 +37,7 @@ pub(crate) struct Server {
     pub(crate) paused_until: Option<Moment>,
     /// The time that each write takes in addition.
     pub(crate) disk_delay: Millis,
-    seat: Option<Seat>,
+    member: Option<RegistryMember>,
     start: Start,
     /// The contents of the disk before it was last replaced.
     old_disk: Option<Record>,
@@ -81,9 +81,9 @@ impl Written {
         }
         let holders = self.holders.entry(accepted.step).or_default();
         holders.insert(record.disk_id);
-        let seats = &accepted.state.seats;
-        let held = seats.keys().filter(|disk_id| holders.contains(disk_id)).count();
-        if is_majority(held, seats) {
+        let registry_members = &accepted.state.registry_members;
+        let held = registry_members.keys().filter(|disk_id| holders.contains(disk_id)).count();
+        if is_majority(held, registry_members) {
             self.decided = accepted.step;
             self.holders.retain(|step, _| *step > accepted.step);
             checks.spec.decided(accepted.step, &accepted.state);
@@ -95,21 +95,21 @@ impl Written {
 }
 
 impl Server {
-    pub(crate) fn new(seat: u32, plan: &Plan) -> Self {
-        let record = Record::empty(DiskId(u128::from(seat)));
-        let mut servers: Vec<_> = (1..=plan.seats).map(address).collect();
+    pub(crate) fn new(server_id: u32, plan: &Plan) -> Self {
+        let record = Record::empty(DiskId(u128::from(server_id)));
+        let mut servers: Vec<_> = (1..=plan.server_count).map(address).collect();
         servers.sort();
         let new = State::new(plan.cluster, plan.settings.clone());
-        let has_node = seat <= plan.founders;
+        let has_node = server_id <= plan.founders;
         Self {
             life: 0,
             paused_until: None,
             disk_delay: Millis(0),
-            seat: None,
+            member: None,
             old_disk: None,
             start: Start {
                 record,
-                address: address(seat),
+                address: address(server_id),
                 servers,
                 new,
                 node_cluster: None,
@@ -132,13 +132,13 @@ impl Server {
     }
 
     pub(crate) fn is_up(&self) -> bool {
-        self.seat.is_some()
+        self.member.is_some()
     }
 
     pub(crate) fn start(&mut self, now: Moment, rng: &mut SeededRng) {
         self.life += 1;
         let seed = SeededRng::new(rng.next_u64());
-        self.seat = Some(Seat::new(self.start.clone(), seed, now));
+        self.member = Some(RegistryMember::new(self.start.clone(), seed, now));
     }
 
     /// Kills the process. A write in flight may or may not reach the disk.
@@ -149,7 +149,7 @@ impl Server {
         checks: &mut Checks,
     ) {
         self.life += 1;
-        self.seat = None;
+        self.member = None;
         self.paused_until = None;
         if rng.percent(50) {
             self.write(written, checks);
@@ -234,9 +234,9 @@ impl Server {
     }
 
     pub(crate) fn step(&mut self, now: Moment, event: Event) -> Vec<ServerOut> {
-        let Some(seat) = &mut self.seat else { return Vec::new() };
+        let Some(server_id) = &mut self.member else { return Vec::new() };
         let mut effects = Vec::new();
-        seat.step(now, event, &mut effects);
+        server_id.step(now, event, &mut effects);
         let mut out = Vec::new();
         for effect in effects {
             match effect {
@@ -275,27 +275,29 @@ impl Server {
     }
 
     /// Returns the registry member, or `None` while its process is down.
-    pub(crate) fn seat(&self) -> Option<&Seat> {
-        self.seat.as_ref()
+    pub(crate) fn member(&self) -> Option<&RegistryMember> {
+        self.member.as_ref()
     }
 
     pub(crate) fn describe(&self) -> String {
-        let Some(seat) = &self.seat else { return format!("{} is down", self.start.address) };
-        let record = seat.record();
+        let Some(server_id) = &self.member else {
+            return format!("{} is down", self.start.address);
+        };
+        let record = server_id.record();
         format!(
             "{}: {} promised {:?} has {:?} of {:?}, leads {}",
             self.start.address,
             record.disk_id,
             record.promised,
             record.step(),
-            record.seats(),
-            seat.core().is_some()
+            record.registry_members(),
+            server_id.core().is_some()
         )
     }
 
     /// Returns the registry's state if this server is the leader. The state can include changes that are not yet
     /// durable.
     pub(crate) fn state(&self) -> Option<&State> {
-        self.seat.as_ref()?.core().map(Core::state)
+        self.member.as_ref()?.core().map(Core::state)
     }
 }

@@ -31,7 +31,7 @@ const FIRST_NODE: u8 = 11;
 const NODES_MAX: u8 = 6;
 
 /// The number of registry members.
-const SEATS: u8 = 3;
+const SERVERS: u8 = 3;
 
 /// The size of the files of a node's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,7 +59,7 @@ pub(crate) struct Cluster {
     /// The host for the next node.
     next: Host,
     /// The hosts that are registry members.
-    seats: Vec<Host>,
+    registry_members: Vec<Host>,
     nodes: BTreeMap<Host, Node>,
     // Declared after the processes, so that the network is dropped after them.
     pub(crate) network: Network,
@@ -85,10 +85,18 @@ impl Cluster {
         let dir = tempfile::tempdir().unwrap();
         let no_nodes = BTreeMap::new();
         let next = Host(FIRST_NODE);
-        let seats = (FIRST_NODE..FIRST_NODE + SEATS).map(Host).collect();
+        let registry_members = (FIRST_NODE..FIRST_NODE + SERVERS).map(Host).collect();
         let server = None;
-        let mut cluster =
-            Self { has_own_server, server, next, seats, nodes: no_nodes, network, segments, dir };
+        let mut cluster = Self {
+            has_own_server,
+            server,
+            next,
+            registry_members,
+            nodes: no_nodes,
+            network,
+            segments,
+            dir,
+        };
         if has_own_server {
             cluster.start_server().await;
         }
@@ -161,7 +169,7 @@ impl Cluster {
         let small = self.segments == Segments::Small;
         let small = SMALL_SEGMENTS.iter().filter(|_| small).map(OsString::from);
         if !self.has_own_server {
-            let cluster: Vec<_> = self.seats.iter().map(|host| host.address()).collect();
+            let cluster: Vec<_> = self.registry_members.iter().map(|host| host.address()).collect();
             let cluster = cluster.join(",");
             let mqtt = host.mqtt_address();
             let args = ["serve", "--cluster", &cluster, "--mqtt", &mqtt, "--data"];
@@ -290,8 +298,8 @@ impl Cluster {
     /// Replaces a lost machine by a new one with `quorate machine replace`.
     pub(crate) async fn replace(&mut self, old: Host) -> Host {
         self.nodes.remove(&old);
-        self.seats.retain(|host| *host != old);
-        self.seats.push(self.next);
+        self.registry_members.retain(|host| *host != old);
+        self.registry_members.push(self.next);
         let new = self.join().await;
         let servers = self.servers().join(",");
         let args = ["machine", "replace", &old.address(), &new.address(), "--server", &servers];
@@ -381,8 +389,10 @@ impl Cluster {
 
     async fn check_healed(&self) -> Result<View, String> {
         let (_, server) = self.server_status().await?;
-        let seats = if self.has_own_server { 1 } else { usize::from(SEATS) };
-        if server.servers.len() != seats || server.servers.iter().any(|seat| !seat.votes) {
+        let registry_members = if self.has_own_server { 1 } else { usize::from(SERVERS) };
+        if server.servers.len() != registry_members
+            || server.servers.iter().any(|member| !member.votes)
+        {
             return Err(format!("the servers are {:?}", server.servers));
         }
         let view = server.active.ok_or("there is no view")?;

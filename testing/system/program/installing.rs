@@ -112,7 +112,7 @@ fn a_watch_ends_when_another_cluster_replaces_its_own() {
 
 /// Starts a cluster of one founding machine, and two more machines that join without becoming registry members. This is
 /// what happens when a Helm chart's `replicas` is increased.
-fn grown_without_seats() -> Fleet {
+fn grown_without_registry_members() -> Fleet {
     let mut fleet = Fleet::new(3);
     fleet.start(0, 1, &[]);
     fleet.wait_whole(1);
@@ -127,8 +127,8 @@ fn grown_without_seats() -> Fleet {
 }
 
 #[test]
-fn the_address_of_a_machine_without_a_seat_is_enough() {
-    let fleet = grown_without_seats();
+fn the_address_of_a_machine_outside_the_registry_is_enough() {
+    let fleet = grown_without_registry_members();
     let run = |args: &[&str]| fleet.run(&[args, &["--server", &fleet.addresses[2]]].concat());
     assert_eq!(stdout(&run(&["read", "k"])), "v\n");
     assert!(stdout(&run(&["status", "--json"])).contains(r#""serves":true"#));
@@ -137,8 +137,8 @@ fn the_address_of_a_machine_without_a_seat_is_enough() {
 }
 
 #[test]
-fn machines_without_a_seat_found_no_second_cluster_over_their_data() {
-    let mut fleet = grown_without_seats();
+fn machines_outside_the_registry_found_no_second_cluster_over_their_data() {
+    let mut fleet = grown_without_registry_members();
     fleet.kill(0);
     fleet.wipe(0);
     fleet.start(0, 3, &[]);

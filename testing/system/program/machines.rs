@@ -177,7 +177,7 @@ fn a_machine_is_known_by_its_name_its_number_and_both_of_its_ports() {
 }
 
 #[test]
-fn a_witness_holds_a_seat_and_no_data() {
+fn a_witness_votes_in_the_registry_and_holds_no_data() {
     let mut fleet = Fleet::new(3);
     fleet.start(0, 3, &[]);
     fleet.start(1, 3, &["--witness", "--mqtt", "127.0.0.1:0"]);

@@ -462,7 +462,7 @@ fn the_http_port_speaks_every_version_that_its_tls_offers() {
 }
 
 #[test]
-fn a_server_without_a_seat_sends_an_operator_to_the_leader() {
+fn a_server_outside_the_registry_sends_an_operator_to_the_leader() {
     let mut fleet = fleet_with_tls(&[]);
     run_ok(fleet.dir(), &["certs", "issue", "--client", "root"]);
     fleet.start(1, 1, &MACHINE_TLS);

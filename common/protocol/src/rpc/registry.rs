@@ -315,7 +315,7 @@ pub struct ServerStatus {
     pub address: String,
     /// All servers that should be registry members.
     #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")]
-    pub servers: Vec<SeatStatus>,
+    pub servers: Vec<RegistryMemberStatus>,
     /// The `--cluster` list of this server.
     #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")]
     pub listed: Vec<String>,
@@ -333,7 +333,7 @@ pub struct ServerStatus {
 
 /// One registry member, as another server sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SeatStatus {
+pub struct RegistryMemberStatus {
     pub address: String,
     /// Whether a server responds at this address.
     pub heard: bool,
@@ -345,8 +345,8 @@ pub struct SeatStatus {
 impl ServerStatus {
     /// Returns the address of the registry member that runs on the same machine as this node.
     #[must_use]
-    pub fn seat_beside(&self, node_address: &str) -> Option<String> {
-        let mut servers = self.servers.iter().map(|seat| &seat.address);
+    pub fn server_beside(&self, node_address: &str) -> Option<String> {
+        let mut servers = self.servers.iter().map(|member| &member.address);
         servers.find(|server| node_beside(server).is_some_and(|it| it == node_address)).cloned()
     }
 

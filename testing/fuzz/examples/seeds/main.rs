@@ -31,7 +31,7 @@ use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Millis, Timestamp};
 use quorate_protocol::view::{Directory, Members, Registration, View};
 use quorate_server::core::state::{Ended, Kind, Proposed, State};
-use quorate_server::seat::record::Record;
+use quorate_server::member::record::Record;
 use quorate_server::shell::state_file;
 use quorate_store::Store;
 use quorate_transport::{Hello, Service};

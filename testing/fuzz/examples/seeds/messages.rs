@@ -27,7 +27,7 @@ use quorate_protocol::rpc::kv::{
 };
 use quorate_protocol::rpc::registry::{
     CoordinatorInfo, Identity as Known, Live, Proposal, RegisterRequest, Registered, RegistryError,
-    RegistryRequest, RegistryResponse, Report, SeatStatus, ServerStatus, SettingChange,
+    RegistryMemberStatus, RegistryRequest, RegistryResponse, Report, ServerStatus, SettingChange,
 };
 use quorate_protocol::rpc::replica::{
     Append, Appended, Confirmed, CopyOrder, Holds, Prepare, Prepared, Pull, Pulled, ReplicaRequest,
@@ -327,7 +327,11 @@ fn registry_answers(seeds: &Seeds) {
         heard_ms_ago: vec![(NodeId(1), 20)],
         waiting_for: Some("n3".to_owned()),
         leads: true,
-        servers: vec![SeatStatus { address: "h:1".to_owned(), heard: true, votes: false }],
+        servers: vec![RegistryMemberStatus {
+            address: "h:1".to_owned(),
+            heard: true,
+            votes: false,
+        }],
         listed: vec!["h:1".to_owned()],
         ..ServerStatus::default()
     };

@@ -17,7 +17,7 @@ use super::FirstViolation;
 pub(crate) struct Epochs {
     pub(super) wrong: FirstViolation,
     newest: Epoch,
-    seats: BTreeSet<DiskId>,
+    registry_members: BTreeSet<DiskId>,
     /// The proposed views.
     issued: BTreeMap<Epoch, View>,
     active: BTreeMap<Epoch, View>,
@@ -28,7 +28,7 @@ impl Epochs {
     /// Forgets the registry members, because the new registry has different members. Epochs must still increase in the
     /// new registry.
     pub(super) fn registry_lost(&mut self) {
-        self.seats.clear();
+        self.registry_members.clear();
     }
 
     /// Checks a state that a majority of the registry members has on disk.
@@ -37,12 +37,12 @@ impl Epochs {
         let before = self.newest;
         self.wrong.unless(newest >= before, || format!("epoch {newest} follows {before}"));
         self.newest = newest;
-        let seats: BTreeSet<DiskId> = state.seats.keys().copied().collect();
-        let changed = seats.symmetric_difference(&self.seats).count();
-        self.wrong.unless(self.seats.is_empty() || changed <= 1, || {
-            format!("{changed} registry members change at once, to {seats:?}")
+        let registry_members: BTreeSet<DiskId> = state.registry_members.keys().copied().collect();
+        let changed = registry_members.symmetric_difference(&self.registry_members).count();
+        self.wrong.unless(self.registry_members.is_empty() || changed <= 1, || {
+            format!("{changed} registry members change at once, to {registry_members:?}")
         });
-        self.seats = seats;
+        self.registry_members = registry_members;
         if let Some(proposed) = &state.proposed {
             let view = &proposed.view;
             let first = self.issued.entry(view.epoch).or_insert_with(|| view.clone());

@@ -181,7 +181,7 @@ impl Process {
                 self.take(now, Input::Heard(Event::Heard(beat)), checks);
             }
             // Only servers receive these requests.
-            Request::Registry(_) | Request::Seat(..) => {}
+            Request::Registry(_) | Request::RegistryMember(..) => {}
         }
     }
 

@@ -116,7 +116,7 @@ impl Plan {
     /// Draws the parameters of a shard's cluster. The cluster has no clients or observers of its own.
     pub(super) fn draw_cluster(&self, cluster: ClusterId, rng: &mut SeededRng) -> ClusterPlan {
         let nodes = if rng.percent(self.replicated_percent) { 3 } else { 1 };
-        let seats = if rng.percent(25) { nodes } else { 1 };
+        let server_count = if rng.percent(25) { nodes } else { 1 };
         let mut settings = Settings::default();
         let mut segment_bytes = 1 << 20;
         let has_large_entries = self.deletes_too_many || u64::from(self.shards) > SHARDS_MAX;
@@ -130,8 +130,8 @@ impl Plan {
             cluster,
             nodes,
             nodes_max: nodes,
-            seats,
-            founders: seats,
+            server_count,
+            founders: server_count,
             observers: 0,
             observer_fault_gap_ms: 0,
             clients: 0,

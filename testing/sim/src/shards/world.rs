@@ -101,7 +101,7 @@ impl World {
         let id = ClusterId(u128::MAX - u128::from(self.number()));
         self.state().cluster_ids.insert(shard, id);
         let plan = self.draw(|rng| self.plan.draw_cluster(id, rng));
-        self.log(|| format!("{shard} has {} nodes and {} servers", plan.nodes, plan.seats));
+        self.log(|| format!("{shard} has {} nodes and {} servers", plan.nodes, plan.server_count));
         let rng = SeededRng::new(self.draw(SeededRng::next_u64));
         let trace = Trace::new(self.state().trace.is_enabled());
         let machines = Machines::start_machines(self.now(), plan, rng, trace);

@@ -8,7 +8,7 @@ use quorate_protocol::rpc::registry::RegistryRequest;
 use quorate_protocol::rpc::source::SourceRequest;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_server::core::event::{Event as ServerEvent, NotAppointed, Silence};
-use quorate_server::seat::Event as SeatEvent;
+use quorate_server::member::Event as RegistryMemberEvent;
 
 use super::{Context, Due, World};
 use crate::address;
@@ -23,8 +23,8 @@ impl World {
     pub(super) fn is_running(&self, caller: Caller) -> bool {
         match caller.end {
             Endpoint::Client(_) => true,
-            Endpoint::Seat(seat) => {
-                let server = &self.servers[&seat];
+            Endpoint::ServerHost(server_id) => {
+                let server = &self.servers[&server_id];
                 server.is_up() && server.life == caller.life
             }
             Endpoint::Host(host) => {
@@ -58,14 +58,20 @@ impl World {
 
     /// Calls the preferred server. If that server is not the leader, tries up to `more` other servers.
     fn ask_server(&mut self, caller: Caller, request: RegistryRequest, then: Purpose, more: usize) {
-        let seat = self.preferred_server.get(&caller.end).copied().unwrap_or(1);
+        let server_id = self.preferred_server.get(&caller.end).copied().unwrap_or(1);
         // `call` below takes this id.
         self.server_calls.insert(CallId(self.next_call), (request.clone(), more));
         let request = Request::Registry(Box::new(request));
-        self.call(caller, (Endpoint::Seat(seat), NodeId(0)), request, then, SERVER_CALL_MS);
+        self.call(
+            caller,
+            (Endpoint::ServerHost(server_id), NodeId(0)),
+            request,
+            then,
+            SERVER_CALL_MS,
+        );
     }
 
-    pub(super) fn call_seat(
+    pub(super) fn call_registry_member(
         &mut self,
         caller: Caller,
         address: &str,
@@ -73,8 +79,8 @@ impl World {
         then: Purpose,
         timeout_ms: u64,
     ) {
-        let seat = crate::server::seat_of(address).unwrap_or(0);
-        self.call(caller, (Endpoint::Seat(seat), NodeId(0)), request, then, timeout_ms);
+        let server_id = crate::server::server_id_of(address).unwrap_or(0);
+        self.call(caller, (Endpoint::ServerHost(server_id), NodeId(0)), request, then, timeout_ms);
     }
 
     pub(super) fn call(
@@ -128,7 +134,7 @@ impl World {
     /// Returns the disk id of `node` according to the caller's directory.
     fn disk_of(&self, caller: &Caller, node: NodeId) -> Option<DiskId> {
         let directory = match caller.end {
-            Endpoint::Seat(seat) => &self.servers[&seat].state()?.directory,
+            Endpoint::ServerHost(server_id) => &self.servers[&server_id].state()?.directory,
             Endpoint::Host(host) => self.hosts[&host].process.as_ref()?.driver.node().nodes(),
             Endpoint::Observer(_) | Endpoint::Client(_) => return None,
         };
@@ -138,7 +144,9 @@ impl World {
     fn life(&self, end: Endpoint) -> u64 {
         match end {
             Endpoint::Client(_) => 0,
-            Endpoint::Seat(seat) => self.servers.get(&seat).map_or(0, |server| server.life),
+            Endpoint::ServerHost(server_id) => {
+                self.servers.get(&server_id).map_or(0, |server| server.life)
+            }
             Endpoint::Host(host) => self.hosts.get(&host).map_or(0, |host| host.life),
             Endpoint::Observer(observer) => self.observers[&observer].life,
         }
@@ -158,7 +166,9 @@ impl World {
             return;
         }
         let (is_up, is_off) = match to {
-            Endpoint::Seat(seat) => (self.servers.get(&seat).is_some_and(Server::is_up), false),
+            Endpoint::ServerHost(server_id) => {
+                (self.servers.get(&server_id).is_some_and(Server::is_up), false)
+            }
             Endpoint::Host(host) => match self.hosts.get(&host) {
                 Some(host) => (host.process.is_some(), host.is_off),
                 None => (false, false),
@@ -193,16 +203,18 @@ impl World {
         self.next_call += 1;
         self.inbound.insert(call, context);
         match (to, request) {
-            (Endpoint::Seat(seat), request) => {
+            (Endpoint::ServerHost(server_id), request) => {
                 let now = self.scheduler.now();
-                self.checks.trace.log(|| format!("{now} seat{seat} <- {request:?} from {from:?}"));
-                let server = self.servers.get_mut(&seat).expect("it is up");
+                self.checks
+                    .trace
+                    .log(|| format!("{now} server{server_id} <- {request:?} from {from:?}"));
+                let server = self.servers.get_mut(&server_id).expect("it is up");
                 let out = match request {
                     Request::Registry(request) => server.call(now, call, *request),
-                    Request::Seat(to, question) => server.asked(now, call, to, *question),
+                    Request::RegistryMember(to, question) => server.asked(now, call, to, *question),
                     _ => return,
                 };
-                self.carry_out_server(seat, out);
+                self.carry_out_server(server_id, out);
             }
             (Endpoint::Host(host), request) => {
                 self.with(host, |process, checks, now, _| {
@@ -322,18 +334,18 @@ impl World {
         outcome: Result<Response, CommandError>,
     ) {
         let then = context.then;
-        if let (Endpoint::Seat(seat), Some((request, more))) =
+        if let (Endpoint::ServerHost(server_id), Some((request, more))) =
             (other, self.server_calls.remove(&context.call))
             && !matches!(&outcome, Ok(response) if is_final(response))
         {
-            let next = seat % self.servers.len() as u32 + 1;
+            let next = server_id % self.servers.len() as u32 + 1;
             self.preferred_server.insert(context.caller.end, next);
             if more > 0 {
                 return self.ask_server(context.caller, request, then, more - 1);
             }
         }
         match context.caller.end {
-            Endpoint::Seat(seat) => self.server_receives(seat, then, outcome),
+            Endpoint::ServerHost(server_id) => self.server_receives(server_id, then, outcome),
             Endpoint::Observer(observer) => self.observer_receives(observer, &then, outcome),
             Endpoint::Client(_)
                 if matches!(then, Purpose::OutsideCall | Purpose::OutsideDiscovery) =>
@@ -343,7 +355,7 @@ impl World {
             Endpoint::Client(client) => self.client_receives(client, other, then, outcome),
             Endpoint::Host(host) => {
                 self.with(host, |process, checks, now, _| match (other, then) {
-                    (Endpoint::Seat(_), then) => {
+                    (Endpoint::ServerHost(_), then) => {
                         let answer = match outcome {
                             Ok(Response::Registry(answer)) if !answer.is_not_leading() => {
                                 Some(*answer)
@@ -363,7 +375,7 @@ impl World {
 
     fn server_receives(
         &mut self,
-        seat: u32,
+        server_id: u32,
         then: Purpose,
         outcome: Result<Response, CommandError>,
     ) {
@@ -374,11 +386,11 @@ impl World {
         let event = match (then, outcome) {
             (Purpose::Asked(ask), outcome) => {
                 let said = match outcome {
-                    Ok(Response::Seat(said)) => Ok(*said),
+                    Ok(Response::RegistryMember(said)) => Ok(*said),
                     Ok(_) => Err(Silence::Timeout),
                     Err(failure) => Err(silence(failure)),
                 };
-                return self.server_step(seat, SeatEvent::PeerResponse(ask, said));
+                return self.server_step(server_id, RegistryMemberEvent::PeerResponse(ask, said));
             }
             (Purpose::Surveyed(round, node), outcome) => {
                 let result = match outcome {
@@ -402,13 +414,13 @@ impl World {
             }
             _ => return,
         };
-        self.server_step(seat, SeatEvent::Core(event));
+        self.server_step(server_id, RegistryMemberEvent::Core(event));
     }
 
     /// The end of a machine's pause, if it is paused now.
     pub(super) fn paused_until(&self, end: Endpoint) -> Option<Moment> {
         let until = match end {
-            Endpoint::Seat(seat) => self.servers.get(&seat)?.paused_until,
+            Endpoint::ServerHost(server_id) => self.servers.get(&server_id)?.paused_until,
             Endpoint::Host(host) => self.hosts.get(&host)?.paused_until,
             Endpoint::Observer(observer) => Some(self.observers[&observer].paused_until),
             Endpoint::Client(_) => None,

@@ -219,9 +219,9 @@ impl World {
     /// Returns the request that asks the process at an address for the coordinator, and the process that handles it.
     pub(super) fn discovery_request(&self, to: &str) -> (Endpoint, Request) {
         match address::end_of(to).expect("it is a process's address") {
-            Endpoint::Seat(seat) => {
+            Endpoint::ServerHost(server_id) => {
                 let request = Request::Registry(Box::new(RegistryRequest::Coordinator {}));
-                (Endpoint::Seat(self.seat_that_answers(seat)), request)
+                (Endpoint::ServerHost(self.server_that_answers(server_id)), request)
             }
             end => {
                 let request = driver::Request::Kv(Author::default(), KvRequest::Coordinator {});
@@ -232,14 +232,18 @@ impl World {
 
     /// Returns the server that handles a call to `asked`. A running server that is not the leader forwards the call to
     /// a leader that it can reach.
-    fn seat_that_answers(&self, asked: u32) -> u32 {
+    fn server_that_answers(&self, asked: u32) -> u32 {
         let server = &self.servers[&asked];
         if !server.is_up() || server.state().is_some() {
             return asked;
         }
-        let is_cut = |seat: u32| self.net.is_cut(Endpoint::Seat(asked), Endpoint::Seat(seat));
+        let is_cut = |server_id: u32| {
+            self.net.is_cut(Endpoint::ServerHost(asked), Endpoint::ServerHost(server_id))
+        };
         let mut leaders = self.servers.iter().filter(|(_, server)| server.state().is_some());
-        leaders.find(|(seat, _)| !is_cut(**seat)).map_or(asked, |(seat, _)| *seat)
+        leaders
+            .find(|(server_id, _)| !is_cut(**server_id))
+            .map_or(asked, |(server_id, _)| *server_id)
     }
 
     fn check_connection(&mut self, client: usize, address: Address) {

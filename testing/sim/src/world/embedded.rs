@@ -37,7 +37,10 @@ impl World {
 
     /// Returns the addresses of all servers.
     pub(crate) fn server_addresses(&self) -> Vec<Address> {
-        self.servers.keys().map(|seat| address::for_clients(Endpoint::Seat(*seat))).collect()
+        self.servers
+            .keys()
+            .map(|server_id| address::for_clients(Endpoint::ServerHost(*server_id)))
+            .collect()
     }
 
     /// Returns the addresses of all nodes.
@@ -96,9 +99,9 @@ impl World {
             self.kept_down.insert(Endpoint::Host(host));
             self.kill_for(host, true, 1);
         }
-        for seat in 1..=self.plan.seats {
-            self.kept_down.insert(Endpoint::Seat(seat));
-            self.kill_server(seat, 1);
+        for server_id in 1..=self.plan.server_count {
+            self.kept_down.insert(Endpoint::ServerHost(server_id));
+            self.kill_server(server_id, 1);
         }
     }
 }

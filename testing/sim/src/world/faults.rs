@@ -63,21 +63,21 @@ impl World {
         }
     }
 
-    pub(super) fn random_seat(&mut self) -> u32 {
-        let seats = u64::from(self.plan.seats);
-        u32::try_from(self.rng.between(1, seats)).unwrap_or(1)
+    pub(super) fn random_server(&mut self) -> u32 {
+        let registry_members = u64::from(self.plan.server_count);
+        u32::try_from(self.rng.between(1, registry_members)).unwrap_or(1)
     }
 
     /// Replaces a server's disk, provided that all other servers have the newest state. Like the nodes, the registry
     /// tolerates data loss only on a minority.
     fn wipe_server(&mut self) -> bool {
-        if self.plan.seats < 3 || !self.may_wipe_server() {
+        if self.plan.server_count < 3 || !self.may_wipe_server() {
             return false;
         }
-        let seat = self.random_seat();
-        self.kill_server(seat, 5);
+        let server_id = self.random_server();
+        self.kill_server(server_id, 5);
         let Self { servers, rng, .. } = self;
-        servers.get_mut(&seat).expect("servers are never removed").change_disk(rng);
+        servers.get_mut(&server_id).expect("servers are never removed").change_disk(rng);
         true
     }
 
@@ -135,8 +135,8 @@ impl World {
             Fault::RemoveNode => self.remove_node(host),
             Fault::Power => self.kill(host, true),
             Fault::PowerAll => {
-                for seat in 1..=self.plan.seats {
-                    self.kill_server(seat, 0);
+                for server_id in 1..=self.plan.server_count {
+                    self.kill_server(server_id, 0);
                 }
                 self.hosts.keys().copied().collect::<Vec<_>>().into_iter().for_each(|host| {
                     self.kill(host, true);
@@ -198,7 +198,7 @@ impl World {
             | Fault::SlowServerDisk
             | Fault::ServerWipe
             | Fault::RegistryLoss
-            | Fault::RemoveSeat
+            | Fault::RemoveServer
             | Fault::ServerCut => self.inject_server_fault(fault),
             Fault::AbandonData => self.isolate_survivor(host),
             Fault::Join => self.join(),
@@ -225,38 +225,39 @@ impl World {
         match fault {
             Fault::ServerKill => {
                 let away = self.rng.one_of(&[0, 50, 700]);
-                let seat = self.random_seat();
-                self.kill_server(seat, away)
+                let server_id = self.random_server();
+                self.kill_server(server_id, away)
             }
             Fault::ServerOutage => {
-                (1..=self.plan.seats).for_each(|seat| {
-                    self.kill_server(seat, 2_000);
+                (1..=self.plan.server_count).for_each(|server_id| {
+                    self.kill_server(server_id, 2_000);
                 });
                 true
             }
             Fault::ServerPause => {
-                let seat = self.random_seat();
+                let server_id = self.random_server();
                 let ms = self.rng.between(200, 3_000);
                 let until = self.scheduler.now() + Millis(ms);
-                self.server(seat).paused_until = Some(until);
+                self.server(server_id).paused_until = Some(until);
                 true
             }
             Fault::SlowServerDisk => {
                 let delay = Millis(self.rng.one_of(&[0, 100, 700]));
-                let only = self.rng.percent(50).then(|| self.random_seat());
+                let only = self.rng.percent(50).then(|| self.random_server());
                 let servers = self.servers.iter_mut();
-                let struck = servers.filter(|(seat, _)| only.is_none_or(|only| only == **seat));
+                let struck =
+                    servers.filter(|(server_id, _)| only.is_none_or(|only| only == **server_id));
                 struck.for_each(|(_, server)| server.disk_delay = delay);
                 true
             }
-            Fault::RemoveSeat => {
-                let seat = self.random_seat();
-                self.remove_seat(seat)
+            Fault::RemoveServer => {
+                let server_id = self.random_server();
+                self.remove_server(server_id)
             }
             Fault::ServerWipe => self.wipe_server(),
             Fault::RegistryLoss => self.lose_registry(),
             Fault::ServerCut => {
-                let server = Endpoint::Seat(self.random_seat());
+                let server = Endpoint::ServerHost(self.random_server());
                 for other in self.ends() {
                     if self.rng.percent(50) {
                         self.net.cut(server, other);
@@ -406,7 +407,7 @@ impl World {
     }
 
     fn ends(&self) -> Vec<Endpoint> {
-        let servers = self.servers.keys().map(|seat| Endpoint::Seat(*seat));
+        let servers = self.servers.keys().map(|server_id| Endpoint::ServerHost(*server_id));
         let observers = self.observers.keys().copied().map(Endpoint::Observer);
         self.hosts
             .keys()
@@ -473,13 +474,13 @@ impl World {
             self.host(host).paused_until = None;
             self.start(host);
         }
-        for seat in 1..=self.plan.seats {
-            self.server(seat).paused_until = None;
+        for server_id in 1..=self.plan.server_count {
+            self.server(server_id).paused_until = None;
             // The servers' disks stay slow while the cluster has only a bare majority.
             if was_healed {
-                self.server(seat).disk_delay = Millis(0);
+                self.server(server_id).disk_delay = Millis(0);
             }
-            self.start_server(seat);
+            self.start_server(server_id);
         }
         self.heal_observers();
     }

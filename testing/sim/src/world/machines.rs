@@ -128,46 +128,46 @@ impl World {
         hosts.get_mut(&host).expect("hosts are never removed").wipe(rng);
     }
 
-    pub(crate) fn server(&mut self, seat: u32) -> &mut Server {
-        self.servers.get_mut(&seat).expect("servers are never removed")
+    pub(crate) fn server(&mut self, server_id: u32) -> &mut Server {
+        self.servers.get_mut(&server_id).expect("servers are never removed")
     }
 
-    pub(crate) fn start_server(&mut self, seat: u32) {
-        if self.kept_down.contains(&Endpoint::Seat(seat)) {
+    pub(crate) fn start_server(&mut self, server_id: u32) {
+        if self.kept_down.contains(&Endpoint::ServerHost(server_id)) {
             return;
         }
         let now = self.scheduler.now();
         let Self { servers, rng, .. } = self;
-        let server = servers.get_mut(&seat).expect("servers are never removed");
+        let server = servers.get_mut(&server_id).expect("servers are never removed");
         if !server.is_up() {
             server.start(now, rng);
             self.checks.spec.server_started(server.disk());
             let life = server.life;
-            self.after_ms(1, Due::ServerTick { seat, life });
+            self.after_ms(1, Due::ServerTick { server_id, life });
         }
     }
 
-    pub(crate) fn kill_server(&mut self, seat: u32, away_ms: u64) -> bool {
+    pub(crate) fn kill_server(&mut self, server_id: u32, away_ms: u64) -> bool {
         let Self { servers, rng, written, checks, .. } = self;
-        let server = servers.get_mut(&seat).expect("servers are never removed");
+        let server = servers.get_mut(&server_id).expect("servers are never removed");
         if !server.is_up() {
             return false;
         }
         server.crash(rng, written, checks);
-        self.after_ms(away_ms, Due::ServerStart { seat });
-        self.connections_close(Endpoint::Seat(seat));
+        self.after_ms(away_ms, Due::ServerStart { server_id });
+        self.connections_close(Endpoint::ServerHost(server_id));
         true
     }
 
     /// Like `when_awake`, but for a server.
     pub(super) fn when_server_awake(
         &mut self,
-        seat: u32,
+        server_id: u32,
         life: u64,
         due: Due,
         then: impl FnOnce(&mut Self),
     ) {
-        let server = &self.servers[&seat];
+        let server = &self.servers[&server_id];
         if !server.is_up() || server.life != life {
             return;
         }
@@ -177,11 +177,11 @@ impl World {
         }
     }
 
-    pub(crate) fn server_step(&mut self, seat: u32, event: quorate_server::seat::Event) {
+    pub(crate) fn server_step(&mut self, server_id: u32, event: quorate_server::member::Event) {
         let now = self.scheduler.now();
-        self.checks.trace.log(|| format!("{now} seat{seat} <- {event:?}"));
-        let out = self.server(seat).step(now, event);
-        self.carry_out_server(seat, out);
+        self.checks.trace.log(|| format!("{now} server{server_id} <- {event:?}"));
+        let out = self.server(server_id).step(now, event);
+        self.carry_out_server(server_id, out);
     }
 
     pub(super) fn host_tick(&mut self, host: u32, life: u64) {
@@ -279,30 +279,39 @@ impl World {
         }
     }
 
-    pub(super) fn carry_out_server(&mut self, seat: u32, out: Vec<ServerOut>) {
+    pub(super) fn carry_out_server(&mut self, server_id: u32, out: Vec<ServerOut>) {
         use quorate_server::core::effect::Effect;
-        let end = Endpoint::Seat(seat);
-        let caller = Caller { end, life: self.servers[&seat].life };
+        let end = Endpoint::ServerHost(server_id);
+        let caller = Caller { end, life: self.servers[&server_id].life };
         let timeout_ms = self.plan.settings.suspect_after_ms.0;
-        let Some(process) = self.servers[&seat].seat() else { return };
+        let Some(process) = self.servers[&server_id].member() else { return };
         let peer_timeout = process.campaign_timeout();
         self.checks.spec.server_stepped(process);
         for out in out {
-            self.checks.trace.log(|| format!("    seat{seat} -> {out:?}"));
+            self.checks.trace.log(|| format!("    server{server_id} -> {out:?}"));
             match out {
                 ServerOut::Answer(call, answer) => {
                     self.answer(end, call, Response::Registry(answer));
                 }
-                ServerOut::Say(call, said) => self.answer(end, call, Response::Seat(said)),
+                ServerOut::Say(call, said) => {
+                    self.answer(end, call, Response::RegistryMember(said));
+                }
                 ServerOut::Ask(ask, to, address, question) => {
-                    let request = Request::Seat(to, question);
-                    self.call_seat(caller, &address, request, Purpose::Asked(ask), peer_timeout.0);
+                    let request = Request::RegistryMember(to, question);
+                    self.call_registry_member(
+                        caller,
+                        &address,
+                        request,
+                        Purpose::Asked(ask),
+                        peer_timeout.0,
+                    );
                 }
                 ServerOut::DiskBusy => {
                     let (low, high) = self.plan.disk.sync_us;
                     let span = if self.healed { low } else { self.rng.between(low, high) };
-                    let at = Moment(self.scheduler.now().0 + span) + self.servers[&seat].disk_delay;
-                    self.scheduler.schedule(at, Due::ServerDisk { seat, life: caller.life });
+                    let at =
+                        Moment(self.scheduler.now().0 + span) + self.servers[&server_id].disk_delay;
+                    self.scheduler.schedule(at, Due::ServerDisk { server_id, life: caller.life });
                 }
                 ServerOut::Stopped(why) => {
                     self.report_failure(format!("the server stopped: {why}"));

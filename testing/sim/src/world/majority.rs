@@ -22,7 +22,7 @@ impl World {
         if self.rebuilding.is_some() || self.abandoning.is_some() {
             return None;
         }
-        let minority: Vec<_> = [self.spare_hosts(), self.spare_seats()].concat();
+        let minority: Vec<_> = [self.spare_hosts(), self.spare_servers()].concat();
         for end in &minority {
             self.take_away(*end);
         }
@@ -55,7 +55,7 @@ impl World {
         self.kept_down.insert(end);
         match end {
             Endpoint::Host(host) => drop(self.kill_for(host, false, 1)),
-            Endpoint::Seat(seat) => drop(self.kill_server(seat, 1)),
+            Endpoint::ServerHost(server_id) => drop(self.kill_server(server_id, 1)),
             Endpoint::Observer(_) | Endpoint::Client(_) => {}
         }
     }
@@ -91,14 +91,19 @@ impl World {
 
     /// Chooses random servers to take down, so that the others are a bare majority. Chooses none while the registry
     /// membership is changing.
-    fn spare_seats(&mut self) -> Vec<Endpoint> {
+    fn spare_servers(&mut self) -> Vec<Endpoint> {
         let stores: BTreeSet<_> = self.servers.values().map(|it| it.disk().disk_id).collect();
         let is_settled = self.servers.values().all(|server| {
-            server.disk().seats().is_some_and(|seats| seats.keys().eq(stores.iter()))
+            server
+                .disk()
+                .registry_members()
+                .is_some_and(|registry_members| registry_members.keys().eq(stores.iter()))
         });
-        let seats: Vec<_> = self.servers.keys().copied().map(Endpoint::Seat).collect();
-        let spare = if is_settled && self.removed_seats == 0 { seats.len() / 2 } else { 0 };
-        self.some_of(seats, spare)
+        let registry_members: Vec<_> =
+            self.servers.keys().copied().map(Endpoint::ServerHost).collect();
+        let spare =
+            if is_settled && self.removed_servers == 0 { registry_members.len() / 2 } else { 0 };
+        self.some_of(registry_members, spare)
     }
 
     fn some_of(&mut self, mut ends: Vec<Endpoint>, count: usize) -> Vec<Endpoint> {

@@ -36,7 +36,7 @@ use quorate_protocol::rpc::registry::RegistryRequest;
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_server::core::state::State;
-use quorate_server::seat::Seat;
+use quorate_server::member::RegistryMember;
 use quorate_store::Store;
 
 use crate::check::{Checks, Violation};
@@ -108,11 +108,11 @@ pub(crate) enum Due {
         life: u64,
     },
     ServerTick {
-        seat: u32,
+        server_id: u32,
         life: u64,
     },
     ServerDisk {
-        seat: u32,
+        server_id: u32,
         life: u64,
     },
     Client {
@@ -138,10 +138,10 @@ pub(crate) enum Due {
         host: u32,
     },
     ServerStart {
-        seat: u32,
+        server_id: u32,
     },
     Rebuild,
-    AddSeats,
+    AddServers,
     ReplaceMachine {
         host: u32,
     },
@@ -203,7 +203,7 @@ pub(crate) struct World {
     /// The machines that the operator removed and whose node processes have not exited yet.
     pub(crate) removed: BTreeSet<u32>,
     /// The number of times that the operator removed a registry member.
-    pub(crate) removed_seats: u64,
+    pub(crate) removed_servers: u64,
     /// The machines that must not start again yet.
     kept_down: BTreeSet<Endpoint>,
     /// The time of each node's next heartbeat.
@@ -274,7 +274,9 @@ impl World {
         let mut world = Self {
             scheduler: Scheduler::default(),
             net: Net::new(plan.network, plan.delivers_in_order),
-            servers: (1..=plan.seats).map(|seat| (seat, Server::new(seat, &plan))).collect(),
+            servers: (1..=plan.server_count)
+                .map(|server_id| (server_id, Server::new(server_id, &plan)))
+                .collect(),
             observers: (1..=plan.observers)
                 .map(|it| (it, Observer::new(it, &plan, &mut rng)))
                 .collect(),
@@ -291,7 +293,7 @@ impl World {
             abandoning: None,
             needs_survivor: false,
             removed: BTreeSet::new(),
-            removed_seats: 0,
+            removed_servers: 0,
             kept_down: BTreeSet::new(),
             next_beat: BTreeMap::new(),
             clients: Vec::new(),
@@ -313,8 +315,8 @@ impl World {
         world.checks.observers.checks_ages = world.plan.has_steady_clocks();
         world.checks.copies.is_enabled = !world.plan.settings.one_copy;
         world.checks.copies.machines.extend(1..=world.plan.founders);
-        for seat in 1..=world.plan.seats {
-            world.start_server(seat);
+        for server_id in 1..=world.plan.server_count {
+            world.start_server(server_id);
         }
         for host in 1..=world.plan.nodes {
             world.after_ms(u64::from(host) * 15, Due::Start { host });
@@ -437,23 +439,36 @@ impl World {
                     });
                 });
             }
-            Due::ServerTick { seat, life } => {
-                self.when_server_awake(seat, life, Due::ServerTick { seat, life }, |world| {
-                    world.after_ms(SERVER_TICK_MS, Due::ServerTick { seat, life });
-                    // Like the real shell, let an idle server rest.
-                    let rest = world.servers[&seat].seat().and_then(Seat::rests_until);
-                    if rest.is_none_or(|until| until <= world.scheduler.now()) {
-                        world.server_step(seat, quorate_server::seat::Event::Tick);
-                    }
-                });
+            Due::ServerTick { server_id, life } => {
+                self.when_server_awake(
+                    server_id,
+                    life,
+                    Due::ServerTick { server_id, life },
+                    |world| {
+                        world.after_ms(SERVER_TICK_MS, Due::ServerTick { server_id, life });
+                        // Like the real shell, let an idle server rest.
+                        let rest = world.servers[&server_id]
+                            .member()
+                            .and_then(RegistryMember::rests_until);
+                        if rest.is_none_or(|until| until <= world.scheduler.now()) {
+                            world.server_step(server_id, quorate_server::member::Event::Tick);
+                        }
+                    },
+                );
             }
-            Due::ServerDisk { seat, life } => {
-                self.when_server_awake(seat, life, Due::ServerDisk { seat, life }, |world| {
-                    let Self { servers, written, checks, scheduler, .. } = world;
-                    let server = servers.get_mut(&seat).expect("servers are never removed");
-                    let out = server.disk_done(scheduler.now(), written, checks);
-                    world.carry_out_server(seat, out);
-                });
+            Due::ServerDisk { server_id, life } => {
+                self.when_server_awake(
+                    server_id,
+                    life,
+                    Due::ServerDisk { server_id, life },
+                    |world| {
+                        let Self { servers, written, checks, scheduler, .. } = world;
+                        let server =
+                            servers.get_mut(&server_id).expect("servers are never removed");
+                        let out = server.disk_done(scheduler.now(), written, checks);
+                        world.carry_out_server(server_id, out);
+                    },
+                );
             }
             Due::Client { client, due } => self.client_due(client, due),
             Due::Committed { host, entry_id } => self.tell_committed(host, entry_id),
@@ -464,9 +479,9 @@ impl World {
             Due::Amnesia { lags, damages } if damages == self.damages => self.amnesia(lags),
             Due::Amnesia { .. } => {}
             Due::Start { host } => self.start(host),
-            Due::ServerStart { seat } => self.start_server(seat),
+            Due::ServerStart { server_id } => self.start_server(server_id),
             Due::Rebuild => self.rebuild(),
-            Due::AddSeats => self.add_seats(),
+            Due::AddServers => self.add_servers(),
             Due::ReplaceMachine { host } => self.finish_replacement(host),
             Due::LoseMajority { survivor } => self.lose_majority(survivor),
             Due::Abandon => self.abandon(),
@@ -508,13 +523,14 @@ impl World {
     /// with the newest ballot.
     pub(crate) fn registry(&self) -> Option<&State> {
         let leading = self.servers.values().filter(|server| server.state().is_some());
-        let newest = |server: &&Server| server.seat().map(|seat| seat.record().promised);
+        let newest =
+            |server: &&Server| server.member().map(|server_id| server_id.record().promised);
         leading.max_by_key(newest)?.state()
     }
 
     /// Returns whether every server is a registry member and has the newest state on disk.
     pub(crate) fn may_wipe_server(&self) -> bool {
-        self.seats_are_whole() && self.up_to_date_servers() == self.servers.len()
+        self.registry_is_whole() && self.up_to_date_servers() == self.servers.len()
     }
 
     /// Returns whether a majority of the servers has the newest registry state on disk. Until then, that state can
@@ -524,17 +540,20 @@ impl World {
     }
 
     fn up_to_date_servers(&self) -> usize {
-        let newest = self.servers.values().filter_map(|it| Some(it.seat()?.record().step())).max();
+        let newest =
+            self.servers.values().filter_map(|it| Some(it.member()?.record().step())).max();
         self.servers.values().filter(|it| Some(it.on_disk()) == newest).count()
     }
 
     /// Returns whether every server is a registry member.
-    fn seats_are_whole(&self) -> bool {
+    fn registry_is_whole(&self) -> bool {
         self.registry().is_some_and(|state| {
             let has = |server: &Server| {
-                server.seat().is_some_and(|seat| state.seats.contains_key(&seat.record().disk_id))
+                server.member().is_some_and(|server_id| {
+                    state.registry_members.contains_key(&server_id.record().disk_id)
+                })
             };
-            state.seats.len() == self.servers.len() && self.servers.values().all(has)
+            state.registry_members.len() == self.servers.len() && self.servers.values().all(has)
         })
     }
 
@@ -550,7 +569,7 @@ impl World {
         let tail = coordinator.node().replica().epochs().last();
         coordinator.coordinator().is_some_and(Coordinator::is_serving)
             && view.members.len() == self.hosts.len()
-            && self.seats_are_whole()
+            && self.registry_is_whole()
             && self.registry().is_some_and(|it| it.directory.values().all(|known| !known.removed))
             && self.drivers().count() == self.hosts.len()
             && self.drivers().all(|driver| {

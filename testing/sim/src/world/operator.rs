@@ -10,8 +10,8 @@ use quorate_protocol::rpc::registry::{AdminCommand, RegistryRequest, SettingChan
 use quorate_protocol::view::{Members, Registration};
 use quorate_server::core::event::CallId;
 use quorate_server::core::state::State;
+use quorate_server::member::Event;
 use quorate_server::rebuild;
-use quorate_server::seat::Event;
 
 use super::{Due, World};
 use crate::message::Endpoint;
@@ -48,35 +48,38 @@ impl World {
 
     /// Removes a registry member, and adds it again later. Does nothing unless all members are up to date, because a
     /// registry with only two members does not tolerate the loss of a disk.
-    pub(crate) fn remove_seat(&mut self, seat: u32) -> bool {
+    pub(crate) fn remove_server(&mut self, server_id: u32) -> bool {
         let Some(state) = self.registry() else { return false };
-        let newest = self.servers.values().filter_map(|it| Some(it.seat()?.record().step())).max();
+        let newest =
+            self.servers.values().filter_map(|it| Some(it.member()?.record().step())).max();
         let is_current = |disk_id| {
             self.servers
                 .values()
                 .any(|it| it.disk().disk_id == disk_id && Some(it.on_disk()) == newest)
         };
-        if state.seats.len() < state.servers.len() || !state.seats.keys().copied().all(is_current) {
+        if state.registry_members.len() < state.servers.len()
+            || !state.registry_members.keys().copied().all(is_current)
+        {
             return false;
         }
-        let server = Some(server::address(seat));
+        let server = Some(server::address(server_id));
         self.command(&AdminCommand::RemoveMachine { server, nodes: Members::default() });
-        self.removed_seats += 1;
+        self.removed_servers += 1;
         let after_ms = self.rng.between(1, 3_000);
-        self.after_ms(after_ms, Due::AddSeats);
+        self.after_ms(after_ms, Due::AddServers);
         true
     }
 
     /// Adds missing servers to the registry, and repeats until all are members and the faults have ended.
-    pub(crate) fn add_seats(&mut self) {
-        for seat in 1..=self.plan.seats {
-            let address = server::address(seat);
+    pub(crate) fn add_servers(&mut self) {
+        for server_id in 1..=self.plan.server_count {
+            let address = server::address(server_id);
             if self.registry().is_some_and(|state| !state.servers.contains(&address)) {
                 self.command(&AdminCommand::AddServer { address });
             }
         }
         if !self.healed || !self.may_wipe_server() {
-            self.after_ms(RETRY_MS, Due::AddSeats);
+            self.after_ms(RETRY_MS, Due::AddServers);
         }
     }
 
@@ -110,9 +113,9 @@ impl World {
             set("heartbeat", "never"),
             RegistryRequest::Admin { command: AdminCommand::Revoke { serial } },
         ]);
-        let seat = self.random_seat();
-        if self.paused_until(Endpoint::Seat(seat)).is_none() {
-            self.server_step(seat, Event::Call(CallId(0), request));
+        let server_id = self.random_server();
+        if self.paused_until(Endpoint::ServerHost(server_id)).is_none() {
+            self.server_step(server_id, Event::Call(CallId(0), request));
         }
         true
     }
@@ -126,13 +129,13 @@ impl World {
 
     /// Gives a command to every server that believes that it leads, and ignores the answers.
     pub(super) fn command(&mut self, command: &AdminCommand) {
-        for seat in 1..=self.plan.seats {
-            let server = &self.servers[&seat];
+        for server_id in 1..=self.plan.server_count {
+            let server = &self.servers[&server_id];
             if server.state().is_some()
                 && server.paused_until.is_none_or(|at| at <= self.scheduler.now())
             {
                 let request = RegistryRequest::Admin { command: command.clone() };
-                self.server_step(seat, Event::Call(CallId(0), request));
+                self.server_step(server_id, Event::Call(CallId(0), request));
             }
         }
     }
@@ -233,10 +236,10 @@ impl World {
         if is_busy || self.needs_floors() || self.registry().is_none_or(|it| it.active.is_none()) {
             return false;
         }
-        for seat in 1..=self.plan.seats {
-            self.kill_server(seat, 5);
+        for server_id in 1..=self.plan.server_count {
+            self.kill_server(server_id, 5);
             let Self { servers, rng, .. } = self;
-            servers.get_mut(&seat).expect("servers are never removed").lose_disk(rng);
+            servers.get_mut(&server_id).expect("servers are never removed").lose_disk(rng);
         }
         self.written = Written::default();
         self.checks.registry_lost();
@@ -283,11 +286,11 @@ impl World {
         let address = |host| self.hosts[host].address.clone();
         let statuses =
             Vec::from_iter(statuses.iter().map(|(host, it)| (address(host), it.clone())));
-        for seat in 1..=self.plan.seats {
+        for server_id in 1..=self.plan.server_count {
             let command = rebuild::command(self.plan.cluster, &statuses);
             let request = RegistryRequest::Admin { command };
             // No answer is needed: `rebuild` checks whether the servers have a state.
-            self.server_step(seat, Event::Call(CallId(0), request));
+            self.server_step(server_id, Event::Call(CallId(0), request));
         }
     }
 }

@@ -7,7 +7,7 @@ use quorate_protocol::rpc::registry::{
 use quorate_protocol::view::{Members, View};
 use quorate_server::core::event::CallId;
 use quorate_server::core::state::State;
-use quorate_server::seat::Event;
+use quorate_server::member::Event;
 
 use super::World;
 use crate::message::Endpoint;
@@ -19,13 +19,14 @@ const STRANGER: NodeId = NodeId(1_000);
 impl World {
     /// Sends a wrong request to a server that believes that it leads. The checkers notice if the request has an effect.
     pub(super) fn send_wrong_request(&mut self) -> bool {
-        let leader = self.servers.iter().find_map(|(seat, it)| Some((*seat, it.state()?)));
-        let Some((seat, state)) = leader else { return false };
-        let is_awake = self.paused_until(Endpoint::Seat(seat)).is_none();
+        let leader =
+            self.servers.iter().find_map(|(server_id, it)| Some((*server_id, it.state()?)));
+        let Some((server_id, state)) = leader else { return false };
+        let is_awake = self.paused_until(Endpoint::ServerHost(server_id)).is_none();
         let Some(view) = state.active.as_ref().filter(|_| is_awake) else { return false };
         let requests = [registrations(state, view), of_members(view), of_operator(state)].concat();
         let request = self.rng.one_of(&requests);
-        self.server_step(seat, Event::Call(CallId(0), request));
+        self.server_step(server_id, Event::Call(CallId(0), request));
         true
     }
 }

@@ -117,7 +117,7 @@ async fn an_observers_certificate_is_not_that_of_a_machine() {
     let peers =
         peers.map(|service| (&*node, Hello::new(service, cluster).with_disk(status.disk_id)));
     for (address, hello) in
-        [(secured.server(), Hello::new(Service::Seat, cluster))].into_iter().chain(peers)
+        [(secured.server(), Hello::new(Service::RegistryMember, cluster))].into_iter().chain(peers)
     {
         let dialed =
             connect::<KvRequest, KvResponse>(address, hello, &stolen(&secured), TIMEOUT).await;

@@ -49,7 +49,7 @@ fn is_poll(event: EventRef<'_>) -> bool {
     if !event.text().contains("rpc=") {
         return false;
     }
-    let is_between_servers = event.text().contains("rpc=seat.");
+    let is_between_servers = event.text().contains("rpc=member.");
     let is_lookup = matches!(event.kind(), "coordinator" | "committed");
     let is_wait_of_up = is_lookup && event.process().role == "up";
     let is_caller =

@@ -30,7 +30,7 @@ pub(super) fn is_of_server(event: EventRef<'_>) -> bool {
     // is always a client, so this process is not the caller.
     let is_caller = if is_reply { event.receives() } else { event.sends() };
     match rpc.split_once('.').map(|(service, _)| service) {
-        Some("seat") => true,
+        Some("member") => true,
         Some("registry") => !is_caller,
         Some("appointee") => is_caller,
         _ => false,

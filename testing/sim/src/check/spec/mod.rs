@@ -20,8 +20,8 @@ use quorate_node::core::event::Event;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Incarnation, NodeId};
 use quorate_server::core::state::State;
-use quorate_server::seat::Seat;
-use quorate_server::seat::record::{Record, Step};
+use quorate_server::member::RegistryMember;
+use quorate_server::member::record::{Record, Step};
 use quorate_spec::cluster::{Action, Entry};
 
 use super::FirstViolation;
@@ -63,10 +63,10 @@ impl Spec {
     }
 
     /// Called after each event of a server.
-    pub(crate) fn server_stepped(&mut self, seat: &Seat) {
-        self.check(|spec| spec.servers.stepped(seat.record()));
-        if let Some(core) = seat.core() {
-            self.registry.observe(seat.record().step(), core.state());
+    pub(crate) fn server_stepped(&mut self, member: &RegistryMember) {
+        self.check(|spec| spec.servers.stepped(member.record()));
+        if let Some(core) = member.core() {
+            self.registry.observe(member.record().step(), core.state());
         }
     }
 

@@ -9,7 +9,7 @@ use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Incarnation, NodeId};
 use quorate_protocol::view::Registration;
 use quorate_server::core::state::State;
-use quorate_server::seat::record::{Ballot, Step};
+use quorate_server::member::record::{Ballot, Step};
 use quorate_spec::Set;
 use quorate_spec::cluster::{Action, Process};
 

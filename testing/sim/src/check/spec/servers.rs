@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use quorate_protocol::ids::DiskId;
 use quorate_server::core::state::State;
-use quorate_server::seat::record::{Ballot, Record, Step};
+use quorate_server::member::record::{Ballot, Record, Step};
 use quorate_spec::Set;
 use quorate_spec::registry::{self, Action, EMPTY};
 
@@ -20,7 +20,7 @@ pub(super) struct Servers {
 }
 
 fn ballot_of(ballot: Ballot) -> registry::Ballot {
-    (ballot.number, ballot.seat.0)
+    (ballot.number, ballot.member.0)
 }
 
 fn record_of(record: &Record) -> registry::Record {
@@ -55,12 +55,13 @@ impl Servers {
         }
         records.push_back(new);
         let step = new.accepted;
-        let is_own = record.step().ballot.seat == record.disk_id;
+        let is_own = record.step().ballot.member == record.disk_id;
         let Some(state) = record.state().filter(|it| is_own && self.states.get(&step) != Some(it))
         else {
             return Ok(());
         };
-        let members: Set = state.seats.keys().map(|disk_id| self.number(*disk_id)).collect();
+        let members: Set =
+            state.registry_members.keys().map(|disk_id| self.number(*disk_id)).collect();
         let lead = |from| Action::Lead { ballot: step.0, from, members };
         let adopted = self.states.iter().filter(|(_, old)| *old == state);
         let mut leads = adopted.map(|(from, _)| lead(*from));

@@ -33,7 +33,7 @@ fn failover() -> Scene {
     message(&mut scene, ["n3", "n3"], report, "reply", &refusal);
     message(&mut scene, ["n3", "n2"], report, "request", &vote("n3"));
     message(&mut scene, ["n2", "n2"], report, "request", &vote("n2"));
-    message(&mut scene, ["n2", "n3"], "seat.accept", "request", &[]);
+    message(&mut scene, ["n2", "n3"], "member.accept", "request", &[]);
     for kind in ["appointing", "view_active"] {
         scene.after(10).step("n2", kind, |out| {
             out.field("node", "n2").field("view", "e2/n2 {n2 n3}");
@@ -106,7 +106,7 @@ fn background_traffic_is_listed_only_on_request() {
     assert!(String::from_utf8(all).unwrap().contains("does not lead"));
     let page: Value = serde_json::from_str(&paged(&trace)).unwrap();
     let flags = page["events"]["background"].as_array().unwrap();
-    assert_eq!(flags.iter().filter(|flag| **flag == 1).count(), 6, "with `seat.accept`");
+    assert_eq!(flags.iter().filter(|flag| **flag == 1).count(), 6, "with `member.accept`");
 }
 
 #[test]

@@ -48,7 +48,7 @@ use quorate_protocol::time::{Millis, Moment};
 
 use self::delays::Delays;
 use self::follow::Campaign;
-use self::joining::SeatChange;
+use self::joining::MembershipChange;
 use self::lead::Leadership;
 use self::message::{PeerRequest, PeerResponse, PeerStatus};
 use self::record::{Ballot, Record, Step};
@@ -56,7 +56,7 @@ use crate::core::Core;
 use crate::core::effect::{Effect as CoreEffect, StopReason};
 use crate::core::event::{CallId, Event as CoreEvent, Silence, Ticket};
 use crate::core::outbox::Outbox;
-use crate::core::state::Seats;
+use crate::core::state::RegistryMembers;
 use crate::core::state::State;
 
 /// The interval at which a registry member polls the leader or, without a leader, the other registry members.
@@ -90,7 +90,7 @@ pub enum Event {
     /// A node responded to a call from the core.
     Core(CoreEvent),
     /// Time has passed. The shell sends a tick every few milliseconds, unless the registry member is
-    /// [idle](Seat::rests_until).
+    /// [idle](RegistryMember::rests_until).
     Tick,
 }
 
@@ -105,7 +105,7 @@ pub enum Effect {
     /// Respond to another registry member.
     PeerReply(CallId, Box<PeerResponse>),
     /// Send a request to the registry member with this disk id at this address. Disk id zero means any disk. Then send
-    /// `PeerResponse`, after [`Seat::campaign_timeout`] at the latest.
+    /// `PeerResponse`, after [`RegistryMember::campaign_timeout`] at the latest.
     Ask(AskId, DiskId, String, Box<PeerRequest>),
     /// Perform a survey, an appointment or an announcement for the core.
     Core(CoreEffect),
@@ -115,14 +115,14 @@ pub enum Effect {
 
 /// The address and disk id of a registry member. Disk id zero means any disk.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct SeatAddress {
+struct PeerAddress {
     disk_id: DiskId,
     address: String,
 }
 
 /// This server's knowledge of another registry member (a *peer*).
 #[derive(Debug, Default)]
-struct OtherSeat {
+struct Peer {
     /// The outstanding request, when it was sent, and the step of the state that it carried.
     asked: Option<(AskId, Moment, Option<Step>)>,
     /// When the peer last responded. `None` if the peer is known to be down.
@@ -168,7 +168,7 @@ pub struct Start {
 
 /// A registry member: one server's part in the replicated registry.
 #[derive(Debug)]
-pub struct Seat {
+pub struct RegistryMember {
     start: Start,
     rng: SeededRng,
     started: Moment,
@@ -178,7 +178,7 @@ pub struct Seat {
     /// list contains no other server.
     found_servers: Vec<String>,
     /// The current addresses of registry members that have moved since the state was written.
-    moved: Seats,
+    moved: RegistryMembers,
     /// The highest ballot seen so far.
     highest_ballot: Ballot,
     /// The last leader that was in contact, and when.
@@ -191,7 +191,7 @@ pub struct Seat {
     failures: u32,
     /// Whether this server has learned from a newer state that it was removed from the registry.
     is_removed: bool,
-    peers: BTreeMap<SeatAddress, OtherSeat>,
+    peers: BTreeMap<PeerAddress, Peer>,
     /// The addresses of servers that asked to join the registry but are not allowed to, and when each last asked.
     applicants: BTreeMap<String, Moment>,
     last_ask: AskId,
@@ -204,13 +204,13 @@ pub struct Seat {
     stopped: bool,
 }
 
-impl Seat {
+impl RegistryMember {
     /// Creates a registry member that starts at `now`.
     #[must_use]
     pub fn new(start: Start, rng: SeededRng, now: Moment) -> Self {
         Self {
             highest_ballot: start.record.promised,
-            moved: Seats::from([(start.record.disk_id, start.address.clone())]),
+            moved: RegistryMembers::from([(start.record.disk_id, start.address.clone())]),
             start,
             rng,
             started: now,
@@ -291,13 +291,15 @@ impl Seat {
             Role::Candidate(_) => return None,
             Role::Follower => self.last_leader?.1 + Millis(self.suspect_after().0 / 2),
             Role::Leader(lead) => {
-                let seats = self.peers.iter().filter(|(at, _)| at.disk_id != DiskId::default());
-                let is_whole = seats.clone().all(|(at, _)| self.confirmed_lately(at.disk_id));
+                let registry_members =
+                    self.peers.iter().filter(|(at, _)| at.disk_id != DiskId::default());
+                let is_whole =
+                    registry_members.clone().all(|(at, _)| self.confirmed_lately(at.disk_id));
                 if !is_whole || !lead.is_idle() || !self.core()?.is_at_rest() {
                     return None;
                 }
                 let latest = self.now + Millis(self.suspect_after().0 / 2);
-                seats.map(|(_, peer)| peer.next).fold(latest, Moment::min)
+                registry_members.map(|(_, peer)| peer.next).fold(latest, Moment::min)
             }
         };
         (until > self.now).then_some(until)
@@ -372,14 +374,14 @@ impl Seat {
             return self.immediate.push(Effect::Reply(call, answer));
         }
         if let (RegistryRequest::Admin { command }, Role::Leader(lead)) = (&request, &self.role)
-            && joining::changes_seats(command)
+            && joining::changes_registry_members(command)
         {
             if !lead.is_idle() {
                 return self.waiting_calls.push((call, request));
             }
             match self.check_change(command) {
-                Ok(SeatChange::Possible) => {}
-                Ok(SeatChange::RemovesLeader) => self.step_aside(),
+                Ok(MembershipChange::Possible) => {}
+                Ok(MembershipChange::RemovesLeader) => self.step_aside(),
                 Err(why) => {
                     let answer = Box::new(refusal(RegistryError::BadCommand { why }));
                     return self.immediate.push(Effect::Reply(call, answer));
@@ -427,7 +429,8 @@ impl Seat {
                     disk_id: self.disk_id(),
                     cluster: state.map(|state| state.cluster).or(self.start.node_cluster),
                     leader: self.leader().map(|leader| (leader, self.leader_address())),
-                    has_seat: state.is_some_and(|state| state.seats.contains_key(&from)),
+                    is_registry_member: state
+                        .is_some_and(|state| state.registry_members.contains_key(&from)),
                     step: self.start.record.step(),
                     has_node: self.start.has_node,
                 })
@@ -449,7 +452,7 @@ impl Seat {
 
     /// Handles another registry member's response, or its absence.
     fn peer_answered(&mut self, ask: AskId, answer: Result<PeerResponse, Silence>) {
-        let is_asked = |peer: &OtherSeat| peer.asked.is_some_and(|(asked, ..)| asked == ask);
+        let is_asked = |peer: &Peer| peer.asked.is_some_and(|(asked, ..)| asked == ask);
         let Some((place, peer)) = self.peers.iter_mut().find(|(_, peer)| is_asked(peer)) else {
             return;
         };
@@ -466,7 +469,11 @@ impl Seat {
             Ok(PeerResponse::Done) => {}
             Ok(PeerResponse::PeerStatus(seen)) => {
                 // The peer may respond at a different address than the one in the state.
-                let known = self.start.record.seats().and_then(|seats| seats.get(&seen.disk_id));
+                let known = self
+                    .start
+                    .record
+                    .registry_members()
+                    .and_then(|registry_members| registry_members.get(&seen.disk_id));
                 if known.is_some_and(|known| *known != place.address) {
                     self.moved.insert(seen.disk_id, place.address.clone());
                 }
@@ -490,7 +497,7 @@ impl Seat {
                     peer.last_answer = None;
                 }
                 let leads =
-                    self.last_leader.is_some_and(|(ballot, _)| ballot.seat == place.disk_id);
+                    self.last_leader.is_some_and(|(ballot, _)| ballot.member == place.disk_id);
                 if leads && silence == Silence::NoListener {
                     self.last_leader = None;
                 }
@@ -531,35 +538,36 @@ impl Seat {
     /// Returns the peers to contact: first the other registry members in the newest known state, then any other
     /// configured addresses. The configured addresses are needed for the first start, and to find registry members that
     /// have moved.
-    fn peers_to_ask(&self) -> Vec<SeatAddress> {
+    fn peers_to_ask(&self) -> Vec<PeerAddress> {
         let best = match &self.role {
-            Role::Candidate(campaign) => Some(&campaign.best.state.seats),
-            _ => self.start.record.seats(),
+            Role::Candidate(campaign) => Some(&campaign.best.state.registry_members),
+            _ => self.start.record.registry_members(),
         };
-        let mut places = best.map(|seats| self.places(seats)).unwrap_or_default();
+        let mut places =
+            best.map(|registry_members| self.places(registry_members)).unwrap_or_default();
         // The leader may be a registry member that this state does not list yet.
         let leader = self.leader_address();
         for address in self.start.servers.iter().chain(&self.found_servers).chain(&leader) {
             let is_new = !places.iter().any(|place| place.address == *address);
             if is_new && *address != self.start.address {
-                places.push(SeatAddress { disk_id: DiskId::default(), address: address.clone() });
+                places.push(PeerAddress { disk_id: DiskId::default(), address: address.clone() });
             }
         }
         places
     }
 
-    /// Returns the disk ids and current addresses of `seats`, excluding this server.
-    fn places(&self, seats: &Seats) -> Vec<SeatAddress> {
-        let others = seats.iter().filter(|(disk_id, _)| **disk_id != self.disk_id());
+    /// Returns the disk ids and current addresses of `registry_members`, excluding this server.
+    fn places(&self, registry_members: &RegistryMembers) -> Vec<PeerAddress> {
+        let others = registry_members.iter().filter(|(disk_id, _)| **disk_id != self.disk_id());
         let place = |(disk_id, address)| {
             let address = self.moved.get(disk_id).unwrap_or(address).clone();
-            SeatAddress { disk_id: *disk_id, address }
+            PeerAddress { disk_id: *disk_id, address }
         };
         others.map(place).collect()
     }
 
     /// Returns the request to send to a registry member now, if any, and when to ask again.
-    fn question(&self, place: &SeatAddress, peer: &OtherSeat) -> Option<(PeerRequest, Millis)> {
+    fn question(&self, place: &PeerAddress, peer: &Peer) -> Option<(PeerRequest, Millis)> {
         let is_time = self.now >= peer.next;
         if place.disk_id == DiskId::default() {
             // No disk is known at this address yet.
@@ -592,7 +600,7 @@ impl Seat {
 
     /// Returns whether `peer` has not been polled since this server lost the leader. In that case, its last response
     /// cannot show whether it has lost the leader too.
-    fn was_polled_before_loss(&self, peer: &OtherSeat) -> bool {
+    fn was_polled_before_loss(&self, peer: &Peer) -> bool {
         let Some(lost_at) = self.leaderless_since.filter(|since| *since <= self.now) else {
             return false;
         };

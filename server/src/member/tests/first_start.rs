@@ -13,7 +13,7 @@ fn reported_cluster(it: &mut Single) -> Option<ClusterId> {
 
 /// Returns the status of a member of a running registry that does not list the server under test.
 fn unlisted_by(peer: u32) -> PeerStatus {
-    PeerStatus { has_seat: false, ..following(peer) }
+    PeerStatus { is_registry_member: false, ..following(peer) }
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn an_empty_server_remembers_the_cluster_that_its_node_will_join() {
     ];
     for (has_node, status, remembers) in cases {
         let mut it = Single::empty(2, 3);
-        it.seat.start.has_node = has_node;
+        it.member.start.has_node = has_node;
         it.wait(0);
         it.report(1, status.clone());
         assert_eq!(reported_cluster(&mut it), remembers.then_some(ClusterId(7)), "{status:?}");
@@ -66,20 +66,20 @@ fn an_empty_server_remembers_the_cluster_that_its_node_will_join() {
 #[test]
 fn an_empty_server_forwards_calls_only_while_its_peers_name_one_cluster() {
     let mut it = Single::empty(2, 3);
-    it.seat.start.has_node = true;
+    it.member.start.has_node = true;
     it.wait(0);
-    assert_eq!(it.seat.leader_to_ask(), None);
+    assert_eq!(it.member.leader_to_ask(), None);
     it.report(1, unlisted_by(1));
-    assert_eq!(it.seat.leader_to_ask(), Some((ClusterId(7), address(1))));
+    assert_eq!(it.member.leader_to_ask(), Some((ClusterId(7), address(1))));
     it.report(3, PeerStatus { cluster: Some(ClusterId(8)), ..leaderless(3) });
-    assert_eq!(it.seat.leader_to_ask(), None);
+    assert_eq!(it.member.leader_to_ask(), None);
 }
 
 #[test]
 fn only_a_single_server_registry_stops_when_another_cluster_calls() {
     for (members, listed, stops) in [(1, 1, true), (3, 1, false), (1, 3, false), (3, 3, false)] {
         let mut it = Single::member(1, members);
-        it.seat.start.servers = (1..=listed).map(address).collect();
+        it.member.start.servers = (1..=listed).map(address).collect();
         it.step(Event::CalledBy(ClusterId(8)));
         let has_stopped = matches!(it.stop, Some(StopReason::SecondCluster(ClusterId(8))));
         assert_eq!(has_stopped, stops, "{members} members, {listed} listed");

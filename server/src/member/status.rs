@@ -1,13 +1,15 @@
 //! The calls that any server answers, including the status of the other registry members.
 
-use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse, SERVERS_MAX, SeatStatus};
+use quorate_protocol::rpc::registry::{
+    RegistryMemberStatus, RegistryRequest, RegistryResponse, SERVERS_MAX,
+};
 use quorate_protocol::seeded::SeededRng;
 
 use super::record::Step;
-use super::{Role, Seat, SeatAddress};
+use super::{PeerAddress, RegistryMember, Role};
 use crate::core::Core;
 
-impl Seat {
+impl RegistryMember {
     /// Answers a call that any server may answer, from the local state, which may be outdated.
     pub(super) fn answer_as_known(&mut self, request: RegistryRequest) -> RegistryResponse {
         let leading = match &mut self.role {
@@ -36,7 +38,7 @@ impl Seat {
     }
 
     /// Returns the status of each server that should be a registry member.
-    fn servers(&self) -> Vec<SeatStatus> {
+    fn servers(&self) -> Vec<RegistryMemberStatus> {
         let is_heard = |address: &String| {
             let mut there = self.peers.iter().filter(|(place, _)| place.address == *address);
             *address == self.start.address
@@ -46,18 +48,22 @@ impl Seat {
         let configured = self.start.servers.iter().cloned().collect();
         let status = |address: &String| {
             let heard = is_heard(address);
-            SeatStatus { address: address.clone(), heard, votes: heard && self.votes(address) }
+            RegistryMemberStatus {
+                address: address.clone(),
+                heard,
+                votes: heard && self.votes(address),
+            }
         };
         known.unwrap_or(&configured).iter().take(SERVERS_MAX).map(status).collect()
     }
 
     /// Whether the server that responds at this address has the disk that the registry lists for the address.
     fn votes(&self, address: &String) -> bool {
-        let seats = self.start.record.seats().into_iter().flatten();
-        let mut there =
-            seats.filter(|(disk_id, at)| self.moved.get(disk_id).unwrap_or(at) == address);
+        let registry_members = self.start.record.registry_members().into_iter().flatten();
+        let mut there = registry_members
+            .filter(|(disk_id, at)| self.moved.get(disk_id).unwrap_or(at) == address);
         let Some((&disk_id, _)) = there.next() else { return false };
-        let peer = self.peers.get(&SeatAddress { disk_id, address: address.clone() });
+        let peer = self.peers.get(&PeerAddress { disk_id, address: address.clone() });
         match (&self.role, peer) {
             _ if disk_id == self.disk_id() => true,
             (_, None) => false,

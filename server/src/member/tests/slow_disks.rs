@@ -20,26 +20,26 @@ struct SlowWorld {
 }
 
 impl SlowWorld {
-    fn step(&mut self, seat: u32, event: Event) {
+    fn step(&mut self, member: u32, event: Event) {
         let now = self.world.now;
-        let Some(it) = self.world.seats.get_mut(&seat) else { return };
+        let Some(it) = self.world.registry_members.get_mut(&member) else { return };
         let mut effects = Vec::new();
         it.step(now, event, &mut effects);
         let timeout = now + it.campaign_timeout();
         for effect in effects {
             match effect {
                 Effect::Save(ticket, _) => {
-                    let done = self.busy_until.entry(seat).or_default();
-                    *done = now.max(*done) + self.delays[&seat];
-                    self.due.push((*done, seat, Due::Event(Event::Saved(ticket))));
+                    let done = self.busy_until.entry(member).or_default();
+                    *done = now.max(*done) + self.delays[&member];
+                    self.due.push((*done, member, Due::Event(Event::Saved(ticket))));
                 }
                 Effect::Ask(ask, to, at, question) => {
                     self.world.calls += 1;
                     let call = CallId(self.world.calls);
                     let peer = (1..=3).find(|peer| address(*peer) == at).unwrap();
-                    self.asks.insert(call, (seat, ask));
+                    self.asks.insert(call, (member, ask));
                     self.due.push((now, peer, Due::Event(Event::PeerRequest(call, to, *question))));
-                    self.due.push((timeout, seat, Due::Timeout(ask)));
+                    self.due.push((timeout, member, Due::Timeout(ask)));
                 }
                 Effect::PeerReply(call, said) => {
                     if let Some((asker, ask)) = self.asks.remove(&call) {
@@ -51,7 +51,7 @@ impl SlowWorld {
                     }
                 }
                 Effect::Reply(call, answer) => {
-                    drop(self.world.answers.insert((seat, call), *answer));
+                    drop(self.world.answers.insert((member, call), *answer));
                 }
                 Effect::Core(_) | Effect::Stop(_) => {}
             }
@@ -61,13 +61,13 @@ impl SlowWorld {
     fn advance(&mut self) {
         let now = self.world.now + Millis(10);
         self.world.now = now;
-        (1..=3).for_each(|seat| self.step(seat, Event::Tick));
-        for (_, seat, due) in Vec::from_iter(self.due.extract_if(.., |(at, ..)| *at <= now)) {
+        (1..=3).for_each(|member| self.step(member, Event::Tick));
+        for (_, member, due) in Vec::from_iter(self.due.extract_if(.., |(at, ..)| *at <= now)) {
             match due {
-                Due::Event(event) => self.step(seat, event),
+                Due::Event(event) => self.step(member, event),
                 Due::Timeout(ask) => {
-                    if self.asks.extract_if(.., |_, open| *open == (seat, ask)).count() > 0 {
-                        self.step(seat, Event::PeerResponse(ask, Err(Silence::Timeout)));
+                    if self.asks.extract_if(.., |_, open| *open == (member, ask)).count() > 0 {
+                        self.step(member, Event::PeerResponse(ask, Err(Silence::Timeout)));
                     }
                 }
             }
@@ -81,7 +81,7 @@ fn servers_with_slow_disks_elect_a_leader_and_decide() {
         let mut world = World::new(3);
         world.wait(LONG);
         assert_eq!(world.leaders(), [1]);
-        world.seats.remove(&1);
+        world.registry_members.remove(&1);
         let deadline = world.now + Millis(15_000);
         let mut slow = SlowWorld {
             world,

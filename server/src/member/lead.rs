@@ -10,11 +10,11 @@ use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
 
 use super::record::{Ballot, Step, is_majority};
-use super::{AskId, Effect, Role, Seat, SeatAddress};
+use super::{AskId, Effect, PeerAddress, RegistryMember, Role};
 use crate::core::Core;
 use crate::core::effect::Effect as CoreEffect;
 use crate::core::event::{CallId, Event as CoreEvent, Ticket};
-use crate::core::state::Seats;
+use crate::core::state::RegistryMembers;
 use crate::core::state::State;
 
 /// With slow disks, a leader stays for this multiple of its allowance. Otherwise, campaigns could take up most of the time,
@@ -36,7 +36,7 @@ pub(super) struct Leadership {
     /// The next state to write, after the current one.
     next: Option<(Ticket, Box<State>)>,
     /// The registry members in the last state that reached a majority.
-    seats: Seats,
+    registry_members: RegistryMembers,
     /// The calls that the core has not answered yet. Each is stored with two values: the id of the last peer request
     /// sent before the call arrived, and the refusal to send if this server stops leading.
     pub(super) calls: BTreeMap<CallId, (AskId, Refusal)>,
@@ -68,7 +68,7 @@ impl Leadership {
     }
 }
 
-impl Seat {
+impl RegistryMember {
     /// Becomes the leader, and continues from the newest state, `state`.
     pub(super) fn take_lead(&mut self, ballot: Ballot, state: State) {
         self.role = Role::Leader(Box::new(Leadership {
@@ -78,7 +78,7 @@ impl Seat {
             core: None,
             writing: None,
             next: None,
-            seats: state.seats.clone(),
+            registry_members: state.registry_members.clone(),
             calls: BTreeMap::new(),
             unconfirmed: Vec::new(),
         }));
@@ -90,11 +90,21 @@ impl Seat {
     fn write(&mut self, ticket: Ticket, state: Box<State>) {
         let Role::Leader(lead) = &mut self.role else { return };
         let record = &mut self.start.record;
-        let changed =
-            state.seats.keys().filter(|disk_id| !lead.seats.contains_key(disk_id)).count()
-                + lead.seats.keys().filter(|disk_id| !state.seats.contains_key(disk_id)).count();
+        let changed = state
+            .registry_members
+            .keys()
+            .filter(|disk_id| !lead.registry_members.contains_key(disk_id))
+            .count()
+            + lead
+                .registry_members
+                .keys()
+                .filter(|disk_id| !state.registry_members.contains_key(disk_id))
+                .count();
         invariant!(changed <= 1, "registry members change one at a time");
-        invariant!(state.seats.contains_key(&record.disk_id), "a leader is a registry member");
+        invariant!(
+            state.registry_members.contains_key(&record.disk_id),
+            "a leader is a registry member"
+        );
         let number = if lead.core.is_none() { 0 } else { record.step().number + 1 };
         let step = Step { ballot: lead.ballot, number };
         invariant!(record.promised == lead.ballot, "a leader has promised no other ballot");
@@ -122,8 +132,8 @@ impl Seat {
         let Role::Leader(lead) = &self.role else { return };
         let is_new = self.now < lead.since + self.campaign_timeout();
         let responds = |disk_id| self.confirmed_within(disk_id, self.silence_max());
-        let may_lead = is_new || self.has_majority(&lead.seats, responds);
-        let may_step_aside = lead.seats.len() > 1 && self.now >= lead.stays_until;
+        let may_lead = is_new || self.has_majority(&lead.registry_members, responds);
+        let may_step_aside = lead.registry_members.len() > 1 && self.now >= lead.stays_until;
         if !may_lead {
             self.last_leader = None;
             self.become_follower();
@@ -139,12 +149,12 @@ impl Seat {
         let is_news = |(disk_id, at): &(&DiskId, &String)| {
             self.moved.get(disk_id).is_some_and(|now| now != *at)
         };
-        if !lead.is_idle() || !state.seats.iter().any(|seat| is_news(&seat)) {
+        if !lead.is_idle() || !state.registry_members.iter().any(|member| is_news(&member)) {
             return;
         }
         let mut servers = state.servers.clone();
-        let mut seats = state.seats.clone();
-        for (disk_id, address) in &mut seats {
+        let mut registry_members = state.registry_members.clone();
+        for (disk_id, address) in &mut registry_members {
             if let Some(now) = self.moved.get(disk_id) {
                 servers.remove(address);
                 servers.insert(now.clone());
@@ -153,23 +163,25 @@ impl Seat {
         }
         // If two registry members swapped addresses, the loop above has removed an address that is still in use. Add
         // all current addresses again.
-        servers.extend(seats.values().cloned());
-        self.core_step(CoreEvent::Seats(servers, seats));
+        servers.extend(registry_members.values().cloned());
+        self.core_step(CoreEvent::RegistryMembers(servers, registry_members));
     }
 
     /// Whether the state that is being written has reached a majority of the registry members that it lists.
     fn is_written(&self) -> bool {
         let Role::Leader(lead) = &self.role else { return false };
         let record = &self.start.record;
-        let Some((_, seats)) = lead.writing.zip(record.seats()) else { return false };
+        let Some((_, registry_members)) = lead.writing.zip(record.registry_members()) else {
+            return false;
+        };
         // A leader saves only the states that it writes itself. So if all saves are durable, the current state is on
         // the local disk.
         let own = self.outbox.is_durable();
-        let has = |place: &SeatAddress| {
+        let has = |place: &PeerAddress| {
             self.peers.get(place).is_some_and(|peer| peer.step == record.step())
         };
-        let others = self.places(seats).iter().filter(|place| has(place)).count();
-        is_majority(others + usize::from(own), seats)
+        let others = self.places(registry_members).iter().filter(|place| has(place)).count();
+        is_majority(others + usize::from(own), registry_members)
     }
 
     fn finish_write(&mut self) {
@@ -178,7 +190,7 @@ impl Seat {
         let Role::Leader(lead) = &mut self.role else { return };
         let Some(accepted) = &self.start.record.accepted else { return };
         let Some(ticket) = lead.writing.take() else { return };
-        lead.seats = accepted.state.seats.clone();
+        lead.registry_members = accepted.state.registry_members.clone();
         if lead.core.is_some() {
             self.core_step(CoreEvent::Persisted(ticket));
         } else {
@@ -224,13 +236,13 @@ impl Seat {
     fn release_confirmed(&mut self) {
         let Role::Leader(lead) = &self.role else { return };
         let mut newest: Vec<AskId> = self
-            .places(&lead.seats)
+            .places(&lead.registry_members)
             .iter()
             .map(|place| self.peers.get(place).map(|peer| peer.confirmed.0).unwrap_or_default())
             .collect();
         newest.sort_unstable_by(|a, b| b.cmp(a));
         // This many other registry members, plus this one, form a majority.
-        let needed = lead.seats.len() / 2;
+        let needed = lead.registry_members.len() / 2;
         let confirmed = if needed == 0 { AskId(u64::MAX) } else { newest[needed - 1] };
         let Role::Leader(lead) = &mut self.role else { return };
         let released = lead.unconfirmed.extract_if(.., |(after, ..)| confirmed > *after);

@@ -17,7 +17,7 @@ fn an_empty_server_reports_why_there_is_no_registry() {
     assert_waits_for(&mut it, &format!("{all}; no response from s3:1"));
     it.report(3, empty(3));
     assert_waits_for(&mut it, "the servers to create a registry");
-    it.seat.start.node_cluster = Some(ClusterId(7));
+    it.member.start.node_cluster = Some(ClusterId(7));
     assert_waits_for(&mut it, "the servers of this cluster");
 }
 

@@ -10,8 +10,8 @@ use quorate_protocol::time::{Millis, Moment};
 
 use super::message::{PeerRequest, PeerResponse, PeerStatus};
 use super::record::{Accepted, Ballot, Record, Step, is_majority};
-use super::{OtherSeat, POLL_INTERVAL, POLL_INTERVAL_IDLE, Role, Seat, SeatAddress};
-use crate::core::state::Seats;
+use super::{POLL_INTERVAL, POLL_INTERVAL_IDLE, Peer, PeerAddress, RegistryMember, Role};
+use crate::core::state::RegistryMembers;
 
 /// The delay between the campaigns of successive registry members.
 const STAGGER: Millis = Millis(40);
@@ -39,7 +39,7 @@ pub(super) struct Campaign {
     pub(super) best: Box<Accepted>,
 }
 
-impl Seat {
+impl RegistryMember {
     /// Returns the ballot of the leader, if a leader is in contact.
     pub(super) fn leader(&self) -> Option<Ballot> {
         if let Role::Leader(lead) = &self.role {
@@ -56,8 +56,8 @@ impl Seat {
     /// members.
     pub(super) fn leader_address(&self) -> Option<String> {
         if let Some(ballot) = self.leader() {
-            let known = || self.start.record.seats()?.get(&ballot.seat);
-            return self.moved.get(&ballot.seat).or_else(known).cloned();
+            let known = || self.start.record.registry_members()?.get(&ballot.member);
+            return self.moved.get(&ballot.member).or_else(known).cloned();
         }
         let seen = self.peers.values().filter_map(|peer| peer.seen.as_ref());
         let lately = seen.filter(|(at, _)| self.is_recent(*at));
@@ -73,29 +73,29 @@ impl Seat {
         }
         let since = *self.leaderless_since.get_or_insert(self.now);
         let Some(known) = &self.start.record.accepted else { return self.found_registry() };
-        let seats = &known.state.seats;
+        let registry_members = &known.state.registry_members;
         let me = self.disk_id();
-        if self.is_removed || !seats.contains_key(&me) {
+        if self.is_removed || !registry_members.contains_key(&me) {
             return;
         }
-        let hears_none = |place: &SeatAddress| {
+        let hears_none = |place: &PeerAddress| {
             let seen = self.peers.get(place).and_then(|peer| peer.seen.as_ref());
             seen.is_some_and(|(at, seen)| {
                 // Do not campaign if a peer's newer state shows that this server was removed. The campaign would fail,
                 // and would delay the servers that can win.
-                let knows_removal = seen.step > known.step && !seen.has_seat;
+                let knows_removal = seen.step > known.step && !seen.is_registry_member;
                 *at >= since
                     && seen.leader.is_none()
                     && seen.disk_id == place.disk_id
                     && !knows_removal
             })
         };
-        let quiet: Vec<_> = self.places(seats).into_iter().filter(hears_none).collect();
+        let quiet: Vec<_> = self.places(registry_members).into_iter().filter(hears_none).collect();
         let before = quiet.iter().filter(|place| place.disk_id < me).count();
         let lets_others = self.stepped_aside.is_some_and(|at| self.now < at + ASIDE_FOR);
-        let place = if lets_others { before + seats.len() } else { before };
+        let place = if lets_others { before + registry_members.len() } else { before };
         let turn = since + Millis(STAGGER.0 * place as u64);
-        if is_majority(quiet.len() + 1, seats) && self.now >= turn {
+        if is_majority(quiet.len() + 1, registry_members) && self.now >= turn {
             let best = Box::new(known.clone());
             self.start_campaign(best);
         }
@@ -107,7 +107,7 @@ impl Seat {
         let number = self.highest_ballot.max(self.start.record.promised).number.saturating_add(1);
         // Late responses to earlier requests must not count for this ballot.
         self.peers.values_mut().for_each(|peer| peer.asked = None);
-        let ballot = Ballot { number, seat: self.disk_id() };
+        let ballot = Ballot { number, member: self.disk_id() };
         self.highest_ballot = ballot;
         self.last_leader = None;
         self.start.record.promised = ballot;
@@ -162,14 +162,17 @@ impl Seat {
             campaign.promises.insert(self.start.record.disk_id);
         }
         let Accepted { step, state } = &*campaign.best;
-        let promised =
-            state.seats.keys().filter(|disk_id| campaign.promises.contains(*disk_id)).count();
+        let promised = state
+            .registry_members
+            .keys()
+            .filter(|disk_id| campaign.promises.contains(*disk_id))
+            .count();
         // A new registry needs the promises of all its members.
         let is_new = *step == Step::default();
-        let all = promised == state.seats.len();
-        let majority_suffices = !is_new && is_majority(promised, &state.seats);
+        let all = promised == state.registry_members.len();
+        let majority_suffices = !is_new && is_majority(promised, &state.registry_members);
         let enough = all || majority_suffices;
-        if enough && state.seats.contains_key(&self.start.record.disk_id) {
+        if enough && state.registry_members.contains_key(&self.start.record.disk_id) {
             let ballot = campaign.ballot;
             let state = state.clone();
             self.take_lead(ballot, state);
@@ -209,12 +212,17 @@ impl Seat {
 
     /// Returns the next request for a peer, and when to ask again. The request is normally a poll. It is a join request
     /// if the peer is the leader, and the leader's state omits this server or has an outdated address for it.
-    pub(super) fn poll(&self, place: &SeatAddress, peer: &OtherSeat) -> (PeerRequest, Millis) {
-        let known_at = self.start.record.seats().and_then(|seats| seats.get(&self.disk_id()));
+    pub(super) fn poll(&self, place: &PeerAddress, peer: &Peer) -> (PeerRequest, Millis) {
+        let known_at = self
+            .start
+            .record
+            .registry_members()
+            .and_then(|registry_members| registry_members.get(&self.disk_id()));
         let has_moved = known_at.is_some_and(|at| *at != self.start.address);
         let must_be_told = |seen: &PeerStatus| {
-            let leads = seen.leader.as_ref().is_some_and(|(leader, _)| leader.seat == seen.disk_id);
-            let must_join = has_moved || !seen.has_seat;
+            let leads =
+                seen.leader.as_ref().is_some_and(|(leader, _)| leader.member == seen.disk_id);
+            let must_join = has_moved || !seen.is_registry_member;
             leads && must_join
         };
         if peer.seen.as_ref().is_some_and(|(_, seen)| must_be_told(seen)) && !peer.asked_to_join {
@@ -223,7 +231,7 @@ impl Seat {
             return (PeerRequest::Join(disk_id, address), POLL_INTERVAL);
         }
         let again = match self.leader() {
-            Some(leader) if leader.seat != place.disk_id => POLL_INTERVAL_IDLE,
+            Some(leader) if leader.member != place.disk_id => POLL_INTERVAL_IDLE,
             _ => POLL_INTERVAL,
         };
         // Only the first start needs the list.
@@ -232,15 +240,26 @@ impl Seat {
         (PeerRequest::Poll(self.disk_id(), servers), again)
     }
 
-    /// Whether a majority of `seats` is reachable. This server, `new`, and the servers that recently responded to the
+    /// Whether a majority of `registry_members` is reachable. This server, `new`, and the servers that recently responded to the
     /// leader count as reachable.
-    pub(super) fn is_majority_there(&self, seats: &Seats, new: Option<DiskId>) -> bool {
-        self.has_majority(seats, |it| Some(it) == new || self.confirmed_lately(it))
+    pub(super) fn is_majority_there(
+        &self,
+        registry_members: &RegistryMembers,
+        new: Option<DiskId>,
+    ) -> bool {
+        self.has_majority(registry_members, |it| Some(it) == new || self.confirmed_lately(it))
     }
 
-    /// Whether this server and those that satisfy `counts` form a majority of `seats`.
-    pub(super) fn has_majority(&self, seats: &Seats, counts: impl Fn(DiskId) -> bool) -> bool {
-        is_majority(seats.keys().filter(|it| **it == self.disk_id() || counts(**it)).count(), seats)
+    /// Whether this server and those that satisfy `counts` form a majority of `registry_members`.
+    pub(super) fn has_majority(
+        &self,
+        registry_members: &RegistryMembers,
+        counts: impl Fn(DiskId) -> bool,
+    ) -> bool {
+        is_majority(
+            registry_members.keys().filter(|it| **it == self.disk_id() || counts(**it)).count(),
+            registry_members,
+        )
     }
 
     /// Agrees to a promise or a state under `ballot`, unless a newer ballot was promised. The response waits until the

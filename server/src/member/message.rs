@@ -46,7 +46,7 @@ pub struct PeerStatus {
     /// The ballot and the address of the leader that the responder follows, if there is one.
     pub leader: Option<(Ballot, Option<String>)>,
     /// Whether the responder's state lists the sender as a registry member.
-    pub has_seat: bool,
+    pub is_registry_member: bool,
     /// The step of the responder's state.
     pub step: Step,
     /// Whether a node runs on the responder's machine.

@@ -15,7 +15,7 @@ fn admin(it: &mut Single, command: AdminCommand) -> Result<(), String> {
 #[test]
 fn concurrent_removals_are_written_one_at_a_time() {
     let mut it = Single::leader(5, &[2, 3, 4, 5]);
-    let calls = [5, 4, 3].map(|seat| it.call(remove(seat)));
+    let calls = [5, 4, 3].map(|member| it.call(remove(member)));
     assert_eq!(it.members(), [1, 2, 3, 4]);
     it.serve(&[2, 3]);
     assert!(calls.iter().all(|call| it.is_done(*call)), "{:?}", it.answers);
@@ -25,8 +25,9 @@ fn concurrent_removals_are_written_one_at_a_time() {
 #[test]
 #[should_panic(expected = "registry members change one at a time")]
 fn a_state_that_changes_two_members_is_never_written() {
-    let State { servers, seats, .. } = state([1, 2, 4]);
-    Single::leader(3, &[2]).step(Event::Core(CoreEvent::Seats(servers, seats)));
+    let State { servers, registry_members, .. } = state([1, 2, 4]);
+    Single::leader(3, &[2])
+        .step(Event::Core(CoreEvent::RegistryMembers(servers, registry_members)));
 }
 
 #[test]
@@ -66,19 +67,19 @@ fn only_a_registry_member_can_be_replaced() {
 fn a_member_moves_only_if_it_is_silent_at_its_old_address() {
     let mut it = Single::leader(3, &[2]);
     // A server that was started on a copy of a disk must not displace the original.
-    for seat in 1..=3 {
-        it.request(PeerRequest::Join(disk(seat), address(seat + 10)));
+    for member in 1..=3 {
+        it.request(PeerRequest::Join(disk(member), address(member + 10)));
         it.serve(&[2]);
     }
-    let addresses = Vec::from_iter(it.disk.seats().unwrap().values().cloned());
+    let addresses = Vec::from_iter(it.disk.registry_members().unwrap().values().cloned());
     assert_eq!(addresses, [1, 2, 13].map(address));
 }
 
 #[test]
 fn the_list_of_applicants_is_bounded() {
     let mut it = Single::leader(1, &[]);
-    for seat in 2..40 {
-        it.request(PeerRequest::Join(disk(seat), address(seat)));
+    for member in 2..40 {
+        it.request(PeerRequest::Join(disk(member), address(member)));
     }
     assert_eq!(it.status().applicants.len(), SERVERS_MAX);
 }

@@ -1,18 +1,18 @@
 //! Runs a single registry member. The test acts as its peers and its disk, and so chooses the order of all events.
 
 use super::*;
-use crate::seat::record::Accepted;
+use crate::member::record::Accepted;
 use quorate_protocol::rpc::registry::ServerStatus;
 
 /// The step of the state with which every registry member starts. Server 1 wrote it.
 pub(super) const KNOWN: Step = step(ballot(1, 1), 5);
 
-pub(super) const fn disk(seat: u32) -> DiskId {
-    DiskId(seat as u128)
+pub(super) const fn disk(member: u32) -> DiskId {
+    DiskId(member as u128)
 }
 
-pub(super) const fn ballot(number: u64, seat: u32) -> Ballot {
-    Ballot { number, seat: disk(seat) }
+pub(super) const fn ballot(number: u64, member: u32) -> Ballot {
+    Ballot { number, member: disk(member) }
 }
 
 pub(super) const fn step(ballot: Ballot, number: u64) -> Step {
@@ -22,8 +22,9 @@ pub(super) const fn step(ballot: Ballot, number: u64) -> Step {
 /// Returns a state that lists these registry members.
 pub(super) fn state(members: impl IntoIterator<Item = u32>) -> State {
     let mut state = State::new(ClusterId(7), Settings::default());
-    let seats = members.into_iter().map(|seat| (disk(seat), address(seat))).collect();
-    state.found(seats, &BTreeSet::new());
+    let registry_members =
+        members.into_iter().map(|member| (disk(member), address(member))).collect();
+    state.found(registry_members, &BTreeSet::new());
     state
 }
 
@@ -37,7 +38,7 @@ pub(super) fn leaderless(peer: u32) -> PeerStatus {
         disk_id: disk(peer),
         cluster: Some(ClusterId(7)),
         leader: None,
-        has_seat: true,
+        is_registry_member: true,
         step: KNOWN,
         has_node: false,
     }
@@ -50,17 +51,22 @@ pub(super) fn following(peer: u32) -> PeerStatus {
 
 /// Returns the status of a server that has no registry.
 pub(super) fn empty(peer: u32) -> PeerStatus {
-    PeerStatus { cluster: None, has_seat: false, step: Step::default(), ..leaderless(peer) }
+    PeerStatus {
+        cluster: None,
+        is_registry_member: false,
+        step: Step::default(),
+        ..leaderless(peer)
+    }
 }
 
-pub(super) fn remove(seat: u32) -> RegistryRequest {
-    let server = Some(address(seat));
+pub(super) fn remove(member: u32) -> RegistryRequest {
+    let server = Some(address(member));
     let command = AdminCommand::RemoveMachine { server, nodes: Default::default() };
     RegistryRequest::Admin { command }
 }
 
 pub(super) struct Single {
-    pub(super) seat: Seat,
+    pub(super) member: RegistryMember,
     pub(super) now: Moment,
     /// The open request to each peer.
     asks: BTreeMap<u32, (AskId, PeerRequest)>,
@@ -76,15 +82,19 @@ pub(super) struct Single {
 }
 
 impl Single {
-    /// Creates the server `seat` with an empty disk. Its list has the servers 1 to `listed`.
-    pub(super) fn empty(seat: u32, listed: u32) -> Self {
-        Self::new(seat, listed, Record::empty(disk(seat)))
+    /// Creates the server `member` with an empty disk. Its list has the servers 1 to `listed`.
+    pub(super) fn empty(member: u32, listed: u32) -> Self {
+        Self::new(member, listed, Record::empty(disk(member)))
     }
 
-    /// Creates the server `seat` as one of the registry members 1 to `members`.
-    pub(super) fn member(seat: u32, members: u32) -> Self {
+    /// Creates the server `member` as one of the registry members 1 to `members`.
+    pub(super) fn member(member: u32, members: u32) -> Self {
         let accepted = Some(Accepted { step: KNOWN, state: state(1..=members) });
-        Self::new(seat, members, Record { disk_id: disk(seat), promised: KNOWN.ballot, accepted })
+        Self::new(
+            member,
+            members,
+            Record { disk_id: disk(member), promised: KNOWN.ballot, accepted },
+        )
     }
 
     /// Creates server 1 as the leader of `members` servers, of which only `peers` have responded.
@@ -95,10 +105,10 @@ impl Single {
         it
     }
 
-    fn new(seat: u32, listed: u32, record: Record) -> Self {
+    fn new(member: u32, listed: u32, record: Record) -> Self {
         let start = Start {
             record: record.clone(),
-            address: address(seat),
+            address: address(member),
             servers: (1..=listed).map(address).collect(),
             new: State::new(ClusterId(7), Settings::default()),
             node_cluster: None,
@@ -106,7 +116,7 @@ impl Single {
         };
         let now = Moment::default();
         Self {
-            seat: Seat::new(start, SeededRng::new(0), now),
+            member: RegistryMember::new(start, SeededRng::new(0), now),
             now,
             asks: BTreeMap::new(),
             disk: record,
@@ -120,7 +130,7 @@ impl Single {
 
     pub(super) fn step(&mut self, event: Event) {
         let mut effects = Vec::new();
-        self.seat.step(self.now, event, &mut effects);
+        self.member.step(self.now, event, &mut effects);
         let mut saves = Vec::new();
         for effect in effects {
             assert!(self.stop.is_none(), "{effect:?} follows the stop");
@@ -258,15 +268,15 @@ impl Single {
     }
 
     pub(super) fn is_candidate(&self) -> bool {
-        matches!(self.seat.role, Role::Candidate(_))
+        matches!(self.member.role, Role::Candidate(_))
     }
 
     pub(super) fn leads(&self) -> bool {
-        self.seat.core().is_some()
+        self.member.core().is_some()
     }
 
     /// Returns the registry members in the durable state.
     pub(super) fn members(&self) -> Vec<u128> {
-        self.disk.seats().unwrap().keys().map(|disk_id| disk_id.0).collect()
+        self.disk.registry_members().unwrap().keys().map(|disk_id| disk_id.0).collect()
     }
 }

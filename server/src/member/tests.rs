@@ -24,7 +24,7 @@ const LONG: Millis = Millis(2_000);
 #[derive(Default)]
 struct World {
     now: Moment,
-    seats: BTreeMap<u32, Seat>,
+    registry_members: BTreeMap<u32, RegistryMember>,
     /// The record that each server has on disk.
     disks: BTreeMap<u32, Record>,
     /// The servers that are partitioned from the others.
@@ -37,70 +37,70 @@ struct World {
     calls: u64,
 }
 
-fn address(seat: u32) -> String {
-    format!("s{seat}:1")
+fn address(member: u32) -> String {
+    format!("s{member}:1")
 }
 
 impl World {
     /// Creates servers with empty disks, all configured with the same list.
-    fn new(seats: u32) -> Self {
+    fn new(registry_members: u32) -> Self {
         let mut world = Self::default();
-        for seat in 1..=seats {
-            world.disks.insert(seat, Record::empty(DiskId(u128::from(seat))));
-            world.start(seat, seats);
+        for member in 1..=registry_members {
+            world.disks.insert(member, Record::empty(DiskId(u128::from(member))));
+            world.start(member, registry_members);
         }
         world
     }
 
-    fn start(&mut self, seat: u32, of: u32) {
+    fn start(&mut self, member: u32, of: u32) {
         let start = Start {
-            record: self.disks[&seat].clone(),
-            address: address(seat),
+            record: self.disks[&member].clone(),
+            address: address(member),
             servers: (1..=of).map(address).collect(),
             new: State::new(ClusterId(7), Settings::default()),
             node_cluster: None,
             has_node: false,
         };
-        let rng = SeededRng::new(u64::from(seat));
-        self.seats.insert(seat, Seat::new(start, rng, self.now));
+        let rng = SeededRng::new(u64::from(member));
+        self.registry_members.insert(member, RegistryMember::new(start, rng, self.now));
     }
 
     fn wait(&mut self, span: Millis) {
         let end = self.now + span;
         while self.now < end {
             self.now = self.now + Millis(10);
-            for seat in self.seats.keys().copied().collect::<Vec<_>>() {
-                self.step(seat, Event::Tick);
+            for member in self.registry_members.keys().copied().collect::<Vec<_>>() {
+                self.step(member, Event::Tick);
             }
         }
     }
 
-    fn step(&mut self, seat: u32, event: Event) {
-        let Some(it) = self.seats.get_mut(&seat) else { return };
+    fn step(&mut self, member: u32, event: Event) {
+        let Some(it) = self.registry_members.get_mut(&member) else { return };
         let mut effects = Vec::new();
         it.step(self.now, event, &mut effects);
-        self.carry_out(seat, effects);
-        while let Some((seat, effect)) = self.later.pop() {
-            self.carry_out(seat, vec![effect]);
+        self.carry_out(member, effects);
+        while let Some((member, effect)) = self.later.pop() {
+            self.carry_out(member, vec![effect]);
         }
     }
 
-    fn carry_out(&mut self, seat: u32, effects: Vec<Effect>) {
+    fn carry_out(&mut self, member: u32, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
                 Effect::Save(ticket, record) => {
-                    self.disks.insert(seat, *record);
-                    self.step(seat, Event::Saved(ticket));
+                    self.disks.insert(member, *record);
+                    self.step(member, Event::Saved(ticket));
                 }
                 Effect::Reply(call, answer) => {
-                    self.answers.insert((seat, call), *answer);
+                    self.answers.insert((member, call), *answer);
                 }
                 Effect::Ask(ask, to, address, question) => {
-                    let said = self.ask(seat, to, &address, *question);
-                    self.step(seat, Event::PeerResponse(ask, said));
+                    let said = self.ask(member, to, &address, *question);
+                    self.step(member, Event::PeerResponse(ask, said));
                 }
                 Effect::Stop(_) => {
-                    self.stopped.insert(seat);
+                    self.stopped.insert(member);
                 }
                 Effect::PeerReply(..) | Effect::Core(_) => {}
             }
@@ -120,15 +120,15 @@ impl World {
             return Err(Silence::Timeout);
         }
         let now = self.now;
-        let seat = self.seats.get_mut(&asked).ok_or(Silence::NoListener)?;
+        let member = self.registry_members.get_mut(&asked).ok_or(Silence::NoListener)?;
         let mut effects = Vec::new();
-        seat.step(now, Event::PeerRequest(CallId(0), to, question), &mut effects);
+        member.step(now, Event::PeerRequest(CallId(0), to, question), &mut effects);
         let mut said = None;
         while let Some(effect) = effects.pop() {
             match effect {
                 Effect::Save(ticket, record) => {
                     self.disks.insert(asked, *record);
-                    seat.step(now, Event::Saved(ticket), &mut effects);
+                    member.step(now, Event::Saved(ticket), &mut effects);
                 }
                 Effect::PeerReply(_, it) => said = Some(*it),
                 Effect::Stop(_) => drop(self.stopped.insert(asked)),
@@ -138,22 +138,28 @@ impl World {
         said.ok_or(Silence::Timeout)
     }
 
-    fn call(&mut self, seat: u32, request: RegistryRequest) -> Option<RegistryResponse> {
+    fn call(&mut self, member: u32, request: RegistryRequest) -> Option<RegistryResponse> {
         self.calls += 1;
         let call = CallId(self.calls);
-        self.step(seat, Event::Call(call, request));
-        self.answers.get(&(seat, call)).cloned()
+        self.step(member, Event::Call(call, request));
+        self.answers.get(&(member, call)).cloned()
     }
 
     fn leaders(&self) -> Vec<u32> {
-        let leads = |(seat, it): (&u32, &Seat)| it.core().map(|_| *seat);
-        self.seats.iter().filter_map(leads).collect()
+        let leads = |(member, it): (&u32, &RegistryMember)| it.core().map(|_| *member);
+        self.registry_members.iter().filter_map(leads).collect()
     }
 
     /// Returns the disk ids that the leader's state lists.
     fn named(&self) -> Vec<u128> {
         let [leader] = self.leaders()[..] else { panic!("{:?} lead", self.leaders()) };
-        self.seats[&leader].record().seats().unwrap().keys().map(|disk_id| disk_id.0).collect()
+        self.registry_members[&leader]
+            .record()
+            .registry_members()
+            .unwrap()
+            .keys()
+            .map(|disk_id| disk_id.0)
+            .collect()
     }
 }
 
@@ -213,12 +219,12 @@ fn a_new_leader_knows_what_the_last_one_has_answered() {
     world.wait(LONG);
     let [first] = world.leaders()[..] else { panic!("one leads") };
     assert!(matches!(world.call(first, set("70ms")), Some(RegistryResponse::Set(Ok(_)))));
-    world.seats.remove(&first);
+    world.registry_members.remove(&first);
     world.wait(Millis(200));
     let [next] = world.leaders()[..] else { panic!("one leads") };
-    assert_eq!(world.seats[&next].settings().heartbeat_ms, Millis(70));
+    assert_eq!(world.registry_members[&next].settings().heartbeat_ms, Millis(70));
     // Without a majority, no server leads.
-    world.seats.remove(&next);
+    world.registry_members.remove(&next);
     world.wait(LONG);
     assert!(world.leaders().is_empty());
 }
@@ -240,15 +246,17 @@ fn an_isolated_leader_answers_nothing_that_a_node_relies_on() {
     // The state that only the isolated leader wrote is discarded.
     world.away.clear();
     world.wait(LONG);
-    assert!(world.seats.values().all(|seat| seat.settings().heartbeat_ms != Millis(70)));
+    assert!(
+        world.registry_members.values().all(|member| member.settings().heartbeat_ms != Millis(70))
+    );
 }
 
 #[test]
-fn an_isolated_seat_disturbs_nobody() {
+fn an_isolated_server_disturbs_nobody() {
     let mut world = World::new(3);
     world.wait(LONG);
     let leaders = world.leaders();
-    let alone = (1..=3).find(|seat| !leaders.contains(seat)).unwrap();
+    let alone = (1..=3).find(|member| !leaders.contains(member)).unwrap();
     world.away.insert(alone);
     world.wait(LONG);
     world.away.clear();
@@ -257,11 +265,11 @@ fn an_isolated_seat_disturbs_nobody() {
 }
 
 #[test]
-fn an_emptied_seat_has_no_vote_until_it_has_joined_again() {
+fn an_emptied_server_has_no_vote_until_it_has_joined_again() {
     let mut world = World::new(3);
     world.wait(LONG);
     let [first] = world.leaders()[..] else { panic!("one leads") };
-    let others: Vec<u32> = (1..=3).filter(|seat| *seat != first).collect();
+    let others: Vec<u32> = (1..=3).filter(|member| *member != first).collect();
     // One server's disk is emptied while the leader is partitioned. The newest state may now be only on the leader's
     // disk.
     world.away.insert(first);
@@ -282,7 +290,7 @@ fn another_server_takes_the_place_of_one_that_is_gone() {
     let mut world = World::new(3);
     world.wait(LONG);
     let [leader] = world.leaders()[..] else { panic!("one leads") };
-    let gone = (1..=3).find(|seat| *seat != leader).unwrap();
+    let gone = (1..=3).find(|member| *member != leader).unwrap();
     let replace = || RegistryRequest::Admin {
         command: AdminCommand::ReplaceServer { old: address(gone), new: address(4) },
     };
@@ -291,7 +299,7 @@ fn another_server_takes_the_place_of_one_that_is_gone() {
         matches!(alive, Some(RegistryResponse::Admin(Err(RegistryError::BadCommand { .. })))),
         "{alive:?}"
     );
-    world.seats.remove(&gone);
+    world.registry_members.remove(&gone);
     world.wait(LONG);
     // The new server has the same list as the others, without its own address.
     world.disks.insert(4, Record::empty(DiskId(4)));
@@ -306,21 +314,21 @@ fn another_server_takes_the_place_of_one_that_is_gone() {
 }
 
 #[test]
-fn a_seat_that_moved_is_found_by_the_list() {
+fn a_server_that_moved_is_found_by_the_list() {
     let mut world = World::new(3);
     world.wait(LONG);
     let [leader] = world.leaders()[..] else { panic!("one leads") };
-    let moves = (1..=3).find(|seat| *seat != leader).unwrap();
-    world.seats.remove(&moves);
+    let moves = (1..=3).find(|member| *member != leader).unwrap();
+    world.registry_members.remove(&moves);
     let record = world.disks[&moves].clone();
     world.disks.insert(5, record);
-    for seat in [leader, 6 - leader - moves, 5] {
-        world.start(seat, 5);
+    for member in [leader, 6 - leader - moves, 5] {
+        world.start(member, 5);
     }
     world.wait(LONG);
     let [leader] = world.leaders()[..] else { panic!("one leads") };
-    let state = &world.seats[&leader].record().accepted.as_ref().unwrap().state;
-    assert_eq!(state.seats[&DiskId(u128::from(moves))], address(5));
+    let state = &world.registry_members[&leader].record().accepted.as_ref().unwrap().state;
+    assert_eq!(state.registry_members[&DiskId(u128::from(moves))], address(5));
     assert!(state.servers.contains(&address(5)) && !state.servers.contains(&address(moves)));
 }
 
@@ -359,44 +367,44 @@ fn only_a_confirmed_leader_reports_a_lost_state() {
 fn a_promise_that_comes_late_counts_for_no_later_ballot() {
     let mut world = World::new(3);
     world.wait(LONG);
-    let mut seat = world.seats.remove(&2).unwrap();
+    let mut member = world.registry_members.remove(&2).unwrap();
     let now = world.now;
     // Asks both other servers for their promises, and returns the two requests.
-    let campaign = |seat: &mut Seat| {
-        let best = seat.record().accepted.clone().unwrap();
-        seat.start_campaign(Box::new(best));
+    let campaign = |member: &mut RegistryMember| {
+        let best = member.record().accepted.clone().unwrap();
+        member.start_campaign(Box::new(best));
         let mut effects = Vec::new();
-        seat.step(now, Event::Tick, &mut effects);
+        member.step(now, Event::Tick, &mut effects);
         let [Effect::Save(ticket, _)] = effects[..] else { panic!("{effects:?}") };
-        seat.step(now, Event::Saved(ticket), &mut effects);
+        member.step(now, Event::Saved(ticket), &mut effects);
         let ask = |effect| match effect {
             Effect::Ask(ask, ..) => Some(ask),
             _ => None,
         };
         effects.into_iter().filter_map(ask).collect::<Vec<_>>()
     };
-    let answer = |seat: &mut Seat, ask, said| {
-        seat.step(now, Event::PeerResponse(ask, Ok(said)), &mut Vec::new());
+    let answer = |member: &mut RegistryMember, ask, said| {
+        member.step(now, Event::PeerResponse(ask, Ok(said)), &mut Vec::new());
     };
-    let late = campaign(&mut seat);
-    let promised = Ballot { number: 5, seat: DiskId(3) };
-    answer(&mut seat, late[1], PeerResponse::Refused(promised));
-    let asked = campaign(&mut seat);
-    assert_eq!(seat.record().promised.number, 6);
+    let late = campaign(&mut member);
+    let promised = Ballot { number: 5, member: DiskId(3) };
+    answer(&mut member, late[1], PeerResponse::Refused(promised));
+    let asked = campaign(&mut member);
+    assert_eq!(member.record().promised.number, 6);
     // The state in a late promise may be outdated.
-    answer(&mut seat, late[0], PeerResponse::Promised(None));
-    assert!(matches!(seat.role, Role::Candidate(_)), "the candidate keeps asking");
-    answer(&mut seat, asked[0], PeerResponse::Promised(None));
-    assert!(matches!(seat.role, Role::Leader(_)));
+    answer(&mut member, late[0], PeerResponse::Promised(None));
+    assert!(matches!(member.role, Role::Candidate(_)), "the candidate keeps asking");
+    answer(&mut member, asked[0], PeerResponse::Promised(None));
+    assert!(matches!(member.role, Role::Leader(_)));
 }
 
 #[test]
 fn implausible_ballots_are_refused() {
     let mut world = World::new(3);
-    let ballot = Ballot { number: u64::MAX, seat: DiskId(2) };
+    let ballot = Ballot { number: u64::MAX, member: DiskId(2) };
     let said = world.ask(2, DiskId(1), &address(1), PeerRequest::Promise(ballot));
     assert!(matches!(said, Ok(PeerResponse::Refused(..))), "{said:?}");
-    assert!(world.seats[&1].record().promised < ballot);
+    assert!(world.registry_members[&1].record().promised < ballot);
 }
 
 impl World {
@@ -419,14 +427,14 @@ impl World {
 }
 
 #[test]
-fn seats_grow_from_one_to_five_and_back_also_without_the_leader() {
+fn the_registry_grows_from_one_to_five_and_back_also_without_the_leader() {
     let mut world = World::new(1);
     world.wait(LONG);
-    for seat in 2..=5 {
-        let add = AdminCommand::AddServer { address: address(seat) };
+    for member in 2..=5 {
+        let add = AdminCommand::AddServer { address: address(member) };
         assert!(world.admin(add.clone()).is_err(), "it does not run yet");
-        world.disks.insert(seat, Record::empty(DiskId(u128::from(seat))));
-        world.start(seat, 1);
+        world.disks.insert(member, Record::empty(DiskId(u128::from(member))));
+        world.start(member, 1);
         world.wait(LONG);
         assert_eq!(world.admin(add), Ok(()));
         world.wait(LONG);
@@ -465,7 +473,7 @@ fn an_emptied_server_is_not_shown_as_voting_before_it_does() {
 fn an_emptied_server_that_is_alone_in_its_list_joins_the_registry_that_calls_it() {
     let mut world = World::new(3);
     world.wait(LONG);
-    world.seats.remove(&1);
+    world.registry_members.remove(&1);
     world.wait(LONG);
     world.disks.insert(1, Record::empty(DiskId(11)));
     world.start(1, 1);
@@ -478,12 +486,12 @@ fn an_emptied_server_that_is_alone_in_its_list_joins_the_registry_that_calls_it(
 fn a_follower_that_moved_tells_the_leader() {
     let mut world = World::new(3);
     world.wait(LONG);
-    world.seats.remove(&3);
+    world.registry_members.remove(&3);
     world.disks.insert(4, world.disks[&3].clone());
     world.start(4, 2);
     world.wait(LONG);
     assert_eq!(world.leaders(), [1]);
-    assert_eq!(world.disks[&1].seats().unwrap()[&DiskId(3)], address(4));
+    assert_eq!(world.disks[&1].registry_members().unwrap()[&DiskId(3)], address(4));
     assert_eq!(world.votes(), [true; 3]);
 }
 
@@ -509,13 +517,13 @@ fn a_leader_that_reaches_no_nodes_lets_each_of_the_others_try() {
 #[test]
 fn a_follower_stops_resting_before_it_would_miss_its_leader() {
     let mut world = World::new(3);
-    assert_eq!(world.seats[&1].rests_until(), None, "it has no leader");
+    assert_eq!(world.registry_members[&1].rests_until(), None, "it has no leader");
     world.wait(Millis(1_000));
     let [leader] = world.leaders()[..] else { panic!("one leads") };
     let follower = leader % 3 + 1;
-    assert!(world.seats[&follower].rests_until() > Some(world.now + Millis(100)));
+    assert!(world.registry_members[&follower].rests_until() > Some(world.now + Millis(100)));
     world.away.insert(leader);
     world.wait(Millis(260));
-    assert!(world.seats[&follower].leader().is_some());
-    assert_eq!(world.seats[&follower].rests_until(), None);
+    assert!(world.registry_members[&follower].leader().is_some());
+    assert_eq!(world.registry_members[&follower].rests_until(), None);
 }

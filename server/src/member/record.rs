@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use quorate_protocol::ids::DiskId;
 use serde::{Deserialize, Serialize};
 
-use crate::core::state::Seats;
+use crate::core::state::RegistryMembers;
 use crate::core::state::State;
 
 /// Identifies one attempt to lead. No two attempts have the same ballot.
@@ -16,7 +16,7 @@ pub struct Ballot {
     /// Higher than the number of any ballot that the candidate had seen.
     pub number: u64,
     /// The disk id of the candidate.
-    pub seat: DiskId,
+    pub member: DiskId,
 }
 
 /// Identifies one state of the registry. Newer states have greater steps.
@@ -60,8 +60,8 @@ impl Record {
     /// Creates the record of the only member of a new registry.
     #[must_use]
     pub fn alone(disk_id: DiskId, address: String, mut state: State) -> Self {
-        state.found(Seats::from([(disk_id, address)]), &BTreeSet::new());
-        let ballot = Ballot { number: 1, seat: disk_id };
+        state.found(RegistryMembers::from([(disk_id, address)]), &BTreeSet::new());
+        let ballot = Ballot { number: 1, member: disk_id };
         let accepted = Accepted { step: Step { ballot, number: 0 }, state };
         Self { disk_id, promised: ballot, accepted: Some(accepted) }
     }
@@ -80,8 +80,8 @@ impl Record {
 
     /// Returns the registry members as far as this server knows them.
     #[must_use]
-    pub fn seats(&self) -> Option<&Seats> {
-        self.state().map(|state| &state.seats)
+    pub fn registry_members(&self) -> Option<&RegistryMembers> {
+        self.state().map(|state| &state.registry_members)
     }
 
     /// Promises `ballot`, unless a newer ballot was promised. Returns whether the promise was made.
@@ -104,8 +104,8 @@ impl Record {
     }
 }
 
-/// Whether `count` registry members are a majority of `seats`.
+/// Whether `count` registry members are a majority of `registry_members`.
 #[must_use]
-pub fn is_majority(count: usize, seats: &Seats) -> bool {
-    count > seats.len() / 2
+pub fn is_majority(count: usize, registry_members: &RegistryMembers) -> bool {
+    count > registry_members.len() / 2
 }

@@ -122,29 +122,29 @@ fn a_follower_waits_longer_for_its_leader_while_its_own_disk_is_slow() {
 fn a_follower_rests_for_half_of_its_timeout() {
     let mut it = Single::member(2, 3);
     it.request(PeerRequest::Accept(KNOWN, None));
-    assert_eq!(it.seat.rests_until(), Some(it.now + Millis(250)));
+    assert_eq!(it.member.rests_until(), Some(it.now + Millis(250)));
     it.wait(250);
-    assert_eq!(it.seat.rests_until(), None);
+    assert_eq!(it.member.rests_until(), None);
 }
 
 #[test]
 fn a_leader_rests_until_its_next_heartbeat_if_nothing_is_in_progress() {
     let alone = Single::leader(1, &[]);
-    assert_eq!(alone.seat.rests_until(), Some(alone.now + Millis(250)));
+    assert_eq!(alone.member.rests_until(), Some(alone.now + Millis(250)));
     let mut it = Single::member(1, 3);
     // A configured address without a registry member does not keep the leader busy.
-    it.seat.start.servers.push(address(4));
+    it.member.start.servers.push(address(4));
     it.serve(&[2]);
-    assert_eq!(it.seat.rests_until(), None, "server 3 is silent");
+    assert_eq!(it.member.rests_until(), None, "server 3 is silent");
     it.serve(&[2, 3]);
-    assert_eq!(it.seat.rests_until(), Some(it.now + Millis(100)));
+    assert_eq!(it.member.rests_until(), Some(it.now + Millis(100)));
     it.call(set("70ms"));
-    assert_eq!(it.seat.rests_until(), None, "a state is being written");
+    assert_eq!(it.member.rests_until(), None, "a state is being written");
     it.serve(&[2, 3]);
-    assert!(it.seat.rests_until().is_some());
+    assert!(it.member.rests_until().is_some());
     it.register_node();
     it.serve(&[2, 3]);
-    assert_eq!(it.seat.rests_until(), None, "an election is running");
+    assert_eq!(it.member.rests_until(), None, "an election is running");
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn a_call_to_a_new_leader_waits_until_it_has_recovered_the_state() {
     let mut it = Single::member(1, 3);
     it.time_to_campaign(leaderless);
     it.respond(2, PeerResponse::Promised(None));
-    assert_eq!(it.seat.follows(), None);
+    assert_eq!(it.member.follows(), None);
     let call = it.call(RegistryRequest::Settings {});
     it.serve(&[2]);
     assert!(it.is_done(call));

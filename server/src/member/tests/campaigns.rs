@@ -2,7 +2,7 @@
 
 use super::single::*;
 use super::*;
-use crate::seat::record::Accepted;
+use crate::member::record::Accepted;
 
 /// Returns server 1 as a candidate with ballot 2, which has asked its peers for their promises.
 fn candidate(members: u32) -> Single {
@@ -18,17 +18,19 @@ fn promised(step: Step, state: State) -> PeerResponse {
 
 #[test]
 fn servers_campaign_one_after_the_other_by_disk_id() {
-    let delays_ms = [1, 2, 3].map(|seat| Single::member(seat, 3).time_to_campaign(leaderless));
+    let delays_ms = [1, 2, 3].map(|member| Single::member(member, 3).time_to_campaign(leaderless));
     assert_eq!(delays_ms, [Some(0), Some(40), Some(80)]);
 }
 
 #[test]
 fn only_a_newer_state_without_the_server_prevents_its_campaign() {
-    for (number, has_seat, campaigns) in [(6, false, false), (6, true, true), (4, false, true)] {
+    for (number, is_registry_member, campaigns) in
+        [(6, false, false), (6, true, true), (4, false, true)]
+    {
         let step = step(KNOWN.ballot, number);
-        let status = |peer| PeerStatus { step, has_seat, ..leaderless(peer) };
+        let status = |peer| PeerStatus { step, is_registry_member, ..leaderless(peer) };
         let delay_ms = Single::member(1, 3).time_to_campaign(status);
-        assert_eq!(delay_ms.is_some(), campaigns, "step {number}, listed: {has_seat}");
+        assert_eq!(delay_ms.is_some(), campaigns, "step {number}, listed: {is_registry_member}");
     }
 }
 
@@ -42,7 +44,7 @@ fn a_new_leader_continues_from_the_newest_promised_state() {
             it.respond(peer, promised(step(KNOWN.ballot, number), state));
         }
         assert_eq!(it.disk.step(), step(ballot(2, 1), 0));
-        assert_eq!(it.seat.settings().heartbeat_ms, Millis(70), "{numbers:?}");
+        assert_eq!(it.member.settings().heartbeat_ms, Millis(70), "{numbers:?}");
     }
 }
 
@@ -83,7 +85,7 @@ fn each_failed_campaign_doubles_the_timeout_of_the_next() {
 fn a_random_delay_follows_a_failed_campaign() {
     let delay_ms = |seed| {
         let mut it = candidate(3);
-        it.seat.rng = SeededRng::new(seed);
+        it.member.rng = SeededRng::new(seed);
         it.respond(2, PeerResponse::Refused(ballot(2, 2)));
         it.time_to_campaign(leaderless).expect("it tries again soon")
     };

@@ -13,10 +13,10 @@ use quorate_protocol::time::Millis;
 
 use super::message::PeerStatus;
 use super::record::{Accepted, Step};
-use super::{OtherSeat, Role, Seat, SeatAddress};
+use super::{Peer, PeerAddress, RegistryMember, Role};
 use crate::core::effect::StopReason;
 use crate::core::event::Event as CoreEvent;
-use crate::core::state::Seats;
+use crate::core::state::RegistryMembers;
 use crate::core::state::State;
 
 /// The time that a server waits before it founds a registry, if it is the only server in its list. The server may
@@ -25,7 +25,7 @@ use crate::core::state::State;
 const LISTEN_FIRST: Millis = Millis(300);
 
 /// The result of the leader's check of a command that changes the registry members.
-pub(super) enum SeatChange {
+pub(super) enum MembershipChange {
     Possible,
     /// The command removes the current leader. Another server must become the leader first, because a leader counts
     /// itself in every majority.
@@ -34,7 +34,7 @@ pub(super) enum SeatChange {
 
 /// Whether a command changes the registry members. Such a command must wait until no state is being written, because
 /// registry members change one at a time.
-pub(super) fn changes_seats(command: &AdminCommand) -> bool {
+pub(super) fn changes_registry_members(command: &AdminCommand) -> bool {
     matches!(
         command,
         AdminCommand::ReplaceServer { .. }
@@ -43,7 +43,7 @@ pub(super) fn changes_seats(command: &AdminCommand) -> bool {
     )
 }
 
-impl Seat {
+impl RegistryMember {
     /// Founds a registry, if this is the first of the configured servers and all others are ready.
     pub(super) fn found_registry(&mut self) {
         let start = &self.start;
@@ -54,21 +54,22 @@ impl Seat {
         if listens || !self.found_servers.is_empty() {
             return;
         }
-        let mut seats = Seats::from([(start.record.disk_id, start.address.clone())]);
+        let mut registry_members =
+            RegistryMembers::from([(start.record.disk_id, start.address.clone())]);
         let mut with_nodes = BTreeSet::from_iter(start.has_node.then(|| start.address.clone()));
         for address in start.servers.iter().filter(|at| **at != start.address) {
-            let place = SeatAddress { disk_id: DiskId::default(), address: address.clone() };
+            let place = PeerAddress { disk_id: DiskId::default(), address: address.clone() };
             let seen = self.peers.get(&place).and_then(|peer| peer.seen.as_ref());
             let Some((at, seen)) = seen else { return };
             if seen.cluster.is_some() || self.now >= *at + self.suspect_after() {
                 return;
             }
-            seats.insert(seen.disk_id, address.clone());
+            registry_members.insert(seen.disk_id, address.clone());
             with_nodes.extend(seen.has_node.then(|| address.clone()));
         }
-        if seats.len() == start.servers.len() {
+        if registry_members.len() == start.servers.len() {
             let mut state = start.new.clone();
-            state.found(seats, &with_nodes);
+            state.found(registry_members, &with_nodes);
             self.start_campaign(Box::new(Accepted { step: Step::default(), state }));
         }
     }
@@ -89,7 +90,7 @@ impl Seat {
         let is_empty = self.start.record.accepted.is_none();
         // Skip this if the peer already lists this server as a member. That happens while a registry is being founded,
         // before this server has received its first state.
-        if is_empty && self.start.has_node && seen.leader.is_some() && !seen.has_seat {
+        if is_empty && self.start.has_node && seen.leader.is_some() && !seen.is_registry_member {
             self.start.node_cluster = self.start.node_cluster.or(seen.cluster);
         }
     }
@@ -107,7 +108,8 @@ impl Seat {
     /// address. Most likely, this server lost its disk and founded a second cluster while the other servers could not
     /// reach it.
     pub(super) fn check_second_cluster(&mut self, theirs: ClusterId) {
-        let is_only_server = self.start.record.state().is_some_and(|state| state.seats.len() == 1);
+        let is_only_server =
+            self.start.record.state().is_some_and(|state| state.registry_members.len() == 1);
         if is_only_server && self.start.servers.len() == 1 {
             self.immediate.push(super::Effect::Stop(StopReason::SecondCluster(theirs)));
         }
@@ -117,10 +119,10 @@ impl Seat {
     pub(super) fn check_servers(&mut self, theirs: &[String]) {
         let mine = &self.start.servers;
         let knows_one =
-            |peer: &OtherSeat| peer.seen.as_ref().is_some_and(|(_, seen)| seen.cluster.is_some());
+            |peer: &Peer| peer.seen.as_ref().is_some_and(|(_, seen)| seen.cluster.is_some());
         let is_new = self.start.record.accepted.is_none() && !self.peers.values().any(knows_one);
         if is_new && !mine.is_empty() && !theirs.is_empty() && mine != theirs {
-            let reason = StopReason::OtherSeats(mine.join(","), theirs.join(","));
+            let reason = StopReason::OtherRegistryMembers(mine.join(","), theirs.join(","));
             self.immediate.push(super::Effect::Stop(reason));
         }
     }
@@ -132,8 +134,8 @@ impl Seat {
         let Role::Leader(lead) = &self.role else { return };
         let Some(state) = self.start.record.state() else { return };
         let me = self.disk_id();
-        let mut seats = state.seats.clone();
-        if seats.contains_key(&disk_id) {
+        let mut registry_members = state.registry_members.clone();
+        if registry_members.contains_key(&disk_id) {
             if disk_id != me && !self.confirmed_lately(disk_id) {
                 self.moved.insert(disk_id, address);
             }
@@ -145,22 +147,22 @@ impl Seat {
         if !lead.is_idle() {
             return;
         }
-        let old = seats.iter().find(|(_, at)| **at == address).map(|(old, _)| *old);
+        let old = registry_members.iter().find(|(_, at)| **at == address).map(|(old, _)| *old);
         if old.is_some_and(|old| old == me || self.confirmed_lately(old)) {
             return;
         }
         // Registry members change one at a time, so the old disk is removed first. The new server is added when it asks
         // again.
         if let Some(old) = old {
-            seats.remove(&old);
+            registry_members.remove(&old);
         }
         let joins = old.is_none();
         if joins {
-            seats.insert(disk_id, address);
+            registry_members.insert(disk_id, address);
         }
-        if self.is_majority_there(&seats, joins.then_some(disk_id)) {
+        if self.is_majority_there(&registry_members, joins.then_some(disk_id)) {
             let servers = state.servers.clone();
-            self.core_step(CoreEvent::Seats(servers, seats));
+            self.core_step(CoreEvent::RegistryMembers(servers, registry_members));
         }
     }
 
@@ -181,44 +183,47 @@ impl Seat {
     }
 
     /// Checks a command that changes the registry members. The command may be a repetition after a lost reply.
-    pub(super) fn check_change(&self, command: &AdminCommand) -> Result<SeatChange, String> {
-        let Some(state) = self.start.record.state() else { return Ok(SeatChange::Possible) };
+    pub(super) fn check_change(&self, command: &AdminCommand) -> Result<MembershipChange, String> {
+        let Some(state) = self.start.record.state() else { return Ok(MembershipChange::Possible) };
         let servers = &state.servers;
         match command {
             AdminCommand::AddServer { address } if !servers.contains(address) => {
                 self.check_addition(address, servers.len())
             }
             AdminCommand::RemoveMachine { server: Some(server), .. } => {
-                self.check_removal(server, &state.seats)
+                self.check_removal(server, &state.registry_members)
             }
             AdminCommand::ReplaceServer { old, new } if servers.contains(old) => {
-                let mut seats = state.seats.iter().filter(|(_, at)| *at == old);
+                let mut registry_members =
+                    state.registry_members.iter().filter(|(_, at)| *at == old);
                 if servers.contains(new) {
                     Err(format!(
                         "{new} is already a registry member; remove {old} with `quorate machine \
                          remove`"
                     ))
-                } else if seats.any(|(it, _)| *it == self.disk_id() || self.confirmed_lately(*it)) {
+                } else if registry_members
+                    .any(|(it, _)| *it == self.disk_id() || self.confirmed_lately(*it))
+                {
                     Err(format!("{old} is still running; stop it first"))
                 } else {
-                    self.check_removal(old, &state.seats)
+                    self.check_removal(old, &state.registry_members)
                 }
             }
             AdminCommand::ReplaceServer { old, new } if !servers.contains(new) => {
                 let servers = servers.iter().cloned().collect::<Vec<_>>().join(", ");
                 Err(format!("{old} is not a registry member; the registry members are {servers}"))
             }
-            _ => Ok(SeatChange::Possible),
+            _ => Ok(MembershipChange::Possible),
         }
     }
 
-    fn check_addition(&self, address: &String, servers: usize) -> Result<SeatChange, String> {
+    fn check_addition(&self, address: &String, servers: usize) -> Result<MembershipChange, String> {
         if servers >= SERVERS_MAX {
             return Err(format!("the registry has reached its limit of {SERVERS_MAX} members"));
         }
         let applicants = self.applicants();
         if applicants.contains(address) {
-            return Ok(SeatChange::Possible);
+            return Ok(MembershipChange::Possible);
         }
         let others = match applicants.is_empty() {
             true => String::new(),
@@ -230,20 +235,24 @@ impl Seat {
         ))
     }
 
-    fn check_removal(&self, server: &String, seats: &Seats) -> Result<SeatChange, String> {
-        let mut seats = seats.clone();
-        seats.retain(|_, at| at != server);
-        if seats.is_empty() {
+    fn check_removal(
+        &self,
+        server: &String,
+        registry_members: &RegistryMembers,
+    ) -> Result<MembershipChange, String> {
+        let mut registry_members = registry_members.clone();
+        registry_members.retain(|_, at| at != server);
+        if registry_members.is_empty() {
             Err(format!("{server} is the last registry member; add another machine first"))
-        } else if !self.is_majority_there(&seats, None) {
+        } else if !self.is_majority_there(&registry_members, None) {
             Err(format!(
                 "without {server}, too few registry members would be reachable; first start or \
                  remove the ones that are not responding"
             ))
-        } else if seats.contains_key(&self.disk_id()) {
-            Ok(SeatChange::Possible)
+        } else if registry_members.contains_key(&self.disk_id()) {
+            Ok(MembershipChange::Possible)
         } else {
-            Ok(SeatChange::RemovesLeader)
+            Ok(MembershipChange::RemovesLeader)
         }
     }
 }

@@ -12,24 +12,24 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use super::node_calls::silence;
-use crate::seat::message::{PeerRequest, PeerResponse};
-use crate::seat::{AskId, Event};
+use crate::member::message::{PeerRequest, PeerResponse};
+use crate::member::{AskId, Event};
 
 /// The calls between registry members.
 #[tarpc::service(derive = [Clone, Serialize, Deserialize])]
-pub trait Seat {
+pub trait RegistryMember {
     /// Sends a request to the registry member with the disk id `to`. Zero means any disk.
     async fn ask(to: DiskId, question: PeerRequest) -> PeerResponse;
 }
 
-impl Traced for SeatRequest {
+impl Traced for RegistryMemberRequest {
     fn rpc(&self) -> &'static str {
         let Self::Ask { question, .. } = self;
         match question {
-            PeerRequest::Poll(..) => "seat.poll",
-            PeerRequest::Promise(..) => "seat.promise",
-            PeerRequest::Accept(..) => "seat.accept",
-            PeerRequest::Join(..) => "seat.join",
+            PeerRequest::Poll(..) => "member.poll",
+            PeerRequest::Promise(..) => "member.promise",
+            PeerRequest::Accept(..) => "member.accept",
+            PeerRequest::Join(..) => "member.join",
         }
     }
 
@@ -43,11 +43,11 @@ impl Traced for SeatRequest {
     }
 }
 
-impl Traced for SeatResponse {}
+impl Traced for RegistryMemberResponse {}
 
 /// The links to the other registry members, one for each address.
-pub(crate) struct SeatLinks {
-    pub(crate) links: BTreeMap<String, Link<SeatRequest, SeatResponse>>,
+pub(crate) struct MemberLinks {
+    pub(crate) links: BTreeMap<String, Link<RegistryMemberRequest, RegistryMemberResponse>>,
     pub(crate) cluster: KnownCluster,
     /// The queue of responses. It is bounded, because each registry member has at most one outstanding request.
     pub(crate) answers: mpsc::UnboundedSender<Event>,
@@ -57,7 +57,7 @@ pub(crate) struct SeatLinks {
 /// registry members that have moved.
 const LINKS_MAX: usize = 16;
 
-impl SeatLinks {
+impl MemberLinks {
     /// Sends a request to a registry member. The response arrives as an event.
     pub(crate) fn ask(
         &mut self,
@@ -71,10 +71,11 @@ impl SeatLinks {
         }
         let cluster = self.cluster.clone();
         let link = self.links.entry(address.clone());
-        let link = link.or_insert_with(|| Link::new(address, Service::Seat, cluster)).clone();
+        let link =
+            link.or_insert_with(|| Link::new(address, Service::RegistryMember, cluster)).clone();
         let answers = self.answers.clone();
         tokio::spawn(essential("a call to another server", async move {
-            let answer = SeatClient::from(link).ask(within(timeout), to, question).await;
+            let answer = RegistryMemberClient::from(link).ask(within(timeout), to, question).await;
             let answer = answer.map_err(|error| silence(&unwrap_error(error)));
             // Fails only when the server stops.
             let _ = answers.send(Event::PeerResponse(ask, answer));

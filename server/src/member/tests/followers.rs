@@ -18,7 +18,7 @@ fn heartbeat(it: &mut Single) {
 fn named_leader(it: &mut Single) -> Option<String> {
     let call = it.call(set("70ms"));
     let refusal = it.answers[&call].error().cloned();
-    assert_eq!(refusal, it.seat.follows());
+    assert_eq!(refusal, it.member.follows());
     let Some(RegistryError::NotLeading { leader }) = refusal else { panic!("{refusal:?}") };
     leader
 }
@@ -55,7 +55,7 @@ fn a_promise_or_a_state_is_durable_before_it_is_answered() {
         assert_eq!(it.request(request), None);
         it.resume_disk();
         assert_eq!(it.peer_answers.len(), 1);
-        assert_eq!(it.disk, *it.seat.record());
+        assert_eq!(it.disk, *it.member.record());
     }
 }
 
@@ -75,13 +75,13 @@ fn a_refusal_names_the_leader() {
 #[test]
 fn a_discovered_address_is_used_until_a_newer_state_arrives() {
     let mut it = Single::member(2, 3);
-    it.seat.start.servers.push(address(4));
+    it.member.start.servers.push(address(4));
     heartbeat(&mut it);
     it.report(4, following(1));
     heartbeat(&mut it);
     assert_eq!(named_leader(&mut it), Some(address(4)));
     let mut newer = state(1..=3);
-    newer.seats.insert(disk(1), address(5));
+    newer.registry_members.insert(disk(1), address(5));
     it.request(accept(step(KNOWN.ballot, 6), newer));
     assert_eq!(named_leader(&mut it), Some(address(5)));
 }
@@ -109,7 +109,7 @@ fn a_server_asks_only_the_leader_to_join() {
     let mut it = Single::empty(4, 3);
     it.wait(0);
     for peer in 1..=3 {
-        it.report(peer, PeerStatus { has_seat: false, ..following(peer) });
+        it.report(peer, PeerStatus { is_registry_member: false, ..following(peer) });
     }
     it.wait(25);
     assert_eq!(it.asked(1), Some(&PeerRequest::Join(disk(4), address(4))));
