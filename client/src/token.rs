@@ -28,7 +28,7 @@ pub struct Token {
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SentCommit {
     pub(crate) command: ShardCommand,
-    pub(crate) decider: ShardId,
+    pub(crate) deciding_shard: ShardId,
     /// For each operation, the shards that run a piece of it.
     pub(crate) places: Vec<Vec<ShardId>>,
     pub(crate) results: BTreeMap<ShardId, TxnResult>,

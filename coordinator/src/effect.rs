@@ -4,7 +4,7 @@ use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Epoch, NodeId};
 use quorate_protocol::rpc::kv::{KvResponse, Refused};
 use quorate_protocol::rpc::registry::RegistryRequest;
-use quorate_protocol::rpc::replica::{Append, Confirmed, CopyOrder, Prepare, Pull};
+use quorate_protocol::rpc::replica::{Append, Confirmed, Prepare, Pull, TransferOrder};
 use quorate_protocol::view::View;
 
 use super::event::{CallId, Sequence};
@@ -33,7 +33,7 @@ pub enum Effect {
     Pull { from: NodeId, pull: Pull },
     /// Tell a node to start a snapshot transfer. The shell fills in the source's address. Answered by `Copied` only if
     /// `to` is this node.
-    CopyFrom { to: NodeId, order: CopyOrder },
+    TransferFrom { to: NodeId, order: TransferOrder },
     /// This coordinator's view is now active. The server announces the view to every node, and this node's heartbeats
     /// carry it to nodes that missed the announcement.
     Activated(View),

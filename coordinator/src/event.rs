@@ -106,7 +106,7 @@ pub struct OwnReplica<'a> {
     /// The maximum size of the state.
     pub state_bytes_max: u64,
     /// The newest state machine version that the replica supports.
-    pub rules_known: u32,
+    pub supported_version: u32,
     /// The wall-clock time on this machine.
     pub time: Timestamp,
 }

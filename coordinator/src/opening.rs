@@ -26,7 +26,7 @@ pub(super) struct Opening {
     /// This coordinator started the log, had a first view, or took over after data was abandoned.
     pub(super) is_founder: bool,
     /// The newest state machine version that each node supports, from its promise in this epoch.
-    pub(super) rules_known: BTreeMap<NodeId, u32>,
+    pub(super) supported_version: BTreeMap<NodeId, u32>,
 }
 
 /// The next step after the barrier.
@@ -55,14 +55,15 @@ impl Opening {
             let jump = jump::by_clock(store.revision(), replica.time);
             commands.extend(jump.map(|revision| Command::SkipTo { revision }));
         }
-        let to = replica.rules_known;
-        let knows = |node| self.rules_known.get(&node).is_some_and(|known| *known >= to);
+        let to = replica.supported_version;
+        let knows = |node| self.supported_version.get(&node).is_some_and(|known| *known >= to);
         if self.wants_raise(replica) && view.members.iter().all(knows) {
-            commands.push(Command::RaiseRules { to });
+            commands.push(Command::RaiseVersion { to });
         }
-        if let Some((ShardIdentity { id, rules }, store)) = shard.zip(replica.store) {
-            if store.state_machine_version() < rules {
-                commands.push(Command::RaiseRules { to: rules });
+        if let Some((ShardIdentity { id, state_machine_version }, store)) = shard.zip(replica.store)
+        {
+            if store.state_machine_version() < state_machine_version {
+                commands.push(Command::RaiseVersion { to: state_machine_version });
             }
             if store.shard_id().is_none() {
                 commands.push(ShardCommand::Suspend { id }.into());
@@ -74,12 +75,13 @@ impl Opening {
     /// Returns the members whose promise is still needed to decide whether to raise the version.
     pub(super) fn awaited(&self, replica: &OwnReplica<'_>, view: &View) -> Members {
         view.members
-            .filter(|node| self.wants_raise(replica) && !self.rules_known.contains_key(&node))
+            .filter(|node| self.wants_raise(replica) && !self.supported_version.contains_key(&node))
     }
 
     fn wants_raise(&self, replica: &OwnReplica<'_>) -> bool {
-        let is_new_and_older =
-            |store: &Store| store.is_new() && store.state_machine_version() < replica.rules_known;
+        let is_new_and_older = |store: &Store| {
+            store.is_new() && store.state_machine_version() < replica.supported_version
+        };
         self.is_founder && replica.store.is_some_and(is_new_and_older)
     }
 }

@@ -284,8 +284,8 @@ fn check(
             patterns.check_key_size(key).map_err(|why| invalid(format!("invalid key: {why}")))?;
         }
         Command::Barrier(_) => return Err(invalid("only a coordinator can open an epoch")),
-        Command::RaiseRules { to } if *to > replica.rules_known => {
-            let known = replica.rules_known;
+        Command::RaiseVersion { to } if *to > replica.supported_version => {
+            let known = replica.supported_version;
             return Err(invalid(format!(
                 "the coordinator supports state machine versions only up to {known}; upgrade it \
                  first"

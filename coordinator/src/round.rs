@@ -17,7 +17,7 @@ use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::{Fingerprint, NodeId};
 use quorate_protocol::invariant;
 use quorate_protocol::rpc::kv::{Agreement, KeepAliveReply, KvResponse, Level, ReadReply, Refused};
-use quorate_protocol::rpc::replica::{Append, Confirmed, CopyOrder, Holds, RoundReply};
+use quorate_protocol::rpc::replica::{Append, Confirmed, Holds, RoundReply, TransferOrder};
 use quorate_protocol::time::{Millis, Moment};
 use quorate_protocol::view::{Members, View};
 use quorate_store::{Action, Shares};
@@ -25,7 +25,7 @@ use quorate_store::{Action, Shares};
 use super::effect::Effect;
 use super::event::{CallId, Query};
 use super::leases::Leases;
-use super::streams::{COPY_ORDER_INTERVAL, Streams, copy_order};
+use super::streams::{Streams, TRANSFER_ORDER_INTERVAL, transfer_order};
 use super::takeover::RETRY_INTERVAL;
 use super::{BATCH_INTERVAL_MIN, Core, Phase, StepContext, order};
 
@@ -127,10 +127,11 @@ impl Rounds {
 
     /// Tells a member to replace its state with a snapshot from the coordinator. `holds` is what the member reported.
     fn replace(&mut self, step: &mut StepContext<'_>, node: NodeId, holds: Holds, header: &Append) {
-        if self.damaged.get(&node).is_none_or(|at| step.now >= *at + COPY_ORDER_INTERVAL) {
+        if self.damaged.get(&node).is_none_or(|at| step.now >= *at + TRANSFER_ORDER_INTERVAL) {
             self.damaged.insert(node, step.now);
-            let order = CopyOrder { differs: holds != Holds::Nothing, ..copy_order(header) };
-            step.effects.push(Effect::CopyFrom { to: node, order });
+            let order =
+                TransferOrder { differs: holds != Holds::Nothing, ..transfer_order(header) };
+            step.effects.push(Effect::TransferFrom { to: node, order });
         }
     }
 

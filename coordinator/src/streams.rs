@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::invariant;
-use quorate_protocol::rpc::replica::{Append, Appended, CopyOrder};
+use quorate_protocol::rpc::replica::{Append, Appended, TransferOrder};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Millis;
 use quorate_protocol::view::Members;
@@ -23,12 +23,12 @@ use super::stream::{Stream, StreamMode};
 pub const FEED_BYTES_MAX: usize = 2 << 20;
 /// The delay before the order to start a snapshot transfer is repeated. A node ignores the repeated order if its
 /// transfer is running.
-pub const COPY_ORDER_INTERVAL: Millis = Millis(2_000);
+pub const TRANSFER_ORDER_INTERVAL: Millis = Millis(2_000);
 
 /// Returns an order to fetch a snapshot from this coordinator. The shell fills in the address. `header` provides the
 /// current incarnation and promise.
-pub(super) fn copy_order(header: &Append) -> CopyOrder {
-    CopyOrder {
+pub(super) fn transfer_order(header: &Append) -> TransferOrder {
+    TransferOrder {
         incarnation: header.incarnation,
         promise: header.promise,
         source: header.promise.coordinator,
@@ -198,9 +198,12 @@ impl Streams {
             stream.ask_again();
             match &mut stream.mode {
                 StreamMode::Copying { ordered } => {
-                    if ordered.is_none_or(|at| step.now >= at + COPY_ORDER_INTERVAL) && node != me {
+                    if ordered.is_none_or(|at| step.now >= at + TRANSFER_ORDER_INTERVAL)
+                        && node != me
+                    {
                         *ordered = Some(step.now);
-                        step.effects.push(Effect::CopyFrom { to: node, order: copy_order(header) });
+                        step.effects
+                            .push(Effect::TransferFrom { to: node, order: transfer_order(header) });
                     }
                     if stream.in_flight == 0 {
                         // Send an empty append. The hint in its response shows whether the snapshot transfer has

@@ -20,7 +20,7 @@ use quorate_protocol::invariant;
 use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::appoint::Appointment;
 use quorate_protocol::rpc::registry::{RegistryError, RegistryRequest};
-use quorate_protocol::rpc::replica::{Append, CopyOrder, Prepare, Prepared, Pull, Pulled};
+use quorate_protocol::rpc::replica::{Append, Prepare, Prepared, Pull, Pulled, TransferOrder};
 use quorate_protocol::time::Millis;
 use quorate_protocol::view::{Members, View};
 use quorate_store::Store;
@@ -29,7 +29,7 @@ use super::effect::Effect;
 use super::leases::Leases;
 use super::opening::AfterBarrier;
 use super::recent::Batch;
-use super::streams::copy_order;
+use super::streams::transfer_order;
 use super::{Core, StepContext};
 
 /// The approximate number of bytes that one pull requests.
@@ -106,7 +106,7 @@ impl Core {
         self.phase = Phase::Preparing;
         self.progress_at = step.now;
         self.prepared.clear();
-        self.opening.rules_known.clear();
+        self.opening.supported_version.clear();
         self.prepare_all(step);
     }
 
@@ -137,7 +137,7 @@ impl Core {
             Ok(answer) => answer,
             Err(refused) => return self.refused(step, refused),
         };
-        self.opening.rules_known.insert(from, answer.rules_known);
+        self.opening.supported_version.insert(from, answer.supported_version);
         if !matches!(self.phase, Phase::Preparing) {
             return self.try_serve(step);
         }
@@ -200,8 +200,8 @@ impl Core {
                 *copying = true;
                 self.retry_at = Some(step.now + RETRY_INTERVAL);
                 let source = *source;
-                let order = CopyOrder { source, ..copy_order(&self.header()) };
-                step.effects.push(Effect::CopyFrom { to: self.me, order });
+                let order = TransferOrder { source, ..transfer_order(&self.header()) };
+                step.effects.push(Effect::TransferFrom { to: self.me, order });
             }
             Some(Pulled::Entries { batch: bytes }) => {
                 let prev = *after;

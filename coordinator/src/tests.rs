@@ -18,7 +18,7 @@
 //!                                 fingerprint of our own state
 //! pulled NODE [FIRST LAST] [gap=1.2] [old=1.2] [lost=] [epoch=]   `epoch`, here and elsewhere: the call was made in
 //!                                 this earlier epoch
-//! copied [VERSION]                our own state copy ended; without an entry id it failed
+//! copied [VERSION]                our own snapshot transfer ended; without an entry id it failed
 //! copies NODE                     a node fetches another page of our state
 //! applied [VERSION]               our own state applies what is committed; after `serve` it does so by itself
 //! lags                            stops our own state from applying entries automatically
@@ -40,7 +40,7 @@
 //! users CALL NAME…                turns access control on; each user may read and write `NAME/…`
 //! remove CALL NAME                removes a user
 //! read CALL KEY [times=] [keys=], keep CALL LEASE [ask=], confirm CALL [for=]   `ask`: does not renew
-//! by NAME | machine | stranger | unknown     sets the caller; initially a client without a login
+//! by NAME | machine | unauthenticated | unknown     sets the caller; initially a client without a login
 //! knows VERSION [except=n2]       the state machine version that the nodes support; initially 1
 //! time MS                         sets the wall-clock time
 //! activated [refused=] [lost=] [members=] [epoch=], proposed EPOCH MEMBER… | refused | lost [epoch=]
@@ -232,10 +232,11 @@ impl Runner {
         epoch: Epoch,
         answer: Option<Result<EntryId, ReplicaRefused>>,
     ) -> String {
-        let rules_known = self.world.rules_known - u32::from(self.world.older.contains(from));
+        let supported_version =
+            self.world.supported_version - u32::from(self.world.older.contains(from));
         let log_base = EntryId::ZERO;
         let applied = EntryId::ZERO;
-        let full = |position| Prepared { position, log_base, applied, rules_known };
+        let full = |position| Prepared { position, log_base, applied, supported_version };
         self.step(Event::Prepared { from, epoch, answer: answer.map(|it| it.map(full)) })
     }
 
@@ -331,7 +332,7 @@ impl Runner {
             client: ClientId(parse(client.trim_start_matches('c'))?),
             request: RequestNumber(parse(request)?),
             done: RequestNumber(0),
-            born: Index(0),
+            start_index: Index(0),
         };
         let (call, deadline) = self.request(args)?;
         let command = requests::command(command, args)?;
@@ -412,8 +413,10 @@ impl Runner {
         match name {
             "incarnation" => self.incarnation = args.take()?,
             "shard" => {
-                self.settings.shard =
-                    Some(ShardIdentity { id: ShardId(args.take()?), rules: args.take()? });
+                self.settings.shard = Some(ShardIdentity {
+                    id: ShardId(args.take()?),
+                    state_machine_version: args.take()?,
+                });
                 self.settings.version += 1;
             }
             _ => {
@@ -482,7 +485,7 @@ impl Runner {
             "promised" => self.world.promised = args.take_as(promise)?,
             "by" => self.caller = args.take_as(requests::principal)?,
             "knows" => {
-                self.world.rules_known = args.take()?;
+                self.world.supported_version = args.take()?;
                 self.world.older = args.key_as("except", members)?.unwrap_or_default();
             }
             "time" => self.world.time = Timestamp(args.take()?),

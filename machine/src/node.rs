@@ -101,7 +101,7 @@ pub(crate) fn run(
         data,
         cluster,
         log_segment_bytes: options.log_segment_bytes,
-        rules_known: STATE_MACHINE_VERSION,
+        supported_version: STATE_MACHINE_VERSION,
         // An observer never coordinates, so it needs no shard recovery task.
         may_be_shard: added.may_be_shard || is_observer,
         relay,

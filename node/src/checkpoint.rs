@@ -131,13 +131,13 @@ pub fn reconcile_log(log: &mut DiskLog<impl Files>, state: &Store) -> io::Result
     let applied = state.applied();
     let incarnation = state.incarnation();
     let ops = reconcile(log.meta(), log.epochs(), incarnation, applied);
-    let needs_copy = ops.is_none();
+    let needs_snapshot = ops.is_none();
     if let Some(ops) = ops.filter(|ops| !ops.is_empty()) {
         tracing::info!(?ops, "the log was adjusted to the checkpoint");
         log.write(&ops)?;
     }
     let log = LogState { meta: *log.meta(), epochs: log.epochs().clone() };
-    Ok(Recovered { log, applied, needs_copy })
+    Ok(Recovered { log, applied, needs_snapshot })
 }
 
 fn header(magic: &[u8; 8], disk_id: DiskId) -> [u8; HEADER_BYTES] {

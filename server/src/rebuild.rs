@@ -23,7 +23,7 @@ pub fn has_restarted(status: &NodeStatus) -> bool {
 /// Returns the last entry of a node's log that a new registry may rely on.
 #[must_use]
 pub fn holds(status: &NodeStatus) -> EntryId {
-    if status.lost_data || status.needs_copy { EntryId::ZERO } else { status.position }
+    if status.lost_data || status.needs_snapshot { EntryId::ZERO } else { status.position }
 }
 
 /// Whether a node that lost data has applied an entry that no reliable log contains. The rebuild must then start a new
@@ -139,7 +139,7 @@ mod tests {
         statuses[0].1.revoked = vec![Serial([9; 16])];
         statuses[1].1.lost_data = true;
         statuses[1].1.promised = Promise { epoch: Epoch(3), coordinator: NodeId(2) };
-        statuses[2].1.needs_copy = true;
+        statuses[2].1.needs_snapshot = true;
         statuses[3].1.incarnation = Incarnation(0);
         statuses[4].1.cluster = Some(ClusterId(8));
         let registered = |node: u8, floor, lost_data| {

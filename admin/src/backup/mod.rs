@@ -354,7 +354,7 @@ impl Backup {
                     self.writer.settings(&settings);
                 }
             }
-            Err(Error::Refused(Refused::Denied(Denial::NoRight { .. })))
+            Err(Error::Refused(Refused::Denied(Denial::NoPermission { .. })))
                 if self.listing.first().is_none() =>
             {
                 self.stage = BackupStage::End;

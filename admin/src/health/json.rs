@@ -109,10 +109,10 @@ struct NodeJson<'a> {
     keys: Option<u64>,
     state_bytes: Option<u64>,
     memory: Option<BTreeMap<&'static str, u64>>,
-    rules: Option<u32>,
-    rules_known: Option<u32>,
+    state_machine_version: Option<u32>,
+    supported_version: Option<u32>,
     certificate: Option<String>,
-    needs_copy: Option<bool>,
+    needs_snapshot: Option<bool>,
     certificate_days: Option<u64>,
 }
 
@@ -208,10 +208,10 @@ impl Health {
                 keys: known.map(|status| status.keys),
                 state_bytes: known.map(|status| status.state_bytes),
                 memory: known.map(|status| BTreeMap::from(status.memory.parts())),
-                rules: known.map(|status| status.rules),
-                rules_known: known.map(|status| status.rules_known),
+                state_machine_version: known.map(|status| status.state_machine_version),
+                supported_version: known.map(|status| status.supported_version),
                 certificate: known.and_then(|status| Some(status.certificate?.to_string())),
-                needs_copy: known.map(|status| status.needs_copy),
+                needs_snapshot: known.map(|status| status.needs_snapshot),
                 certificate_days: known.and_then(NodeStatus::certificate_days),
             }
         });

@@ -300,7 +300,7 @@ impl Health {
 
     /// Returns the members that respond, count towards write quorums and do not need a snapshot transfer.
     fn present(&self, view: &View) -> Members {
-        let has_state = |node| self.status_of(node).is_some_and(|status| !status.needs_copy);
+        let has_state = |node| self.status_of(node).is_some_and(|status| !status.needs_snapshot);
         view.members.filter(|node| has_state(node) && self.counts(view, node))
     }
 }

@@ -100,7 +100,7 @@ impl Health {
     /// Returns the status of the node with the most recent state, if any node has a state.
     pub fn newest_state(&self) -> Option<&NodeStatus> {
         let all = self.found.nodes.iter().filter_map(|node| node.status.as_ref().ok());
-        all.filter(|status| !status.needs_copy)
+        all.filter(|status| !status.needs_snapshot)
             .max_by_key(|status| (status.incarnation, status.applied))
     }
 

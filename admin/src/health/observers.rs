@@ -79,7 +79,7 @@ struct ObserverJson<'a> {
     age_ms: Option<u64>,
     last_heard_ms: u64,
     problem: Option<&'a str>,
-    rules_known: u32,
+    supported_version: u32,
 }
 
 impl Observer {
@@ -126,7 +126,7 @@ impl Observer {
             age_ms: self.age().map(|age| age.0),
             last_heard_ms: report.heard_ago.0,
             problem: report.problem.as_deref(),
-            rules_known: report.rules_known,
+            supported_version: report.supported_version,
         })
     }
 }

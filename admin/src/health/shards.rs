@@ -151,27 +151,29 @@ impl ShardsHealth {
                     .to_owned(),
             );
         }
-        for (home, count) in status.parts.iter().filter(|(home, _)| self.is_down(*home)) {
+        for (deciding_shard, count) in
+            status.prepared.iter().filter(|(deciding_shard, _)| self.is_down(*deciding_shard))
+        {
             let count = counted(count, "transaction");
             warn(
                 format!(
-                    "{id} keeps keys locked for {count} waiting for {home}, which is unavailable"
+                    "{id} keeps keys locked for {count} waiting for {deciding_shard}, which is unavailable"
                 ),
                 format!(
-                    "start {home}: it is the deciding shard, so only it knows whether the \
+                    "start {deciding_shard}: it is the deciding shard, so only it knows whether the \
                      transactions committed"
                 ),
             );
         }
-        for locks in status.stalls.overdue.iter().filter(|it| !self.is_down(it.home)) {
+        for locks in status.stalls.overdue.iter().filter(|it| !self.is_down(it.deciding_shard)) {
             let count = counted(locks.transactions, "transaction");
             let of_user = locks.user.iter().fold(String::new(), |_, user| format!(" of {user}"));
-            let (home, seconds) = (locks.home, locks.age.0 / 1_000);
+            let (deciding_shard, seconds) = (locks.deciding_shard, locks.age.0 / 1_000);
             warn(
                 format!(
-                    "{id} has kept keys locked for {seconds} s, for {count}{of_user} waiting for {home}"
+                    "{id} has kept keys locked for {seconds} s, for {count}{of_user} waiting for {deciding_shard}"
                 ),
-                format!("check that the machines of {id} can reach those of {home}"),
+                format!("check that the machines of {id} can reach those of {deciding_shard}"),
             );
         }
         for user in &status.stalls.blocking_users {
@@ -215,8 +217,8 @@ fn resume(shard: ShardId) -> String {
 }
 
 #[derive(Serialize)]
-struct PartsJson {
-    home: u32,
+struct PreparedJson {
+    deciding_shard: u32,
     count: u32,
 }
 
@@ -238,7 +240,7 @@ struct ShardJson<'a> {
     live_bytes: Option<u64>,
     ranges: String,
     moving: Option<MoveJson>,
-    parts: Vec<PartsJson>,
+    prepared: Vec<PreparedJson>,
     notes: Vec<String>,
 }
 
@@ -331,17 +333,22 @@ impl ShardHealth {
     pub fn notes(&self) -> Vec<String> {
         let Some(status) = &self.status else { return Vec::new() };
         let moving = self.moving().map(|(range, to)| format!("moving {range} to {to}"));
-        let parts = status.parts.iter().map(|(home, count)| {
-            format!("{count} waiting for {home}", count = counted(count, "transaction"))
+        let prepared = status.prepared.iter().map(|(deciding_shard, count)| {
+            format!("{count} waiting for {deciding_shard}", count = counted(count, "transaction"))
         });
         let failure = status.failure.iter().map(|why| format!("the last move failed: {why}"));
-        moving.into_iter().chain(parts).chain(failure).collect()
+        moving.into_iter().chain(prepared).chain(failure).collect()
     }
 
     fn json(&self) -> ShardJson<'_> {
         let state = self.health.newest_state();
-        let parts = self.status.iter().flat_map(|status| &status.parts);
-        let parts = parts.map(|&(home, count)| PartsJson { home: home.0, count }).collect();
+        let prepared = self.status.iter().flat_map(|status| &status.prepared);
+        let prepared = prepared
+            .map(|&(deciding_shard, count)| PreparedJson {
+                deciding_shard: deciding_shard.0,
+                count,
+            })
+            .collect();
         ShardJson {
             id: self.id.0,
             addresses: &self.addresses,
@@ -355,7 +362,7 @@ impl ShardHealth {
             moving: self
                 .moving()
                 .map(|(range, to)| MoveJson { range: range.to_string(), to: to.0 }),
-            parts,
+            prepared,
             notes: self.notes(),
         }
     }

@@ -430,7 +430,8 @@ fn reporting(id: NodeId, role: Role, observers: Vec<ObserverReport>) -> NodeRepo
 
 #[test]
 fn each_observer_is_shown_once_by_its_newest_report_and_is_no_machine() {
-    let stuck = ObserverReport { problem: Some("other rules".to_owned()), ..report(3, 0) };
+    let stuck =
+        ObserverReport { problem: Some("other state_machine_version".to_owned()), ..report(3, 0) };
     let new = ObserverReport { age: None, ..report(4, 0) };
     let nodes = vec![
         reporting(NodeId(1), Role::Coordinator, vec![report(1, 60), report(2, 9)]),

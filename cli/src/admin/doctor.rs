@@ -548,7 +548,7 @@ fn node_findings(
         let what = format!("{name}: the stored data uses {bytes} MiB of the {max} MiB limit");
         findings.push(bad(what, MAKE_ROOM));
     }
-    if has_log && (status.lost_data || status.needs_copy) {
+    if has_log && (status.lost_data || status.needs_snapshot) {
         findings.push(bad(
             format!("{name}: lost data, and is catching up from the other nodes"),
             "wait for the node to catch up; if this persists, check its log",

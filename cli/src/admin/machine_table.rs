@@ -129,7 +129,7 @@ fn state_and_role(
     let Some(node) = node.filter(|_| status.role != Role::Joining) else {
         return ("joining", None);
     };
-    if status.lost_data || status.needs_copy {
+    if status.lost_data || status.needs_snapshot {
         return ("catching up", None);
     }
     let Some(view) = &health.view else { return ("up", None) };
@@ -176,7 +176,7 @@ fn node_notes(health: &Health, status: &NodeStatus) -> Vec<String> {
     if status.lost_data {
         notes.push("lost acknowledged data".to_owned());
     }
-    if status.needs_copy && status.node.is_some() {
+    if status.needs_snapshot && status.node.is_some() {
         notes.push("receiving a snapshot".to_owned());
     }
     // List only suspected nodes that are running, which indicates a broken link. A machine that is down is reported in

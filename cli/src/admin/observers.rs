@@ -63,12 +63,12 @@ pub(super) fn remedy(observer: &Observer) -> &'static str {
     }
 }
 
-/// Returns a warning for each observer whose release does not support the state machine version `rules`.
-pub(super) fn outdated(health: &Health, rules: u32) -> impl Iterator<Item = String> {
-    let older = health.observers.iter().filter(move |it| it.report.rules_known < rules);
+/// Returns a warning for each observer whose release does not support the state machine version `version`.
+pub(super) fn outdated(health: &Health, version: u32) -> impl Iterator<Item = String> {
+    let older = health.observers.iter().filter(move |it| it.report.supported_version < version);
     older.map(move |it| {
         format!(
-            "the observer {} does not support state machine version {rules}, and cannot follow a \
+            "the observer {} does not support state machine version {version}, and cannot follow a \
              cluster that uses it",
             it.name()
         )

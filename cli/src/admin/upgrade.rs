@@ -21,11 +21,11 @@ pub(crate) async fn finish(args: &OperatorArgs) -> Result<Code, Failure> {
         ));
     }
     let to = known_to_all(&health)?;
-    let had = health.newest_state().map_or(0, |state| state.rules);
+    let had = health.newest_state().map_or(0, |state| state.state_machine_version);
     // Send the command even if the version seems current. The status may be stale, and a redundant command changes
     // nothing.
     client
-        .command(Command::RaiseRules { to }, ChangeOptions::default().timeout(args.timeout))
+        .command(Command::RaiseVersion { to }, ChangeOptions::default().timeout(args.timeout))
         .await?;
     print_message(&match had < to {
         true => format!("the upgrade is finished: the cluster now uses state machine version {to}"),
@@ -49,7 +49,7 @@ fn known_to_all(health: &Health) -> Result<u32, Failure> {
     for node in &health.found.nodes {
         let name = node.node.map_or_else(|| node.address.clone(), |id| id.to_string());
         let why = match &node.status {
-            Ok(status) if status.rules_known == newest => continue,
+            Ok(status) if status.supported_version == newest => continue,
             Ok(_) => format!("{name} runs an older release; upgrade it first"),
             Err(_) if node.node.is_some_and(|id| health.is_heard(id) != Some(false)) => format!(
                 "{name} does not answer this client, so it may still run an older release; start it, \
@@ -66,15 +66,23 @@ fn known_to_all(health: &Health) -> Result<u32, Failure> {
 }
 
 pub(super) fn newest_known(health: &Health) -> Option<u32> {
-    health.found.nodes.iter().flat_map(|node| &node.status).map(|status| status.rules_known).max()
+    health
+        .found
+        .nodes
+        .iter()
+        .flat_map(|node| &node.status)
+        .map(|status| status.supported_version)
+        .max()
 }
 
 /// Returns a message if a node supports a newer state machine version than the cluster uses.
 pub(crate) fn unfinished(health: &Health) -> Option<String> {
-    let rules = health.newest_state()?.rules;
+    let version = health.newest_state()?.state_machine_version;
     let known = newest_known(health)?;
-    (0 < rules && rules < known).then(|| {
-        format!("the cluster uses state machine version {rules}, but version {known} is available")
+    (0 < version && version < known).then(|| {
+        format!(
+            "the cluster uses state machine version {version}, but version {known} is available"
+        )
     })
 }
 
@@ -94,9 +102,9 @@ mod tests {
     /// node.
     fn health_of(known: [Option<u32>; 3]) -> Health {
         let report = |(id, known): (_, Option<u32>)| {
-            let status = known.map(|rules_known| NodeStatus {
-                rules: 2,
-                rules_known,
+            let status = known.map(|supported_version| NodeStatus {
+                state_machine_version: 2,
+                supported_version,
                 ..NodeStatus::default()
             });
             NodeReport {
@@ -128,10 +136,10 @@ mod tests {
     #[test]
     fn an_observer_with_an_older_release_is_named_and_holds_up_nothing() {
         let mut found = health_of([Some(3); 3]).found;
-        let report = |rules_known: u32| ObserverReport {
-            observer: NodeId::of_observer(DiskId(rules_known.into())),
+        let report = |supported_version: u32| ObserverReport {
+            observer: NodeId::of_observer(DiskId(supported_version.into())),
             address: "office".to_owned(),
-            rules_known,
+            supported_version,
             ..ObserverReport::default()
         };
         found.nodes[1].status.as_mut().unwrap().observers = vec![report(2), report(3)];

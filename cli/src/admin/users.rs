@@ -342,7 +342,7 @@ fn list(users: &[(Name, User)], roles: &[(Name, Role)]) -> String {
                 // etcd's clients also grant single keys and other ranges.
                 keys => keys.to_string(),
             };
-            let _ = writeln!(text, "role {name}: {} {keys}", grant.rights());
+            let _ = writeln!(text, "role {name}: {} {keys}", grant.permissions());
         }
     }
     text

@@ -57,7 +57,7 @@ pub(super) fn repair(events: &[Event], lie: &Event, healed: &Event) -> Vec<Diagr
             ("start", _) if is_in_liar => {
                 label(format!("restarts with {KEY} = {FALSE_VALUE}"), Tone::Fault)
             }
-            ("replica.copy_from", "request") => plain("replace your data with a copy"),
+            ("replica.transfer_from", "request") => plain("replace your data with a copy"),
             (kind, _) if is_in_liar && kind.starts_with("state_differs") => {
                 label("differs from the majority", Tone::Fault)
             }

@@ -452,7 +452,7 @@ impl Router {
     }
 
     async fn shard_of_token(&self, token: &Token, deadline: Instant) -> Result<Self, Error> {
-        let shard = token.commit().map_or(token.shard(), |commit| commit.decider);
+        let shard = token.commit().map_or(token.shard(), |commit| commit.deciding_shard);
         if shard.0 == 0 || self.is_pinned {
             return Ok(self.pinned());
         }

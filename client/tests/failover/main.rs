@@ -103,7 +103,7 @@ async fn a_write_follows_the_hint_to_the_coordinator() {
     let changed = client.router().txn(Txn::put("k", "v")).await.unwrap();
     assert_eq!((changed.entry_id, changed.by), (EntryId::new(1, 7), NodeId(2)));
     let token = client.router().token(Duration::from_secs(1)).await.unwrap();
-    assert_eq!(Token::from(&token).born, Index(7));
+    assert_eq!(Token::from(&token).start_index, Index(7));
 }
 
 #[tokio::test]
@@ -130,7 +130,11 @@ async fn a_request_cut_off_is_sent_again_under_its_token() {
     client.write("k", "v").await.unwrap();
     let tokens = seen.tokens();
     assert_eq!(tokens, [tokens[0]; 4]);
-    assert_eq!(tokens[0].born, Index(1), "the coordinator was asked before the first change");
+    assert_eq!(
+        tokens[0].start_index,
+        Index(1),
+        "the coordinator was asked before the first change"
+    );
 }
 
 #[tokio::test]
@@ -320,7 +324,7 @@ async fn expired_at_the_first_attempt_gets_a_new_token() {
     client.write("k", "v").await.unwrap();
     let tokens = seen.tokens();
     assert!(tokens[0].request < tokens[1].request, "a new token, since the first was not applied");
-    assert_eq!(tokens[1].born, Index(3), "the reply has the newest index");
+    assert_eq!(tokens[1].start_index, Index(3), "the reply has the newest index");
     let named = client.write_with("k", "v", WriteOptions::default().again(tokens[0].into())).await;
     assert_eq!(named, Err(Error::Expired { token: tokens[0].into() }));
 }
@@ -335,8 +339,8 @@ async fn an_index_of_an_abandoned_history_is_forgotten() {
     .await;
     client.write("k", "v").await.unwrap();
     client.write("k", "v").await.unwrap();
-    let born: Vec<_> = seen.tokens().iter().map(|token| token.born.0).collect();
-    assert_eq!(born, [1, 50, 3]);
+    let start_index: Vec<_> = seen.tokens().iter().map(|token| token.start_index.0).collect();
+    assert_eq!(start_index, [1, 50, 3]);
 }
 
 #[tokio::test]
@@ -473,7 +477,7 @@ async fn a_process_of_another_cluster_or_of_none_gets_no_request() {
             client: ClientId(1 << 16),
             request: RequestNumber(1),
             done: RequestNumber(1),
-            born: Index(1),
+            start_index: Index(1),
         };
         let write =
             short(&client).write_with("k", "v", WriteOptions::default().token(token.into())).await;

@@ -41,7 +41,7 @@ pub struct Token {
     /// The start index: the newest committed index that the client knew when it first sent the request. The store uses
     /// it to detect that the request's session might have been evicted since then. Such a request gets `Expired`, so it
     /// is never executed twice.
-    pub born: Index,
+    pub start_index: Index,
 }
 
 impl Token {
@@ -228,7 +228,7 @@ mod tests {
                 client: ClientId(7),
                 request: RequestNumber(index),
                 done: RequestNumber(index),
-                born: Index(1),
+                start_index: Index(1),
             }),
             ..Entry::of(EntryId::new(epoch, index), Command::Txn(Txn::put("k", value.to_vec())))
         }

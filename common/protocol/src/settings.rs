@@ -140,7 +140,7 @@ settings! {
     state_bytes_max: u64 = 0, Size(0, 1 << 44);
 
     /// The amount of log that each node keeps for lagging members. A member that lags further needs
-    /// a state copy (snapshot transfer).
+    /// a snapshot transfer.
     log_tail_bytes: u64 = 64 * MIB, Size(MIB, 1 << 40);
 
     /// The maximum size of a node's log. At this limit, writes wait. Must be at least twice

@@ -55,7 +55,7 @@ pub fn lock_queue_of(key: &Key, lease: LeaseId) -> Option<&[u8]> {
 pub struct ShardIdentity {
     pub id: ShardId,
     /// The shard's state machine version, which is at least 2.
-    pub rules: u32,
+    pub state_machine_version: u32,
 }
 
 /// The list of shards, and the last known owner of each range of keys.

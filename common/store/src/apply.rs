@@ -94,7 +94,7 @@ impl Store {
                 Err(error) => Answer::Failed(error),
             },
             Command::Cursor(change) => self.change_cursor(*change, &request.origin),
-            Command::RaiseRules { to } => self.raise_state_machine_version(to, &request.origin),
+            Command::RaiseVersion { to } => self.raise_state_machine_version(to, &request.origin),
             Command::Barrier(barrier) => self.open_epoch(entry_id, &request.origin, &barrier),
         };
         self.charge_entry(cost_before);
@@ -127,7 +127,7 @@ impl Store {
         token: Option<Token>,
         command: &Command,
     ) -> Option<ApplyResult> {
-        let rights = self.authorize_command(author, command);
+        let permissions = self.authorize_command(author, command);
         if let Some(token) = token {
             // A gateway's session always has an owner, even while access control is off. The session holds the results
             // of all users, and it remains in use after access control is turned on.
@@ -146,7 +146,7 @@ impl Store {
                 return Some(result);
             }
         }
-        rights.err().map(ApplyResult::Denied)
+        permissions.err().map(ApplyResult::Denied)
     }
 
     /// Runs one slice of an entry. All cost since `cost_before` is counted as the cost of applying the entry.

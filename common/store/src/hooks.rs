@@ -17,7 +17,7 @@ use quorate_protocol::rpc::shard_recovery::Decision;
 
 use crate::Store;
 use crate::changes::Origin;
-use crate::part::Prepared;
+use crate::prepared::Prepared;
 
 impl Store {
     /// Called before each command. A shard that has lost its whole state accepts almost none.
@@ -103,7 +103,7 @@ impl TxnHook {
         let Some(shard) = &mut store.shard else { return };
         match self {
             Self::Decide(decision) if succeeded => shard.decide(decision),
-            Self::Unlock(attempt) => shard.remove_part(attempt),
+            Self::Unlock(attempt) => shard.remove_prepared(attempt),
             Self::Decide(_) | Self::Prepare(_) => {}
         }
     }
@@ -113,9 +113,9 @@ impl TxnHook {
     pub(crate) fn after_undo(self, store: &mut Store, succeeded: bool) {
         let Some(shard) = &mut store.shard else { return };
         match self {
-            Self::Prepare(part) if succeeded => shard.keep_part(part),
+            Self::Prepare(part) if succeeded => shard.keep_prepared(part),
             // A prepared transaction can fail only if its shard has lost data. Its locks must still be released.
-            Self::Unlock(attempt) => shard.remove_part(attempt),
+            Self::Unlock(attempt) => shard.remove_prepared(attempt),
             Self::Prepare(_) | Self::Decide(_) => {}
         }
     }

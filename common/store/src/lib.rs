@@ -77,7 +77,7 @@
 //! * `permissions`, `users`: permission checks; changes to users and roles.
 //! * `cursors`: named watch positions.
 //! * `hooks`: the points at which `apply` and `execution` call `shard`.
-//! * `shard`: a shard's state besides its keys: ownership, prepared transactions (`part`), decisions and moves.
+//! * `shard`: a shard's state besides its keys: ownership, prepared transactions, decisions and moves.
 //! * `shares`: tracks the work of each user, and throttles expensive users.
 //! * `snapshot`, `load`: saves a state in parts, and loads it.
 //!
@@ -102,7 +102,7 @@ mod users;
 mod cursors;
 mod pacing;
 mod hooks;
-mod part;
+mod prepared;
 mod shard;
 mod shares;
 mod snapshot;
@@ -389,7 +389,7 @@ impl Store {
             applied: self.applied,
             revision: self.revision,
             fingerprint: *self.fingerprints.back().expect("the last entry has a fingerprint"),
-            rules: self.state_machine_version(),
+            state_machine_version: self.state_machine_version(),
         }
     }
 

@@ -4,7 +4,7 @@
 //! indefinitely. Administrators and machines have no limit, so this check never prevents a prepared transaction from
 //! finishing or a lease from expiring.
 
-use quorate_protocol::access::{Principal, Rights};
+use quorate_protocol::access::{Permissions, Principal};
 use quorate_protocol::command::{LimitError, Range, USER_KEYS_MAX};
 use quorate_protocol::ids::LeaseId;
 use quorate_protocol::record::Key;
@@ -13,7 +13,7 @@ use crate::{Store, cost};
 
 impl Store {
     fn is_limited(&self, who: &Principal) -> bool {
-        self.rights(who) != Ok(Rights::All)
+        self.permissions(who) != Ok(Permissions::All)
     }
 
     /// The size of a user's leases. `None` for an administrator, whose leases have no limit.

@@ -1,8 +1,8 @@
 //! Permissions: the single function that authorizes requests, based on the users and roles in the state.
 
 use quorate_protocol::access::{
-    Author, Denial, Forbidden, Grant, Identity, Name, Principal, Proof, Rights, Role, SystemKey,
-    USER_PLACEHOLDER, User,
+    Author, Denial, Forbidden, Grant, Identity, Name, Permissions, Principal, Proof, Role,
+    SystemKey, USER_PLACEHOLDER, User,
 };
 use quorate_protocol::command::{Command, CursorName, Range, ShardCommand, Txn};
 use quorate_protocol::exact;
@@ -48,16 +48,16 @@ impl Store {
     /// # Errors
     /// Fails with the reason for the denial.
     pub fn authorize(&self, who: &Principal, action: Action<'_>) -> Result<(), Denial> {
-        let rights = self.rights(who)?;
-        if rights == Rights::All {
+        let permissions = self.permissions(who)?;
+        if permissions == Permissions::All {
             return Ok(());
         }
         let name = who.account().expect("only users and observers have limited permissions");
         let is_observer = *who == Principal::Observer;
-        let user = LimitedUser { store: self, name: &name, rights, is_observer };
+        let user = LimitedUser { store: self, name: &name, permissions, is_observer };
         user.check(action).map_err(|what| match is_observer {
             true => Denial::Observer { what: what.to_string() },
-            false => Denial::NoRight { user: name.clone(), what },
+            false => Denial::NoPermission { user: name.clone(), what },
         })
     }
 
@@ -69,7 +69,7 @@ impl Store {
     pub fn authorize_command(&self, author: &Author, command: &Command) -> Result<(), Denial> {
         if author.involves_observer() {
             let deny = |what: &str| Err(Denial::Observer { what: what.to_owned() });
-            if self.access_is_on() && self.rights(&author.who)? == Rights::All {
+            if self.access_is_on() && self.permissions(&author.who)? == Permissions::All {
                 return deny("change anything for root, or for a user with root's role");
             }
             match command {
@@ -85,7 +85,7 @@ impl Store {
             matches!(command, Command::Shard(command) if command.is_from_recovery_task());
         if is_from_recovery_task && author.who != Principal::Machine {
             let user = author.who.account().ok_or(Denial::NoLogin)?;
-            return Err(Denial::NoRight { user, what: "do what only a machine may".into() });
+            return Err(Denial::NoPermission { user, what: "do what only a machine may".into() });
         }
         self.authorize(&author.who, Action::of(author, command))
     }
@@ -95,17 +95,17 @@ impl Store {
     ///
     /// # Errors
     /// Fails if `who` has no valid login and the store requires one, or if the login has been invalidated.
-    pub fn rights(&self, who: &Principal) -> Result<Rights, Denial> {
+    pub fn permissions(&self, who: &Principal) -> Result<Permissions, Denial> {
         let identity = match who {
-            Principal::Machine => return Ok(Rights::All),
+            Principal::Machine => return Ok(Permissions::All),
             Principal::Unknown | Principal::Observer if !self.access_is_on() => {
-                return Ok(Rights::All);
+                return Ok(Permissions::All);
             }
             Principal::Observer => {
                 let reads_all = Grant { keys: Range::all(), read: true, write: false };
-                return Ok(Rights::Granted(vec![reads_all]));
+                return Ok(Permissions::Granted(vec![reads_all]));
             }
-            Principal::Unknown | Principal::Stranger => return Err(Denial::NoLogin),
+            Principal::Unknown | Principal::Unauthenticated => return Err(Denial::NoLogin),
             Principal::User(identity) => identity,
         };
         let name = &identity.name;
@@ -116,17 +116,17 @@ impl Store {
             return Err(ended());
         }
         if !self.access_is_on() {
-            return Ok(Rights::All);
+            return Ok(Permissions::All);
         }
         if user.is_removed {
             return Err(ended());
         }
         if name.is_root() || user.roles.iter().any(Name::is_root) {
-            return Ok(Rights::All);
+            return Ok(Permissions::All);
         }
         let roles = user.roles.into_iter().filter_map(|it| self.system(&SystemKey::Role(it)));
         let grants = roles.flat_map(|role: Role| role.grants).map(|grant| expand(grant, name));
-        Ok(Rights::Granted(grants.collect()))
+        Ok(Permissions::Granted(grants.collect()))
     }
 
     /// Returns whether access control is on, so that clients need to log in and have permissions.
@@ -188,7 +188,7 @@ fn with_name(key: &Key, name: &Name) -> Option<Key> {
 struct LimitedUser<'a> {
     store: &'a Store,
     name: &'a Name,
-    rights: Rights,
+    permissions: Permissions,
     /// Observers get extra permissions, because they have a copy of all data and their gateways need a lease.
     is_observer: bool,
 }
@@ -218,7 +218,7 @@ impl LimitedUser<'_> {
                 self.txn(txn, |_| false)
             }
             ShardCommand::Finish { attempt, commit: false } => {
-                match self.store.owner_of_part(*attempt) {
+                match self.store.owner_of_attempt(*attempt) {
                     Some(owner) if owner != self.name => {
                         Err("end the transaction of another user".into())
                     }
@@ -255,7 +255,7 @@ impl LimitedUser<'_> {
     }
 
     fn reads(&self, range: &Range) -> Result<(), Forbidden> {
-        if self.is_observer || self.rights.may_read(range) {
+        if self.is_observer || self.permissions.may_read(range) {
             Ok(())
         } else {
             Err(Forbidden::Other(format!("read {range}")))
@@ -263,7 +263,7 @@ impl LimitedUser<'_> {
     }
 
     fn writes(&self, range: &Range) -> Result<(), Forbidden> {
-        if self.rights.may_write(range) {
+        if self.permissions.may_write(range) {
             Ok(())
         } else {
             Err(Forbidden::Other(format!("write {range}")))
@@ -273,7 +273,7 @@ impl LimitedUser<'_> {
     /// Checks that the user has write permission for at least one key. Using leases requires this, because leases take
     /// memory and are useless without keys.
     fn writes_any(&self) -> Result<(), Forbidden> {
-        let may = self.is_observer || self.rights.any(|grant| grant.write);
+        let may = self.is_observer || self.permissions.any(|grant| grant.write);
         if may { Ok(()) } else { Err("use leases without the right to write any key".into()) }
     }
 

@@ -5,7 +5,7 @@
 //! 1. A session belongs to the user who started it. No other user can read its results or change it.
 //! 2. A request below its client's `done` is outdated: the client no longer needs the result.
 //! 3. A request whose result is stored gets that result.
-//! 4. A request has expired if it may have been executed already: its start index (`born`) is before the last use of an
+//! 4. A request has expired if it may have been executed already: its start index is before the last use of an
 //!    evicted session, or its result may have been dropped. A request has also expired if its start index is after its
 //!    own entry, and so comes from an abandoned history. We could not determine later whether such a request has run.
 //! 5. Any other request is new.
@@ -213,7 +213,7 @@ impl Sessions {
         owner: Option<Name>,
         now: Index,
     ) -> Option<ApplyResult> {
-        if token.born >= now {
+        if token.start_index >= now {
             return Some(ApplyResult::Expired { now });
         }
         let session = match self.clients.entry(token.client) {
@@ -222,11 +222,11 @@ impl Sessions {
                     && user != *theirs
                 {
                     let what = "use the token of another user".into();
-                    return Some(ApplyResult::Denied(Denial::NoRight { user, what }));
+                    return Some(ApplyResult::Denied(Denial::NoPermission { user, what }));
                 }
                 place.into_mut()
             }
-            Entry::Vacant(_) if token.born < self.forgotten => {
+            Entry::Vacant(_) if token.start_index < self.forgotten => {
                 return Some(ApplyResult::Expired { now });
             }
             Entry::Vacant(place) => {
@@ -247,7 +247,8 @@ impl Sessions {
         if let Some(stored) = session.answers.get(&token.request) {
             return Some(ApplyResult::Answer(Arc::clone(stored)));
         }
-        let may_have_run = token.born < self.forgotten || Some(token.request) <= session.dropped;
+        let may_have_run =
+            token.start_index < self.forgotten || Some(token.request) <= session.dropped;
         self.forget();
         may_have_run.then_some(ApplyResult::Expired { now })
     }

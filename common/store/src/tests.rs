@@ -18,7 +18,7 @@
 //! raise VERSION                           raises the state machine version
 //! by WHO [gateway=] [observer=]           sets the author of later entries (initially a machine), see `access.rs`
 //! time MS                                 sets the timestamp of later entries
-//! as CLIENT REQUEST [done=] [born=]       sets the token of the next entry; `born`: its start index
+//! as CLIENT REQUEST [done=] [start_index=]  sets the token of the next entry
 //! read …                                  like `get`, but without a log entry
 //! changes AFTER [KEYS] [part=] [bytes=] [eager=] [events=] [layers=]    prints the changes that a watcher receives
 //! keep-for-watchers REVISION, free        retains the changes after REVISION; frees memory as one tick would

@@ -55,7 +55,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     for number in 0..calls.min(CALLS_MAX) {
         let client = ClientId(7);
         let request = RequestNumber(number);
-        let token = Token { client, request, done: request, born: Index(1) };
+        let token = Token { client, request, done: request, start_index: Index(1) };
         let put = Txn::put("key/of-usual-length", vec![7; 256]);
         let change = Change::new(token, Command::Txn(put));
         record_write(&change);

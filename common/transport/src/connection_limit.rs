@@ -99,7 +99,7 @@ enum ConnectionOwner {
 impl ConnectionOwner {
     fn of(who: &Principal) -> Self {
         match who {
-            Principal::Stranger => Self::Unauthenticated,
+            Principal::Unauthenticated => Self::Unauthenticated,
             Principal::Unknown => Self::Unknown,
             Principal::Machine => Self::Machine,
             Principal::Observer => Self::Observer,
@@ -536,13 +536,13 @@ mod tests {
         assert!(!second.may_hold(1, &context()) && bob.may_hold(USER_BYTES_MAX, &context()));
         drop(first);
         assert!(second.may_hold(USER_BYTES_MAX, &context()));
-        assert!(!take(Principal::Stranger).may_hold(SHARE_BYTES, &context()));
+        assert!(!take(Principal::Unauthenticated).may_hold(SHARE_BYTES, &context()));
     }
 
     #[test]
     fn the_unauthenticated_client_with_the_most_unread_responses_is_evicted() {
         let limit = ConnectionLimit::new(9, true);
-        let slots = [(); 3].map(|()| limit.take(Service::Kv, &Principal::Stranger).unwrap());
+        let slots = [(); 3].map(|()| limit.take(Service::Kv, &Principal::Unauthenticated).unwrap());
         let quarter = QUEUED_ANSWER_BYTES_MAX / 4;
         let sizes = slots.iter().zip([quarter, 3 * quarter, 1]);
         let _held =

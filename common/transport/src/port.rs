@@ -69,7 +69,7 @@ impl AcceptError {
     /// Writes a refusal to the audit log, and returns it.
     pub(crate) fn audit(dialer: impl Display, why: impl Display) -> Self {
         let error = Self::new(dialer, why);
-        audit::refusal(&Principal::Stranger, &error);
+        audit::refusal(&Principal::Unauthenticated, &error);
         error
     }
 }
@@ -210,7 +210,9 @@ pub async fn serve_each<S: Future<Output = ()> + Send + 'static>(
         // An error concerns only one connection. If the connection was refused, the refusal is already in the audit
         // log.
         let Ok((socket, principal, address)) = port.accept(handshake).await else { continue };
-        let Some(slot) = limit.take(Service::Unknown, &Principal::Stranger) else { continue };
+        let Some(slot) = limit.take(Service::Unknown, &Principal::Unauthenticated) else {
+            continue;
+        };
         let visitor = Arc::new(Visitor { principal, address, slot });
         let serving = serve(socket, visitor.clone());
         tokio::spawn(async move {

@@ -185,7 +185,7 @@ impl Tls {
             authority: None,
             connector: TlsConnector::from(Arc::new(client)),
             acceptors: Some(Acceptors { programs: acceptor.clone(), devices: acceptor }),
-            owner: Principal::Stranger,
+            owner: Principal::Unauthenticated,
             serial: None,
             expires: None,
         };
@@ -255,10 +255,10 @@ impl Tls {
     ) -> io::Result<Option<Principal>> {
         let theirs = peer.peer_certificates().and_then(<[_]>::first);
         if let IdentitySource::Custom(identify) = &self.source {
-            return Ok(Some(theirs.map_or(Principal::Stranger, identify)));
+            return Ok(Some(theirs.map_or(Principal::Unauthenticated, identify)));
         }
         let Some((owner, serial)) = theirs.and_then(identify) else {
-            return Ok(Some(Principal::Stranger));
+            return Ok(Some(Principal::Unauthenticated));
         };
         let mut revocations = self.revocations();
         if revocations.serials.contains(&serial) {
@@ -370,7 +370,7 @@ impl Loaded {
                 authority: Some(authority),
                 connector: TlsConnector::from(Arc::new(client.with_no_client_auth())),
                 acceptors: None,
-                owner: Principal::Stranger,
+                owner: Principal::Unauthenticated,
                 serial: None,
                 expires: None,
             });
@@ -379,7 +379,7 @@ impl Loaded {
         let key = private_key(&directory.join(KEY))?;
         let first = chain.first().ok_or_else(|| unusable(format!("{CERTIFICATE} is empty")))?;
         let (owner, serial) = identify(first).unzip();
-        let owner = owner.unwrap_or(Principal::Stranger);
+        let owner = owner.unwrap_or(Principal::Unauthenticated);
         let expires = expiry(first);
         let acceptor = |audience| {
             let own = (chain.clone(), key.clone_key());

@@ -297,7 +297,7 @@ mod tests {
         let client = ClientId(0xc0ffee << 100);
         let request = RequestNumber(request);
         let done = RequestNumber(0);
-        let token = Token { client, request, done, born: Default::default() };
+        let token = Token { client, request, done, start_index: Default::default() };
         let command = Command::Txn(Txn::put("k", "value"));
         KvRequest::Change { change: Change::new(token, command), user: None }
     }

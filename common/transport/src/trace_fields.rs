@@ -29,7 +29,7 @@ impl Traced for KvRequest {
                 Command::Access(_) => "store.access",
                 Command::Cursor(_) => "store.cursor",
                 Command::SkipTo { .. } => "store.skip_to",
-                Command::RaiseRules { .. } => "store.raise_rules",
+                Command::RaiseVersion { .. } => "store.raise_version",
                 Command::Shard(command) => command.traced_as(),
                 Command::Barrier(_) => "store.barrier",
             },
@@ -43,17 +43,17 @@ impl Traced for KvRequest {
             Self::Metrics { .. } => "store.metrics",
             Self::Cursors { .. } => "store.cursors",
             Self::Quotas { .. } => "store.quotas",
-            Self::Rights { .. } => "store.rights",
+            Self::Permissions { .. } => "store.permissions",
             Self::Settings {} => "store.settings",
             Self::Shard { .. } => "shard.status",
             Self::ReadShards { .. } => "shard.read",
             Self::Pause { .. } => "shard.pause",
-            Self::Steward { .. } => "shard.steward",
+            Self::ShardRecovery { .. } => "shard.shard_recovery",
         }
     }
 
     fn level(&self) -> Level {
-        if matches!(self, Self::Steward { .. }) { Level::Trace } else { Level::Debug }
+        if matches!(self, Self::ShardRecovery { .. }) { Level::Trace } else { Level::Debug }
     }
 
     fn key(&self) -> Option<Key> {
@@ -150,7 +150,7 @@ impl Traced for ReplicaRequest {
             Self::Append { .. } => "replica.append",
             Self::Pull { .. } => "replica.pull",
             Self::Confirm { .. } => "replica.majority",
-            Self::CopyFrom { .. } => "replica.copy_from",
+            Self::TransferFrom { .. } => "replica.transfer_from",
             Self::ReportNode { .. } => "replica.report_node",
         }
     }
@@ -171,7 +171,7 @@ impl Traced for ReplicaRequest {
                 out.field("epoch", pull.promise.epoch).field("after", pull.after)
             }
             Self::Confirm { .. } => out,
-            Self::CopyFrom { order } => {
+            Self::TransferFrom { order } => {
                 out.field("epoch", order.promise.epoch).field("source", order.source)
             }
             Self::ReportNode { report } => {
@@ -204,8 +204,8 @@ impl Traced for ReplicaResponse {
             Self::Prepare(Err(why))
             | Self::Append(Appended::Refused(why))
             | Self::Pull(Pulled::Refused(why))
-            | Self::CopyFrom(Err(why)) => out.field("refused", why),
-            Self::CopyFrom(Ok(())) | Self::ReportNode(()) => out,
+            | Self::TransferFrom(Err(why)) => out.field("refused", why),
+            Self::TransferFrom(Ok(())) | Self::ReportNode(()) => out,
         }
     }
 }

@@ -19,7 +19,7 @@ fn in_step<T>(test: impl FnOnce(&mut StepContext<'_>) -> T) -> T {
         promised: Promise::default(),
         has_room: true,
         state_bytes_max: u64::MAX,
-        rules_known: 2,
+        supported_version: 2,
         time: Timestamp(0),
     };
     test(&mut StepContext { now: Moment(0), replica: &replica, effects: &mut Vec::new() })
@@ -99,7 +99,7 @@ fn a_slice_may_be_larger_than_a_transaction_but_its_entry_must_fit_into_a_frame(
 
     let request = RequestNumber(u64::MAX);
     let token =
-        Token { client: ClientId(u128::MAX), request, done: request, born: Index(u64::MAX) };
+        Token { client: ClientId(u128::MAX), request, done: request, start_index: Index(u64::MAX) };
     let entry = Entry {
         time: Timestamp(u64::MAX),
         token: Some(token),

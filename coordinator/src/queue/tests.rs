@@ -11,7 +11,7 @@ const MIB: usize = 1 << 20;
 /// Returns a change that counts as `bytes` long, whatever its command is.
 pub(crate) fn change(author: Author, command: Command, bytes: usize) -> QueuedChange {
     let request = RequestNumber(1);
-    let token = Token { client: ClientId(1), request, done: request, born: Index(0) };
+    let token = Token { client: ClientId(1), request, done: request, start_index: Index(0) };
     let change = Change { token, command, shard: None, pace: Pace::Unpaced };
     QueuedChange { call: CallId(1), author, change, bytes, deadline: Moment(u64::MAX) }
 }

@@ -27,10 +27,10 @@ pub(super) fn effect(effect: &Effect, me: NodeId) -> Option<String> {
             format!("feed {to} after {}{}", append.prev, head(append))
         }
         Effect::Pull { from, pull } => format!("pull {from} after {}", pull.after),
-        Effect::CopyFrom { to, order } if order.differs => {
+        Effect::TransferFrom { to, order } if order.differs => {
             format!("replace {to} from {}", order.source)
         }
-        Effect::CopyFrom { to, order } => format!("copy {to} from {}", order.source),
+        Effect::TransferFrom { to, order } => format!("copy {to} from {}", order.source),
         Effect::Activated(view) => format!("active {view}"),
         Effect::AskServer(request) => ask_server(request),
         Effect::Reply { call, reply } => format!("t{}: {}", call.0, self::reply(reply)),
@@ -87,7 +87,7 @@ fn entry(entry: &Entry) -> String {
         Command::Access(changes) => changes.last().map(ToString::to_string).unwrap_or_default(),
         Command::Cursor(_) => "change a cursor".to_owned(),
         Command::SkipTo { revision } => format!("skip to r{revision}"),
-        Command::RaiseRules { to } => format!("raise the version to {to}"),
+        Command::RaiseVersion { to } => format!("raise the version to {to}"),
     };
     let time = if entry.time.0 > 0 { format!(" at {}", entry.time.0) } else { String::new() };
     let user = entry.author.who.name().map(|user| format!(" by {user}")).unwrap_or_default();

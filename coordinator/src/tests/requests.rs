@@ -16,7 +16,7 @@ use crate::event::Query;
 pub(super) fn principal(word: &str) -> ScriptResult<Principal> {
     Ok(match word {
         "machine" => Principal::Machine,
-        "stranger" => Principal::Stranger,
+        "unauthenticated" => Principal::Unauthenticated,
         "unknown" => Principal::Unknown,
         name => Principal::user(name.parse()?, Proof::Certificate(Serial([0; 16]))),
     })
@@ -89,7 +89,7 @@ pub(super) fn command(name: &str, args: &mut Args<'_>) -> ScriptResult<Command> 
             granted_at: None,
             key: args.text("key").map(Key::from),
         },
-        "raise" => Command::RaiseRules { to: args.take()? },
+        "raise" => Command::RaiseVersion { to: args.take()? },
         "users" => Command::Access(users(args)?),
         "remove" => {
             let user = args.word().ok_or("no user")?.parse()?;
@@ -102,7 +102,11 @@ pub(super) fn command(name: &str, args: &mut Args<'_>) -> ScriptResult<Command> 
             Command::Layer { txn, needs_room: args.flag("room") }
         }
         Command::Txn(txn) if args.flag("prepare") => {
-            let attempt = Attempt { id: AttemptId(1), home: ShardId(1), born: EntryId::ZERO };
+            let attempt = Attempt {
+                id: AttemptId(1),
+                deciding_shard: ShardId(1),
+                start_index: EntryId::ZERO,
+            };
             ShardCommand::Prepare { attempt, txn }.into()
         }
         command => command,

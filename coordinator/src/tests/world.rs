@@ -39,8 +39,8 @@ pub(super) struct World {
     pub(super) state_bytes_max: u64,
     pub(super) room: bool,
     pub(super) time: Timestamp,
-    pub(super) rules_known: u32,
-    /// The nodes that run the release before the one with `rules_known`.
+    pub(super) supported_version: u32,
+    /// The nodes that run the release before the one with `supported_version`.
     pub(super) older: Members,
     /// The size limit of the last pull.
     pub(super) pull_bytes_max: usize,
@@ -59,7 +59,7 @@ impl World {
             state_bytes_max: u64::MAX,
             room: true,
             time: Timestamp(0),
-            rules_known: STATE_MACHINE_VERSION_MIN,
+            supported_version: STATE_MACHINE_VERSION_MIN,
             older: Members::default(),
             pull_bytes_max: 0,
             sent: BTreeMap::new(),
@@ -98,7 +98,7 @@ impl World {
             promised: self.promised,
             has_room: self.room,
             state_bytes_max: self.state_bytes_max,
-            rules_known: self.rules_known,
+            supported_version: self.supported_version,
             time: self.time,
         }
     }

@@ -10,7 +10,7 @@ use quorate_client::router::{ReadOptions, Router};
 use quorate_client::{Error, Revision};
 use quorate_protocol::access::{Denial, NAME_BYTES_MAX, Name, Password, Principal, Proof, User};
 use quorate_protocol::metrics::now_ms;
-use quorate_protocol::rpc::kv::{Level, Principals, RightsReply};
+use quorate_protocol::rpc::kv::{Level, PermissionsReply, Principals};
 use quorate_transport::audit;
 use quorate_transport::password::{self, PasswordKey, WRONG_PASSWORD_DELAY};
 use quorate_transport::stub::within;
@@ -72,7 +72,7 @@ impl<'a> Logins<'a> {
     pub async fn reject(name: Option<&Name>, from: IpAddr) {
         let name = name.map_or("with an invalid name", Name::as_str);
         audit::refusal(
-            &Principal::Stranger,
+            &Principal::Unauthenticated,
             format_args!("rejected a login from {from}: wrong password for user {name}"),
         );
         tokio::time::sleep(WRONG_PASSWORD_DELAY).await;
@@ -111,9 +111,13 @@ impl<'a> Logins<'a> {
     }
 
     /// Returns the permissions of the given users, according to the state of the gateway's node.
-    pub async fn rights(self, of: Vec<Principal>, timeout: Duration) -> Result<RightsReply, Error> {
+    pub async fn permissions(
+        self,
+        of: Vec<Principal>,
+        timeout: Duration,
+    ) -> Result<PermissionsReply, Error> {
         let node = self.0.calls(Level::Weak);
-        node.rights(within(timeout), Principals(of)).await?.map_err(Error::Refused)
+        node.permissions(within(timeout), Principals(of)).await?.map_err(Error::Refused)
     }
 }
 

@@ -114,7 +114,10 @@ impl Auth {
                 // Ignore an invalid token if access control is off, because clients keep sending their old token.
                 None if !self.is_on().await? => (peer.clone(), u64::MAX),
                 None => {
-                    audit::refusal(&Principal::Stranger, "a token is forged or no longer valid");
+                    audit::refusal(
+                        &Principal::Unauthenticated,
+                        "a token is forged or no longer valid",
+                    );
                     return Err(errors::bad_token());
                 }
             },

@@ -107,7 +107,7 @@ impl Connection {
             let found = despite_outage(|options| logins.user_of_token(token, options)).await?;
             let (who, until_ms) = found.ok_or_else(|| {
                 audit::refusal(
-                    &Principal::Stranger,
+                    &Principal::Unauthenticated,
                     format_args!("rejected a login from {from}: invalid token"),
                 );
                 let why = "the token is invalid or has expired; get a new one with POST /v1/token";

@@ -55,7 +55,7 @@ pub(crate) async fn serve(
 async fn is_administrator(gateway: &Gateway, request: &Parts) -> bool {
     let connection = Connection::of(request);
     let is_anonymous =
-        matches!(connection.visitor.principal, Principal::Unknown | Principal::Stranger);
+        matches!(connection.visitor.principal, Principal::Unknown | Principal::Unauthenticated);
     // Skip the check for an anonymous scraper, because the check would be counted as a denied request.
     if is_anonymous && !request.headers.contains_key(AUTHORIZATION) {
         return false;
@@ -238,7 +238,11 @@ fn render_node(
         node.live_bytes,
     );
     gauge("access_control", "Whether access control is enabled.", u64::from(node.access_is_on));
-    gauge("rules", "The state machine version of this node's state.", node.rules.into());
+    gauge(
+        "state_machine_version",
+        "The state machine version of this node's state.",
+        node.state_machine_version.into(),
+    );
     gauge("log_bytes", "Disk space used by the log.", node.log_bytes);
     if let Some(seconds) = node.certificate_valid_s {
         gauge(

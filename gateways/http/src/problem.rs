@@ -98,7 +98,7 @@ impl Problem {
     fn of_denial(denial: &Denial) -> Self {
         let why = denial.brief();
         match denial {
-            Denial::NoRight { .. } => Self::new(
+            Denial::NoPermission { .. } => Self::new(
                 Code::Forbidden,
                 format!("{why}; root can grant permissions with `quorate role allow`"),
             ),

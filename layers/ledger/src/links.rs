@@ -57,7 +57,9 @@ impl Links {
     ) -> impl Future<Output = Result<Reply, String>> + Send + use<> {
         let mut links = self.links.lock();
         if links.get(&member.key).is_none_or(|(address, _)| *address != member.address) {
-            let tls = pinned::tls(self.key.seed(), Some(member.key.0), |_: &_| Principal::Stranger);
+            let tls = pinned::tls(self.key.seed(), Some(member.key.0), |_: &_| {
+                Principal::Unauthenticated
+            });
             let link = Link::new(&member.address, Service::Extension, known(&self.ledger, tls));
             links.insert(member.key, (member.address.clone(), link));
         }

@@ -39,7 +39,7 @@ pub fn tls(
     let (client, server) =
         configs(provider(), seed, expected).expect("the provider has Ed25519 and TLS 1.3");
     let identify = move |shown: &CertificateDer<'_>| {
-        key_of(shown).map_or(Principal::Stranger, |key| owner(&key))
+        key_of(shown).map_or(Principal::Unauthenticated, |key| owner(&key))
     };
     Tls::custom(client, server, Box::new(identify))
 }

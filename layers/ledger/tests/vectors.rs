@@ -15,8 +15,9 @@ use quorate_ledger::core::{Config, Machine, ROUND_TIMEOUT, Recovered, Voted};
 use quorate_ledger::format::{
     Action, AdminAction, Administrators, Ask, BLOCKS_AT_ONCE_MAX, BadReceipt, Block, Body,
     Certificate, Claim, Decided, Failure, FileError, Height, LedgerFile, Member, Motion, Outcome,
-    Outcomes, PublicKey, Readers, Receipt, Refusal, Reply, Request, Rights, Seat, SecretKey, Setup,
-    Signature, SignedMotion, Statement, Vote, VoteKind, encode, use_toy_signatures,
+    Outcomes, PublicKey, Readers, Receipt, Refusal, Reply, Request, Seat, SecretKey, Setup,
+    Signature, SignedMotion, Statement, Vote, VoteKind, WriterPermissions, encode,
+    use_toy_signatures,
 };
 use quorate_ledger::state::{BlockError, Eligibility, Limits, State};
 use quorate_ledger::survey::Machines;
@@ -70,7 +71,7 @@ fn replace(file: &LedgerFile, seat: u8, number: u8, by: &[u8]) -> Result<LedgerF
 
 fn allow(key: PublicKey, prefix: &str, quota_bytes: u64) -> AdminAction {
     let name = format!("w{key:.4}").parse().unwrap();
-    AdminAction::Allow(key, Rights { name, prefixes: vec![prefix.into()], quota_bytes })
+    AdminAction::Allow(key, WriterPermissions { name, prefixes: vec![prefix.into()], quota_bytes })
 }
 
 /// Applies a block with one request, and returns its outcomes.

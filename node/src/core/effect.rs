@@ -5,7 +5,7 @@ use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::{ClusterId, NodeId};
 use quorate_protocol::rpc::appoint::{AppointRefused, Appointment};
 use quorate_protocol::rpc::registry::RegistryRequest;
-use quorate_protocol::rpc::replica::{CopyOrder, NodeReport, Pull, ReplicaResponse};
+use quorate_protocol::rpc::replica::{NodeReport, Pull, ReplicaResponse, TransferOrder};
 use quorate_protocol::view::Directory;
 
 use super::event::{CallId, Ticket};
@@ -40,10 +40,10 @@ pub enum Effect {
     AnswerRound(RoundRequest),
     /// Start a snapshot transfer from another node. The address is empty if the order did not specify one. Answered by
     /// `Copied`.
-    Copy(CopyOrder),
+    Copy(TransferOrder),
     /// Abort the running snapshot transfer, unless all of its data has arrived. Answered by `Copied`, and may be
     /// repeated until then.
-    AbortCopy,
+    AbortTransfer,
     /// Hand an appointment to this process's coordinator.
     Appointed(Box<Appointment>),
     /// Tell this process's coordinator that a node is about to stop, or is no longer about to stop.

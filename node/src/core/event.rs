@@ -7,7 +7,7 @@ use quorate_protocol::ids::{Incarnation, NodeId};
 use quorate_protocol::rpc::appoint::{Announcement, Appointment};
 use quorate_protocol::rpc::heartbeat::Beat;
 use quorate_protocol::rpc::registry::Registered;
-use quorate_protocol::rpc::replica::{Append, CopyOrder, Prepare, Pull};
+use quorate_protocol::rpc::replica::{Append, Prepare, Pull, TransferOrder};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::view::View;
 
@@ -38,7 +38,7 @@ pub enum Event {
     /// From a coordinator that is taking over: a request for entries.
     Pull(CallId, Pull),
     /// From a coordinator: start a snapshot transfer.
-    CopyFrom(CallId, CopyOrder),
+    TransferFrom(CallId, TransferOrder),
     /// From the server: become the coordinator of this view.
     Appoint(CallId, Box<Appointment>),
     /// From the server: the current view.
@@ -56,7 +56,7 @@ pub enum Event {
     /// Old segments were dropped, and the log's base has moved up to this entry.
     LogDropped(EntryId),
     /// A snapshot transfer ended. `None` means that it was abandoned, and the coordinator will order another.
-    Copied(Option<CopyDone>),
+    Copied(Option<TransferDone>),
     /// Another node's heartbeat arrived, in a call or in a response.
     Heard(Box<Beat>),
     /// A node's address refuses connections.
@@ -71,7 +71,7 @@ pub enum Event {
 
 /// A snapshot transfer is complete and on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CopyDone {
+pub struct TransferDone {
     /// The last entry that the snapshot includes.
     pub snapshot: EntryId,
     /// The incarnation of the source.

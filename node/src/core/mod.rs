@@ -84,7 +84,7 @@ impl Core {
 
     /// Sets the newest state machine version that this node reports as supported.
     pub(crate) fn support_version(&mut self, version: u32) {
-        self.replica.rules_known = version;
+        self.replica.supported_version = version;
     }
 
     /// Handles one event and appends the resulting effects.
@@ -103,7 +103,7 @@ impl Core {
             Event::Committed(_) if Some(self.replica.promised().coordinator) == self.node() => {}
             Event::Committed(entry_id) => self.replica.learn_committed(entry_id, effects),
             Event::Pull(call, pull) => self.replica.pull(call, pull, effects),
-            Event::CopyFrom(call, order) => self.replica.copy_from(call, order, effects),
+            Event::TransferFrom(call, order) => self.replica.transfer_from(call, order, effects),
             Event::Appoint(call, appointment) => {
                 let answer = self.appoint(now, *appointment, effects);
                 effects.push(Effect::ReplyToServer(call, answer));

@@ -37,14 +37,14 @@ pub struct Recovered {
     /// The last entry in the newest checkpoint, from which the state starts.
     pub applied: EntryId,
     /// The log does not continue from the checkpoint, so the node needs a snapshot transfer.
-    pub needs_copy: bool,
+    pub needs_snapshot: bool,
 }
 
 /// The protocol's view of one node's log and state.
 #[derive(Clone, Debug, Default)]
 pub struct Replica {
     /// The newest state machine version that this node supports. Each promise reports it.
-    pub(super) rules_known: u32,
+    pub(super) supported_version: u32,
     /// The log as it will be once every submitted step is durable. The promise in it never decreases, and is written
     /// before any reply that depends on it (INV-3).
     log: LogState,
@@ -71,7 +71,7 @@ pub struct Replica {
     /// The last snapshot transfer that ended has failed.
     copy_failed: bool,
     /// The state is missing or corrupt, and no snapshot transfer is running.
-    needs_copy: bool,
+    needs_snapshot: bool,
     /// Steps in flight, each with the last entry that it makes durable.
     steps: VecDeque<(Ticket, EntryId)>,
     last_ticket: Ticket,
@@ -89,8 +89,8 @@ impl Replica {
     /// Creates a replica from the data recovered from disk.
     #[must_use]
     pub fn new(found: Recovered) -> Self {
-        let Recovered { log, applied: durable_applied, needs_copy } = found;
-        let applied = if needs_copy { log.epochs.base() } else { durable_applied };
+        let Recovered { log, applied: durable_applied, needs_snapshot } = found;
+        let applied = if needs_snapshot { log.epochs.base() } else { durable_applied };
         Self {
             durable: log.epochs.last(),
             epoch_at_start: log.meta.promised.epoch,
@@ -98,7 +98,7 @@ impl Replica {
             applied,
             durable_applied,
             committed: applied,
-            needs_copy,
+            needs_snapshot,
             ..Self::default()
         }
     }
@@ -151,7 +151,7 @@ impl Replica {
     /// Whether the replica has a state. If not, a snapshot transfer is running or must be ordered.
     #[must_use]
     pub fn has_state(&self) -> bool {
-        !self.needs_copy && !self.is_copying()
+        !self.needs_snapshot && !self.is_copying()
     }
 
     #[must_use]
@@ -259,7 +259,8 @@ impl Replica {
             true => [EntryId::ZERO; 3],
             false => [self.log.epochs.last(), self.log.epochs.base(), self.applied],
         };
-        let prepared = Prepared { position, log_base, applied, rules_known: self.rules_known };
+        let prepared =
+            Prepared { position, log_base, applied, supported_version: self.supported_version };
         self.reply_durably(call, ReplicaResponse::Prepare(Ok(prepared)), effects);
     }
 

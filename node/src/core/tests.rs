@@ -49,13 +49,13 @@ use quorate_protocol::ids::{ClusterId, DiskId, Incarnation, Index, NodeId};
 use quorate_protocol::rpc::appoint::{Announcement, Appointment};
 use quorate_protocol::rpc::heartbeat::Beat;
 use quorate_protocol::rpc::registry::Registered;
-use quorate_protocol::rpc::replica::{Append, CopyOrder, Prepare, Pull};
+use quorate_protocol::rpc::replica::{Append, Prepare, Pull, TransferOrder};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_protocol::view::View;
 
 use super::effect::Effect;
-use super::event::{CallId, CopyDone, Event, Ticket};
+use super::event::{CallId, Event, Ticket, TransferDone};
 use super::replica::Recovered;
 use super::{Core, NodeIdentity};
 use crate::log::epoch_index::EpochIndex;
@@ -120,7 +120,7 @@ impl Runner {
             lost_data: args.flag("marked"),
         };
         let log = LogState { meta, epochs };
-        let found = Recovered { log, applied, needs_copy: args.flag("needs-copy") };
+        let found = Recovered { log, applied, needs_snapshot: args.flag("needs-copy") };
         let known = !args.flag("unknown");
         self.core = Core::new(myself(me, known), self.settings.clone(), found);
         Ok(())
@@ -220,7 +220,10 @@ impl Runner {
                 let source = args.key("source")?.ok_or("from whom?")?;
                 let address = String::new();
                 let differs = args.flag("differs");
-                Event::CopyFrom(call, CopyOrder { incarnation, promise, source, address, differs })
+                Event::TransferFrom(
+                    call,
+                    TransferOrder { incarnation, promise, source, address, differs },
+                )
             }
         })
     }
@@ -241,7 +244,7 @@ impl Runner {
                 let incarnation = self.incarnation(args)?;
                 Event::Copied(match args.word().ok_or("up to where?")? {
                     "failed" => None,
-                    snapshot => Some(CopyDone { snapshot: parse(snapshot)?, incarnation }),
+                    snapshot => Some(TransferDone { snapshot: parse(snapshot)?, incarnation }),
                 })
             }
             "beat" => self.beat(args)?,

@@ -58,18 +58,18 @@ impl Driver {
             promised: replica.promised(),
             has_room: self.has_room(),
             state_bytes_max: self.state_room(),
-            rules_known: self.rules_known,
+            supported_version: self.supported_version,
             time: Timestamp(self.clock.1.0.saturating_add(self.now.since(self.clock.0).0)),
         }
     }
 
     /// Returns the output that ends this process, if it does not support the given state machine version. The process
     /// would otherwise compute different results.
-    pub(super) fn unknown_state_machine_version(&self, rules: u32) -> Option<Output> {
-        let known = self.rules_known;
-        (rules > known).then(|| {
+    pub(super) fn unknown_state_machine_version(&self, version: u32) -> Option<Output> {
+        let known = self.supported_version;
+        (version > known).then(|| {
             Output::Fail(format!(
-                "the data uses state machine version {rules}, but this program supports only up \
+                "the data uses state machine version {version}, but this program supports only up \
                  to version {known}; the cluster's upgrade was finished, so install the newer \
                  release"
             ))
@@ -121,8 +121,8 @@ impl Driver {
         if !progress.is_within_entry() {
             probe.before_batch(before);
         }
-        let rules = store.state_machine_version();
-        let mut batch = Batch { driver: self, rules, replies: Vec::new() };
+        let version = store.state_machine_version();
+        let mut batch = Batch { driver: self, version, replies: Vec::new() };
         let stopped = progress.run(&mut store, &mut batch, part_bytes, probe);
         let mut replies = batch.replies;
         self.applying.progress = progress;
@@ -204,7 +204,7 @@ impl Driver {
 struct Batch<'a> {
     driver: &'a mut Driver,
     /// The state machine version when the run began.
-    rules: u32,
+    version: u32,
     replies: Vec<EntryApplied>,
 }
 
@@ -216,8 +216,9 @@ impl Entries for Batch<'_> {
     fn take_next(&mut self, store: &Store) -> Option<Entry> {
         let driver = &mut *self.driver;
         let entry = driver.next_entry(store.applied())?;
-        let rules = if let Command::RaiseRules { to } = entry.command { to } else { self.rules };
-        if let Some(fail) = driver.unknown_state_machine_version(rules) {
+        let version =
+            if let Command::RaiseVersion { to } = entry.command { to } else { self.version };
+        if let Some(fail) = driver.unknown_state_machine_version(version) {
             driver.applying.is_paused = true;
             driver.out.push(fail);
             return None;

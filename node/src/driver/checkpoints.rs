@@ -55,7 +55,7 @@ impl Driver {
         }
         let durable = self.node.replica().durable_applied().index;
         // Nodes that fetch our snapshot need the entries after it. Keep those, up to half of the log's limit.
-        let pinned = self.copies.pinned().filter(|_| self.log_bytes <= keep.bytes_max / 2);
+        let pinned = self.transfers.pinned().filter(|_| self.log_bytes <= keep.bytes_max / 2);
         let through = pinned.map_or(durable, |entry_id| entry_id.index.min(durable));
         self.out.push(Output::Log(LogJob::Shorten { through, keep }));
     }
@@ -72,7 +72,7 @@ impl Driver {
         let due_at = (earliest + turn * earliest / 4).min(log_bytes_max / 2);
         let is_due = self.checkpoints.log_bytes > due_at || self.log_bytes > log_bytes_max / 2;
         let is_new = applied > self.node.replica().durable_applied();
-        if !is_due || !is_new || self.checkpoints.saving.is_some() || self.copies.is_copying() {
+        if !is_due || !is_new || self.checkpoints.saving.is_some() || self.transfers.is_copying() {
             return;
         }
         if let Some(snapshot) = store.snapshot() {
@@ -105,7 +105,7 @@ impl Driver {
                     self.work.push_back(QueuedEvent::Node(Event::Checkpointed(at)));
                 }
             }
-            CheckpointReply::Failed(why) if self.copies.is_copying() => {
+            CheckpointReply::Failed(why) if self.transfers.is_copying() => {
                 tracing::warn!(
                     why,
                     "the received snapshot cannot be used; the coordinator will order another \

@@ -88,8 +88,8 @@ impl Driver {
                     "a snapshot transfer has failed, and this node is needed as coordinator",
                 );
             }
-            Effect::Copy(order) => self.copy_from(order),
-            Effect::AbortCopy => self.abort_copy("another coordinator has taken over"),
+            Effect::Copy(order) => self.transfer_from(order),
+            Effect::AbortTransfer => self.abort_transfer("another coordinator has taken over"),
             Effect::Appointed(appointment) => {
                 self.work
                     .push_back(QueuedEvent::Coordinator(CoordinatorEvent::Appointed(appointment)));
@@ -113,7 +113,7 @@ impl Driver {
         let fingerprint = self.store.as_ref().map(|store| store.fingerprint_at(at.index));
         let holds = match fingerprint {
             // A snapshot transfer will provide a state soon.
-            None if self.copies.is_copying() => Holds::Unknown,
+            None if self.transfers.is_copying() => Holds::Unknown,
             None => Holds::Nothing,
             Some(None) => Holds::Unknown,
             Some(Some(fingerprint)) => Holds::State(fingerprint),
@@ -185,11 +185,11 @@ impl Driver {
             CoordinatorEffect::Pull { from, pull } => {
                 self.call(from, ReplicaRequest::Pull { pull }, CallPurpose::Pulled(from, epoch));
             }
-            CoordinatorEffect::CopyFrom { to, mut order } => {
+            CoordinatorEffect::TransferFrom { to, mut order } => {
                 if order.source == self.me() {
                     order.address.clone_from(&self.node.myself().address);
                 }
-                self.call(to, ReplicaRequest::CopyFrom { order }, CallPurpose::Nothing);
+                self.call(to, ReplicaRequest::TransferFrom { order }, CallPurpose::Nothing);
             }
             CoordinatorEffect::Activated(view) => {
                 self.work.push_back(QueuedEvent::Node(Event::Activated(view)));

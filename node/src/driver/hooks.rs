@@ -10,7 +10,7 @@
 //! | [`on_tick`](Driver::on_tick) | on each tick | ends waits and pauses that have timed out |
 //! | [`long_polls_in_hooks`](Driver::long_polls_in_hooks) | before the node reduces its tick rate | counts the waiting long polls |
 //!
-//! In addition, `requests` passes on the calls that exist only for shards: `Shard`, `Pause` and `Steward`.
+//! In addition, `requests` passes on the calls that exist only for shards: `Shard`, `Pause` and `ShardRecovery`.
 
 use quorate_protocol::access::Author;
 use quorate_protocol::rpc::kv::{Change, Refused};

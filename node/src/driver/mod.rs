@@ -17,7 +17,7 @@
 //! * `observers`: calls from observers.
 //! * `gate`, `hooks`: the only points at which the modules above interact with shards.
 //! * `shard`: calls from the shard recovery task, and write pauses for readers of several shards.
-//! * `copies`: both ends of snapshot transfers.
+//! * `transfers`: both ends of snapshot transfers.
 //! * `checkpoints`: decides when to write a checkpoint and when to shorten the log.
 //! * `rest`: decides when an idle node can tick less often.
 
@@ -32,7 +32,7 @@ mod gate;
 mod hooks;
 mod shard;
 mod lock_turns;
-mod copies;
+mod transfers;
 mod checkpoints;
 mod rest;
 #[cfg(test)]
@@ -56,10 +56,10 @@ use crate::core::effect::Effect;
 use crate::core::event::Event;
 use crate::reader::WaitingCalls;
 use checkpoints::Checkpoints;
-use copies::Copies;
 use gate::WriteGate;
 use message::CoordinatorEvent;
 use observers::Observers;
+use transfers::Transfers;
 
 pub use crate::core::event::CallId;
 pub use message::{
@@ -119,7 +119,7 @@ pub struct InitialState {
     /// Producing one such part blocks the core.
     pub part_bytes: usize,
     /// The newest state machine version that this node supports. Only tests use a different version than the program's.
-    pub rules_known: u32,
+    pub supported_version: u32,
 }
 
 /// A running node, without its sockets, threads and files.
@@ -140,11 +140,11 @@ pub struct Driver {
     observers: Observers,
     write_gate: WriteGate,
     shard: shard::ShardWaits,
-    copies: Copies,
+    transfers: Transfers,
     checkpoints: Checkpoints,
     log_bytes: u64,
     part_bytes: usize,
-    rules_known: u32,
+    supported_version: u32,
     /// A reference point that maps a monotonic time to the wall-clock time.
     clock: (Moment, Timestamp),
     /// Set during a planned stop. Holds the time at which the stop started and, if this node is the coordinator, the
@@ -159,9 +159,15 @@ impl Driver {
     /// Creates the driver for a node that has not registered yet.
     #[must_use]
     pub fn new(now: Moment, initial: InitialState) -> Self {
-        let InitialState { mut node, store, state_bytes_max, log_bytes, part_bytes, rules_known } =
-            initial;
-        node.support_version(rules_known);
+        let InitialState {
+            mut node,
+            store,
+            state_bytes_max,
+            log_bytes,
+            part_bytes,
+            supported_version,
+        } = initial;
+        node.support_version(supported_version);
         let has_state = node.replica().has_state();
         let checkpoints = Checkpoints::after_loading(&store);
         Self {
@@ -178,11 +184,11 @@ impl Driver {
             observers: Observers::default(),
             write_gate: WriteGate::default(),
             shard: shard::ShardWaits::default(),
-            copies: Copies::default(),
+            transfers: Transfers::default(),
             checkpoints,
             log_bytes,
             part_bytes,
-            rules_known,
+            supported_version,
             clock: Default::default(),
             stopping: None,
             reopens: false,
@@ -332,8 +338,8 @@ impl Driver {
         self.maintain_log();
         if let Some(store) = &mut self.store {
             self.waiting.watches.free_history(self.now, store);
-            let rules = store.state_machine_version();
-            self.out.extend(self.unknown_state_machine_version(rules));
+            let version = store.state_machine_version();
+            self.out.extend(self.unknown_state_machine_version(version));
         }
     }
 

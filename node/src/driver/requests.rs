@@ -53,7 +53,7 @@ impl Driver {
             }
             ReplicaRequest::Prepare { prepare } => Event::Prepare(call, prepare),
             ReplicaRequest::Pull { pull } => Event::Pull(call, pull),
-            ReplicaRequest::CopyFrom { order } => Event::CopyFrom(call, order),
+            ReplicaRequest::TransferFrom { order } => Event::TransferFrom(call, order),
             ReplicaRequest::ReportNode { report } => {
                 self.answer(call, Response::Replica(ReplicaResponse::ReportNode(())));
                 return self
@@ -124,12 +124,14 @@ impl Driver {
             KvRequest::Quotas { keys, .. } => {
                 KvResponse::Quotas(self.reader().quotas(&author.who, &keys))
             }
-            KvRequest::Rights { of } => KvResponse::Rights(self.reader().rights(&author.who, &of)),
+            KvRequest::Permissions { of } => {
+                KvResponse::Permissions(self.reader().permissions(&author.who, &of))
+            }
             KvRequest::Shard { .. } => KvResponse::Shard(self.shard_status(&author.who)),
             // The shell passes a client's call to the shards layer.
             KvRequest::ReadShards { .. } => KvResponse::ReadShards(Err(Refused::Behind)),
             KvRequest::Pause { time, .. } => KvResponse::Pause(self.pause_writes(&author, time)),
-            KvRequest::Steward { query } => {
+            KvRequest::ShardRecovery { query } => {
                 return self.on_recovery_query(call, &author.who, query);
             }
             KvRequest::Settings {} => KvResponse::Settings(Box::new(self.node.settings().clone())),
@@ -272,9 +274,9 @@ impl Driver {
             applied: replica.applied(),
             durable_applied: replica.durable_applied(),
             lost_data: replica.lost_data(),
-            needs_copy: !replica.has_state(),
+            needs_snapshot: !replica.has_state(),
             suspects: self.node.detector().suspected(self.now, self.node.settings()),
-            rules_known: self.rules_known,
+            supported_version: self.supported_version,
             log_bytes: self.log_bytes,
             is_behind: self.is_behind(),
             observers: self.observers.reports(self.now),

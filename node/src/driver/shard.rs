@@ -3,11 +3,11 @@
 //!
 //! The rest of the driver calls this module only as [`hooks`](super::hooks) describes.
 
-use quorate_protocol::access::{Author, Principal, Rights, Via};
+use quorate_protocol::access::{Author, Permissions, Principal, Via};
 use quorate_protocol::command::{Command, ShardCommand};
 use quorate_protocol::ids::ShardId;
 use quorate_protocol::rpc::kv::{Change, KvResponse, Refused};
-use quorate_protocol::rpc::shard_recovery::{ShardStatus, StewardQuery, StewardReply};
+use quorate_protocol::rpc::shard_recovery::{RecoveryQuery, RecoveryReply, ShardStatus};
 use quorate_protocol::time::{Millis, Moment};
 use quorate_store::{Action, LOCK_HOLDERS_OF_RANGE_MAX, Store};
 
@@ -81,9 +81,9 @@ impl Driver {
             }
             // The transaction's locks could not be released until the link is back.
             Some(ShardCommand::Prepare { attempt, .. })
-                if waits.unreachable.contains(&attempt.home) =>
+                if waits.unreachable.contains(&attempt.deciding_shard) =>
             {
-                return Err(Refused::NoLink { from: id, to: attempt.home });
+                return Err(Refused::NoLink { from: id, to: attempt.deciding_shard });
             }
             // Refuse instead of waiting. The transaction may already hold locks in other shards, and a reader that has
             // paused those shards too is waiting for them.
@@ -94,7 +94,8 @@ impl Driver {
         }
         let Some(txn) = change.command.txn().filter(|txn| !txn.is_read()) else { return Ok(()) };
         let holders = store.lock_holders(txn).take(LOCK_HOLDERS_OF_RANGE_MAX);
-        let owners = holders.filter_map(|attempt| Some((attempt, store.owner_of_part(attempt)?)));
+        let owners =
+            holders.filter_map(|attempt| Some((attempt, store.owner_of_attempt(attempt)?)));
         let others: Vec<_> = owners.filter(|(_, owner)| Some(*owner) != user.as_ref()).collect();
         if !others.is_empty() && store.authorize_command(author, &change.command).is_ok() {
             for (attempt, owner) in others {
@@ -136,16 +137,21 @@ impl Driver {
         usize::from(self.shard.recovery_call.is_some())
     }
 
-    pub(super) fn on_recovery_query(&mut self, call: CallId, who: &Principal, query: StewardQuery) {
-        if let StewardQuery::Displaced(shard) = query {
+    pub(super) fn on_recovery_query(
+        &mut self,
+        call: CallId,
+        who: &Principal,
+        query: RecoveryQuery,
+    ) {
+        if let RecoveryQuery::Displaced(shard) = query {
             if *who == Principal::Machine && self.store.as_ref().is_some_and(is_unused) {
                 self.shard.displaced = Some((shard, self.now));
             }
-            return self.answer_recovery_task(call, Ok(StewardReply::Done));
+            return self.answer_recovery_task(call, Ok(RecoveryReply::Done));
         }
         let is_from_operator = |store: &Store| {
-            let saves_keys = matches!(query, StewardQuery::Held(_) | StewardQuery::Plan);
-            saves_keys && store.rights(who) == Ok(Rights::All)
+            let saves_keys = matches!(query, RecoveryQuery::Held(_) | RecoveryQuery::Plan);
+            saves_keys && store.permissions(who) == Ok(Permissions::All)
         };
         let store = match self.serving(who) {
             Ok((_, store)) if *who == Principal::Machine || is_from_operator(store) => store,
@@ -158,23 +164,23 @@ impl Driver {
             Err(refused) => return self.answer_recovery_task(call, Err(refused)),
         };
         let reply = match query {
-            StewardQuery::Plan => {
-                StewardReply::Next(store.next_step(self.part_bytes as u64 * PARTS_OF_SLICE))
+            RecoveryQuery::Plan => {
+                RecoveryReply::Next(store.next_step(self.part_bytes as u64 * PARTS_OF_SLICE))
             }
-            StewardQuery::Users { after } => StewardReply::Users(store.copy_users(after)),
-            StewardQuery::Held(range) => match store.held_keys(range) {
-                Ok(page) => StewardReply::Held(page),
+            RecoveryQuery::Users { after } => RecoveryReply::Users(store.copy_users(after)),
+            RecoveryQuery::Held(range) => match store.held_keys(range) {
+                Ok(page) => RecoveryReply::Held(page),
                 Err(error) => {
                     let why = error.to_string();
                     return self.answer_recovery_task(call, Err(Refused::Invalid { why }));
                 }
             },
-            StewardQuery::Displaced(_) => unreachable!("it was answered above"),
-            StewardQuery::Unreachable(shards) => {
+            RecoveryQuery::Displaced(_) => unreachable!("it was answered above"),
+            RecoveryQuery::Unreachable(shards) => {
                 self.shard.unreachable = shards;
-                return self.answer_recovery_task(call, Ok(StewardReply::Done));
+                return self.answer_recovery_task(call, Ok(RecoveryReply::Done));
             }
-            StewardQuery::Chores { seen } => {
+            RecoveryQuery::Work { seen } => {
                 if let Some((earlier, ..)) =
                     self.shard.recovery_call.replace((call, seen, self.now))
                 {
@@ -187,8 +193,8 @@ impl Driver {
         self.answer_recovery_task(call, reply);
     }
 
-    fn answer_recovery_task(&mut self, call: CallId, reply: Result<StewardReply, Refused>) {
-        self.answer(call, Response::Kv(KvResponse::Steward(reply)));
+    fn answer_recovery_task(&mut self, call: CallId, reply: Result<RecoveryReply, Refused>) {
+        self.answer(call, Response::Kv(KvResponse::ShardRecovery(reply)));
     }
 
     pub(super) fn wake_recovery_task(&mut self) {
@@ -199,7 +205,7 @@ impl Driver {
         if let Some((call, ..)) = self.shard.recovery_call.take_if(is_due) {
             let work =
                 self.store.as_ref().and_then(Store::recovery_work).ok_or(Refused::NotServing);
-            self.answer_recovery_task(call, work.map(|work| StewardReply::Chores(Box::new(work))));
+            self.answer_recovery_task(call, work.map(|work| RecoveryReply::Work(Box::new(work))));
         }
     }
 

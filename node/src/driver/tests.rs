@@ -52,7 +52,7 @@ fn restarted_driver(recovered: Recovered) -> Driver {
         state_bytes_max: u64::MAX,
         log_bytes: 0,
         part_bytes: PART_BYTES,
-        rules_known: 2,
+        supported_version: 2,
     };
     Driver::new(Moment(0), found)
 }

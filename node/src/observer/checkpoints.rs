@@ -47,22 +47,22 @@ pub(super) struct Checkpoints {
 #[derive(Debug)]
 enum CheckpointWrite {
     Own(SnapshotId, EntryId, Revision),
-    Copy(IncomingCopy),
+    Copy(IncomingTransfer),
 }
 
 #[derive(Debug)]
-struct IncomingCopy {
+struct IncomingTransfer {
     session: u64,
     snapshot: EntryId,
     /// The current checkpoint is from an older history, and has not been linked under its second name yet.
     must_keep: bool,
     /// The number of the next page.
     page: u64,
-    progress: CopyProgress,
+    progress: TransferProgress,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum CopyProgress {
+enum TransferProgress {
     Paging,
     HasLastPage,
     /// The snapshot may already be on disk, so the transfer cannot be abandoned.
@@ -190,7 +190,7 @@ impl Driver {
     }
 
     /// Asks the source for a snapshot.
-    pub(super) fn open_copy(&mut self) {
+    pub(super) fn open_transfer(&mut self) {
         self.fetch(SourceRequest::Open { observer: self.me }, Purpose::Copy);
     }
 
@@ -213,7 +213,7 @@ impl Driver {
             ) => {
                 copy.page += 1;
                 copy.progress =
-                    if is_last { CopyProgress::HasLastPage } else { CopyProgress::Paging };
+                    if is_last { TransferProgress::HasLastPage } else { TransferProgress::Paging };
                 self.following.heard_at = Some(self.now);
                 self.step(CheckpointStep::Copied(parts));
             }
@@ -238,8 +238,11 @@ impl Driver {
         let must_keep = theirs.has_newer_history_than(&ours) && has_state;
         let problem = if !self.may_copy(theirs) {
             Some(Problem::Transient("the source node is behind this observer".to_owned()))
-        } else if theirs.rules > self.rules_known {
-            Some(Problem::Permanent(unknown_state_machine_version(theirs.rules, self.rules_known)))
+        } else if theirs.state_machine_version > self.supported_version {
+            Some(Problem::Permanent(unknown_state_machine_version(
+                theirs.state_machine_version,
+                self.supported_version,
+            )))
         } else if must_keep && self.checkpoints.saved != ours.applied {
             self.checkpoints.is_wanted = true;
             Some(Problem::Transient(
@@ -263,8 +266,8 @@ impl Driver {
         }
         tracing::info!(snapshot = %theirs.applied, "copying a state: the snapshot transfer has started");
         let snapshot = theirs.applied;
-        let progress = CopyProgress::Paging;
-        let copy = IncomingCopy { session, snapshot, must_keep, page: 0, progress };
+        let progress = TransferProgress::Paging;
+        let copy = IncomingTransfer { session, snapshot, must_keep, page: 0, progress };
         self.checkpoints.writing = Some(CheckpointWrite::Copy(copy));
         self.step(CheckpointStep::Begin);
     }
@@ -275,15 +278,15 @@ impl Driver {
     }
 
     /// Continues a snapshot transfer after its previous checkpoint step has finished.
-    fn continue_copy(&mut self, mut copy: IncomingCopy) {
+    fn continue_copy(&mut self, mut copy: IncomingTransfer) {
         if std::mem::take(&mut copy.must_keep) {
             self.step(CheckpointStep::Keep);
-        } else if copy.progress == CopyProgress::HasLastPage {
-            copy.progress = CopyProgress::Ending;
+        } else if copy.progress == TransferProgress::HasLastPage {
+            copy.progress = TransferProgress::Ending;
             self.step(CheckpointStep::End(copy.snapshot));
             self.close_session();
         } else {
-            let IncomingCopy { session, page, .. } = copy;
+            let IncomingTransfer { session, page, .. } = copy;
             self.fetch(SourceRequest::Page { observer: self.me, session, page }, Purpose::Copy);
         }
         self.checkpoints.writing = Some(CheckpointWrite::Copy(copy));
@@ -291,7 +294,7 @@ impl Driver {
 
     pub(super) fn give_up_copy(&mut self) {
         let is_open = |writing: &mut CheckpointWrite| match writing {
-            CheckpointWrite::Copy(copy) => copy.progress != CopyProgress::Ending,
+            CheckpointWrite::Copy(copy) => copy.progress != TransferProgress::Ending,
             CheckpointWrite::Own(..) => false,
         };
         if self.checkpoints.writing.take_if(is_open).is_some() {

@@ -49,9 +49,9 @@ const OLDER_HISTORY: &str = "the cluster is missing changes that this observer h
     cluster's disks were probably rolled back; the observer keeps its data. Save it with \
     `quorate backup --level weak`, then start the observer with an empty directory";
 
-pub(super) fn unknown_state_machine_version(rules: u32, known: u32) -> String {
+pub(super) fn unknown_state_machine_version(version: u32, known: u32) -> String {
     format!(
-        "the data uses state machine version {rules}, but this program supports only up to \
+        "the data uses state machine version {version}, but this program supports only up to \
          version {known}; install the newer release for this observer, which keeps its data"
     )
 }
@@ -416,7 +416,7 @@ impl Driver {
             Offer::Differs if !source.has_newer_history_than(&ours) => {
                 Problem::Transient("the source node has an outdated history".to_owned())
             }
-            _ if self.may_copy(&source) => return self.open_copy(),
+            _ if self.may_copy(&source) => return self.open_transfer(),
             // The source lacks the observer's last entry, although the source was up to date long after the observer
             // received that entry. So the cluster has lost the entry.
             _ if is_current && self.following.was_idle_for(self.source_age_max().times(3)) => {
@@ -438,11 +438,14 @@ impl Driver {
             frames.map_err(|error| Problem::Transient(format!("a batch is invalid: {error}")))?;
         let mut entries: VecDeque<_> = frames.into_iter().map(|frame| frame.entry).collect();
         let needs = |entry: &Entry| match entry.command {
-            Command::RaiseRules { to } if to > self.rules_known => Some(to),
+            Command::RaiseVersion { to } if to > self.supported_version => Some(to),
             _ => None,
         };
-        if let Some(rules) = entries.front().and_then(needs) {
-            return Err(Problem::Permanent(unknown_state_machine_version(rules, self.rules_known)));
+        if let Some(version) = entries.front().and_then(needs) {
+            return Err(Problem::Permanent(unknown_state_machine_version(
+                version,
+                self.supported_version,
+            )));
         }
         entries.truncate(entries.iter().position(|it| needs(it).is_some()).unwrap_or(usize::MAX));
         self.following.entries = entries;

@@ -63,7 +63,7 @@ pub struct InitialState {
     pub state_bytes_max: u64,
     /// The approximate size of one part of the state, as for a [node](crate::driver::InitialState).
     pub part_bytes: usize,
-    pub rules_known: u32,
+    pub supported_version: u32,
 }
 
 /// A running observer, without its sockets, threads and files.
@@ -87,7 +87,7 @@ pub struct Driver {
     forwarded: BTreeMap<CallId, Forwarded>,
     state_bytes_max: u64,
     part_bytes: usize,
-    rules_known: u32,
+    supported_version: u32,
     is_stopping: bool,
     out: Vec<Output>,
 }
@@ -102,14 +102,14 @@ impl Driver {
             store,
             state_bytes_max,
             part_bytes,
-            rules_known,
+            supported_version,
         } = initial;
         let me = NodeId::of_observer(disk_id);
         let mut out = Vec::new();
-        if store.state_machine_version() > rules_known {
+        if store.state_machine_version() > supported_version {
             out.push(Output::Fail(follow::unknown_state_machine_version(
                 store.state_machine_version(),
-                rules_known,
+                supported_version,
             )));
         }
         Self {
@@ -128,7 +128,7 @@ impl Driver {
             forwarded: BTreeMap::new(),
             state_bytes_max,
             part_bytes,
-            rules_known,
+            supported_version,
             is_stopping: false,
             out,
         }
@@ -257,7 +257,7 @@ impl Driver {
             source: self.following.source.as_ref().and_then(|source| source.node),
             revision: self.store.revision(),
             age: self.age().filter(|age| *age != AGE_UNKNOWN),
-            rules_known: self.rules_known,
+            supported_version: self.supported_version,
             problem: self.following.problem().filter(|_| self.is_behind()).map(str::to_owned),
             heard_ago: Millis(0),
         }

@@ -69,10 +69,12 @@ impl Driver {
             KvRequest::Quotas { keys, .. } => {
                 KvResponse::Quotas(self.reader().quotas(&author.who, &keys))
             }
-            KvRequest::Rights { of } => KvResponse::Rights(self.reader().rights(&author.who, &of)),
+            KvRequest::Permissions { of } => {
+                KvResponse::Permissions(self.reader().permissions(&author.who, &of))
+            }
             KvRequest::Shard { .. } => KvResponse::Shard(self.reader().shard(&author.who)),
             KvRequest::ReadShards { .. } => KvResponse::ReadShards(Err(Refused::Behind)),
-            KvRequest::Steward { .. } => KvResponse::Steward(Err(Refused::NotServing)),
+            KvRequest::ShardRecovery { .. } => KvResponse::ShardRecovery(Err(Refused::NotServing)),
             KvRequest::Settings {} => KvResponse::Settings(Box::new(self.settings().clone())),
             KvRequest::Coordinator {} => KvResponse::Coordinator(self.coordinator_info()),
             KvRequest::Status {} => KvResponse::Status(Box::new(self.status())),
@@ -193,8 +195,8 @@ impl Driver {
             position: self.store.applied(),
             applied: self.store.applied(),
             durable_applied: self.checkpoints.saved(),
-            needs_copy: self.checkpoints.is_copying(),
-            rules_known: self.rules_known,
+            needs_snapshot: self.checkpoints.is_copying(),
+            supported_version: self.supported_version,
             is_behind: self.is_behind(),
             observers: vec![self.report()],
             ..status_of(Some(&self.store), self.settings(), self.state_bytes_max)

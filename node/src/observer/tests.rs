@@ -84,7 +84,7 @@ impl Disk {
             store: load(&self.checkpoint),
             state_bytes_max: u64::MAX,
             part_bytes: PART_BYTES,
-            rules_known: 2,
+            supported_version: 2,
         };
         Driver::new(now, initial)
     }
@@ -223,7 +223,7 @@ impl Runner {
         let request = if name == "write" {
             let client = ClientId(1);
             let request = RequestNumber(1);
-            let token = Token { client, request, done: request, born: Index(1) };
+            let token = Token { client, request, done: request, start_index: Index(1) };
             let command = command::Command::Txn(Txn::put("k", "v"));
             KvRequest::Change { change: Change::new(token, command), user: None }
         } else {

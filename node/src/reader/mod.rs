@@ -14,7 +14,8 @@ use quorate_protocol::access::Principal;
 use quorate_protocol::command::{CommandError, Range};
 use quorate_protocol::ids::{NodeId, Revision, ShardId};
 use quorate_protocol::rpc::kv::{
-    Cursors, KvResponse, NodeStatus, Principals, QUOTA_PAGE_MAX, QuotaPage, Refused, RightsReply,
+    Cursors, KvResponse, NodeStatus, PermissionsReply, Principals, QUOTA_PAGE_MAX, QuotaPage,
+    Refused,
 };
 use quorate_protocol::rpc::shard_recovery::ShardStatus;
 use quorate_protocol::settings::Settings;
@@ -108,10 +109,14 @@ impl<'a> Reader<'a> {
         Ok(QuotaPage(store.quotas_in(keys).take(QUOTA_PAGE_MAX).cloned().collect()))
     }
 
-    pub(crate) fn rights(&self, who: &Principal, of: &Principals) -> Result<RightsReply, Refused> {
+    pub(crate) fn permissions(
+        &self,
+        who: &Principal,
+        of: &Principals,
+    ) -> Result<PermissionsReply, Refused> {
         let store = self.store_for(who, Action::Administer)?;
-        let rights = of.0.iter().map(|user| store.rights(user)).collect();
-        Ok(RightsReply { revision: store.revision(), rights })
+        let permissions = of.0.iter().map(|user| store.permissions(user)).collect();
+        Ok(PermissionsReply { revision: store.revision(), permissions })
     }
 
     pub(crate) fn shard(&self, who: &Principal) -> Result<Option<Box<ShardStatus>>, Refused> {
@@ -147,7 +152,7 @@ pub(crate) fn status_of(store: Option<&Store>, settings: &Settings, bytes_max: u
         live_bytes,
         memory: store.map(Store::memory).unwrap_or_default(),
         access_is_on: store.is_some_and(Store::access_is_on),
-        rules: store.map_or(0, Store::state_machine_version),
+        state_machine_version: store.map_or(0, Store::state_machine_version),
         shard: store.and_then(Store::shard_id),
         is_suspended: store.is_some_and(Store::is_suspended),
         state_bytes_max: bytes_max,

@@ -73,15 +73,16 @@ impl PreparedTimes {
         for (attempt, owner) in store.prepared() {
             let age = self.age(now, attempt.id);
             if age >= OVERDUE_AFTER {
-                let group =
-                    groups.entry((attempt.home, owner.filter(|_| names_users))).or_default();
+                let group = groups
+                    .entry((attempt.deciding_shard, owner.filter(|_| names_users)))
+                    .or_default();
                 *group = (group.0 + 1, group.1.max(age));
             }
         }
         let groups = groups.into_iter().take(LOCK_HOLDERS_MAX);
         groups
-            .map(|((home, user), (transactions, age))| OverdueLocks {
-                home,
+            .map(|((deciding_shard, user), (transactions, age))| OverdueLocks {
+                deciding_shard,
                 user: user.cloned(),
                 transactions,
                 age,

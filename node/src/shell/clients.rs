@@ -313,7 +313,7 @@ fn audited(request: &KvRequest) -> Option<String> {
             )),
             CursorChange::Restore { .. } | CursorChange::BeginRestore { .. } => None,
         },
-        Command::RaiseRules { to } => Some(format!("raise the state machine version to {to}")),
+        Command::RaiseVersion { to } => Some(format!("raise the state machine version to {to}")),
         _ => None,
     }
 }

@@ -110,7 +110,7 @@ pub struct Config {
     pub log_segment_bytes: u64,
     /// The newest state machine version that the process supports. Only tests use a different version than the
     /// program's.
-    pub rules_known: u32,
+    pub supported_version: u32,
     /// Whether this process can run the shard recovery task. If not, it refuses the commands that turn a cluster into a
     /// shard.
     pub may_be_shard: bool,
@@ -213,7 +213,7 @@ impl Process for Node {
             state_bytes_max: memory::state_bytes_max(),
             log_bytes: log.bytes(),
             part_bytes: PART_BYTES,
-            rules_known: config.rules_known,
+            supported_version: config.supported_version,
         };
         let shell = Shell::start(config, directory, inbox.clone(), driver::Input::CheckpointReply)?;
         Ok(Self {
@@ -516,7 +516,7 @@ impl Node {
         });
         self.source = Some(link.clone());
         let inbox = self.shell.inbox.clone();
-        tokio::spawn(essential("a call for a state copy", async move {
+        tokio::spawn(essential("a call for a snapshot transfer", async move {
             let answer = link.call(request, LONG_CALL_TIMEOUT).await;
             let answer = answer
                 .inspect_err(|error| tracing::warn!(%error, "a snapshot transfer call failed"));

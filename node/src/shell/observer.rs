@@ -151,7 +151,7 @@ impl Process for Observer {
             store,
             state_bytes_max: memory::state_bytes_max(),
             part_bytes: PART_BYTES,
-            rules_known: config.rules_known,
+            supported_version: config.supported_version,
         };
         let registration = Registration {
             address: config.own.address().to_owned(),

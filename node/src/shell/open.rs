@@ -91,11 +91,11 @@ pub(super) fn open(directory: DataDirectory, log_segment_bytes: u64) -> Result<O
         );
     }
     let found = checkpoint::reconcile_log(&mut log, &state).map_err(failed)?;
-    let Recovered { applied, needs_copy, .. } = found;
+    let Recovered { applied, needs_snapshot, .. } = found;
     tracing::info!(
         checkpoint = %applied,
         log_end = %log.epochs().last(),
-        needs_copy,
+        needs_snapshot,
         "opened the data directory; entries after the checkpoint are applied once the coordinator \
          confirms them"
     );

@@ -1,7 +1,7 @@
 //! A node's traces and logs: spans for operations that take time, events for the steps of each request, and log lines
 //! for the operator.
 //!
-//! Nine span names are fixed: order, append, fsync, commit, apply, read round, takeover, state copy and heartbeat.
+//! Nine span names are fixed: order, append, fsync, commit, apply, read round, takeover, snapshot transfer and heartbeat.
 //! Details are in the fields. The spans of calls are opened in `shell/mod.rs`, and those of the log and of heartbeats
 //! on their own threads. Every span is a root, because the trace writer merges spans with a common root into one bar.
 //!
@@ -81,7 +81,7 @@ impl Probe for Timeline {
             Effect::Copy(order) => {
                 let from = order.source;
                 tracing::info!(%from, "copying a state: the snapshot transfer has started");
-                self.copy = Some(tracing::info_span!(parent: None, "state copy", %from));
+                self.copy = Some(tracing::info_span!(parent: None, "snapshot transfer", %from));
             }
             Effect::DiscardState => {
                 tracing::error!(
@@ -134,7 +134,7 @@ impl Probe for Timeline {
             CoordinatorEffect::Reply { call, reply: KvResponse::Change(_) } if self.on => {
                 self.answered(*call);
             }
-            CoordinatorEffect::CopyFrom { to, order } if order.differs => {
+            CoordinatorEffect::TransferFrom { to, order } if order.differs => {
                 tracing::error!(node = %to, "outvoted a node; its state differs and will be replaced");
             }
             CoordinatorEffect::AskServer(RegistryRequest::ProposeMembers { proposal }) => {

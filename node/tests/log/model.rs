@@ -206,9 +206,9 @@ pub(crate) fn entry(entry_id: EntryId, bytes: usize) -> Entry {
         (0..bytes).map(|nth| (seed.wrapping_add(nth as u64) % 251) as u8).collect();
     let client = ClientId(9);
     let request = RequestNumber(seed);
-    let born = Index(0);
+    let start_index = Index(0);
     Entry {
-        token: Some(Token { client, request, done: request, born }),
+        token: Some(Token { client, request, done: request, start_index }),
         ..Entry::of(entry_id, Command::Txn(Txn::put("key", value)))
     }
 }

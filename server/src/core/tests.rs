@@ -340,8 +340,9 @@ impl Runner {
             "activate" => RegistryRequest::Activate { view: claim(args)? },
             "live" => {
                 let claim = claim(args)?;
-                let shard =
-                    args.key("shard")?.map(|id| ShardIdentity { id: ShardId(id), rules: 2 });
+                let shard = args
+                    .key("shard")?
+                    .map(|id| ShardIdentity { id: ShardId(id), state_machine_version: 2 });
                 RegistryRequest::ReportLive {
                     live: Live { claim, positions: positions(args)?, shard },
                 }

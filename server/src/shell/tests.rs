@@ -101,6 +101,6 @@ fn with_tls_only_root_and_machines_give_orders() {
     let may =
         |who: &Principal| has_authority(Authority::Administrator, who, *who == Principal::Machine);
     assert!(may(&user("root")) && may(&Principal::Machine));
-    assert!(!may(&user("alice")) && !may(&Principal::Stranger));
+    assert!(!may(&user("alice")) && !may(&Principal::Unauthenticated));
     assert!(!has_authority(Authority::Machine, &user("root"), false));
 }

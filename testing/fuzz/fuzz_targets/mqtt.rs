@@ -14,11 +14,11 @@ use quorate_mqtt::core::{
     Broker, Clock, ConnectionId, Counts, Effect, Hello, Input, Limits, Mirror, PACKET_BYTES_MAX,
     Reply, Request,
 };
-use quorate_protocol::access::{Principal, Rights};
+use quorate_protocol::access::{Permissions, Principal};
 use quorate_protocol::command::{GetResult, Item, KeyChange, Operation, Range, Target, Txn};
 use quorate_protocol::ids::{LeaseId, NodeId, Revision};
 use quorate_protocol::record::{Headers, Key, Value};
-use quorate_protocol::rpc::kv::RightsReply;
+use quorate_protocol::rpc::kv::PermissionsReply;
 use quorate_protocol::time::{Millis, Moment, Timestamp};
 use rmqtt_codec::v5::Packet;
 
@@ -88,9 +88,9 @@ impl Gateway {
             Request::Read(get) => {
                 Reply::Page(GetResult { items: self.read(&get.range), ..GetResult::default() })
             }
-            Request::Rights(users) => {
-                let rights = users.iter().map(|_| Ok(Rights::All)).collect();
-                Reply::Rights(RightsReply { revision, rights })
+            Request::Permissions(users) => {
+                let permissions = users.iter().map(|_| Ok(Permissions::All)).collect();
+                Reply::Permissions(PermissionsReply { revision, permissions })
             }
         }
     }

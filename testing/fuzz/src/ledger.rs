@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_ledger::format::{
     Action, AdminAction, Administrators, Block, Body, LedgerFile, Member, Motion, Readers, Request,
-    Rights, SecretKey, Setup, SignedMotion, encode,
+    SecretKey, Setup, SignedMotion, WriterPermissions, encode,
 };
 use quorate_ledger::state::{Limits, State};
 
@@ -48,8 +48,8 @@ pub fn motion(state: &State, action: AdminAction) -> SignedMotion {
 pub fn state() -> State {
     let mut state = State::new(&file(), Limits::REAL);
     let name = "alice".parse().expect("a name");
-    let rights = Rights { name, prefixes: vec!["".into()], quota_bytes: 1 << 30 };
-    let allow = motion(&state, AdminAction::Allow(key(WRITER).public(), rights));
+    let permissions = WriterPermissions { name, prefixes: vec!["".into()], quota_bytes: 1 << 30 };
+    let allow = motion(&state, AdminAction::Allow(key(WRITER).public(), permissions));
     state.apply(&block(&state, ADMINISTRATOR, &encode(&vec![Action::Administer(allow)])));
     state
 }

@@ -325,7 +325,7 @@ impl Client {
         let delivery = (!rng.percent(self.own_token_percent)).then_some(Delivery::NewToken);
         let command = match &mut self.actor {
             _ if self.finishes_upgrade && rng.percent(2) => {
-                Command::RaiseRules { to: NEXT_VERSION }
+                Command::RaiseVersion { to: NEXT_VERSION }
             }
             _ if rng.percent(self.unusual_percent) => unusual::command(self.lease, rng),
             Actor::Administrator(administrator) => administrator.next_command(rng),
@@ -536,7 +536,7 @@ impl Client {
                 if let Some(last) = changes.last() {
                     let who = author.who.clone();
                     let newest = env.checks.applied.newest();
-                    env.checks.rights.watched(who, watch.range.clone(), last.revision, newest);
+                    env.checks.permissions.watched(who, watch.range.clone(), last.revision, newest);
                 }
                 env.figures.count(if changes.is_empty() { "heard nothing" } else { "heard" });
                 self.watched = up_to;
@@ -622,6 +622,6 @@ fn check_read(pending: &Pending, read: &Read, applied: EntryId, answer: Answer, 
     if read.level != Level::Weak {
         env.checks.order.read_at(Span { begun: pending.begun, ended: env.stamp }, applied);
     }
-    env.checks.rights.read(pending.author.who.clone(), &read.txn, applied.index);
+    env.checks.permissions.read(pending.author.who.clone(), &read.txn, applied.index);
     env.checks.order.read(applied, read.txn.clone(), answer);
 }

@@ -70,7 +70,7 @@ impl Observer {
             store,
             state_bytes_max: u64::MAX,
             part_bytes: plan.part_bytes,
-            rules_known: NEXT_VERSION,
+            supported_version: NEXT_VERSION,
         };
         self.driver = Some(Driver::new(self.clock.now(now), initial));
     }

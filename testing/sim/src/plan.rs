@@ -44,7 +44,7 @@ pub(crate) struct Plan {
     /// The minimum size of a value. Larger values fill the log, and so cause more checkpoints.
     pub(crate) value_bytes: usize,
     /// The newest state machine version that the coordinators support.
-    pub(crate) rules_known: u32,
+    pub(crate) supported_version: u32,
     /// Whether the machines run different releases, and the operator tries to finish the upgrade.
     pub(crate) is_upgrading: bool,
     /// The percentage of commands that come from [`unusual`](crate::unusual).
@@ -130,7 +130,7 @@ impl Plan {
             has_users,
             keys: rng.one_of(&[1, 2, 4]),
             value_bytes: if has_users { 0 } else { rng.one_of(&[0, 300, 1_500]) },
-            rules_known: rng.one_of(&[
+            supported_version: rng.one_of(&[
                 NEXT_VERSION,
                 STATE_MACHINE_VERSION,
                 STATE_MACHINE_VERSION,
@@ -186,7 +186,7 @@ impl Plan {
         }
         if rng.percent(15) {
             self.is_upgrading = true;
-            self.rules_known = NEXT_VERSION;
+            self.supported_version = NEXT_VERSION;
             let weight = self.faults.len().div_ceil(4);
             self.faults.extend(std::iter::repeat_n(Fault::SwapRelease, weight));
         }

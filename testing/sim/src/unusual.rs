@@ -21,7 +21,7 @@ pub(crate) fn command(lease: Option<LeaseId>, rng: &mut SeededRng) -> Command {
         5..8 => Command::Layer { txn: layer_txn(rng), needs_room: rng.percent(50) },
         _ => rng.one_of(&[
             Command::Barrier(Box::default()),
-            Command::RaiseRules { to: u32::MAX },
+            Command::RaiseVersion { to: u32::MAX },
             Command::Revoke { lease: LeaseId(1), granted_at: None, key: Some(Key::default()) },
             Command::Txn(set_cursor(cursor_name("quorate.reserved"), holder)),
             Command::Txn(Txn::put(layer_key(), "")),

@@ -35,12 +35,12 @@ fn a_few_seeds_run_without_a_violation() {
     assert!(figures.acknowledged > 5_000 && figures.reads > 5_000, "{figures}");
     assert!(figures.views > 300 && figures.faults.len() > 20, "{figures}");
     let seen = |event: &str| figures.events.get(event).copied().unwrap_or(0);
-    assert!(seen("rights changed") > 300 && seen("denied when applied") > 10, "{figures}");
+    assert!(seen("permissions changed") > 300 && seen("denied when applied") > 10, "{figures}");
     assert!(seen("action of the specification") > 50_000, "{figures}");
     assert!(seen("refused by a quota") > 10, "{figures}");
     assert!(seen("applied at a gateway's word") > 100, "{figures}");
-    assert!(seen("rights of a writer checked") > 500, "{figures}");
-    assert!(seen("rights of a reader checked") > 500, "{figures}");
+    assert!(seen("permissions of a writer checked") > 500, "{figures}");
+    assert!(seen("permissions of a reader checked") > 500, "{figures}");
     for event in [
         "late copy of a change",
         "copy of a stalled change",

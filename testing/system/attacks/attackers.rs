@@ -39,7 +39,7 @@ type Attack = fn(AttackTarget) -> LocalBoxFuture<'static, ()>;
 pub(crate) const ATTACKS: [(&str, Attack); 12] = [
     ("none", |_| pending().boxed_local()),
     ("wrong-logins", |it| wrong_logins(it).boxed_local()),
-    ("strangers-bodies", |it| unauthenticated_bodies(it).boxed_local()),
+    ("unauthenticated-bodies", |it| unauthenticated_bodies(it).boxed_local()),
     ("waiting-reads", |it| waiting_reads(it).boxed_local()),
     ("unread-responses", |it| unread_responses(it).boxed_local()),
     ("stored-answers", |it| stored_answers(it).boxed_local()),

@@ -169,7 +169,7 @@ async fn a_user_publishes_and_gets_only_the_topics_of_its_prefix() {
 }
 
 #[tokio::test]
-async fn a_will_has_the_rights_of_its_user() {
+async fn a_will_has_the_permissions_of_its_user() {
     let secured = Secured::start();
     let mut root = secured.connect("root", V5, clean("root")).await;
     root.subscribe("+/state", QoS::AtLeastOnce).await;

@@ -13,7 +13,7 @@ fn put_both(one: &str, other: &str) -> Txn {
 }
 
 fn has_no_right<T>(outcome: &Result<T, Error>) -> bool {
-    matches!(outcome, Err(Error::Refused(Refused::Denied(Denial::NoRight { .. }))))
+    matches!(outcome, Err(Error::Refused(Refused::Denied(Denial::NoPermission { .. }))))
 }
 
 async fn send(client: &Client, command: ShardCommand) -> Result<(), Error> {
@@ -29,7 +29,7 @@ fn unauthenticated(cluster: &Cluster) -> Credentials {
 }
 
 #[test]
-fn users_and_their_rights_hold_in_every_shard() {
+fn users_and_their_permissions_hold_in_every_shard() {
     let mut cluster = Cluster::apart_with_tls(3, &["root", "alice", "bob"]);
     let run = |cluster: &Cluster, line: &str| cluster.run_ok(&line.split(' ').collect::<Vec<_>>());
     for line in [
@@ -69,10 +69,10 @@ fn users_and_their_rights_hold_in_every_shard() {
     cluster.block_on(carol.router().txn(put_both("app/1/carol", "app/2/carol"))).unwrap();
 
     // While the deciding shard is down, a prepared transaction stays at the participant until its owner aborts it.
-    let born =
+    let start_index =
         cluster.block_on(cluster.operator.shard(3).router().txn(Txn::default())).unwrap().entry_id;
     cluster.fleet_mut(3).kill(0);
-    let attempt = Attempt { id: AttemptId(7), home: ShardId(3), born };
+    let attempt = Attempt { id: AttemptId(7), deciding_shard: ShardId(3), start_index };
     let root = cluster.client_with(2, cluster.credentials("root"));
     cluster.block_on(only_the_owner_drops_a_part(&cluster, attempt, [&alice, &bob, &root]));
 
@@ -106,7 +106,7 @@ async fn only_the_owner_drops_a_part(
     let order = ShardCommand::Order { range: Range::prefix(&"app/2/".into()), to: ShardId(1) };
     assert!(has_no_right(&send(alice, order).await));
     assert!(has_no_right(&send(bob, finish(false)).await));
-    assert_eq!(cluster.operator.status(2).await.unwrap().parts, [(ShardId(3), 1)]);
+    assert_eq!(cluster.operator.status(2).await.unwrap().prepared, [(ShardId(3), 1)]);
     send(alice, finish(false)).await.unwrap();
     assert_eq!(alice.read("app/2/part").await.unwrap(), None);
 }

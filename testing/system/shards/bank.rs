@@ -333,7 +333,10 @@ async fn audit(operator: &Operator, client: &Client, scene: &Scene) -> Vec<Item>
     let mut owned = Vec::new();
     for shard in 1..=3 {
         let is_idle = |it: &ShardStatus| {
-            it.parts.is_empty() && it.decisions == 0 && it.order.is_none() && it.outgoing.is_none()
+            it.prepared.is_empty()
+                && it.decisions == 0
+                && it.order.is_none()
+                && it.outgoing.is_none()
         };
         owned.extend(operator.wait_for(shard, "nothing is under way", is_idle).await.owned);
     }

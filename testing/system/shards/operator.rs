@@ -129,7 +129,8 @@ fn a_move_that_waits_can_be_interrupted_cancelled_and_repeated() {
     cluster.move_prefix("z/", 2);
     // A prepared transaction whose deciding shard is down keeps its lock, so the move waits.
     cluster.fleet_mut(3).kill(0);
-    let attempt = Attempt { id: AttemptId(1), home: ShardId(3), born: EntryId::new(1, 1) };
+    let attempt =
+        Attempt { id: AttemptId(1), deciding_shard: ShardId(3), start_index: EntryId::new(1, 1) };
     let prepare = ShardCommand::Prepare { attempt, txn: Txn::put("a/005", "new") };
     cluster.block_on(cluster.operator.send(1, prepare)).unwrap();
     let begin = |cluster: &Cluster| {

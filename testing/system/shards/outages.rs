@@ -72,12 +72,16 @@ fn a_shard_that_is_down_takes_only_its_own_keys() {
     cluster.block_on(cluster.operator.wait_mapped(&range, 2));
 }
 
-fn new_attempt(cluster: &Cluster, home: u32) -> Attempt {
-    let born = cluster
-        .block_on(cluster.operator.shard(home).router().txn(Txn::default()))
+fn new_attempt(cluster: &Cluster, deciding_shard: u32) -> Attempt {
+    let start_index = cluster
+        .block_on(cluster.operator.shard(deciding_shard).router().txn(Txn::default()))
         .unwrap()
         .entry_id;
-    Attempt { id: AttemptId(home.into()), home: ShardId(home), born }
+    Attempt {
+        id: AttemptId(deciding_shard.into()),
+        deciding_shard: ShardId(deciding_shard),
+        start_index,
+    }
 }
 
 /// Prepares a write at shard 3.
@@ -91,11 +95,11 @@ fn commit(cluster: &Cluster, attempt: Attempt, key: &str) -> Result<Answer, Erro
     let txn = Txn::put(key, "committed");
     let others = vec![ShardId(3)];
     let commit = ShardCommand::Commit { attempt, txn, others };
-    cluster.block_on(cluster.operator.send(attempt.home.0, commit))
+    cluster.block_on(cluster.operator.send(attempt.deciding_shard.0, commit))
 }
 
 #[test]
-fn the_part_of_a_dead_client_is_unlocked_as_its_home_has_decided() {
+fn a_participant_of_a_dead_client_is_unlocked_as_the_deciding_shard_says() {
     let mut cluster = three_shards();
     let client = cluster.client(1);
 
@@ -114,7 +118,7 @@ fn the_part_of_a_dead_client_is_unlocked_as_its_home_has_decided() {
     assert_eq!(read(&cluster, &client, "3/committed"), "prepared");
 
     // Only the deciding shard knows the outcome.
-    let waits = cluster.block_on(cluster.operator.status(3)).unwrap().parts;
+    let waits = cluster.block_on(cluster.operator.status(3)).unwrap().prepared;
     assert_eq!(waits, [(ShardId(2), 1)]);
     let brief = ChangeOptions::default().timeout(BRIEF);
     let locked = cluster.block_on(client.router().txn_with(Txn::put("3/abandoned", ""), brief));

@@ -46,7 +46,8 @@ fn a_shard_that_is_down_is_named_with_all_that_waits_for_it() {
     assert!(get(&http, "/v1/kv/b/k").ends_with("\r\n\r\nv"));
 
     cluster.fleet_mut(2).kill(0);
-    let attempt = Attempt { id: AttemptId(7), home: ShardId(2), born: EntryId::ZERO };
+    let attempt =
+        Attempt { id: AttemptId(7), deciding_shard: ShardId(2), start_index: EntryId::ZERO };
     let order = ShardCommand::Order { range: Range::prefix(&"c/".into()), to: ShardId(2) };
     for command in [ShardCommand::Prepare { attempt, txn: Txn::put("a", "v") }, order] {
         cluster.block_on(cluster.operator.send(1, command)).unwrap();
@@ -62,12 +63,15 @@ fn a_shard_that_is_down_is_named_with_all_that_waits_for_it() {
         assert!(warnings.iter().all(|it| stdout(&output).contains(it)), "{}", stdout(&output));
     }
     let shards = &json_lines(&stdout(&cluster.run(&["status", "--json"])))[0]["shards"];
-    assert_eq!(shards[0]["parts"], json!([{ "home": 2, "count": 1 }]));
+    assert_eq!(shards[0]["prepared"], json!([{ "deciding_shard": 2, "count": 1 }]));
     assert_eq!(shards[1]["state"], "down");
     let metrics = get(&http, "/metrics");
     assert_frozen_metrics(&metrics, "shard");
-    for line in ["quorate_shards 2", "quorate_shard_moving 1", "quorate_shard_parts{home=\"2\"} 1"]
-    {
+    for line in [
+        "quorate_shards 2",
+        "quorate_shard_moving 1",
+        "quorate_shard_prepared{deciding_shard=\"2\"} 1",
+    ] {
         assert!(metrics.lines().any(|it| it == line), "{line}");
     }
     fails(&cluster, &["read", "b/k", "--timeout", "200ms"], 5, "shard 2");

@@ -296,7 +296,8 @@ fn keys_on_their_way_to_a_lost_shard_are_saved() {
     cluster.join(3);
     // A lock holds the slice back after the target has accepted it.
     cluster.fleet(3).signal(0, Signal::STOP);
-    let attempt = Attempt { id: AttemptId(1), home: ShardId(3), born: EntryId::new(1, 1) };
+    let attempt =
+        Attempt { id: AttemptId(1), deciding_shard: ShardId(3), start_index: EntryId::new(1, 1) };
     let range = Range::prefix(&"1/".into());
     let send = |cluster: &Cluster, shard, command| {
         cluster.block_on(cluster.operator.send(shard, command)).unwrap();

@@ -24,7 +24,8 @@ fn put_both(value: &str) -> Txn {
 
 /// Prepares a transaction that the first shard decides.
 async fn prepare(shard: &Client, id: u128, txn: Txn) -> Result<(), Error> {
-    let attempt = Attempt { id: AttemptId(id), home: ShardId(1), born: EntryId::new(1, 1) };
+    let attempt =
+        Attempt { id: AttemptId(id), deciding_shard: ShardId(1), start_index: EntryId::new(1, 1) };
     let options = ChangeOptions::default().timeout(BRIEF);
     let command = ShardCommand::Prepare { attempt, txn }.into();
     shard.router().pinned().command(command, options).await.map(drop)

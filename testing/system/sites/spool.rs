@@ -321,7 +321,7 @@ fn no_line_is_given_up_for_an_invalid_key_or_position() {
 }
 
 #[test]
-fn a_spool_waits_for_rights_and_needs_only_those_to_its_prefix() {
+fn a_spool_waits_for_permissions_and_needs_only_those_to_its_prefix() {
     let fleet = Fleet::founded(1);
     let as_user = |user: &str, mut command: Command| {
         command.env("QUORATE_USER", user).env("QUORATE_PASSWORD", "secret");

@@ -267,7 +267,9 @@ fn the_token_after_an_expired_one_starts_from_a_newer_index() {
     shell.answer(KvResponse::Change(ChangeReply::Expired { now: Index(90) }));
     assert!(matches!(shell.outcome(), Some(Err(Error::Expired { .. }))));
     shell.begin(Request::Token);
-    assert!(matches!(shell.outcome(), Some(Ok(Outcome::Token(token))) if token.born == Index(90)));
+    assert!(
+        matches!(shell.outcome(), Some(Ok(Outcome::Token(token))) if token.start_index == Index(90))
+    );
 }
 
 /// A round ends only with its last response, so querying a powered-off coordinator would delay the discovery of its

@@ -23,8 +23,8 @@ impl Tokens {
         Self { client, last: 0, open: BTreeSet::new() }
     }
 
-    /// Opens the next request and returns its token. `born` is the start index: the latest index known to be committed.
-    pub(super) fn issue(&mut self, born: Index) -> Token {
+    /// Opens the next request and returns its token. `start_index` is the latest index known to be committed.
+    pub(super) fn issue(&mut self, start_index: Index) -> Token {
         self.last += 1;
         let request = self.last;
         self.open.insert(request);
@@ -32,7 +32,7 @@ impl Tokens {
             self.open.pop_first();
         }
         let done = RequestNumber(*self.open.first().expect("this request is open"));
-        Token { client: self.client, request: RequestNumber(request), done, born }
+        Token { client: self.client, request: RequestNumber(request), done, start_index }
     }
 
     /// Closes a request whose result is no longer needed.

@@ -46,11 +46,12 @@ async fn attempt(shards: &impl Shards, txn: &Txn, split: &Split) -> Result<Appli
     let first =
         |parts: &mut dyn Iterator<Item = (&ShardId, &Txn)>| parts.next().map(|(shard, _)| *shard);
     let writing = first(&mut split.parts.iter().filter(|(_, part)| !part.is_read()));
-    let home = writing.or(first(&mut split.parts.iter())).expect("it spans shards");
+    let deciding_shard = writing.or(first(&mut split.parts.iter())).expect("it spans shards");
     // Lock nothing before the deciding shard has answered. If it is down, the locks would remain until it is back.
-    let born = shards.read(home, Txn::default(), Level::Majority).await?.applied;
-    let attempt = Attempt { id: shards.new_attempt(), home, born };
-    let others: Vec<_> = split.parts.keys().copied().filter(|shard| *shard != home).collect();
+    let start_index = shards.read(deciding_shard, Txn::default(), Level::Majority).await?.applied;
+    let attempt = Attempt { id: shards.new_attempt(), deciding_shard, start_index };
+    let others: Vec<_> =
+        split.parts.keys().copied().filter(|shard| *shard != deciding_shard).collect();
     let prepare = |shard: &ShardId| {
         let command = ShardCommand::Prepare { attempt, txn: split.parts[shard].clone() };
         shards.change(*shard, command.into())
@@ -68,11 +69,12 @@ async fn attempt(shards: &impl Shards, txn: &Txn, split: &Split) -> Result<Appli
             Err(error) => drop(ended.get_or_insert(Err(never_committed(error)))),
         }
     }
-    let command = ShardCommand::Commit { attempt, txn: split.parts[&home].clone(), others };
-    let commit = SentCommit { command, decider: home, places: split.places.clone(), results };
+    let command =
+        ShardCommand::Commit { attempt, txn: split.parts[&deciding_shard].clone(), others };
+    let commit = SentCommit { command, deciding_shard, places: split.places.clone(), results };
     let outcome = match ended {
         Some(ended) => ended,
-        None => shards.change(home, commit.command.clone().into()).await,
+        None => shards.change(deciding_shard, commit.command.clone().into()).await,
     };
     match outcome {
         Ok(applied) if has_succeeded(&applied) => Ok(complete(txn, &commit, applied)),
@@ -102,7 +104,7 @@ pub(crate) fn complete(txn: &Txn, commit: &SentCommit, applied: Applied) -> Appl
             let revision =
                 commit.results.values().fold(result.revision, |it, part| it.min(part.revision));
             let mut parts = commit.results.clone();
-            parts.insert(commit.decider, result);
+            parts.insert(commit.deciding_shard, result);
             let results = join(txn, &commit.places, parts).unwrap_or_default();
             (entry_id, Answer::Txn(TxnResult { revision, succeeded: true, results }), by)
         }

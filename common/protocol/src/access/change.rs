@@ -101,7 +101,7 @@ impl fmt::Display for AccessChange {
             }
             Self::AddRole { role } => write!(f, "add role {role}"),
             Self::Allow { role, grant } => {
-                write!(f, "allow role {role} to {} {}", grant.rights(), grant.keys)
+                write!(f, "allow role {role} to {} {}", grant.permissions(), grant.keys)
             }
             Self::Disallow { role, keys } => write!(f, "revoke {keys} from role {role}"),
             Self::RemoveRole { role } => write!(f, "remove role {role}"),

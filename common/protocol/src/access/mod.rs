@@ -16,8 +16,8 @@ pub use principal::{
     Author, Denial, Forbidden, Identity, NAME_BYTES_MAX, Name, Principal, Proof, ROOT, Serial, Via,
 };
 pub use records::{
-    ATTRIBUTE_BYTES_MAX, ATTRIBUTES_MAX, GRANTS_MAX, Grant, Password, PasswordHash, QUOTAS_MAX,
-    ROLES_MAX, Rights, Role, SERIALS_MAX, SystemKey, USER_PLACEHOLDER, User, encode,
+    ATTRIBUTE_BYTES_MAX, ATTRIBUTES_MAX, GRANTS_MAX, Grant, Password, PasswordHash, Permissions,
+    QUOTAS_MAX, ROLES_MAX, Role, SERIALS_MAX, SystemKey, USER_PLACEHOLDER, User, encode,
 };
 
 /// The log target for refusals, and for changes of users, roles and settings. Values are never logged.

@@ -166,7 +166,7 @@ pub enum Principal {
     #[default]
     Unknown,
     /// An unauthenticated client on a port with TLS. It never has any permission.
-    Stranger,
+    Unauthenticated,
     /// A process of the cluster.
     Machine,
     User(Arc<Identity>),
@@ -185,7 +185,7 @@ impl Principal {
     pub fn name(&self) -> Option<&Name> {
         match self {
             Self::User(identity) => Some(&identity.name),
-            Self::Unknown | Self::Stranger | Self::Machine | Self::Observer => None,
+            Self::Unknown | Self::Unauthenticated | Self::Machine | Self::Observer => None,
         }
     }
 
@@ -206,7 +206,7 @@ impl Principal {
     pub fn is_limited(&self) -> bool {
         match self {
             Self::Unknown | Self::Machine | Self::Observer => false,
-            Self::Stranger => true,
+            Self::Unauthenticated => true,
             Self::User(identity) => !identity.name.is_root(),
         }
     }
@@ -215,7 +215,7 @@ impl Principal {
 impl fmt::Display for Principal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unknown | Self::Stranger => f.write_str("an unauthenticated client"),
+            Self::Unknown | Self::Unauthenticated => f.write_str("an unauthenticated client"),
             Self::Machine => f.write_str("a machine"),
             Self::Observer => f.write_str("an observer"),
             Self::User(identity) => write!(f, "user {}", identity.name),
@@ -302,7 +302,7 @@ pub enum Denial {
          with `quorate role allow`",
         describe_action(.what)
     )]
-    NoRight { user: Name, what: Forbidden },
+    NoPermission { user: Name, what: Forbidden },
     #[error(
         "an observer may not {}; use --server ADDR to send this request to a machine of the \
          cluster",
@@ -336,7 +336,7 @@ impl Denial {
             Self::NoLogin => "a client has not logged in".to_owned(),
             Self::WrongPassword => self.to_string(),
             Self::LoginEnded { user } => format!("the login of user {user} is not valid"),
-            Self::NoRight { user, what } => {
+            Self::NoPermission { user, what } => {
                 format!("user {user} may not {}", describe_action(what))
             }
             Self::Observer { what } => format!("an observer may not {}", describe_action(what)),

@@ -49,7 +49,7 @@ impl SystemKey {
     pub fn key(&self) -> Key {
         match self {
             Self::Switch => Key::system(&["access"]),
-            Self::StateMachineVersion => Key::system(&["rules"]),
+            Self::StateMachineVersion => Key::system(&["version"]),
             Self::Role(name) => Key::system(&["role/", name.as_str()]),
             Self::User(name) => Key::system(&["user/", name.as_str()]),
             Self::Quota(prefix) => Key::system(&["quota/", prefix]),
@@ -72,7 +72,7 @@ impl SystemKey {
                 Some(Self::Attribute { user: user.parse().ok()?, name: name.parse().ok()? })
             }
             None if path == "access" => Some(Self::Switch),
-            None if path == "rules" => Some(Self::StateMachineVersion),
+            None if path == "version" => Some(Self::StateMachineVersion),
             _ => None,
         }
     }
@@ -186,7 +186,7 @@ pub struct Grant {
 impl Grant {
     /// Describes the permissions of this grant in words.
     #[must_use]
-    pub fn rights(&self) -> &'static str {
+    pub fn permissions(&self) -> &'static str {
         match (self.read, self.write) {
             (true, true) => "read and write",
             (true, false) => "read",
@@ -195,9 +195,9 @@ impl Grant {
     }
 }
 
-/// A principal's permissions for keys, as computed by `Store::rights`.
+/// A principal's permissions for keys, as computed by `Store::permissions`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Rights {
+pub enum Permissions {
     /// All permissions, as an administrator has.
     All,
     /// The grants of a user's roles, with the user's name filled in.
@@ -206,7 +206,7 @@ pub enum Rights {
     ),
 }
 
-impl Rights {
+impl Permissions {
     /// Returns whether a single grant allows reading all keys in the range.
     #[must_use]
     pub fn may_read(&self, range: &Range) -> bool {

@@ -48,7 +48,7 @@ use crate::record::Key;
 use crate::time::Millis;
 use crate::view::{Members, View};
 
-/// The state machine version of a new state. Only [`Command::RaiseRules`] changes the version.
+/// The state machine version of a new state. Only [`Command::RaiseVersion`] changes the version.
 pub const STATE_MACHINE_VERSION_MIN: u32 = 2;
 
 /// The newest state machine version that this program supports.
@@ -91,7 +91,7 @@ pub enum Command {
     ),
     /// Raises the state machine version for all later entries, unless the state already has a newer version. A node
     /// that does not support the version stops at this entry.
-    RaiseRules {
+    RaiseVersion {
         to: u32,
     },
     /// Advances the store to this revision and starts a new history, unless the store has already reached the revision.

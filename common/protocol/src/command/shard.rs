@@ -34,10 +34,10 @@ pub const RANGES_MAX: usize = 65_536;
 pub struct Attempt {
     pub id: AttemptId,
     /// The deciding shard.
-    pub home: ShardId,
+    pub deciding_shard: ShardId,
     /// The start of the attempt: an entry that the deciding shard has committed. The entry's epoch identifies that
     /// shard's history.
-    pub born: EntryId,
+    pub start_index: EntryId,
 }
 
 /// A command that only a shard accepts.

@@ -15,17 +15,17 @@ use crate::rpc::ReplicaRefused;
 pub trait Bulk {
     /// Takes a snapshot. The node keeps the snapshot and the log after it until `close` is called or the session times
     /// out.
-    async fn open(open: OpenCopy) -> Result<CopyOpened, CopyError>;
+    async fn open(open: OpenTransfer) -> Result<TransferOpened, TransferError>;
     /// Returns the next parts of the snapshot. Pages are numbered from zero. The most recent page can be requested
     /// again.
-    async fn page(session: u64, page: u64) -> Result<Page, CopyError>;
+    async fn page(session: u64, page: u64) -> Result<Page, TransferError>;
     /// Ends the session.
     async fn close(session: u64);
 }
 
 /// A request to start a snapshot transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OpenCopy {
+pub struct OpenTransfer {
     /// The node that receives the snapshot.
     pub node: NodeId,
     pub incarnation: Incarnation,
@@ -33,7 +33,7 @@ pub struct OpenCopy {
 
 /// A snapshot is ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CopyOpened {
+pub struct TransferOpened {
     /// Identifies the session in later calls.
     pub session: u64,
     /// The last entry in the snapshot.
@@ -50,7 +50,7 @@ pub struct Page {
 
 /// The reason why a snapshot transfer failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum CopyError {
+pub enum TransferError {
     #[error("{0}")]
     Refused(ReplicaRefused),
     /// The session timed out, or the node restarted. The caller should open a new session.

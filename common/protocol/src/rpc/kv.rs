@@ -6,7 +6,7 @@ mod status;
 use serde::{Deserialize, Serialize};
 
 pub use self::lists::{
-    CursorCounts, Cursors, PRINCIPALS_MAX, Principals, QUOTA_PAGE_MAX, QuotaPage, RightsReply,
+    CursorCounts, Cursors, PRINCIPALS_MAX, PermissionsReply, Principals, QUOTA_PAGE_MAX, QuotaPage,
 };
 pub use self::status::{
     DeviceCounts, NodeStatus, OBSERVERS_MAX, ObserverReport, Role, Servers, StateMemory,
@@ -23,7 +23,7 @@ use crate::list;
 use crate::metrics::Metrics;
 use crate::record::Key;
 use crate::rpc::registry::CoordinatorInfo;
-use crate::rpc::shard_recovery::{ShardStatus, StewardQuery, StewardReply};
+use crate::rpc::shard_recovery::{RecoveryQuery, RecoveryReply, ShardStatus};
 use crate::settings::Settings;
 use crate::shard::Tenure;
 use crate::time::{Millis, Timestamp};
@@ -54,7 +54,7 @@ pub trait Kv {
     /// Returns the revision that the state had at a given time, on any node. Fails if the history does not reach back
     /// that far.
     async fn revision_at(time: Timestamp) -> Result<Result<Revision, CommandError>, Refused>;
-    /// Returns the newest committed index, which new tokens use as their start index (`born`). Coordinator only.
+    /// Returns the newest committed index, which new tokens use as their start index. Coordinator only.
     async fn committed() -> Result<Index, Refused>;
     /// Returns the coordinator as far as this node knows, for clients that cannot reach the server.
     async fn coordinator() -> CoordinatorInfo;
@@ -67,7 +67,7 @@ pub trait Kv {
     /// Lists the cursors that the user is allowed to change. Any node answers this call.
     async fn cursors(user: Option<Principal>) -> Result<Cursors, Refused>;
     /// Returns the permissions of the given users to a gateway, on any node. For administrators only.
-    async fn rights(of: Principals) -> Result<RightsReply, Refused>;
+    async fn permissions(of: Principals) -> Result<PermissionsReply, Refused>;
     /// Returns the settings as far as this node knows them, for clients that cannot reach the server.
     async fn settings() -> Box<Settings>;
     /// Describes this shard, on any node. `None` if the cluster was never sharded.
@@ -77,7 +77,7 @@ pub trait Kv {
     /// writes are paused. Coordinator only.
     async fn pause(time: Millis, user: Option<Principal>) -> Result<bool, Refused>;
     /// Answers a query from this process's shard recovery task. Coordinator only.
-    async fn steward(query: StewardQuery) -> Result<StewardReply, Refused>;
+    async fn shard_recovery(query: RecoveryQuery) -> Result<RecoveryReply, Refused>;
     /// Returns the usage of the first [`QUOTA_PAGE_MAX`] quotas that overlap `keys`, on any node. For administrators
     /// only. Since protocol version 22.
     async fn quotas(keys: Range, user: Option<Principal>) -> Result<QuotaPage, Refused>;
@@ -207,7 +207,7 @@ pub enum ChangeReply {
     /// The outcome is unknown. Retrying with the same token is safe.
     Unknown,
     /// The session or the stored result was evicted, so the outcome can no longer be determined. A new token must use
-    /// the current index as its start index (`born`).
+    /// the current index as its start index.
     Expired { now: Index },
 }
 
@@ -346,10 +346,10 @@ impl KvRequest {
             Self::Cursors { .. } => KvResponse::Cursors(Err(why)),
             Self::Quotas { .. } => KvResponse::Quotas(Err(why)),
             Self::ReadShards { .. } => KvResponse::ReadShards(Err(why)),
-            Self::Rights { .. } => KvResponse::Rights(Err(why)),
+            Self::Permissions { .. } => KvResponse::Permissions(Err(why)),
             Self::Shard { .. } => KvResponse::Shard(Err(why)),
             Self::Pause { .. } => KvResponse::Pause(Err(why)),
-            Self::Steward { .. } => KvResponse::Steward(Err(why)),
+            Self::ShardRecovery { .. } => KvResponse::ShardRecovery(Err(why)),
             Self::Committed {} => KvResponse::Committed(Err(why)),
             Self::Coordinator {} | Self::Status {} | Self::Settings {} | Self::Metrics { .. } => {
                 return None;
@@ -372,10 +372,10 @@ impl KvResponse {
             | Self::Cursors(Err(why))
             | Self::Quotas(Err(why))
             | Self::ReadShards(Err(why))
-            | Self::Rights(Err(why))
+            | Self::Permissions(Err(why))
             | Self::Shard(Err(why))
             | Self::Pause(Err(why))
-            | Self::Steward(Err(why))
+            | Self::ShardRecovery(Err(why))
             | Self::Committed(Err(why)) => Some(why),
             _ => None,
         }

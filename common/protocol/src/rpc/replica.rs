@@ -19,7 +19,7 @@ pub trait Replica {
     async fn pull(pull: Pull) -> Pulled;
     /// Tells the receiver to fetch a snapshot. The coordinator sends this if its log no longer has the entries that the
     /// receiver lacks.
-    async fn copy_from(order: CopyOrder) -> Result<(), ReplicaRefused>;
+    async fn transfer_from(order: TransferOrder) -> Result<(), ReplicaRefused>;
     /// Sent by any node to the coordinator, to learn which state a majority holds. The node can then answer majority
     /// reads from its own state. If the calling node is eligible to count towards a quorum, `follower` is its id and
     /// its promise at the time of the call.
@@ -46,7 +46,7 @@ pub struct Prepared {
     pub log_base: EntryId,
     pub applied: EntryId,
     /// The newest state machine version that the node supports.
-    pub rules_known: u32,
+    pub supported_version: u32,
 }
 
 /// One message of the ordered stream to a member.
@@ -157,7 +157,7 @@ pub enum Pulled {
 
 /// Tells a node to copy another node's state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CopyOrder {
+pub struct TransferOrder {
     pub incarnation: Incarnation,
     /// The sender and its epoch.
     pub promise: Promise,

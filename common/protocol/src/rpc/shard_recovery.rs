@@ -39,7 +39,7 @@ pub struct ShardStatus {
     pub outgoing: Option<(Range, ShardId)>,
     /// For each deciding shard, the number of prepared transactions that wait for its decision.
     #[serde(deserialize_with = "list::at_most::<_, _, SHARDS_MAX>")]
-    pub parts: Vec<(ShardId, u32)>,
+    pub prepared: Vec<(ShardId, u32)>,
     pub decisions: u32,
     /// Whether the shard has lost data. If so, it serves no keys until an operator resumes it.
     pub is_suspended: bool,
@@ -90,7 +90,7 @@ pub struct Stalls {
 /// One user's prepared transactions that have been waiting for one deciding shard.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OverdueLocks {
-    pub home: ShardId,
+    pub deciding_shard: ShardId,
     /// `None` without access control, or if the caller is not an administrator.
     pub user: Option<Name>,
     pub transactions: u32,
@@ -101,9 +101,9 @@ pub struct OverdueLocks {
 /// A query to the coordinator of a shard. It comes from a shard recovery task, except that an administrator may send
 /// `Plan` and `Held`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum StewardQuery {
-    /// Requests the pending work. The node waits briefly if [`Chores::version`] still equals `seen`.
-    Chores {
+pub enum RecoveryQuery {
+    /// Requests the pending work. The node waits briefly if [`RecoveryWork::version`] still equals `seen`.
+    Work {
         seen: u64,
     },
     Plan,
@@ -121,8 +121,8 @@ pub enum StewardQuery {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum StewardReply {
-    Chores(Box<Chores>),
+pub enum RecoveryReply {
+    Work(Box<RecoveryWork>),
     Next(NextStep),
     Users(UserCopy),
     Done,
@@ -131,7 +131,7 @@ pub enum StewardReply {
 
 /// The pending work of a shard recovery task.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Chores {
+pub struct RecoveryWork {
     /// A number that changes when there is new work to do immediately.
     pub version: u64,
     pub status: ShardStatus,
@@ -139,7 +139,7 @@ pub struct Chores {
     /// of a range that it has acquired.
     pub must_claim: bool,
     #[serde(deserialize_with = "list::at_most::<_, _, ATTEMPTS_MAX>")]
-    pub parts: Vec<Attempt>,
+    pub prepared: Vec<Attempt>,
     #[serde(deserialize_with = "list::at_most::<_, _, ATTEMPTS_MAX>")]
     pub decisions: Vec<Decision>,
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::access::Author;
 use crate::entry_id::EntryId;
 use crate::ids::{ClusterId, Epoch, Fingerprint, Incarnation, NodeId, Revision};
-use crate::rpc::bulk::{CopyError, Page};
+use crate::rpc::bulk::{Page, TransferError};
 use crate::rpc::kv::{KvRequest, KvResponse, ObserverReport, Refused};
 use crate::rpc::replica::Confirmed;
 use crate::settings::Settings;
@@ -27,9 +27,9 @@ pub trait Source {
     async fn follow(follow: Follow) -> Result<Followed, Refused>;
     /// Takes a snapshot, and closes this observer's previous one. Returns the session id and the position of the
     /// snapshot.
-    async fn open(observer: NodeId) -> Result<(u64, Position), CopyError>;
+    async fn open(observer: NodeId) -> Result<(u64, Position), TransferError>;
     /// Returns the next parts of the snapshot. Pages are numbered from zero.
-    async fn page(observer: NodeId, session: u64, page: u64) -> Result<Page, CopyError>;
+    async fn page(observer: NodeId, session: u64, page: u64) -> Result<Page, TransferError>;
     /// Ends this observer's session.
     async fn close(observer: NodeId);
     /// Sent to the coordinator to confirm the state of the majority, for majority reads.
@@ -47,7 +47,7 @@ pub struct Position {
     pub revision: Revision,
     pub fingerprint: Fingerprint,
     /// The state machine version of the state.
-    pub rules: u32,
+    pub state_machine_version: u32,
 }
 
 impl Position {

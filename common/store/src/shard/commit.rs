@@ -21,24 +21,24 @@ use super::{Digest, Outcome, Shard};
 use crate::Store;
 use crate::execution::{Execution, Request};
 use crate::hooks::TxnHook;
-use crate::part::{Mode, Prepared};
+use crate::prepared::{Mode, Prepared};
 
 /// The maximum number of locked ranges that are not single keys. Each request is compared with all of them.
 const SPANS_MAX: usize = 1_024;
 
 impl Shard {
-    pub(crate) fn keep_part(&mut self, part: Arc<Prepared>) {
-        self.remove_part(part.attempt.id);
-        let digest = Digest::of(&part);
+    pub(crate) fn keep_prepared(&mut self, prepared: Arc<Prepared>) {
+        self.remove_prepared(prepared.attempt.id);
+        let digest = Digest::of(&prepared);
         self.digest.add(digest);
-        self.locks.take(&part);
-        self.parts.insert(part.attempt.id, (part, digest));
+        self.locks.take(&prepared);
+        self.prepared.insert(prepared.attempt.id, (prepared, digest));
     }
 
-    pub(crate) fn remove_part(&mut self, attempt: AttemptId) {
-        if let Some((part, digest)) = self.parts.remove(&attempt) {
+    pub(crate) fn remove_prepared(&mut self, attempt: AttemptId) {
+        if let Some((prepared, digest)) = self.prepared.remove(&attempt) {
             self.digest.remove(digest);
-            self.locks.release(&part);
+            self.locks.release(&prepared);
         }
     }
 
@@ -63,8 +63,8 @@ impl Shard {
         now: EntryId,
         attempt: Attempt,
     ) -> Result<Answer, CommandError> {
-        if attempt.home != self.head.id {
-            return Err(ShardError::NoShard(attempt.home).into());
+        if attempt.deciding_shard != self.head.id {
+            return Err(ShardError::NoShard(attempt.deciding_shard).into());
         }
         let commit = self.decisions.contains_key(&attempt.id);
         if !commit && self.head.is_suspended {
@@ -74,15 +74,17 @@ impl Shard {
         if !commit {
             // Cap the horizon at the current entry. Otherwise one attempt with a forged start entry would abort all
             // later attempts.
-            let above =
-                EntryId { index: Index(attempt.born.index.0.saturating_add(1)), ..attempt.born };
+            let above = EntryId {
+                index: Index(attempt.start_index.index.0.saturating_add(1)),
+                ..attempt.start_index
+            };
             self.edit(|head| head.horizon = head.horizon.max(above.min(now)));
         }
         Ok(Answer::Shard(ShardAnswer::Resolved { commit }))
     }
 
     /// Runs the checks that `Prepare` and `Commit` share. `named` lists the other shards.
-    fn admits_part(&self, txn: &Txn, named: &[ShardId]) -> Result<(), CommandError> {
+    fn admits_attempt(&self, txn: &Txn, named: &[ShardId]) -> Result<(), CommandError> {
         if let Some(why) = txn.validation_error_across_shards() {
             return Err(ShardError::Invalid(why.to_owned()).into());
         }
@@ -99,8 +101,8 @@ impl Shard {
 
 impl Store {
     pub(super) fn prepare(&self, request: Request, attempt: Attempt, txn: Txn) -> Outcome {
-        match self.draft_part(&request.who, attempt, &txn) {
-            Ok(part) => self.run_with(request, txn, TxnHook::Prepare(Arc::new(part))),
+        match self.draft_prepared(&request.who, attempt, &txn) {
+            Ok(prepared) => self.run_with(request, txn, TxnHook::Prepare(Arc::new(prepared))),
             Err(error) => Outcome::Answer(request, Answer::Failed(error)),
         }
     }
@@ -109,14 +111,14 @@ impl Store {
         Outcome::Run(Box::new(Execution::of_txn(self, request, txn).with_hook(hook)))
     }
 
-    fn draft_part(
+    fn draft_prepared(
         &self,
         who: &Principal,
         attempt: Attempt,
         txn: &Txn,
     ) -> Result<Prepared, CommandError> {
         let shard = self.shard()?;
-        shard.admits_part(txn, &[attempt.home])?;
+        shard.admits_attempt(txn, &[attempt.deciding_shard])?;
         let locks: Vec<_> = needs(txn).collect();
         let leases: Vec<_> =
             txn.footprints().map(|it| it.lease).filter(|it| *it != LeaseId::NONE).collect();
@@ -126,9 +128,10 @@ impl Store {
                 format!("a transaction across shards has at most {} ranges in each", SPANS_MAX / 4);
             return Err(ShardError::Invalid(why).into());
         }
-        let has_room = shard.parts.len() < ATTEMPTS_MAX && shard.locks.spans() + spans <= SPANS_MAX;
+        let has_room =
+            shard.prepared.len() < ATTEMPTS_MAX && shard.locks.spans() + spans <= SPANS_MAX;
         if !has_room
-            || shard.parts.contains_key(&attempt.id)
+            || shard.prepared.contains_key(&attempt.id)
             || self.is_wanted(shard, &locks, &leases)
         {
             return Err(CommandError::Locked);
@@ -174,11 +177,11 @@ impl Store {
         others: Vec<ShardId>,
     ) -> Outcome {
         let checked = self.shard().and_then(|shard| {
-            shard.admits_part(&txn, &others)?;
-            if attempt.home != shard.head.id {
-                return Err(ShardError::NoShard(attempt.home).into());
+            shard.admits_attempt(&txn, &others)?;
+            if attempt.deciding_shard != shard.head.id {
+                return Err(ShardError::NoShard(attempt.deciding_shard).into());
             }
-            if !(shard.head.horizon..request.entry_id).contains(&attempt.born) {
+            if !(shard.head.horizon..request.entry_id).contains(&attempt.start_index) {
                 return Err(ShardError::TooLate.into());
             }
             let has_room =
@@ -205,14 +208,14 @@ impl Store {
             Ok(shard) => shard,
             Err(error) => return Outcome::Answer(request, Answer::Failed(error)),
         };
-        match shard.parts.get(&attempt).filter(|_| commit) {
-            Some((part, _)) => {
-                request.origin.user.clone_from(&part.user);
-                let writes = part.writes.clone();
+        match shard.prepared.get(&attempt).filter(|_| commit) {
+            Some((prepared, _)) => {
+                request.origin.user.clone_from(&prepared.user);
+                let writes = prepared.writes.clone();
                 self.run_with(request, writes, TxnHook::Unlock(attempt))
             }
             None => {
-                shard.remove_part(attempt);
+                shard.remove_prepared(attempt);
                 Outcome::Answer(request, Answer::Done)
             }
         }
@@ -221,10 +224,12 @@ impl Store {
     /// Returns the puts of all prepared transactions, or nothing if none of them writes in this range.
     pub(crate) fn prepared_puts(&self, range: &Range) -> impl Iterator<Item = &Put> {
         let shard = self.shard.as_deref().filter(|shard| shard.locks.blocks(range, Mode::Shared));
-        let parts = shard.into_iter().flat_map(|shard| shard.parts.values());
-        parts.flat_map(|(part, _)| &part.writes.then).filter_map(|operation| match operation {
-            Operation::Put(put) => Some(put),
-            _ => None,
+        let prepared = shard.into_iter().flat_map(|shard| shard.prepared.values());
+        prepared.flat_map(|(prepared, _)| &prepared.writes.then).filter_map(|operation| {
+            match operation {
+                Operation::Put(put) => Some(put),
+                _ => None,
+            }
         })
     }
 
@@ -235,8 +240,8 @@ impl Store {
 
     /// Returns each prepared transaction with its owner, in the order of their ids.
     pub fn prepared(&self) -> impl Iterator<Item = (&Attempt, Option<&Name>)> {
-        let parts = self.shard.iter().flat_map(|shard| shard.parts.values());
-        parts.map(|(part, _)| (&part.attempt, part.owner.as_ref()))
+        let prepared = self.shard.iter().flat_map(|shard| shard.prepared.values());
+        prepared.map(|(prepared, _)| (&prepared.attempt, prepared.owner.as_ref()))
     }
 
     /// Returns a hash that changes whenever [`prepared`](Self::prepared) does.
@@ -247,7 +252,7 @@ impl Store {
 
     /// Returns the user who owns the prepared transaction of this attempt, if it has an owner.
     #[must_use]
-    pub fn owner_of_part(&self, attempt: AttemptId) -> Option<&Name> {
-        self.shard.as_ref()?.parts.get(&attempt)?.0.owner.as_ref()
+    pub fn owner_of_attempt(&self, attempt: AttemptId) -> Option<&Name> {
+        self.shard.as_ref()?.prepared.get(&attempt)?.0.owner.as_ref()
     }
 }

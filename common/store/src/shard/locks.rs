@@ -7,7 +7,7 @@ use quorate_protocol::command::Range;
 use quorate_protocol::ids::{AttemptId, LeaseId};
 use quorate_protocol::record::Key;
 
-use crate::part::{Mode, Prepared};
+use crate::prepared::{Mode, Prepared};
 
 /// The maximum number of holders that are reported for one range.
 pub const LOCK_HOLDERS_OF_RANGE_MAX: usize = 64;
@@ -36,28 +36,28 @@ fn release<K: Ord>(locks: &mut BTreeMap<K, Holders>, lock: K, holder: AttemptId)
 }
 
 impl Locks {
-    pub(super) fn take(&mut self, part: &Prepared) {
-        for (range, mode) in &part.locks {
+    pub(super) fn take(&mut self, prepared: &Prepared) {
+        for (range, mode) in &prepared.locks {
             let holders = match range {
                 Range::Key(key) => self.keys[*mode as usize].entry(key.clone()).or_default(),
                 Range::Span(..) => self.spans[*mode as usize].entry(range.clone()).or_default(),
             };
-            holders.insert(part.attempt.id);
+            holders.insert(prepared.attempt.id);
         }
-        for lease in &part.leases {
+        for lease in &prepared.leases {
             *self.leases.entry(*lease).or_default() += 1;
         }
     }
 
-    pub(super) fn release(&mut self, part: &Prepared) {
-        let holder = part.attempt.id;
-        for (range, mode) in &part.locks {
+    pub(super) fn release(&mut self, prepared: &Prepared) {
+        let holder = prepared.attempt.id;
+        for (range, mode) in &prepared.locks {
             match range {
                 Range::Key(key) => release(&mut self.keys[*mode as usize], key.clone(), holder),
                 Range::Span(..) => release(&mut self.spans[*mode as usize], range.clone(), holder),
             }
         }
-        for lease in &part.leases {
+        for lease in &prepared.leases {
             let count = self.leases.get_mut(lease).expect("only a lock that is held is released");
             *count -= 1;
             if *count == 0 {

@@ -115,7 +115,7 @@ impl Shard {
     pub(super) fn retire(&mut self) -> Result<Answer, CommandError> {
         let head = &self.head;
         let is_moving = self.outgoing.is_some() || !head.reserved.is_empty();
-        let is_committing = !self.parts.is_empty() || !self.decisions.is_empty();
+        let is_committing = !self.prepared.is_empty() || !self.decisions.is_empty();
         let owns = head.tenures.iter().any(|(_, tenure)| tenure.is_open());
         if head.id == ShardId::FIRST {
             return Err(ShardError::FirstStays.into());

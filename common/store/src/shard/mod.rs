@@ -34,7 +34,7 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::Store;
 use crate::execution::{Execution, Request};
-use crate::part::Prepared;
+use crate::prepared::Prepared;
 pub use locks::LOCK_HOLDERS_OF_RANGE_MAX;
 use locks::Locks;
 
@@ -76,7 +76,7 @@ struct Reservation {
 pub enum Piece {
     Head(Arc<Head>),
     Outgoing(Arc<Slice>),
-    Part(Arc<Prepared>),
+    Prepared(Arc<Prepared>),
     Decision(Decision),
     SiteEpochs(SiteEpochs),
 }
@@ -111,13 +111,13 @@ impl Digest {
     }
 }
 
-/// The state of a shard. `digest` covers all fields above it. `locks` is derived from `parts`.
+/// The state of a shard. `digest` covers all fields above it. `locks` is derived from `prepared`.
 #[derive(Debug, Default)]
 pub(crate) struct Shard {
     head: Arc<Head>,
     head_digest: Digest,
     outgoing: Option<(Arc<Slice>, Digest)>,
-    parts: BTreeMap<AttemptId, (Arc<Prepared>, Digest)>,
+    prepared: BTreeMap<AttemptId, (Arc<Prepared>, Digest)>,
     decisions: BTreeMap<AttemptId, (Decision, Digest)>,
     site_epochs: SiteEpochs,
     digest: Digest,
@@ -174,11 +174,12 @@ impl Shard {
     pub(crate) fn pieces(&self) -> Vec<Piece> {
         let head = Piece::Head(Arc::clone(&self.head));
         let outgoing = self.outgoing.iter().map(|(slice, _)| Piece::Outgoing(Arc::clone(slice)));
-        let parts = self.parts.values().map(|(part, _)| Piece::Part(Arc::clone(part)));
+        let prepared =
+            self.prepared.values().map(|(prepared, _)| Piece::Prepared(Arc::clone(prepared)));
         let decisions = self.decisions.values().map(|(it, _)| Piece::Decision(it.clone()));
         let epochs = Some(self.site_epochs.clone()).filter(|it| !it.is_empty());
         let epochs = epochs.map(Piece::SiteEpochs);
-        [head].into_iter().chain(outgoing).chain(parts).chain(decisions).chain(epochs).collect()
+        [head].into_iter().chain(outgoing).chain(prepared).chain(decisions).chain(epochs).collect()
     }
 
     /// Restores one piece from a snapshot.
@@ -186,7 +187,7 @@ impl Shard {
         match piece {
             Piece::Head(head) => self.edit(|ours| *ours = Arc::unwrap_or_clone(head)),
             Piece::Outgoing(slice) => self.set_outgoing(Some(slice)),
-            Piece::Part(part) => self.keep_part(part),
+            Piece::Prepared(prepared) => self.keep_prepared(prepared),
             Piece::Decision(decision) => self.decide(decision),
             Piece::SiteEpochs(epochs) => self.set_site_epochs(epochs),
         }

@@ -18,7 +18,7 @@ use quorate_protocol::shard::{Tenure, TenureEnd, is_of_each_shard, lock_queue_of
 
 use super::{Head, Reservation, Shard};
 use crate::changes::Origin;
-use crate::part::Mode;
+use crate::prepared::Mode;
 use crate::read::merge;
 use crate::record::Record;
 use crate::records::bytes_of;

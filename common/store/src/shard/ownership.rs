@@ -8,7 +8,7 @@ use quorate_protocol::shard::{Moved, Tenure, TenureEnd, is_in_no_map};
 
 use super::Shard;
 use crate::Store;
-use crate::part::Mode;
+use crate::prepared::Mode;
 
 impl Shard {
     /// Fails unless this shard owns the whole range. Returns the revision since which it has owned the range.
@@ -73,7 +73,7 @@ impl Shard {
     /// Fails unless this shard owns all keys of a transaction and no lock conflicts with it.
     pub(super) fn admits(&self, txn: &Txn) -> Result<(), CommandError> {
         self.owns_all(txn)?;
-        let is_locked = !self.parts.is_empty()
+        let is_locked = !self.prepared.is_empty()
             && needs(txn).any(|(range, mode)| self.locks.blocks(&range, mode));
         if is_locked { Err(CommandError::Locked) } else { Ok(()) }
     }
@@ -106,7 +106,7 @@ impl Store {
 
     /// Returns the prepared transactions whose locks conflict with a transaction. An attempt can appear several times.
     pub fn lock_holders<'a>(&'a self, txn: &'a Txn) -> impl Iterator<Item = AttemptId> + 'a {
-        let shard = self.shard.as_deref().filter(|shard| !shard.parts.is_empty());
+        let shard = self.shard.as_deref().filter(|shard| !shard.prepared.is_empty());
         shard.into_iter().flat_map(move |shard| {
             needs(txn).flat_map(move |(range, mode)| shard.locks.some_holders(&range, mode))
         })

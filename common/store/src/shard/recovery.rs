@@ -68,7 +68,10 @@ impl Store {
     /// Returns the identity that the registry must keep. Returns `None` if the cluster is not a shard.
     #[must_use]
     pub fn shard_identity(&self) -> Option<ShardIdentity> {
-        Some(ShardIdentity { id: self.shard_id()?, rules: self.state_machine_version() })
+        Some(ShardIdentity {
+            id: self.shard_id()?,
+            state_machine_version: self.state_machine_version(),
+        })
     }
 
     /// Returns whether this is a shard that serves no keys because it has lost data.
@@ -94,7 +97,7 @@ impl Store {
             return Ok(());
         };
         let is_needed = match command {
-            Command::Barrier(_) | Command::RaiseRules { .. } | Command::SkipTo { .. } => true,
+            Command::Barrier(_) | Command::RaiseVersion { .. } | Command::SkipTo { .. } => true,
             Command::Shard(command) => matches!(**command, ShardCommand::Sync { .. }),
             _ => false,
         };
@@ -219,9 +222,9 @@ impl Store {
         let map_at = at.max(EntryId::new(revision.0, 0));
         let shard = self.shard_mut()?;
         // Prepared transactions for keys that have since moved away were finished long ago.
-        let stale = shard.parts.values().filter(|(part, _)| !part.is_within(&tenures));
-        for attempt in stale.map(|(part, _)| part.attempt.id).collect::<Vec<_>>() {
-            shard.remove_part(attempt);
+        let stale = shard.prepared.values().filter(|(prepared, _)| !prepared.is_within(&tenures));
+        for attempt in stale.map(|(prepared, _)| prepared.attempt.id).collect::<Vec<_>>() {
+            shard.remove_prepared(attempt);
         }
         shard.edit(|head| {
             head.tenures = tenures;

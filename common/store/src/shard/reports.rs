@@ -7,7 +7,7 @@ use quorate_protocol::command::{Range, UserCopy};
 use quorate_protocol::ids::{Revision, ShardId};
 use quorate_protocol::jump::REVISION_GAP;
 use quorate_protocol::record::Key;
-use quorate_protocol::rpc::shard_recovery::{Chores, RecoveryStatus, ShardStatus, Stalls};
+use quorate_protocol::rpc::shard_recovery::{RecoveryStatus, RecoveryWork, ShardStatus, Stalls};
 use quorate_protocol::shard::Tenure;
 
 use super::Head;
@@ -55,9 +55,9 @@ impl Store {
         let shard = self.shard.as_ref()?;
         let head = &shard.head;
         let owned = head.tenures.runs(&Range::all(), Tenure::is_open).into_iter();
-        let mut parts = BTreeMap::new();
-        for (part, _) in shard.parts.values() {
-            *parts.entry(part.attempt.home).or_default() += 1;
+        let mut prepared = BTreeMap::new();
+        for (it, _) in shard.prepared.values() {
+            *prepared.entry(it.attempt.deciding_shard).or_default() += 1;
         }
         Some(ShardStatus {
             id: head.id,
@@ -68,7 +68,7 @@ impl Store {
             order: head.order.clone(),
             failure: head.failure.clone(),
             outgoing: shard.outgoing.as_ref().map(|(slice, _)| (slice.range.clone(), slice.to)),
-            parts: parts.into_iter().collect(),
+            prepared: prepared.into_iter().collect(),
             decisions: shard.decisions.len() as u32,
             is_suspended: head.is_suspended,
             is_retired: head.is_retired,
@@ -92,13 +92,13 @@ impl Store {
     }
 
     #[must_use]
-    pub fn recovery_work(&self) -> Option<Chores> {
+    pub fn recovery_work(&self) -> Option<RecoveryWork> {
         let shard = self.shard.as_ref()?;
-        Some(Chores {
+        Some(RecoveryWork {
             version: self.recovery_work_version(),
             status: self.shard_status()?,
             must_claim: shard.head.must_claim(self.revision),
-            parts: shard.parts.values().map(|(part, _)| part.attempt).collect(),
+            prepared: shard.prepared.values().map(|(it, _)| it.attempt).collect(),
             decisions: shard.decisions.values().map(|(decision, _)| decision.clone()).collect(),
         })
     }

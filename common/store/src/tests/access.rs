@@ -1,7 +1,7 @@
 //! The script commands that set the author, and that change users and roles.
 //!
 //! ```text
-//! by machine | unknown | stranger   `stranger` is an unauthenticated client
+//! by machine | unknown | unauthenticated
 //! by NAME [password=REVISION]       by default with the user's current password
 //! by NAME cert=MS                   with the certificate that was issued at that time
 //!
@@ -46,7 +46,7 @@ pub(super) fn author(args: &mut Args<'_>, store: &Store) -> ScriptResult<Author>
     let who = match args.word().ok_or("by whom?")? {
         "machine" => Principal::Machine,
         "unknown" => Principal::Unknown,
-        "stranger" => Principal::Stranger,
+        "unauthenticated" => Principal::Unauthenticated,
         name => {
             let name = name.parse()?;
             let current = store.user(&name).unwrap_or_default().password_set_at;

@@ -232,7 +232,7 @@ impl Model {
             | Command::Access(_)
             | Command::Cursor(_)
             | Command::Layer { .. }
-            | Command::RaiseRules { .. }
+            | Command::RaiseVersion { .. }
             | Command::SkipTo { .. } => {
                 unreachable!("the scripts test these")
             }
@@ -469,8 +469,8 @@ proptest! {
             let done = RequestNumber(request.saturating_sub(behind));
             let client = ClientId(client);
             let request = RequestNumber(request);
-            let born = Index(0);
-            let token = Token { client, request, done, born };
+            let start_index = Index(0);
+            let token = Token { client, request, done, start_index };
             let txn = Txn::put("count", at.to_string());
             let entry_id = EntryId::new(1, at as u64 + 1);
             let entry = Entry { token: Some(token), ..Entry::of(entry_id, Command::Txn(txn)) };

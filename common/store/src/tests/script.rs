@@ -342,7 +342,7 @@ impl Runner {
                 output = self.apply(cursor_change(name, args)?);
             }
             "skip-to" => output = self.apply(Command::SkipTo { revision: args.take()? }),
-            "raise" => output = self.apply(Command::RaiseRules { to: args.take()? }),
+            "raise" => output = self.apply(Command::RaiseVersion { to: args.take()? }),
             "by" => self.author = Some(access::author(args, &self.store)?),
             "time" => self.time = Timestamp(args.take()?),
             "barrier" => {
@@ -356,8 +356,9 @@ impl Runner {
                 let client = args.take()?;
                 let request = args.take()?;
                 let done = args.key("done")?;
-                let born = args.key("born")?;
-                self.token = Some(token(client, request, done.unwrap_or(0), born.unwrap_or(0)));
+                let start_index = args.key("start_index")?;
+                self.token =
+                    Some(token(client, request, done.unwrap_or(0), start_index.unwrap_or(0)));
             }
             other => return self.inspect(other, args),
         }
@@ -459,8 +460,8 @@ impl Runner {
             }
             "clients" => {
                 for client in 0..args.take()? {
-                    let born = self.store.applied().index.0;
-                    self.token = Some(token(1 << 20 | client, 1, 1, born));
+                    let start_index = self.store.applied().index.0;
+                    self.token = Some(token(1 << 20 | client, 1, 1, start_index));
                     let _ = self.apply(Command::Txn(Txn::default()));
                 }
             }
@@ -520,10 +521,10 @@ impl Runner {
     }
 }
 
-fn token(client: u128, request: u64, done: u64, born: u64) -> Token {
+fn token(client: u128, request: u64, done: u64, start_index: u64) -> Token {
     let request = RequestNumber(request);
     let done = RequestNumber(done);
-    Token { client: ClientId(client), request, done, born: Index(born) }
+    Token { client: ClientId(client), request, done, start_index: Index(start_index) }
 }
 
 impl goldenscript::Runner for Runner {

@@ -3,9 +3,9 @@
 //!
 //! ```text
 //! add SHARD, sync SHARD [stale=]        adds a shard; sends it the map and the users (`stale`: repeats the last copy)
-//! prepare ATTEMPT HOME [born=]          prepares the transaction built by `if` and `then`; HOME is the deciding shard
-//! decide ATTEMPT OTHER… [born=]         sends that transaction as a `Commit`; OTHER are the other participants
-//! finish ATTEMPT [commit=], resolve ATTEMPT [born=], forget ATTEMPT
+//! prepare ATTEMPT SHARD [start_index=]  prepares the transaction built by `if` and `then`; SHARD is the deciding shard
+//! decide ATTEMPT OTHER… [start_index=]  sends that transaction as a `Commit`; OTHER are the other participants
+//! finish ATTEMPT [commit=], resolve ATTEMPT [start_index=], forget ATTEMPT
 //! order KEYS TO, cancel                 orders or cancels a move, at the source shard
 //! plan [bytes=], reserve, give, take [number=], drop     the steps of the source's last plan, each run at its shard
 //! claim                                 reports this shard's ranges to the first shard
@@ -52,8 +52,8 @@ fn attempt(args: &mut Args<'_>) -> ScriptResult<AttemptId> {
 }
 
 /// Unless the script says otherwise, an attempt starts at the deciding shard's first entry.
-fn born(args: &mut Args<'_>) -> ScriptResult<EntryId> {
-    Ok(args.key("born")?.unwrap_or(EntryId::new(1, 1)))
+fn start_index(args: &mut Args<'_>) -> ScriptResult<EntryId> {
+    Ok(args.key("start_index")?.unwrap_or(EntryId::new(1, 1)))
 }
 
 impl Runner {
@@ -73,11 +73,19 @@ impl Runner {
             "add" => ShardCommand::Add { own: site(me), new: site(args.take()?) },
             "sync" => return self.sync(args).map(Some),
             "prepare" => {
-                let attempt = Attempt { id: attempt(args)?, home: args.take()?, born: born(args)? };
+                let attempt = Attempt {
+                    id: attempt(args)?,
+                    deciding_shard: args.take()?,
+                    start_index: start_index(args)?,
+                };
                 ShardCommand::Prepare { attempt, txn: std::mem::take(&mut self.at(me).txn) }
             }
             "decide" => {
-                let attempt = Attempt { id: attempt(args)?, home: me, born: born(args)? };
+                let attempt = Attempt {
+                    id: attempt(args)?,
+                    deciding_shard: me,
+                    start_index: start_index(args)?,
+                };
                 ShardCommand::Commit {
                     attempt,
                     txn: std::mem::take(&mut self.at(me).txn),
@@ -88,7 +96,11 @@ impl Runner {
                 ShardCommand::Finish { attempt: attempt(args)?, commit: args.flag("commit") }
             }
             "resolve" => ShardCommand::Resolve {
-                attempt: Attempt { id: attempt(args)?, home: me, born: born(args)? },
+                attempt: Attempt {
+                    id: attempt(args)?,
+                    deciding_shard: me,
+                    start_index: start_index(args)?,
+                },
             },
             "forget" => ShardCommand::Forget { attempts: vec![attempt(args)?] },
             "order" => ShardCommand::Order {
@@ -184,7 +196,7 @@ fn show_shard(store: &Store) -> String {
     let Some(status) = store.shard_status() else { return "no shard\n".to_owned() };
     let owned: Vec<_> = status.owned.iter().map(ToString::to_string).collect();
     let map = status.map.owners.iter().map(|(range, owner)| format!("{range} {}", owner.shard.0));
-    let parts: u32 = status.parts.iter().map(|(_, count)| count).sum();
+    let parts: u32 = status.prepared.iter().map(|(_, count)| count).sum();
     let map = map.collect::<Vec<_>>().join(", ");
     let decisions = status.decisions;
     format!("owns [{}], map [{map}], {parts} parts, {decisions} decisions\n", owned.join(", "))

@@ -157,7 +157,7 @@ impl PortCertificate {
         peer: &CommonState,
     ) -> Result<(Principal, Option<Issuer>), String> {
         let Some([certificate, intermediates @ ..]) = peer.peer_certificates() else {
-            return Ok((Principal::Stranger, None));
+            return Ok((Principal::Unauthenticated, None));
         };
         // The handshake does not record which authority it relied on, so verify the certificate again.
         let issuer = authorities.issuer_of(certificate, intermediates, UnixTime::now());

@@ -68,7 +68,7 @@ impl DeviceTls {
         };
         match cluster.accept(stream, Audience::Devices).await {
             Ok((socket, Some(principal))) => {
-                let issuer = (principal != Principal::Stranger).then_some(Issuer::Cluster);
+                let issuer = (principal != Principal::Unauthenticated).then_some(Issuer::Cluster);
                 Ok(Secured { socket, principal, issuer })
             }
             Ok((socket, None)) => Err((tls::into_tcp(socket), Some(REVOKED.to_owned()))),

@@ -200,7 +200,7 @@ impl Shared {
         match connected {
             Ok((to_target, _slot)) => pipe::join(&into_tcp(socket), &to_target).await,
             Err(Refusal::Busy) => audit::refusal(
-                &Principal::Stranger,
+                &Principal::Unauthenticated,
                 format_args!(
                     "refused to relay a connection to {address}: the client opens connections too \
                      quickly, or the relay is full; a higher open file limit increases the \

@@ -23,7 +23,7 @@ struct UserJson<'a> {
 
 #[derive(Serialize)]
 struct GrantJson<'a> {
-    rights: &'a str,
+    permissions: &'a str,
     keys: String,
 }
 
@@ -50,7 +50,8 @@ pub(super) async fn users(client: &Router) -> Result<Json, Error> {
     });
     let roles = Access::new(client).roles(options()).await?.into_iter().map(|(name, role)| {
         let grants = role.grants.iter();
-        let grants = grants.map(|it| GrantJson { rights: it.rights(), keys: describe(&it.keys) });
+        let grants =
+            grants.map(|it| GrantJson { permissions: it.permissions(), keys: describe(&it.keys) });
         to_json(RoleJson { name: name.as_str(), grants: grants.collect() })
     });
     let fullest = quotas::fullest(client, CLUSTER_TIMEOUT).await.ok();

@@ -22,9 +22,8 @@ pub(crate) fn render(scrape: &mut Scrape, shard: &ShardStatus) {
     gauge("shard_decisions", help, shard.decisions.into());
     let help = "Number of prepared cross-shard transactions that hold locks in this shard, by \
         deciding shard.";
-    let parts = shard
-        .parts
-        .iter()
-        .map(|(home, count)| (vec![("home", home.0.to_string())], u64::from(*count)));
-    scrape.gauges("quorate_shard_parts", help, parts);
+    let prepared = shard.prepared.iter().map(|(deciding_shard, count)| {
+        (vec![("deciding_shard", deciding_shard.0.to_string())], u64::from(*count))
+    });
+    scrape.gauges("quorate_shard_prepared", help, prepared);
 }

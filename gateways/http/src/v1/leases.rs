@@ -66,7 +66,7 @@ pub(super) async fn new_lease(
     let id = LeaseId((getrandom::u64().expect("the system gives out randomness") >> 1).max(1));
     let lease = LeaseName { id, key };
     let grant = Command::Grant { lease: id, ttl, key: lease.key.clone() };
-    match home(client, &lease).await?.command(grant, ChangeOptions::default()).await {
+    match shard_of(client, &lease).await?.command(grant, ChangeOptions::default()).await {
         Ok(_) => Ok(lease),
         // Even if the lease was created, nobody learns its id, so it expires without any effect.
         Err(error) if error.kind() == ErrorKind::OutcomeUnknown => {
@@ -90,8 +90,8 @@ pub(super) async fn describe(
     _: Query<NoParameters>,
 ) -> Result<Response, Problem> {
     let lease = lease_of(&uri)?;
-    let home = home(&caller.client, &lease).await?;
-    let leases = Leases::of_key(&home, lease.key.as_ref());
+    let shard = shard_of(&caller.client, &lease).await?;
+    let leases = Leases::of_key(&shard, lease.key.as_ref());
     let _turn = caller.begin_large_request().await?;
     let found =
         leases.list(Some(lease.id), DEFAULT_TIMEOUT).await?.pop().ok_or_else(|| ended(&lease))?;
@@ -115,10 +115,10 @@ pub(super) async fn renew(
     _: Query<NoParameters>,
 ) -> Result<Response, Problem> {
     let lease = lease_of(&uri)?;
-    let home = home(&caller.client, &lease).await?;
+    let shard = shard_of(&caller.client, &lease).await?;
     report(
         &lease,
-        Leases::of_key(&home, lease.key.as_ref()).keep_alive(lease.id, DEFAULT_TIMEOUT).await?,
+        Leases::of_key(&shard, lease.key.as_ref()).keep_alive(lease.id, DEFAULT_TIMEOUT).await?,
         None,
     )
 }
@@ -136,8 +136,8 @@ pub(super) async fn revoke(
     _: Query<NoParameters>,
 ) -> Result<StatusCode, Problem> {
     let lease = lease_of(&uri)?;
-    let home = home(&caller.client, &lease).await?;
-    Leases::of_key(&home, lease.key.as_ref()).revoke(lease.id, ChangeOptions::default()).await?;
+    let shard = shard_of(&caller.client, &lease).await?;
+    Leases::of_key(&shard, lease.key.as_ref()).revoke(lease.id, ChangeOptions::default()).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -149,7 +149,7 @@ fn lease_of(uri: &Uri) -> Result<LeaseName, Problem> {
 
 /// Returns the router for a lease. A lease without a key is in the first shard, whichever machine
 /// receives the request.
-async fn home(client: &Router, lease: &LeaseName) -> Result<Router, Error> {
+async fn shard_of(client: &Router, lease: &LeaseName) -> Result<Router, Error> {
     if lease.key.is_none() && client.shard_status(DEFAULT_TIMEOUT).await?.is_some() {
         return client.shard(ShardId::FIRST);
     }

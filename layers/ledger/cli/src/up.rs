@@ -10,7 +10,7 @@ use quorate_cli_common::logging;
 use quorate_cli_common::output::print_message;
 use quorate_cli_common::process::block_on;
 use quorate_cli_common::signals::{self, Signals};
-use quorate_ledger::format::{AdminAction, Motion, Rights, SignedMotion, Status};
+use quorate_ledger::format::{AdminAction, Motion, SignedMotion, Status, WriterPermissions};
 use quorate_ledger::survey::SurveyedMachine;
 use quorate_ledger::{Error, Ledger, LedgerFile, Options, PublicKey, SecretKey};
 use quorate_local::cluster::{ASK_TIMEOUT, Cluster};
@@ -174,8 +174,9 @@ async fn allow_first_writer(
         return Ok(());
     }
     let name = "local".parse().expect("it is a name");
-    let rights = Rights { name, prefixes: vec!["".into()], quota_bytes: u64::MAX };
-    let motion = Motion { file: file.digest(), after, action: AdminAction::Allow(writer, rights) };
+    let permissions = WriterPermissions { name, prefixes: vec!["".into()], quota_bytes: u64::MAX };
+    let motion =
+        Motion { file: file.digest(), after, action: AdminAction::Allow(writer, permissions) };
     let signed = SignedMotion::new(motion).approved_by(file.id(), administrator);
     ledger.administer(signed, options.timeout).await.map(drop)
 }

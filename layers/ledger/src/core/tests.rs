@@ -26,8 +26,8 @@ use super::{CallId, Config, Effect, Event, Input, Machine, ROUND_TIMEOUT, Recove
 use crate::caller::{Call, CallResult, LedgerSession, Strength, Task};
 use crate::format::{
     Action, AdminAction, Administrators, Ask, Block, Body, Certificate, Decided, Found, Gossip,
-    Header, Height, LedgerFile, Member, Motion, Outcome, PublicKey, Readers, Reply, Request,
-    Rights, Seat, SecretKey, Setup, SignedMotion, Statement, VoteKind, encode,
+    Header, Height, LedgerFile, Member, Motion, Outcome, PublicKey, Readers, Reply, Request, Seat,
+    SecretKey, Setup, SignedMotion, Statement, VoteKind, WriterPermissions, encode,
 };
 use crate::lies::Liar;
 use crate::state::{Limits, State};
@@ -56,8 +56,12 @@ fn approve(state: &State, action: AdminAction) -> SignedMotion {
 }
 
 fn allow(number: u8, name: &str, prefix: &str, quota_bytes: u64) -> AdminAction {
-    let rights = Rights { name: name.parse().unwrap(), prefixes: vec![prefix.into()], quota_bytes };
-    AdminAction::Allow(key(number).public(), rights)
+    let permissions = WriterPermissions {
+        name: name.parse().unwrap(),
+        prefixes: vec![prefix.into()],
+        quota_bytes,
+    };
+    AdminAction::Allow(key(number).public(), permissions)
 }
 
 /// Certifies a block with the keys of these founding machines.

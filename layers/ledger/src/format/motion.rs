@@ -35,7 +35,7 @@ pub struct Member {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rights {
+pub struct WriterPermissions {
     /// The writer's name in the history.
     pub name: Name,
     /// The key prefixes under which the writer is allowed to write.
@@ -77,7 +77,7 @@ pub enum Readers {
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum AdminAction {
     /// Sets all permissions of a key.
-    Allow(PublicKey, Rights),
+    Allow(PublicKey, WriterPermissions),
     Revoke(PublicKey),
     /// Changes nothing, but invalidates every other motion with the same predecessor.
     Cancel,

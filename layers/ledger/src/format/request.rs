@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::hash::{Hash, encode};
 use super::ids::Height;
 use super::keys::{PublicKey, SecretKey, Signature};
-use super::motion::{Rights, SignedMotion};
+use super::motion::{SignedMotion, WriterPermissions};
 use super::statement::Statement;
 
 /// The maximum size of a request's encoded actions.
@@ -58,7 +58,7 @@ pub enum Action {
 /// A key that is allowed to sign requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Writer {
-    pub rights: Rights,
+    pub permissions: WriterPermissions,
     /// The block that set the writer's permissions.
     pub since: Height,
     pub used_bytes: u64,

@@ -135,7 +135,7 @@ impl Server {
 fn principal(shared: &Shared, key: &[u8; 32]) -> Principal {
     let key = PublicKey(*key);
     if shared.queue_of(Some(&key)) == Queue::Unauthenticated {
-        return Principal::Stranger;
+        return Principal::Unauthenticated;
     }
     let name = format!("{key:.32}").parse().expect("hexadecimal digits are a name");
     let serial = Serial(*key.0.last_chunk().expect("it has 32 bytes"));

@@ -91,13 +91,13 @@ impl State {
 
     fn run_txn(&mut self, writer: &PublicKey, txn: Txn) -> Result<Outcome, Failure> {
         // An earlier request in this block may have revoked the writer.
-        let Writer { rights, used_bytes, .. } =
+        let Writer { permissions, used_bytes, .. } =
             self.chain.writers.get(writer).ok_or(Failure::NoWriter)?;
         if txn.validation_error().is_some() || has_put_without_value(&txn) {
             return Err(Failure::Malformed);
         }
         let new_keys = if txn.grows() { txn.count() as u64 } else { 0 };
-        let bytes_max = rights.quota_bytes.saturating_add(OVERDRAFT_BYTES);
+        let bytes_max = permissions.quota_bytes.saturating_add(OVERDRAFT_BYTES);
         if used_bytes + new_keys * RECORD_BYTES > bytes_max {
             return Err(Failure::OverQuota);
         }
@@ -109,7 +109,8 @@ impl State {
             if footprint.grows && range.first().is_empty() {
                 return Err(Failure::Malformed);
             }
-            let is_allowed = || rights.prefixes.iter().any(|it| Range::prefix(it).covers(range));
+            let is_allowed =
+                || permissions.prefixes.iter().any(|it| Range::prefix(it).covers(range));
             if footprint.writes && !is_allowed() {
                 return Err(Failure::Denied(range.clone()));
             }
@@ -117,7 +118,7 @@ impl State {
         if txn.grows() && self.store.live_bytes() as u64 >= self.chain.limits.state_bytes {
             return Err(Failure::Full);
         }
-        match self.command(Some(rights.name.clone()), Command::Txn(txn)) {
+        match self.command(Some(permissions.name.clone()), Command::Txn(txn)) {
             Answer::Txn(result) => Ok(Outcome::Txn(result)),
             Answer::Failed(error) => Err(Failure::Store(error)),
             Answer::Done | Answer::Shard(_) => unreachable!("a transaction has a result"),

@@ -269,7 +269,7 @@ impl State {
         if self.file().is_administrator(&request.writer) && request.motion().is_none() {
             return Eligibility::Refused(Refusal::Administrator);
         }
-        match writer.rights.quota_bytes.saturating_sub(writer.used_bytes) {
+        match writer.permissions.quota_bytes.saturating_sub(writer.used_bytes) {
             quota_left if quota_left >= request.bytes() as u64 => Eligibility::Open { quota_left },
             _ => Eligibility::Refused(Refusal::OverQuota),
         }

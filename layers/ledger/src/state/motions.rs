@@ -3,7 +3,7 @@
 use super::State;
 use crate::format::{
     AdminAction, Failure, Height, LastMotion, Outcome, PREFIX_BYTES_MAX, PublicKey, Request,
-    Rights, SignedMotion, WRITERS_MAX, Writer,
+    SignedMotion, WRITERS_MAX, Writer, WriterPermissions,
 };
 
 /// The quota of an administrator. It limits the motions that one administrator can submit without the approval of the
@@ -44,7 +44,7 @@ impl State {
         let is_writer = |key| self.chain.writers.contains_key(key) && !file.is_administrator(key);
         match &signed.motion.action {
             AdminAction::Cancel => Ok(()),
-            AdminAction::Allow(key, rights) => self.allow(height, *key, rights.clone()),
+            AdminAction::Allow(key, permissions) => self.allow(height, *key, permissions.clone()),
             AdminAction::Revoke(key) if is_writer(key) => {
                 self.chain.writers.remove(key);
                 Ok(())
@@ -62,19 +62,25 @@ impl State {
         }
     }
 
-    fn allow(&mut self, height: Height, key: PublicKey, rights: Rights) -> Result<(), Failure> {
+    fn allow(
+        &mut self,
+        height: Height,
+        key: PublicKey,
+        permissions: WriterPermissions,
+    ) -> Result<(), Failure> {
         let administrators = &self.chain.file.administrators().keys;
         let writers = &mut self.chain.writers;
         let old = writers.get(&key);
         let has_room = old.is_some() || writers.len() - administrators.len() < WRITERS_MAX;
-        let is_taken = writers.iter().any(|(its, it)| *its != key && it.rights.name == rights.name);
+        let is_taken =
+            writers.iter().any(|(its, it)| *its != key && it.permissions.name == permissions.name);
         let is_usable = key.is_valid() && !administrators.contains(&key);
-        let fits = rights.prefixes.iter().all(|prefix| prefix.len() <= PREFIX_BYTES_MAX);
+        let fits = permissions.prefixes.iter().all(|prefix| prefix.len() <= PREFIX_BYTES_MAX);
         if !has_room || is_taken || !is_usable || !fits {
             return Err(Failure::BadWriter);
         }
         let used_bytes = old.map_or(0, |it| it.used_bytes);
-        writers.insert(key, Writer { rights, since: height, used_bytes });
+        writers.insert(key, Writer { permissions, since: height, used_bytes });
         Ok(())
     }
 
@@ -82,9 +88,12 @@ impl State {
     pub(super) fn refill_administrators(&mut self, height: Height) {
         for key in &self.chain.file.administrators().keys {
             let name = format!("admin-{key:.8}").parse().expect("hexadecimal digits are a name");
-            let rights =
-                Rights { name, prefixes: Vec::new(), quota_bytes: ADMINISTRATOR_QUOTA_BYTES };
-            let new = Writer { rights, since: height, used_bytes: 0 };
+            let permissions = WriterPermissions {
+                name,
+                prefixes: Vec::new(),
+                quota_bytes: ADMINISTRATOR_QUOTA_BYTES,
+            };
+            let new = Writer { permissions, since: height, used_bytes: 0 };
             self.chain.writers.entry(*key).or_insert(new).used_bytes = 0;
         }
     }

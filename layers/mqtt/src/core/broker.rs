@@ -446,20 +446,23 @@ impl Broker {
                 self.shared.reads.count(account, false);
                 self.with(id, |it, shared| it.take_page(outcome, shared));
             }
-            Caller::Rights(ids) => {
+            Caller::Permissions(ids) => {
                 self.is_fetching_permissions = false;
-                let Ok(Reply::Rights(found)) = outcome else {
+                let Ok(Reply::Permissions(found)) = outcome else {
                     return self.shared.awaiting_permissions.extend(ids);
                 };
-                for (id, rights) in ids.into_iter().zip(found.rights) {
+                for (id, permissions) in ids.into_iter().zip(found.permissions) {
                     if found.revision >= self.shared.readers.access_changed {
                         self.shared.awaiting_permissions.remove(&id);
                     }
-                    self.with(id, |it, shared| it.set_permissions(rights, found.revision, shared));
+                    self.with(id, |it, shared| {
+                        it.set_permissions(permissions, found.revision, shared);
+                    });
                 }
             }
             Caller::Readers(users) => {
-                let found = if let Ok(Reply::Rights(found)) = outcome { Some(found) } else { None };
+                let found =
+                    if let Ok(Reply::Permissions(found)) = outcome { Some(found) } else { None };
                 self.shared.readers.fetched(&users, found);
             }
             Caller::Orphan(session) if outcome.is_err() => self.remove_orphan(&session),
@@ -481,7 +484,7 @@ impl Broker {
         let (ids, users): (Vec<_>, Vec<_>) = users.take(PRINCIPALS_MAX).unzip();
         if !ids.is_empty() {
             self.is_fetching_permissions = true;
-            self.shared.call(Caller::Rights(ids), Request::Rights(users));
+            self.shared.call(Caller::Permissions(ids), Request::Permissions(users));
         }
     }
 

@@ -5,7 +5,7 @@ use core::net::SocketAddr;
 use quorate_protocol::access::{Name, Principal};
 use quorate_protocol::command::{Get, GetResult, KeyChange, Txn};
 use quorate_protocol::ids::Revision;
-use quorate_protocol::rpc::kv::RightsReply;
+use quorate_protocol::rpc::kv::PermissionsReply;
 use quorate_protocol::time::{Millis, Moment, Timestamp};
 use rmqtt_codec::v5::{Connect, DisconnectReasonCode, Packet};
 use serde::{Deserialize, Serialize};
@@ -112,7 +112,7 @@ pub enum Caller {
     /// A connection of this user that reads retained messages.
     Retained(Option<Name>, ConnectionId),
     /// The broker, which fetches the permissions of these connections.
-    Rights(Vec<ConnectionId>),
+    Permissions(Vec<ConnectionId>),
     /// The broker, which fetches the permissions of these users for their stored sessions.
     Readers(Vec<Option<Name>>),
     /// The broker, which removes the record of a connection that it has abandoned.
@@ -133,7 +133,7 @@ pub enum Request {
     /// A page of keys, from the node that feeds the mirror.
     Read(Get),
     /// The permissions of these users, from the node that feeds the mirror.
-    Rights(Vec<Principal>),
+    Permissions(Vec<Principal>),
 }
 
 #[derive(Debug)]
@@ -144,7 +144,7 @@ pub enum Reply {
         succeeded: bool,
     },
     Page(GetResult),
-    Rights(RightsReply),
+    Permissions(PermissionsReply),
 }
 
 /// The reason why a call failed. Except with `Unknown`, nothing was changed.

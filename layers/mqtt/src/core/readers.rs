@@ -5,10 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::access::{Name, Principal, Proof, Rights, Serial};
+use quorate_protocol::access::{Name, Permissions, Principal, Proof, Serial};
 use quorate_protocol::command::Range;
 use quorate_protocol::ids::Revision;
-use quorate_protocol::rpc::kv::{PRINCIPALS_MAX, RightsReply};
+use quorate_protocol::rpc::kv::{PRINCIPALS_MAX, PermissionsReply};
 use quorate_protocol::time::Timestamp;
 
 use super::io::{Call, Caller, Request};
@@ -18,7 +18,7 @@ use super::records::SessionId;
 pub(crate) struct Readers {
     /// The permissions of each user, and the revision at which they were read. Clients without a user have the empty
     /// name.
-    known: BTreeMap<String, (Rights, Revision)>,
+    known: BTreeMap<String, (Permissions, Revision)>,
     wanted: BTreeSet<String>,
     is_fetching: bool,
     /// No user or role has changed between this revision and that of the mirror.
@@ -44,7 +44,7 @@ impl Readers {
     pub(crate) fn verdict(&mut self, session: &SessionId, key: &Range) -> Verdict {
         let user = session.user().unwrap_or_default();
         let known = self.known.get(user);
-        let is_denied = known.is_some_and(|(rights, _)| !rights.may_read(key));
+        let is_denied = known.is_some_and(|(permissions, _)| !permissions.may_read(key));
         if known.is_some_and(|(_, at)| *at >= self.access_changed) {
             return if is_denied { Verdict::Denied } else { Verdict::Allowed };
         }
@@ -81,21 +81,21 @@ impl Readers {
         self.is_fetching = true;
         let names = self.wanted.iter().take(PRINCIPALS_MAX).map(|name| name.parse().ok());
         let users: Vec<Option<Name>> = names.collect();
-        let request = Request::Rights(users.iter().cloned().map(principal_of).collect());
+        let request = Request::Permissions(users.iter().cloned().map(principal_of).collect());
         Some(Call { caller: Caller::Readers(users), request })
     }
 
     /// Handles the end of the call. After a failure, the permissions are requested again.
-    pub(crate) fn fetched(&mut self, users: &[Option<Name>], reply: Option<RightsReply>) {
+    pub(crate) fn fetched(&mut self, users: &[Option<Name>], reply: Option<PermissionsReply>) {
         self.is_fetching = false;
-        let Some(RightsReply { revision, rights }) = reply else { return };
-        for (user, rights) in users.iter().zip(rights) {
+        let Some(PermissionsReply { revision, permissions }) = reply else { return };
+        for (user, permissions) in users.iter().zip(permissions) {
             let name = user.as_ref().map_or("", Name::as_str);
-            let rights = rights.unwrap_or(Rights::Granted(Vec::new()));
+            let permissions = permissions.unwrap_or(Permissions::Granted(Vec::new()));
             if revision >= self.access_changed {
                 self.wanted.remove(name);
             }
-            self.known.insert(name.to_owned(), (rights, revision));
+            self.known.insert(name.to_owned(), (permissions, revision));
         }
     }
 }

@@ -62,7 +62,7 @@ struct TopicsJson {
     read: bool,
     write: bool,
     #[serde(skip)]
-    rights: &'static str,
+    permissions: &'static str,
 }
 
 #[derive(Serialize)]
@@ -160,7 +160,7 @@ impl<'a> DeviceTemplate<'a> {
                 prefix,
                 read: grant.read,
                 write: grant.write,
-                rights: grant.rights(),
+                permissions: grant.permissions(),
             })
         };
         self.shared_grants.iter().chain(&self.further_grants(device)).filter_map(topics).collect()
@@ -251,7 +251,7 @@ fn text_of(device: &NewDeviceJson<'_>) -> String {
     }
     rows.push(row("password", device.password));
     for topics in &device.topics {
-        rows.push(row("topics", &format!("{}* ({})", topics.prefix, topics.rights)));
+        rows.push(row("topics", &format!("{}* ({})", topics.prefix, topics.permissions)));
     }
     rows.push(row("gateways", &device.gateways.join(" ")));
     rows.extend(limit_rows(device.restrictions.limits));

@@ -73,15 +73,17 @@ async fn attempt(client: &Router, request: Request) -> Result<Reply, Failure> {
                 _ => Err(Failure::Unavailable),
             }
         }
-        Request::Rights(users) => {
-            Logins::new(client).rights(users, TIMEOUT).await.map(Reply::Rights).map_err(failure_of)
-        }
+        Request::Permissions(users) => Logins::new(client)
+            .permissions(users, TIMEOUT)
+            .await
+            .map(Reply::Permissions)
+            .map_err(failure_of),
     }
 }
 
 fn failure_of(error: Error) -> Failure {
     match error {
-        Error::Refused(Refused::Denied(Denial::NoRight { .. } | Denial::Observer { .. })) => {
+        Error::Refused(Refused::Denied(Denial::NoPermission { .. } | Denial::Observer { .. })) => {
             Failure::Denied
         }
         Error::Refused(Refused::Denied(_)) => Failure::LoginEnded,

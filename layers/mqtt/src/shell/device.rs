@@ -149,7 +149,7 @@ async fn read_connect(
             }
         };
         if upgrade.is_foreign {
-            *peer = Principal::Stranger;
+            *peer = Principal::Unauthenticated;
         }
         wire.input.advance(upgrade.request_bytes);
         wire.queue([upgrade.response.into()]);

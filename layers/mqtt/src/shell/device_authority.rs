@@ -42,7 +42,7 @@ pub(super) async fn check_login(
     };
     let from = visitor.address.ip();
     audit::refusal(
-        &Principal::Stranger,
+        &Principal::Unauthenticated,
         format_args!("rejected a login from {from}: its certificate names the user {name}, {why}"),
     );
     Err(Reason::NotAuthorized)

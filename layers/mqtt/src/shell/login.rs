@@ -43,7 +43,7 @@ pub(super) async fn log_in(
     from: IpAddr,
 ) -> Result<LoggedIn, Reason> {
     let credentials = connect.username.as_ref().zip(connect.password.as_ref());
-    if credentials.is_none() && peer == Principal::Stranger {
+    if credentials.is_none() && peer == Principal::Unauthenticated {
         audit::refusal(
             &peer,
             format_args!("rejected a connection from {from}: the MQTT client did not log in"),

@@ -70,7 +70,7 @@ pub async fn serve(
             gateway: gateway.clone(),
             is_loopback: socket.local_addr()?.ip().is_loopback(),
             nobody: if needs_login || tls.is_some() {
-                Principal::Stranger
+                Principal::Unauthenticated
             } else {
                 Principal::Unknown
             },

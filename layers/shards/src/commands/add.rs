@@ -111,7 +111,7 @@ pub async fn enter(
     let candidate = Shard::new(id, &addresses, client.pinned(), timeout);
     let node = coordinator_status(&candidate).await?;
     check_empty(&node)?;
-    if node.rules < first.node.rules {
+    if node.state_machine_version < first.node.state_machine_version {
         // Refuse an older state machine version, because such a shard would ignore newer features.
         let why = "that cluster has an older state machine version than the first shard";
         return Err(
@@ -149,8 +149,11 @@ async fn coordinator_status(candidate: &Shard) -> Result<NodeStatus, Failure> {
 }
 
 fn check_empty(node: &NodeStatus) -> Result<(), Failure> {
-    let version_bytes =
-        if node.rules > STATE_MACHINE_VERSION_MIN { VERSION_RECORD_BYTES_MAX } else { 0 };
+    let version_bytes = if node.state_machine_version > STATE_MACHINE_VERSION_MIN {
+        VERSION_RECORD_BYTES_MAX
+    } else {
+        0
+    };
     let why = match node.shard {
         Some(id) => format!("is {id} of another sharded cluster, or was removed from this one"),
         None if node.keys > 0 => format!("is not empty: it has {}", counted(node.keys, "key")),

@@ -9,7 +9,7 @@ use quorate_admin::json::item_json;
 use quorate_client::router::command::{Item, Range};
 use quorate_client::router::{Level, ShardId};
 use quorate_client::{Error, Revision};
-use quorate_protocol::rpc::shard_recovery::{NextStep, ShardStatus, StewardQuery, StewardReply};
+use quorate_protocol::rpc::shard_recovery::{NextStep, RecoveryQuery, RecoveryReply, ShardStatus};
 use quorate_protocol::shard::is_of_each_shard;
 use quorate_transport::stub::within;
 
@@ -61,8 +61,12 @@ fn file_name(shard: ShardId, what: &str) -> PathBuf {
     format!("quorate-shard-{}-{what}-{time}.jsonl", shard.0).into()
 }
 
-async fn ask(shard: &Shard, query: StewardQuery, timeout: Duration) -> Result<StewardReply, Error> {
-    let reply = shard.client.calls(Level::Majority).steward(within(timeout), query).await?;
+async fn ask(
+    shard: &Shard,
+    query: RecoveryQuery,
+    timeout: Duration,
+) -> Result<RecoveryReply, Error> {
+    let reply = shard.client.calls(Level::Majority).shard_recovery(within(timeout), query).await?;
     reply.map_err(Error::Refused)
 }
 
@@ -85,8 +89,8 @@ pub(super) async fn dropped(
     let mut file = KeyFile::new(&path);
     left.reverse();
     while let Some(range) = left.pop() {
-        let query = StewardQuery::Held(range.clone());
-        let StewardReply::Held(page) = ask(shard, query, timeout).await? else {
+        let query = RecoveryQuery::Held(range.clone());
+        let RecoveryReply::Held(page) = ask(shard, query, timeout).await? else {
             return Err(mismatch());
         };
         left.extend(page.next.map(|next| range.remaining(next, false)));
@@ -101,7 +105,7 @@ pub(super) async fn in_transit(
     source: &Shard,
     timeout: Duration,
 ) -> Result<Option<PathBuf>, Failure> {
-    let StewardReply::Next(next) = ask(source, StewardQuery::Plan, timeout).await? else {
+    let RecoveryReply::Next(next) = ask(source, RecoveryQuery::Plan, timeout).await? else {
         return Err(mismatch());
     };
     let NextStep::Deliver(slice) = next else { return Ok(None) };

@@ -12,7 +12,7 @@ use quorate_machine::{Assembly, Layer};
 use quorate_protocol::command::{Answer, ShardCommand};
 use quorate_protocol::ids::{Epoch, NodeId, ShardId};
 use quorate_protocol::rpc::kv::{KvClient, KvRequest, KvResponse};
-use quorate_protocol::rpc::shard_recovery::{ShardStatus, StewardQuery, StewardReply};
+use quorate_protocol::rpc::shard_recovery::{RecoveryQuery, RecoveryReply, ShardStatus};
 use quorate_protocol::shard::Site;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_transport::OwnNode;
@@ -112,9 +112,9 @@ impl OwnShard {
 }
 
 impl Host for OwnShard {
-    async fn ask(&self, query: StewardQuery) -> Result<StewardReply, Error> {
-        match self.node.call(KvRequest::Steward { query }, TIMEOUT).await {
-            Ok(KvResponse::Steward(reply)) => reply.map_err(Error::Refused),
+    async fn ask(&self, query: RecoveryQuery) -> Result<RecoveryReply, Error> {
+        match self.node.call(KvRequest::ShardRecovery { query }, TIMEOUT).await {
+            Ok(KvResponse::ShardRecovery(reply)) => reply.map_err(Error::Refused),
             Ok(_) => Err(mismatch()),
             Err(error) => Err(Error::Unavailable { why: error.to_string() }),
         }
@@ -182,7 +182,10 @@ async fn warn_displacer(silent: &Router, shard: ShardId) -> Infallible {
             });
             if is_displacer {
                 let node = KvClient::from(other.connection().links().node(&node.address));
-                drop(node.steward(within(DISPLACER_TIMEOUT), StewardQuery::Displaced(shard)).await);
+                drop(
+                    node.shard_recovery(within(DISPLACER_TIMEOUT), RecoveryQuery::Displaced(shard))
+                        .await,
+                );
             }
         }
     }

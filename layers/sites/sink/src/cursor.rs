@@ -133,7 +133,7 @@ impl Cursor {
                 self.has_warned = false;
                 self.refused_since = None;
             }
-            Err(ClientError::Refused(Refused::Denied(Denial::NoRight {
+            Err(ClientError::Refused(Refused::Denied(Denial::NoPermission {
                 user,
                 what: what @ Forbidden::ForeignCursor { .. },
             }))) => {

@@ -3,11 +3,11 @@
 use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::Incarnation;
 use quorate_protocol::rpc::ReplicaRefused;
-use quorate_protocol::rpc::replica::{Appended, CopyOrder, ReplicaResponse};
+use quorate_protocol::rpc::replica::{Appended, ReplicaResponse, TransferOrder};
 
 use super::Replica;
 use crate::core::effect::Effect;
-use crate::core::event::{CallId, CopyDone};
+use crate::core::event::{CallId, TransferDone};
 use crate::log::LogOp;
 
 impl Replica {
@@ -74,10 +74,10 @@ impl Replica {
         self.submit(ops, Vec::new(), effects);
     }
 
-    pub(in crate::core) fn copy_from(
+    pub(in crate::core) fn transfer_from(
         &mut self,
         call: CallId,
-        order: CopyOrder,
+        order: TransferOrder,
         effects: &mut Vec<Effect>,
     ) {
         let refused = match self.refusal(order.incarnation, order.promise) {
@@ -100,7 +100,7 @@ impl Replica {
             effects.push(Effect::Copy(order));
             self.answer_rounds(effects);
         }
-        let reply = ReplicaResponse::CopyFrom(refused.map_or(Ok(()), Err));
+        let reply = ReplicaResponse::TransferFrom(refused.map_or(Ok(()), Err));
         effects.push(Effect::Reply(call, reply));
     }
 
@@ -108,14 +108,14 @@ impl Replica {
     /// together with that coordinator. The new coordinator's transfer cannot start before this one has ended.
     pub(super) fn abort_superseded_copy(&self, promise: Promise, effects: &mut Vec<Effect>) {
         if self.copying.is_some_and(|under| under.coordinator != promise.coordinator) {
-            effects.push(Effect::AbortCopy);
+            effects.push(Effect::AbortTransfer);
         }
     }
 
     /// Discards the local state, which has diverged or is corrupt.
     pub(in crate::core) fn damaged(&mut self, effects: &mut Vec<Effect>) {
         if self.has_state() {
-            self.needs_copy = true;
+            self.needs_snapshot = true;
             effects.push(Effect::DiscardState);
             self.answer_rounds(effects);
         }
@@ -123,12 +123,16 @@ impl Replica {
 
     /// Ends a snapshot transfer. On success, the snapshot is now the local state and its checkpoint is on disk, so the
     /// log's base may move.
-    pub(in crate::core) fn copied(&mut self, outcome: Option<CopyDone>, effects: &mut Vec<Effect>) {
+    pub(in crate::core) fn copied(
+        &mut self,
+        outcome: Option<TransferDone>,
+        effects: &mut Vec<Effect>,
+    ) {
         self.copying = None;
         self.copy_failed = outcome.is_none();
         // The old state was dropped from memory when the transfer started.
-        self.needs_copy = true;
-        let Some(CopyDone { snapshot, incarnation }) = outcome else { return };
+        self.needs_snapshot = true;
+        let Some(TransferDone { snapshot, incarnation }) = outcome else { return };
         assert!(
             incarnation >= self.log.meta.incarnation,
             "no incarnation begins here while a copy of an older one runs"
@@ -139,7 +143,7 @@ impl Replica {
             // nodes may depend on its entries.
             return;
         }
-        self.needs_copy = false;
+        self.needs_snapshot = false;
         self.has_copied = true;
         let mut ops = Vec::new();
         if other {

@@ -32,7 +32,7 @@ pub(super) fn effect(effect: &Effect) -> String {
         }
         Effect::Copy(order) => format!("copy from {} {}", order.source, order.incarnation),
         Effect::Reopen => "reopen the files".to_owned(),
-        Effect::AbortCopy => "abort the copy".to_owned(),
+        Effect::AbortTransfer => "abort the copy".to_owned(),
         Effect::Appointed(it) => format!("appointed {}", it.view),
         Effect::Leaving { node, leaving: true } => format!("{node} is leaving"),
         Effect::Leaving { node, leaving: false } => format!("{node} stays"),
@@ -82,11 +82,11 @@ fn reply(reply: &ReplicaResponse) -> String {
         ReplicaResponse::Append(Appended::Gap { hint })
         | ReplicaResponse::Pull(Pulled::Gap { hint }) => format!("gap {hint}"),
         ReplicaResponse::Pull(Pulled::TooOld { base }) => format!("too old, base {base}"),
-        ReplicaResponse::CopyFrom(Ok(())) => "will copy".to_owned(),
+        ReplicaResponse::TransferFrom(Ok(())) => "will copy".to_owned(),
         ReplicaResponse::Prepare(Err(why)) => format!("not prepared: {why}"),
         ReplicaResponse::Append(Appended::Refused(why))
         | ReplicaResponse::Pull(Pulled::Refused(why))
-        | ReplicaResponse::CopyFrom(Err(why)) => why.to_string(),
+        | ReplicaResponse::TransferFrom(Err(why)) => why.to_string(),
         other => unreachable!("the driver answers {other:?}"),
     }
 }

@@ -61,7 +61,7 @@ impl TestSource {
             }
         }
         let meta = Meta { incarnation, durable_applied: applied, ..Meta::default() };
-        let found = Recovered { log: LogState { meta, epochs }, applied, needs_copy: false };
+        let found = Recovered { log: LogState { meta, epochs }, applied, needs_snapshot: false };
         let myself = NodeIdentity {
             address: "host2".to_owned(),
             public_address: None,
@@ -75,7 +75,7 @@ impl TestSource {
             state_bytes_max: u64::MAX,
             log_bytes: 0,
             part_bytes: if args.flag("small-pages") { 1 } else { PART_BYTES },
-            rules_known: 3,
+            supported_version: 3,
         };
         let registered = Registered {
             cluster,
@@ -136,7 +136,7 @@ fn entries(ids: &[EntryId], view: &View, args: &mut Args<'_>) -> ScriptResult<Ve
     let access: Option<EntryId> = args.key("access")?;
     let entry = |(prev, id): (&EntryId, &EntryId)| {
         let command = if Some(*id) == raise {
-            Command::RaiseRules { to: 3 }
+            Command::RaiseVersion { to: 3 }
         } else if access.is_some_and(|first| *id >= first) {
             let role = format!("role{}", id.index.0).parse().unwrap();
             Command::Access(vec![AccessChange::AddRole { role }])

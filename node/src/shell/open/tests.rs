@@ -109,7 +109,7 @@ fn everything_is_found_as_it_was() {
     assert_eq!(found.log.epochs.last(), entry_id(ENTRIES));
     assert_eq!((found.applied, state.applied()), (entry_id(APPLIED), entry_id(APPLIED)));
     assert_eq!((found.log.meta.durable_applied, state.keys()), (entry_id(APPLIED), 30));
-    assert!(!found.log.meta.lost_data && !found.needs_copy);
+    assert!(!found.log.meta.lost_data && !found.needs_snapshot);
 }
 
 #[test]
@@ -117,14 +117,14 @@ fn without_a_checkpoint_the_log_or_a_peer_has_everything() {
     let root = node();
     fs::remove_file(root.path().join("checkpoint")).unwrap();
     let Opened { found, state, .. } = start(root.path());
-    assert!(!found.log.meta.lost_data && !found.needs_copy);
+    assert!(!found.log.meta.lost_data && !found.needs_snapshot);
     assert_eq!((found.applied.index.0, state.keys()), (0, 0));
 
     let root = node();
     let keep = Retention { tail_bytes: 0, bytes_max: u64::MAX };
     open_log(root.path()).shorten(Index(APPLIED), keep).unwrap();
     fs::remove_file(root.path().join("checkpoint")).unwrap();
-    assert!(start(root.path()).found.needs_copy);
+    assert!(start(root.path()).found.needs_snapshot);
 }
 
 #[test]

@@ -32,7 +32,7 @@ fn cursors() -> Vec<Command> {
     let set =
         SetCursor { name: name(), range: Range::all(), holder, from: None, to: Some(Revision(1)) };
     vec![
-        Command::RaiseRules { to: 3 },
+        Command::RaiseVersion { to: 3 },
         Command::Grant { lease: holder, ttl: Millis(1_000), key: None },
         Command::Txn(Txn::of([Operation::SetCursor(Box::new(set))])),
         Command::Cursor(Box::new(CursorChange::SetPacing { name: name(), paces: true })),
@@ -51,7 +51,11 @@ fn cursors() -> Vec<Command> {
 fn shard() -> Vec<Command> {
     let site = |id| Site { cluster: ClusterId(id), addresses: vec!["h:1".to_owned()] };
     let other = ShardId(2);
-    let attempt = |home| Attempt { id: AttemptId(1), home, born: EntryId::new(1, 2) };
+    let attempt = |deciding_shard| Attempt {
+        id: AttemptId(1),
+        deciding_shard,
+        start_index: EntryId::new(1, 2),
+    };
     let range = Range::prefix(&Key::from("k"));
     let from = ShardId::FIRST;
     let plan = Plan {

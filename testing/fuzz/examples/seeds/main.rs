@@ -122,7 +122,7 @@ fn entry(index: u64) -> Entry {
         client: ClientId(7),
         request: RequestNumber(index),
         done: RequestNumber(1),
-        born: Index(1),
+        start_index: Index(1),
     };
     let time = Timestamp(1_000 + index);
     let author = Author { who: user(), via: Via::Gateway };
@@ -150,7 +150,7 @@ fn entries(first: u64) -> Vec<Entry> {
             AccessChange::Allow { role, grant },
             AccessChange::Switch { on: true },
         ]),
-        Command::RaiseRules { to: 3 },
+        Command::RaiseVersion { to: 3 },
     ];
     let numbered = commands.into_iter().zip(first..);
     numbered.map(|(command, index)| Entry { command, ..entry(index) }).collect()
@@ -164,7 +164,7 @@ fn batch(entries: &[Entry]) -> Bytes {
 
 fn hellos(seeds: &Seeds) {
     for service in Service::ALL {
-        for (name, cluster, disk_id) in [("peer", 1, 2), ("client", 0, 0), ("stranger", 8, 9)] {
+        for (name, cluster, disk_id) in [("peer", 1, 2), ("client", 0, 0), ("foreign", 8, 9)] {
             let hello = Hello::new(service, ClusterId(cluster)).with_disk(DiskId(disk_id));
             let name = format!("{service}-{name}");
             seeds.put(

@@ -18,7 +18,7 @@ use quorate_protocol::rpc::appoint::{
     Announcement, AppointRefused, AppointeeRequest, AppointeeResponse, Appointment, Survey,
 };
 use quorate_protocol::rpc::bulk::{
-    BulkRequest, BulkResponse, CopyError, CopyOpened, OpenCopy, Page,
+    BulkRequest, BulkResponse, OpenTransfer, Page, TransferError, TransferOpened,
 };
 use quorate_protocol::rpc::heartbeat::{Beat, HeartbeatRequest, HeartbeatResponse};
 use quorate_protocol::rpc::kv::{
@@ -30,8 +30,8 @@ use quorate_protocol::rpc::registry::{
     RegistryMemberStatus, RegistryRequest, RegistryResponse, Report, ServerStatus, SettingChange,
 };
 use quorate_protocol::rpc::replica::{
-    Append, Appended, Confirmed, CopyOrder, Holds, Prepare, Prepared, Pull, Pulled, ReplicaRequest,
-    ReplicaResponse, RoundReply,
+    Append, Appended, Confirmed, Holds, Prepare, Prepared, Pull, Pulled, ReplicaRequest,
+    ReplicaResponse, RoundReply, TransferOrder,
 };
 use quorate_protocol::rpc::source::{Follow, Followed, News, Offer, SourceRequest, SourceResponse};
 use quorate_protocol::settings::Settings;
@@ -151,7 +151,7 @@ pub(crate) fn requests(seeds: &Seeds) {
         ],
     );
     replica_requests(seeds);
-    let open = OpenCopy { node: NodeId(2), incarnation: Incarnation(1) };
+    let open = OpenTransfer { node: NodeId(2), incarnation: Incarnation(1) };
     request(
         seeds,
         6,
@@ -271,7 +271,7 @@ fn replica_requests(seeds: &Seeds) {
         after: entry_id(3),
         bytes_max: 65_536,
     };
-    let order = CopyOrder {
+    let order = TransferOrder {
         incarnation: Incarnation(1),
         promise: promise(),
         source: NodeId(2),
@@ -287,7 +287,7 @@ fn replica_requests(seeds: &Seeds) {
             },
             ReplicaRequest::Append { append },
             ReplicaRequest::Pull { pull },
-            ReplicaRequest::CopyFrom { order },
+            ReplicaRequest::TransferFrom { order },
             ReplicaRequest::Confirm { follower: None },
         ],
     );
@@ -373,7 +373,7 @@ pub(crate) fn answers(seeds: &Seeds) {
         position: entry_id(7),
         log_base: entry_id(1),
         applied: entry_id(6),
-        rules_known: 2,
+        supported_version: 2,
     };
     answer(
         seeds,
@@ -396,7 +396,7 @@ pub(crate) fn answers(seeds: &Seeds) {
             })),
         ],
     );
-    let opened = CopyOpened { session: 4, snapshot: entry_id(7) };
+    let opened = TransferOpened { session: 4, snapshot: entry_id(7) };
     let page = Page { parts: snapshot(&mut Store::new()).into(), is_last: true };
     answer(
         seeds,
@@ -404,7 +404,7 @@ pub(crate) fn answers(seeds: &Seeds) {
         vec![
             BulkResponse::Open(Ok(opened)),
             BulkResponse::Page(Ok(page)),
-            BulkResponse::Page(Err(CopyError::Damaged)),
+            BulkResponse::Page(Err(TransferError::Damaged)),
         ],
     );
     answer(seeds, 9, vec![HeartbeatResponse::Beat(beat())]);

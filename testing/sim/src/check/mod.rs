@@ -82,7 +82,7 @@ pub(crate) struct Checks {
     pub(crate) copies: copies::Copies,
     pub(crate) order: order::Order,
     pub(crate) leases: leases::Leases,
-    pub(crate) rights: permissions::Permissions,
+    pub(crate) permissions: permissions::Permissions,
     pub(crate) promises: promises::Promises,
     pub(crate) floors: floors::Floors,
     pub(crate) epochs: epochs::Epochs,
@@ -106,7 +106,7 @@ impl Checks {
             ("copies", &self.copies.wrong),
             ("order", &self.order.wrong),
             ("leases", &self.leases.wrong),
-            ("rights", &self.rights.wrong),
+            ("permissions", &self.permissions.wrong),
             ("promises", &self.promises.wrong),
             ("floors", &self.floors.wrong),
             ("epochs", &self.epochs.wrong),
@@ -146,7 +146,7 @@ impl Checks {
         *figures.events.entry("refused by a quota").or_default() += self.order.over_quota;
         figures.add(&self.observers.seen);
         *figures.events.entry("action of the specification").or_default() += self.spec.actions();
-        self.rights.end(self.applied.results(), figures);
+        self.permissions.end(self.applied.results(), figures);
     }
 }
 

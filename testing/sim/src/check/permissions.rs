@@ -117,7 +117,7 @@ impl Permissions {
         for (entry, result) in log {
             let answer = self.check_entry(&rules, entry, result, figures);
             if let (Command::Access(changes), Some(Answer::Txn(done))) = (&entry.command, answer) {
-                figures.count("rights changed");
+                figures.count("permissions changed");
                 history.push(rules.clone());
                 rules.index = entry.id.index;
                 rules.revision = done.revision;
@@ -139,7 +139,7 @@ impl Permissions {
                 format!("{who:?} was shown {shown:?}, without {needs:?} in {candidates:?}")
             });
             if who.name().is_some() {
-                figures.count("rights of a reader checked");
+                figures.count("permissions of a reader checked");
             }
         }
     }
@@ -168,7 +168,7 @@ impl Permissions {
         if answer.is_none() {
             figures.count("denied when applied");
         } else if entry.author.who.name().is_some() {
-            figures.count("rights of a writer checked");
+            figures.count("permissions of a writer checked");
         }
         answer
     }

@@ -74,7 +74,7 @@ pub(crate) struct Host {
     /// The time before which no sync completes.
     pub(crate) stalled_until: Moment,
     /// The newest state machine version that the installed release supports.
-    pub(crate) rules_known: u32,
+    pub(crate) supported_version: u32,
     /// Whether a fault has ever damaged or reverted this machine's checkpoint.
     pub(crate) had_bad_checkpoint: bool,
     disk: TornDisk,
@@ -128,10 +128,11 @@ impl Host {
             paused_until: None,
             slowness: 1,
             stalled_until: Moment(0),
-            rules_known: if plan.is_upgrading {
-                rng.between((plan.rules_known - 1).into(), plan.rules_known.into()) as u32
+            supported_version: if plan.is_upgrading {
+                rng.between((plan.supported_version - 1).into(), plan.supported_version.into())
+                    as u32
             } else {
-                plan.rules_known
+                plan.supported_version
             },
             had_bad_checkpoint: false,
             disk: TornDisk::default(),
@@ -219,7 +220,7 @@ impl Host {
                 meta,
                 last: epochs.last(),
                 is_rolled_back: std::mem::take(&mut self.is_rolled_back),
-                is_stateless: recovered.needs_copy,
+                is_stateless: recovered.needs_snapshot,
             },
             rot: report.rot.is_some(),
             metas: self.last_meta.take().map(|last| (last, meta)),
@@ -245,7 +246,7 @@ impl Host {
             state_bytes_max: u64::MAX,
             log_bytes: log.bytes(),
             part_bytes: plan.part_bytes,
-            rules_known: self.rules_known,
+            supported_version: self.supported_version,
         };
         let local = self.clock.now(now);
         // Without synchronized clocks, each machine has its own time of day, so entry timestamps jump back and forth.

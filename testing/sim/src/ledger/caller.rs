@@ -2,7 +2,8 @@
 
 use quorate_ledger::caller::{Call, LedgerSession, Strength, Task};
 use quorate_ledger::format::{
-    Action, AdminAction, Hash, Motion, Receipt, Rights, SecretKey, SignedMotion, WatchQuery,
+    Action, AdminAction, Hash, Motion, Receipt, SecretKey, SignedMotion, WatchQuery,
+    WriterPermissions,
 };
 use quorate_protocol::command::{
     Compare, Get, Operation, Range, Relation, Target, Txn, WatchPosition,
@@ -149,6 +150,6 @@ fn allow(plan: &Plan, at: usize, quota_bytes: u64) -> AdminAction {
     let name = format!("writer{at}").parse().expect("a name");
     AdminAction::Allow(
         plan.writers[at].public(),
-        Rights { name, prefixes: vec!["k".into()], quota_bytes },
+        WriterPermissions { name, prefixes: vec!["k".into()], quota_bytes },
     )
 }

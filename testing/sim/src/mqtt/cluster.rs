@@ -11,7 +11,7 @@ use quorate_protocol::command::{
 use quorate_protocol::entry::Entry;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::Revision;
-use quorate_protocol::rpc::kv::RightsReply;
+use quorate_protocol::rpc::kv::PermissionsReply;
 use quorate_protocol::time::Timestamp;
 use quorate_store::{ApplyResult, Store};
 
@@ -79,9 +79,9 @@ impl Cluster {
             Request::Change { who, txn, needs_room } => self.change(who, txn, needs_room),
             Request::Revision => Ok(Reply::Done { revision, succeeded: true }),
             Request::Read(get) => self.get(get).map(Reply::Page),
-            Request::Rights(users) => {
-                let rights = users.iter().map(|who| self.store.rights(who)).collect();
-                Ok(Reply::Rights(RightsReply { revision, rights }))
+            Request::Permissions(users) => {
+                let permissions = users.iter().map(|who| self.store.permissions(who)).collect();
+                Ok(Reply::Permissions(PermissionsReply { revision, permissions }))
             }
         }
     }
@@ -97,7 +97,7 @@ impl Cluster {
             return Err(Failure::Full);
         }
         match self.apply(Author { who, via: Via::Gateway }, command) {
-            ApplyResult::Denied(Denial::NoRight { .. }) => Err(Failure::Denied),
+            ApplyResult::Denied(Denial::NoPermission { .. }) => Err(Failure::Denied),
             ApplyResult::Denied(_) => Err(Failure::LoginEnded),
             ApplyResult::Answer(stored) => match &stored.answer {
                 Answer::Txn(it) => {

@@ -55,7 +55,7 @@ impl Fault {
         (Self::EndLease, "ended lease", 50),
         (Self::Compact, "compaction", 50),
         (Self::Shrink, "compaction for size", 15),
-        (Self::ChangePermissions, "change of rights", 35),
+        (Self::ChangePermissions, "change of permissions", 35),
         (Self::FillStore, "full store", 10),
     ];
 }

@@ -114,7 +114,7 @@ impl Operator {
     /// Runs `upgrade finish` at a new cluster, as `shard add` demands. A new cluster keeps the older state machine version
     /// if its first coordinator fails at the wrong moment.
     pub(super) async fn finish_upgrade(&self, shard: ShardId) {
-        self.insist(shard, Command::RaiseRules { to: self.0.world.plan.version }).await;
+        self.insist(shard, Command::RaiseVersion { to: self.0.world.plan.version }).await;
     }
 
     /// Adds a shard, and waits until every node of every shard knows that.

@@ -138,7 +138,7 @@ impl Plan {
             has_users: self.has_users,
             keys: 0,
             value_bytes: 0,
-            rules_known: self.version,
+            supported_version: self.version,
             is_upgrading: false,
             unusual_percent: 0,
             certificates: 0,

@@ -13,7 +13,7 @@ use quorate_protocol::access::Author;
 use quorate_protocol::command::{Answer, ShardCommand};
 use quorate_protocol::ids::{Epoch, ShardId};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
-use quorate_protocol::rpc::shard_recovery::{ShardStatus, StewardQuery, StewardReply};
+use quorate_protocol::rpc::shard_recovery::{RecoveryQuery, RecoveryReply, ShardStatus};
 use quorate_protocol::shard::Site;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_shards::recovery::core::{self as recovery, Host};
@@ -74,9 +74,10 @@ fn start(world: &Rc<World>, shard: ShardId, host: u32) -> oneshot::Sender<()> {
 }
 
 impl Host for OwnShard {
-    async fn ask(&self, query: StewardQuery) -> Result<StewardReply, Error> {
+    async fn ask(&self, query: RecoveryQuery) -> Result<RecoveryReply, Error> {
         let world = &self.caller.world;
-        let request = OutsideRequest::Kv(Author::MACHINE, Box::new(KvRequest::Steward { query }));
+        let request =
+            OutsideRequest::Kv(Author::MACHINE, Box::new(KvRequest::ShardRecovery { query }));
         let outcome = world.at(self.caller.local, |it| it.call(&address(self.host), request)).await;
         // The recovery task's thread may hang, and then act on stale information.
         network::stall(world).await;
@@ -84,7 +85,7 @@ impl Host for OwnShard {
             return Err(unavailable("the node does not respond"));
         };
         match *response {
-            KvResponse::Steward(reply) => reply.map_err(Error::Refused),
+            KvResponse::ShardRecovery(reply) => reply.map_err(Error::Refused),
             other => unreachable!("a query is answered with {other:?}"),
         }
     }

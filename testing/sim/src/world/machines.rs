@@ -266,7 +266,7 @@ impl World {
             Out::Broken(why) if why.contains("install the newer release") => {
                 self.figures.count("too old for the data");
                 self.exited(host, &why);
-                self.host(host).rules_known = NEXT_VERSION;
+                self.host(host).supported_version = NEXT_VERSION;
             }
             Out::Broken(why) => self.report_failure(format!("h{host}: {why}")),
             Out::Exit(why) => {

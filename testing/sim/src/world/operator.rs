@@ -122,7 +122,7 @@ impl World {
 
     /// Restarts a node with another release. If that release is too old for the data, the node stops and is upgraded.
     pub(super) fn swap_release(&mut self, host: u32) -> bool {
-        self.host(host).rules_known =
+        self.host(host).supported_version =
             self.rng.one_of(&[STATE_MACHINE_VERSION, NEXT_VERSION, NEXT_VERSION]);
         self.stop(host)
     }

@@ -14,7 +14,7 @@ use crate::message::Endpoint;
 use crate::rng::RngExt;
 
 /// No node of a run has this id.
-const STRANGER: NodeId = NodeId(1_000);
+const UNKNOWN_NODE: NodeId = NodeId(1_000);
 
 impl World {
     /// Sends a wrong request to a server that believes that it leads. The checkers notice if the request has an effect.
@@ -59,10 +59,10 @@ fn of_members(view: &View) -> Vec<RegistryRequest> {
     let report = Report { epoch, reporter: coordinator, vote: coordinator };
     vec![
         propose(members.clone()),
-        propose(members.with(STRANGER)),
+        propose(members.with(UNKNOWN_NODE)),
         propose(members.without(coordinator)),
         RegistryRequest::ReportCoordinator { report },
-        RegistryRequest::CheckIn { node: STRANGER },
+        RegistryRequest::CheckIn { node: UNKNOWN_NODE },
     ]
 }
 
@@ -72,7 +72,7 @@ fn of_operator(state: &State) -> Vec<RegistryRequest> {
     let &State { cluster, incarnation, .. } = state;
     let epoch = state.newest.epoch;
     let commands = [
-        AdminCommand::DrainNode { node: STRANGER, to: None },
+        AdminCommand::DrainNode { node: UNKNOWN_NODE, to: None },
         AdminCommand::RemoveMachine {
             server: None,
             nodes: state.directory.keys().copied().collect(),

@@ -171,7 +171,7 @@ fn the_certificate_of_a_replaced_or_removed_machine_is_revoked() {
 }
 
 #[test]
-fn a_change_of_rights_holds_on_every_machine_once_it_is_acknowledged() {
+fn a_change_of_permissions_holds_on_every_machine_once_it_is_acknowledged() {
     block_on(async {
         let mut machines = Machine::with_tls(["first", "second", "third"]);
         Machine::found(&mut machines).await;

@@ -125,7 +125,7 @@ fn a_lease_and_a_stored_answer_belong_to_one_user() {
             denial(Leases::new(alice.router()).revoke(lease, ChangeOptions::default()).await),
             denial(Leases::new(alice.router()).keep_alive(lease, SHORT_TIMEOUT).await),
         ];
-        assert!(denials.iter().all(|it| matches!(it, Denial::NoRight { .. })), "{denials:?}");
+        assert!(denials.iter().all(|it| matches!(it, Denial::NoPermission { .. })), "{denials:?}");
         assert_eq!(Leases::new(alice.router()).list(None, SHORT_TIMEOUT).await.unwrap().len(), 0);
         assert_eq!(Leases::new(bob.router()).list(None, SHORT_TIMEOUT).await.unwrap().len(), 1);
         Leases::new(bob.router()).revoke(lease, ChangeOptions::default()).await.unwrap();

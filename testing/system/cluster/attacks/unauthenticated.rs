@@ -39,7 +39,7 @@ fn no_web_page_can_use_the_ports_on_loopback() {
 }
 
 #[test]
-fn etcds_usual_set_up_shuts_strangers_out_at_its_last_step() {
+fn etcds_usual_set_up_shuts_unauthenticated_clients_out_at_its_last_step() {
     block_on(async {
         let machine = Machine::plain().await;
         let call = |path, token: &str, body| web::etcd(&machine.etcd, path, token, &body);
@@ -89,7 +89,7 @@ fn idle_connections_block_neither_health_checks_nor_etcd() {
 }
 
 #[test]
-fn a_stranger_gets_no_body_read_and_no_name_logged() {
+fn an_unauthenticated_client_gets_no_body_read_and_no_name_logged() {
     block_on(async {
         let machine = Machine::with_passwords().await;
         // The response arrives even though the request body is never completed.
@@ -144,7 +144,7 @@ fn a_flood_of_wrong_logins_takes_little_memory_and_keeps_no_other_user_out() {
 }
 
 #[test]
-fn responses_that_a_stranger_never_reads_are_counted() {
+fn responses_that_an_unauthenticated_client_never_reads_are_counted() {
     const STREAMS: u32 = 2_200;
     fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
         let length = (payload.len() as u32).to_be_bytes();

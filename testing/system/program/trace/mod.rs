@@ -183,7 +183,7 @@ fn the_merged_trace_is_valid_for_chrome() {
         "read round",
         "takeover",
     ]);
-    let known: BTreeSet<_> = expected.iter().copied().chain(["state copy"]).collect();
+    let known: BTreeSet<_> = expected.iter().copied().chain(["snapshot transfer"]).collect();
     assert!(names.is_superset(&expected) && names.is_subset(&known), "{names:?}");
 }
 

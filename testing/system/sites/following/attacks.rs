@@ -100,7 +100,7 @@ fn administration() -> [Command; 4] {
     [
         Command::Access(vec![AccessChange::AddUser { user, password: None }]),
         Command::Access(vec![AccessChange::Switch { on: false }]),
-        Command::RaiseRules { to: 1 },
+        Command::RaiseVersion { to: 1 },
         Command::SkipTo { revision: Revision(1 << 40) },
     ]
 }

@@ -141,7 +141,7 @@ async fn an_observer_refuses_devices_and_says_why_while_no_machine_has_a_gateway
 }
 
 #[tokio::test]
-async fn the_gateways_of_an_observer_check_rights_and_do_nothing_for_root() {
+async fn the_gateways_of_an_observer_check_permissions_and_do_nothing_for_root() {
     let etcd = free_address();
     let mqtt = free_address();
     let secured = Secured::start(&["--mqtt", &free_address()]);

@@ -8,7 +8,7 @@ use quorate_harness::{quorate, stderr, stdout, wait_until};
 use super::secured::{Secured, assert_fails, run_at};
 
 #[tokio::test]
-async fn users_have_their_rights_at_an_observer_until_they_are_removed() {
+async fn users_have_their_permissions_at_an_observer_until_they_are_removed() {
     let secured = Secured::start(&[]);
     secured.add_users();
     secured.set_password("bob", "secret");

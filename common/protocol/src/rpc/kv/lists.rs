@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::access::{Denial, Principal, Rights};
+use crate::access::{Denial, Permissions, Principal};
 use crate::command::{CURSORS_MAX, CursorInfo, Pacing};
 use crate::ids::Revision;
 use crate::list;
@@ -63,10 +63,10 @@ pub struct Principals(
 
 /// The response to a request for permissions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RightsReply {
+pub struct PermissionsReply {
     /// The revision of the state from which the permissions were read.
     pub revision: Revision,
     /// The permissions of each principal, in the order of the request.
     #[serde(deserialize_with = "list::at_most::<_, _, PRINCIPALS_MAX>")]
-    pub rights: Vec<Result<Rights, Denial>>,
+    pub permissions: Vec<Result<Permissions, Denial>>,
 }

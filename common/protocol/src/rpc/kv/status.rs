@@ -54,7 +54,7 @@ pub struct NodeStatus {
     /// Whether the node lost data that it had acknowledged.
     pub lost_data: bool,
     /// Whether the node's state is being replaced because it is missing or differs from the majority's.
-    pub needs_copy: bool,
+    pub needs_snapshot: bool,
     #[serde(deserialize_with = "list::at_most::<_, _, NODES_MAX>")]
     pub suspects: Vec<NodeId>,
     /// The number of keys in the node's state.
@@ -69,9 +69,9 @@ pub struct NodeStatus {
     /// Whether access control is on in the node's state.
     pub access_is_on: bool,
     /// The state machine version of the node's state. Zero if the node has no state.
-    pub rules: u32,
+    pub state_machine_version: u32,
     /// The newest state machine version that the node's program supports.
-    pub rules_known: u32,
+    pub supported_version: u32,
     /// The size limit of the state. Writes are refused while `live_bytes` exceeds it.
     pub state_bytes_max: u64,
     /// The size of the node's log.
@@ -130,7 +130,7 @@ pub struct ObserverReport {
     /// An upper bound on the age of the observer's state, if known.
     pub age: Option<Millis>,
     /// The newest state machine version that the observer's program supports.
-    pub rules_known: u32,
+    pub supported_version: u32,
     /// The reason why the observer is not following a node. `None` while it is following one.
     pub problem: Option<String>,
     /// The age of this report.

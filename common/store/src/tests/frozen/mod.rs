@@ -135,7 +135,7 @@ fn kinds(command: &Command) -> Vec<usize> {
         Command::Grant { .. } => vec![2],
         Command::Revoke { .. } => vec![3],
         Command::Compact { .. } => vec![4],
-        Command::RaiseRules { .. } => vec![5],
+        Command::RaiseVersion { .. } => vec![5],
         Command::SkipTo { .. } => vec![18],
         Command::Shrink { .. } => vec![19],
         Command::Layer { .. } => vec![25],

@@ -27,7 +27,7 @@ function open(root) {
       : empty('There are no users. ', h('code', 'quorate user add NAME'), ' adds one.'),
     h('p.note', cluster.access_control ? 'Access control is on.' : 'Access control is off.'))
     const permissionsOf = role => role.grants.length
-      ? role.grants.map(grant => h('div', grant.rights, ' ', h('code', grant.keys)))
+      ? role.grants.map(grant => h('div', grant.permissions, ' ', h('code', grant.keys)))
       : role.name === 'root' ? 'all' : 'none'
     fill(roles, found.roles.length
       ? table(['Role', 'Permissions'], found.roles.map(role => [h('b', role.name), permissionsOf(role)]))

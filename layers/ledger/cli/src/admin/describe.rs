@@ -5,7 +5,9 @@ use std::fmt::Write as _;
 use quorate_cli_common::output::{escaped, size, table};
 use quorate_client::Key;
 use quorate_ledger::LedgerFile;
-use quorate_ledger::format::{AdminAction, Administrators, Member, Readers, Rights, SignedMotion};
+use quorate_ledger::format::{
+    AdminAction, Administrators, Member, Readers, SignedMotion, WriterPermissions,
+};
 use quorate_protocol::units::counted;
 use serde::Serialize;
 
@@ -81,12 +83,12 @@ pub(super) fn motion(signed: &SignedMotion, file: &LedgerFile) -> String {
 /// Describes an action completely, in a form that follows the words "a motion to".
 pub(super) fn action(action: &AdminAction) -> String {
     match action {
-        AdminAction::Allow(key, rights) => format!(
+        AdminAction::Allow(key, permissions) => format!(
             "allow the key {key}, named {}, to write {}, with a quota of {}; this replaces any \
              earlier permissions",
-            rights.name,
-            prefixes(rights),
-            quota(rights)
+            permissions.name,
+            prefixes(permissions),
+            quota(permissions)
         ),
         AdminAction::Revoke(key) => format!("revoke the key {key}"),
         AdminAction::Cancel => "cancel all motions that are not applied yet".to_owned(),
@@ -108,16 +110,20 @@ fn readers(readers: Readers) -> &'static str {
     }
 }
 
-pub(super) fn quota(rights: &Rights) -> String {
-    if rights.quota_bytes == u64::MAX { "unlimited".to_owned() } else { size(rights.quota_bytes) }
+pub(super) fn quota(permissions: &WriterPermissions) -> String {
+    if permissions.quota_bytes == u64::MAX {
+        "unlimited".to_owned()
+    } else {
+        size(permissions.quota_bytes)
+    }
 }
 
-pub(super) fn prefixes(rights: &Rights) -> String {
-    if rights.prefixes.iter().any(Key::is_empty) {
+pub(super) fn prefixes(permissions: &WriterPermissions) -> String {
+    if permissions.prefixes.iter().any(Key::is_empty) {
         return "all keys".to_owned();
     }
     let quoted = |prefix: &[u8]| format!("'{}'", prefix.escape_ascii());
-    match Vec::from_iter(rights.prefixes.iter().map(|it| quoted(it.as_bytes()))).join(", ") {
+    match Vec::from_iter(permissions.prefixes.iter().map(|it| quoted(it.as_bytes()))).join(", ") {
         shown if shown.is_empty() => "nothing".to_owned(),
         shown => format!("keys under {shown}"),
     }

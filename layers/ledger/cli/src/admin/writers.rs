@@ -4,7 +4,7 @@ use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::{CommandOutput, escaped, size, table};
 use quorate_client::Key;
 use quorate_ledger::format::{
-    self, AdminAction, PREFIX_BYTES_MAX, PREFIXES_MAX, PublicKey, Rights, Writer,
+    self, AdminAction, PREFIX_BYTES_MAX, PREFIXES_MAX, PublicKey, Writer, WriterPermissions,
 };
 use quorate_ledger::{Options, Strength};
 use quorate_protocol::access::Name;
@@ -33,30 +33,35 @@ pub(super) async fn allow(
         ));
     }
     let old = writers.iter().find(|(its, _)| *its == key);
-    let mut rights = old.map(|(_, writer)| writer.rights.clone()).unwrap_or_else(|| Rights {
-        name: format!("{key:.8}").parse().expect("hexadecimal digits are a name"),
-        prefixes: Vec::new(),
-        quota_bytes: QUOTA_BYTES,
-    });
-    rights.name = name.unwrap_or(rights.name);
-    rights.quota_bytes = quota.unwrap_or(rights.quota_bytes);
-    rights.prefixes.extend(prefixes.iter().map(|prefix| Key::from(prefix.as_str())));
-    rights.prefixes.sort();
-    rights.prefixes.dedup();
-    let has_name = |(its, it): &&(PublicKey, Writer)| *its != key && it.rights.name == rights.name;
+    let mut permissions =
+        old.map(|(_, writer)| writer.permissions.clone()).unwrap_or_else(|| WriterPermissions {
+            name: format!("{key:.8}").parse().expect("hexadecimal digits are a name"),
+            prefixes: Vec::new(),
+            quota_bytes: QUOTA_BYTES,
+        });
+    permissions.name = name.unwrap_or(permissions.name);
+    permissions.quota_bytes = quota.unwrap_or(permissions.quota_bytes);
+    permissions.prefixes.extend(prefixes.iter().map(|prefix| Key::from(prefix.as_str())));
+    permissions.prefixes.sort();
+    permissions.prefixes.dedup();
+    let has_name =
+        |(its, it): &&(PublicKey, Writer)| *its != key && it.permissions.name == permissions.name;
     if let Some((other, _)) = writers.iter().find(has_name) {
         return Err(Failure::refused(format!(
             "the key {other:.16} already has that name; choose another with --name"
         )));
     }
-    if rights.prefixes.len() > PREFIXES_MAX || prefixes.iter().any(|it| it.len() > PREFIX_BYTES_MAX)
+    if permissions.prefixes.len() > PREFIXES_MAX
+        || prefixes.iter().any(|it| it.len() > PREFIX_BYTES_MAX)
     {
         return Err(Failure::usage(format!(
             "a writer can have at most {PREFIXES_MAX} prefixes of up to {PREFIX_BYTES_MAX} bytes; use \
              fewer, shorter prefixes"
         )));
     }
-    administration.propose(AdminAction::Allow(key, rights), options.out.as_deref(), false).await
+    administration
+        .propose(AdminAction::Allow(key, permissions), options.out.as_deref(), false)
+        .await
 }
 
 pub(super) async fn revoke(
@@ -66,8 +71,9 @@ pub(super) async fn revoke(
 ) -> Result<CommandOutput, Failure> {
     let administration = Administration::open(&options.ledger).await?;
     let given: Option<PublicKey> = writer.parse().ok();
-    let is_named =
-        |(key, it): &&(PublicKey, Writer)| given == Some(*key) || it.rights.name.as_str() == writer;
+    let is_named = |(key, it): &&(PublicKey, Writer)| {
+        given == Some(*key) || it.permissions.name.as_str() == writer
+    };
     let action = match (administration.permissions.writers.iter().find(is_named), given) {
         (Some((key, _)), _) if administration.file().is_administrator(key) => {
             return Err(Failure::refused(
@@ -77,7 +83,9 @@ pub(super) async fn revoke(
         // Submit the motion even if the key is not a writer, because an earlier `allow` may still be on its way.
         (Some((key, _)), _) if prefixes.is_empty() => AdminAction::Revoke(*key),
         (None, Some(key)) if prefixes.is_empty() => AdminAction::Revoke(key),
-        (Some((key, it)), _) => AdminAction::Allow(*key, without(it.rights.clone(), prefixes)?),
+        (Some((key, it)), _) => {
+            AdminAction::Allow(*key, without(it.permissions.clone(), prefixes)?)
+        }
         (None, _) => {
             return Err(Failure::refused(format::Failure::NoWriter).hint(
                 "if an `allow` has timed out or was never submitted, run `quorate ledger cancel`, so \
@@ -88,20 +96,23 @@ pub(super) async fn revoke(
     administration.propose(action, options.out.as_deref(), false).await
 }
 
-fn without(mut rights: Rights, prefixes: &[String]) -> Result<Rights, Failure> {
+fn without(
+    mut permissions: WriterPermissions,
+    prefixes: &[String],
+) -> Result<WriterPermissions, Failure> {
     for prefix in prefixes {
-        let at = rights.prefixes.iter().position(|it| it.as_bytes() == prefix.as_bytes());
+        let at = permissions.prefixes.iter().position(|it| it.as_bytes() == prefix.as_bytes());
         let lacks = || {
-            let has = describe::prefixes(&rights);
+            let has = describe::prefixes(&permissions);
             Failure::refused(format!(
                 "{} has no prefix '{prefix}'; it may write {has}",
-                rights.name
+                permissions.name
             ))
         };
         let at = at.ok_or_else(lacks)?;
-        rights.prefixes.remove(at);
+        permissions.prefixes.remove(at);
     }
-    Ok(rights)
+    Ok(permissions)
 }
 
 #[derive(Serialize)]
@@ -126,24 +137,24 @@ pub(super) async fn list(options: &LedgerOptions) -> Result<CommandOutput, Failu
     let weak = Options { strength: Strength::Weak, ..strong };
     let usage = ledger.permissions(weak).await.map_err(failure)?.writers;
     writers.retain(|(key, _)| !ledger.file().is_administrator(key));
-    writers.sort_by(|(_, one), (_, other)| one.rights.name.cmp(&other.rights.name));
+    writers.sort_by(|(_, one), (_, other)| one.permissions.name.cmp(&other.permissions.name));
     let mut rows = vec![["NAME", "KEY", "USED", "QUOTA", "MAY WRITE"].map(str::to_owned)];
     let mut all = Vec::new();
-    for (key, Writer { rights, .. }) in &writers {
+    for (key, Writer { permissions, .. }) in &writers {
         let used = usage.iter().find(|(its, _)| its == key);
         let used_bytes = used.map_or(0, |(_, writer)| writer.used_bytes);
         rows.push([
-            rights.name.to_string(),
+            permissions.name.to_string(),
             key.to_string(),
             size(used_bytes),
-            describe::quota(rights),
-            describe::prefixes(rights),
+            describe::quota(permissions),
+            describe::prefixes(permissions),
         ]);
         all.push(WriterJson {
-            name: rights.name.as_str(),
+            name: permissions.name.as_str(),
             key: *key,
-            prefixes: rights.prefixes.iter().map(|it| escaped(it.as_bytes())).collect(),
-            quota_bytes: Some(rights.quota_bytes).filter(|bytes| *bytes != u64::MAX),
+            prefixes: permissions.prefixes.iter().map(|it| escaped(it.as_bytes())).collect(),
+            quota_bytes: Some(permissions.quota_bytes).filter(|bytes| *bytes != u64::MAX),
             used_bytes,
         });
     }

@@ -20,7 +20,7 @@ use crate::core::topic;
 /// Returns whether the device's user may read a message, according to the most recently fetched permissions.
 pub(super) fn may_read(message: &Message, link: &Link, shared: &Shared) -> bool {
     let key = || Range::Key(topic::key(shared.mirror.prefix(), &message.content.topic));
-    link.is_allowed(|rights| rights.may_read(&key()))
+    link.is_allowed(|permissions| permissions.may_read(&key()))
 }
 
 /// Builds the PUBLISH for a message, without a packet id. Returns `None` if the user has no permission to read the

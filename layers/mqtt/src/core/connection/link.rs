@@ -3,7 +3,7 @@
 use std::num::{NonZeroU16, NonZeroU32};
 
 use bytes::BytesMut;
-use quorate_protocol::access::{Principal, Rights};
+use quorate_protocol::access::{Permissions, Principal};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::time::Moment;
 use rmqtt_codec::v5::{Disconnect, DisconnectReasonCode, Packet};
@@ -46,7 +46,7 @@ pub(super) struct Link {
     /// The time at which the first of those bytes was passed to the shell.
     pub(super) unsent_since: Option<Moment>,
     /// The user's permissions, with the revision at which they were read.
-    rights: Option<(Rights, Revision)>,
+    permissions: Option<(Permissions, Revision)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,7 +78,7 @@ impl Link {
             unsent_messages: 0,
             unsent_answers: 0,
             unsent_since: None,
-            rights: None,
+            permissions: None,
         }
     }
 
@@ -166,26 +166,29 @@ impl Link {
 
     /// Returns the user's permissions, if they are at least as recent as every message in the mirror. Otherwise returns
     /// `None`, and asks the broker to fetch them.
-    pub(super) fn rights(&self, shared: &mut Shared) -> Option<&Rights> {
-        let current = self.rights.as_ref().filter(|(_, at)| *at >= shared.readers.access_changed);
+    pub(super) fn permissions(&self, shared: &mut Shared) -> Option<&Permissions> {
+        let current =
+            self.permissions.as_ref().filter(|(_, at)| *at >= shared.readers.access_changed);
         if current.is_none() {
             shared.awaiting_permissions.insert(self.id);
         }
-        current.map(|(rights, _)| rights)
+        current.map(|(permissions, _)| permissions)
     }
 
     /// Returns the most recently fetched permissions.
-    pub(super) fn known_rights(&self) -> Option<&Rights> {
-        self.rights.as_ref().map(|(rights, _)| rights)
+    pub(super) fn known_permissions(&self) -> Option<&Permissions> {
+        self.permissions.as_ref().map(|(permissions, _)| permissions)
     }
 
     /// Returns whether the most recently fetched permissions pass `test`.
-    pub(super) fn is_allowed(&self, test: impl FnOnce(&Rights) -> bool) -> bool {
-        self.rights.as_ref().is_some_and(|(rights, _)| *rights == Rights::All || test(rights))
+    pub(super) fn is_allowed(&self, test: impl FnOnce(&Permissions) -> bool) -> bool {
+        self.permissions
+            .as_ref()
+            .is_some_and(|(permissions, _)| *permissions == Permissions::All || test(permissions))
     }
 
-    pub(super) fn set_permissions(&mut self, rights: Rights, at: Revision) {
-        self.rights = Some((rights, at));
+    pub(super) fn set_permissions(&mut self, permissions: Permissions, at: Revision) {
+        self.permissions = Some((permissions, at));
     }
 }
 

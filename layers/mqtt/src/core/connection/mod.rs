@@ -28,7 +28,7 @@ mod subscribe;
 
 use std::sync::Arc;
 
-use quorate_protocol::access::{Denial, Principal, Rights};
+use quorate_protocol::access::{Denial, Permissions, Principal};
 use quorate_protocol::command::{Operation, Txn};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::time::{Millis, Moment};
@@ -301,12 +301,12 @@ impl Connection {
 
     pub(crate) fn set_permissions(
         &mut self,
-        rights: Result<Rights, Denial>,
+        permissions: Result<Permissions, Denial>,
         at: Revision,
         shared: &mut Shared,
     ) {
-        match rights {
-            Ok(rights) => self.link.set_permissions(rights, at),
+        match permissions {
+            Ok(permissions) => self.link.set_permissions(permissions, at),
             Err(_) => self.close(Some(Reason::NotAuthorized), shared),
         }
     }
@@ -370,7 +370,7 @@ impl Connection {
                 return Attempt::Waiting;
             }
             Some(QueuedPacket::Subscribe(_))
-                if self.link.is_open() && self.link.rights(shared).is_none() =>
+                if self.link.is_open() && self.link.permissions(shared).is_none() =>
             {
                 return Attempt::Waiting;
             }
@@ -411,7 +411,7 @@ impl Connection {
         let pending = self.pending.take().expect("each reply has its transaction");
         let outcome = outcome.map(|reply| match reply {
             Reply::Done { revision, succeeded } => (revision, succeeded),
-            Reply::Page(_) | Reply::Rights(_) => {
+            Reply::Page(_) | Reply::Permissions(_) => {
                 unreachable!("a transaction is answered with Done")
             }
         });

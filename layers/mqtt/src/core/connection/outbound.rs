@@ -239,7 +239,7 @@ impl Outbound {
         let has_retained = self.retained.barrier().is_some() || self.window.has_unconfirmed();
         let is_member = self.subscriptions.shared_filters().len() > 0;
         let has_work = has_log_work || has_retained || is_member || self.queue.front().is_some();
-        if !has_work || link.rights(shared).is_none() {
+        if !has_work || link.permissions(shared).is_none() {
             return;
         }
         while link.is_open() && link.unsent_bytes() < UNSENT_BYTES_MAX && self.has_room_to_hold() {

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use quorate_protocol::access::Rights;
+use quorate_protocol::access::Permissions;
 use quorate_protocol::command::{Get, GetResult, Range};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::time::{Millis, Moment};
@@ -115,8 +115,11 @@ impl Retained {
     /// as `+/state` does not scan the topics of all other users.
     pub(super) fn read(&mut self, link: &Link, shared: &mut Shared) -> SendOutcome {
         let job = self.jobs.front_mut().filter(|_| self.reading.is_none());
-        let Some((job, rights)) = job.zip(link.known_rights()) else { return SendOutcome::Blocked };
-        let Some(keys) = job.rest.as_ref().and_then(|rest| first_readable(rest, rights)) else {
+        let Some((job, permissions)) = job.zip(link.known_permissions()) else {
+            return SendOutcome::Blocked;
+        };
+        let Some(keys) = job.rest.as_ref().and_then(|rest| first_readable(rest, permissions))
+        else {
             job.rest = None;
             return SendOutcome::Done;
         };
@@ -176,8 +179,8 @@ impl Retained {
 }
 
 /// Returns the first part of `range` that one grant allows reading.
-fn first_readable(range: &Range, rights: &Rights) -> Option<Range> {
-    let Rights::Granted(grants) = rights else { return Some(range.clone()) };
+fn first_readable(range: &Range, permissions: &Permissions) -> Option<Range> {
+    let Permissions::Granted(grants) = permissions else { return Some(range.clone()) };
     let readable = grants.iter().filter(|it| it.read && it.keys.overlaps(range));
     let keys = &readable.min_by_key(|it| it.keys.first())?.keys;
     if keys.covers(range) {

@@ -10,7 +10,7 @@ use quorate_protocol::command::{
 use quorate_protocol::entry::Entry;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{LeaseId, NodeId, Revision};
-use quorate_protocol::rpc::kv::RightsReply;
+use quorate_protocol::rpc::kv::PermissionsReply;
 use quorate_protocol::time::{Millis, Moment, Timestamp};
 use quorate_store::{ApplyResult, Store};
 use rmqtt_codec::v5::Packet;
@@ -222,9 +222,9 @@ impl Rig {
                 self.reads += 1;
                 return self.get(get).map(Reply::Page);
             }
-            Request::Rights(users) => {
-                let rights = users.iter().map(|who| self.store.rights(who)).collect();
-                return Ok(Reply::Rights(RightsReply { revision, rights }));
+            Request::Permissions(users) => {
+                let permissions = users.iter().map(|who| self.store.permissions(who)).collect();
+                return Ok(Reply::Permissions(PermissionsReply { revision, permissions }));
             }
         };
         assert_eq!(command.txn().and_then(Txn::validation_error_in_layer), None);
@@ -233,7 +233,7 @@ impl Rig {
             return Err(Failure::Full);
         }
         match self.apply(Author { who, via: Via::Gateway }, command) {
-            ApplyResult::Denied(Denial::NoRight { .. }) => Err(Failure::Denied),
+            ApplyResult::Denied(Denial::NoPermission { .. }) => Err(Failure::Denied),
             ApplyResult::Denied(_) => Err(Failure::LoginEnded),
             ApplyResult::Answer(stored) => match &stored.answer {
                 Answer::Txn(it) => {

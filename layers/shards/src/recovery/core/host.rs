@@ -3,7 +3,7 @@
 use quorate_client::Error;
 use quorate_protocol::command::{Answer, ShardCommand};
 use quorate_protocol::ids::{Epoch, ShardId};
-use quorate_protocol::rpc::shard_recovery::{ShardStatus, StewardQuery, StewardReply};
+use quorate_protocol::rpc::shard_recovery::{RecoveryQuery, RecoveryReply, ShardStatus};
 use quorate_protocol::shard::Site;
 use quorate_protocol::time::{Millis, Moment};
 
@@ -14,7 +14,7 @@ use quorate_protocol::time::{Millis, Moment};
 )]
 pub trait Host {
     /// Queries the local node, which is the coordinator.
-    async fn ask(&self, query: StewardQuery) -> Result<StewardReply, Error>;
+    async fn ask(&self, query: RecoveryQuery) -> Result<RecoveryReply, Error>;
     /// Sends a command with a machine's permissions. A failure result is returned as [`Error::Failed`].
     async fn send(&self, to: ShardId, command: ShardCommand) -> Result<Answer, Error>;
     /// Fetches the status of another shard from its coordinator. Returns `None` if that cluster is not a shard.

@@ -24,7 +24,7 @@ use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{AttemptId, Revision, ShardId};
 use quorate_protocol::rpc::kv::Refused;
 use quorate_protocol::rpc::shard_recovery::{
-    Chores, Decision, NextStep, ShardStatus, StewardQuery, StewardReply,
+    Decision, NextStep, RecoveryQuery, RecoveryReply, RecoveryWork, ShardStatus,
 };
 use quorate_protocol::shard::ShardMap;
 use quorate_protocol::time::{Millis, Moment};
@@ -98,7 +98,7 @@ struct Planner {
     /// The decisions that all participants have finished.
     finished: BTreeSet<AttemptId>,
     /// The time at which each prepared transaction was first seen.
-    parts: BTreeMap<AttemptId, Moment>,
+    prepared: BTreeMap<AttemptId, Moment>,
     /// The versions of the map and of the users that each shard has, and the time at which the shard confirmed them.
     synced: BTreeMap<ShardId, (EntryId, Revision, Moment)>,
     /// The shards whose last probe failed.
@@ -115,7 +115,7 @@ pub async fn run(host: &impl Host) -> Infallible {
     let mut jobs = FuturesUnordered::new();
     let mut seen = 0;
     loop {
-        let mut asking = pin!(host.ask(StewardQuery::Chores { seen }));
+        let mut asking = pin!(host.ask(RecoveryQuery::Work { seen }));
         let reply = loop {
             if jobs.is_empty() {
                 break asking.await;
@@ -127,7 +127,7 @@ pub async fn run(host: &impl Host) -> Infallible {
                 }
             }
         };
-        let Ok(StewardReply::Chores(recovery_work)) = reply else {
+        let Ok(RecoveryReply::Work(recovery_work)) = reply else {
             host.sleep(PAUSE).await;
             continue;
         };
@@ -166,7 +166,7 @@ impl Planner {
     fn due_for_probe(
         &mut self,
         status: &ShardStatus,
-        parts: &[Attempt],
+        prepared: &[Attempt],
         now: Moment,
     ) -> BTreeSet<ShardId> {
         let is_other =
@@ -178,9 +178,12 @@ impl Planner {
         }
         self.next_probe_at = now + PROBE_INTERVAL;
         self.probes += 1;
-        let is_old =
-            |part: &&Attempt| self.parts.get(&part.id).is_some_and(|at| now >= *at + RESOLVE_AFTER);
-        due.extend(parts.iter().filter(is_old).map(|part| part.home).filter(is_other));
+        let is_old = |attempt: &&Attempt| {
+            self.prepared.get(&attempt.id).is_some_and(|at| now >= *at + RESOLVE_AFTER)
+        };
+        due.extend(
+            prepared.iter().filter(is_old).map(|attempt| attempt.deciding_shard).filter(is_other),
+        );
         let others: Vec<_> = status.map.shards.keys().copied().filter(is_other).collect();
         due.extend(others.get(self.probes % others.len().max(1)));
         // Always include the first shard, which keeps our addresses and depends on us if it loses its data.
@@ -189,10 +192,10 @@ impl Planner {
     }
 
     /// Returns the jobs to start.
-    fn plan(&mut self, recovery_work: Chores, now: Moment) -> Vec<(JobId, Job)> {
-        let Chores { status, must_claim, parts, decisions, .. } = recovery_work;
+    fn plan(&mut self, recovery_work: RecoveryWork, now: Moment) -> Vec<(JobId, Job)> {
+        let RecoveryWork { status, must_claim, prepared, decisions, .. } = recovery_work;
         let map = &status.map;
-        let probed = self.due_for_probe(&status, &parts, now);
+        let probed = self.due_for_probe(&status, &prepared, now);
         let mut jobs = Vec::new();
         let mut begin = |id, job: &mut dyn FnMut() -> Job| {
             if self.running.insert(id) {
@@ -226,13 +229,15 @@ impl Planner {
         if !self.finished.is_empty() {
             begin(JobId::Forget, &mut || Job::Forget(self.finished.iter().copied().collect()));
         }
-        self.parts = parts
+        self.prepared = prepared
             .iter()
-            .map(|it| (it.id, self.parts.get(&it.id).copied().unwrap_or(now)))
+            .map(|it| (it.id, self.prepared.get(&it.id).copied().unwrap_or(now)))
             .collect();
-        for part in parts.into_iter().filter(|it| now >= self.parts[&it.id] + RESOLVE_AFTER) {
-            begin(JobId::Resolve(part.id), &mut || {
-                Job::Resolve(part, map.shards.contains_key(&part.home))
+        for attempt in
+            prepared.into_iter().filter(|it| now >= self.prepared[&it.id] + RESOLVE_AFTER)
+        {
+            begin(JobId::Resolve(attempt.id), &mut || {
+                Job::Resolve(attempt, map.shards.contains_key(&attempt.deciding_shard))
             });
         }
         if status.order.is_some() || status.outgoing.is_some() {
@@ -288,7 +293,7 @@ async fn work(host: &impl Host, me: ShardId, job: Job) -> JobResult {
             ("change the shard map", sent.map(|()| JobResult::Nothing))
         }
         Job::ReportUnreachable(shards) => {
-            let sent = host.ask(StewardQuery::Unreachable(shards.iter().copied().collect())).await;
+            let sent = host.ask(RecoveryQuery::Unreachable(shards.iter().copied().collect())).await;
             ("report unreachable shards", sent.map(|_| JobResult::Reported(shards)))
         }
     };
@@ -343,7 +348,7 @@ async fn resolve(
     // If the deciding shard has left the map, the transaction never committed, because a shard can leave only when it
     // has no commit records.
     let commit = has_deciding_shard
-        && match host.send(attempt.home, ShardCommand::Resolve { attempt }).await? {
+        && match host.send(attempt.deciding_shard, ShardCommand::Resolve { attempt }).await? {
             Answer::Shard(ShardAnswer::Resolved { commit }) => commit,
             _ => return Err(mismatch()),
         };
@@ -360,9 +365,11 @@ async fn sync(
     let users = match users_after {
         None => None,
         Some(after) => {
-            match host.ask(StewardQuery::Users { after: Some(after).filter(|it| it.0 > 0) }).await?
+            match host
+                .ask(RecoveryQuery::Users { after: Some(after).filter(|it| it.0 > 0) })
+                .await?
             {
-                StewardReply::Users(users) => Some(users),
+                RecoveryReply::Users(users) => Some(users),
                 _ => return Err(mismatch()),
             }
         }
@@ -378,7 +385,7 @@ async fn sync(
 /// Moves one slice after another, until nothing is left or a step fails.
 async fn move_range(host: &impl Host, me: ShardId, map: &ShardMap) -> Result<JobResult, Error> {
     loop {
-        let StewardReply::Next(next) = host.ask(StewardQuery::Plan).await? else {
+        let RecoveryReply::Next(next) = host.ask(RecoveryQuery::Plan).await? else {
             return Err(mismatch());
         };
         let cancel =

@@ -4,7 +4,7 @@
 use quorate_client::Error;
 use quorate_protocol::command::ShardCommand;
 use quorate_protocol::ids::ShardId;
-use quorate_protocol::rpc::shard_recovery::{ShardStatus, StewardQuery, StewardReply};
+use quorate_protocol::rpc::shard_recovery::{RecoveryQuery, RecoveryReply, ShardStatus};
 use quorate_protocol::shard::Site;
 
 use super::host::Host;
@@ -37,7 +37,8 @@ pub(super) async fn reconcile(
     match theirs {
         Some(first) if !lacks_copy(first) => report_site(host, own.id, first).await,
         _ => {
-            let StewardReply::Users(users) = host.ask(StewardQuery::Users { after: None }).await?
+            let RecoveryReply::Users(users) =
+                host.ask(RecoveryQuery::Users { after: None }).await?
             else {
                 return Err(mismatch());
             };

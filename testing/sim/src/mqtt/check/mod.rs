@@ -53,7 +53,7 @@ impl Checks {
         let Some(name) = self.history.note_change(change, by_lease) else { return };
         self.judge("wills", wills::published(&self.history, &name, change));
         self.judge("once", once::published(&self.history, &name));
-        self.judge("rights", permissions::published(&self.history, &name));
+        self.judge("permissions", permissions::published(&self.history, &name));
     }
 
     /// Checks a message that was acknowledged to a device.
@@ -64,7 +64,10 @@ impl Checks {
     /// Checks a message that a device has handed to its application.
     pub(super) fn delivered(&mut self, device: usize, publish: &Publish) {
         let name = name_of(&publish.payload);
-        self.judge("rights", permissions::delivered(&self.history, device, &name, &publish.topic));
+        self.judge(
+            "permissions",
+            permissions::delivered(&self.history, device, &name, &publish.topic),
+        );
         self.judge("delivery", delivery::was_published(&self.history, &name, &publish.topic));
         if let Some(id) = publish.properties.as_ref().and_then(|it| it.subscription_ids.first()) {
             let group = id.get() as usize - 1;

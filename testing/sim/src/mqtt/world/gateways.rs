@@ -169,7 +169,9 @@ impl World {
         match &outcome {
             Err(Failure::Denied) => self.figures.count("denied"),
             Err(Failure::Compacted) => self.figures.count("retained messages compacted"),
-            _ if matches!(caller, Some(Caller::Orphan(_))) => self.figures.count("orphan removed"),
+            _ if matches!(caller, Some(Requester::Orphan(_))) => {
+                self.figures.count("orphan removed");
+            }
             _ => {}
         }
         let Some(caller) = caller else { return };

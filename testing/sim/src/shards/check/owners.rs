@@ -84,7 +84,7 @@ pub(super) fn check_rest(stores: &Stores<'_>, keys: &[Key]) -> Verdict {
     for shard in map.shards.keys() {
         let store = store_of(shard)?;
         let status = store.shard_status().unwrap_or_default();
-        let is_idle = status.parts.is_empty()
+        let is_idle = status.prepared.is_empty()
             && status.decisions == 0
             && status.order.is_none()
             && status.outgoing.is_none()

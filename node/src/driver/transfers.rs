@@ -1,4 +1,4 @@
-//! Both ends of a snapshot transfer (state copy). The receiver drives the transfer: it requests the next page once it
+//! Both ends of a snapshot transfer. The receiver drives the transfer: it requests the next page once it
 //! has written the previous one. The snapshot is written to disk and loaded as it arrives, and then becomes the
 //! receiver's checkpoint and state.
 
@@ -8,16 +8,16 @@ use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{DiskId, Incarnation, NodeId};
 use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::bulk::{
-    BulkRequest, BulkResponse, CopyError, CopyOpened, OpenCopy, Page,
+    BulkRequest, BulkResponse, OpenTransfer, Page, TransferError, TransferOpened,
 };
-use quorate_protocol::rpc::replica::CopyOrder;
+use quorate_protocol::rpc::replica::TransferOrder;
 use quorate_protocol::rpc::source::Position;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_store::{Part, SnapshotId, Store};
 
 use super::message::CoordinatorEvent;
 use super::{CallId, CallPurpose, CheckpointStep, Driver, Output, QueuedEvent, Response};
-use crate::core::event::{CopyDone, Event};
+use crate::core::event::{Event, TransferDone};
 
 /// The maximum number of concurrent outgoing snapshot transfers.
 const OUTGOING_MAX: usize = 4;
@@ -30,7 +30,7 @@ const OUTGOING_IDLE_MAX: Millis = Millis(30_000);
 
 /// A snapshot transfer from this node to another.
 #[derive(Debug)]
-struct OutgoingCopy {
+struct OutgoingTransfer {
     node: NodeId,
     snapshot: SnapshotId,
     applied: EntryId,
@@ -41,7 +41,7 @@ struct OutgoingCopy {
 
 /// A snapshot transfer to this node.
 #[derive(Debug, Default)]
-struct IncomingCopy {
+struct IncomingTransfer {
     /// Incremented with each transfer. Replies for older numbers are ignored.
     number: u64,
     address: String,
@@ -58,17 +58,17 @@ struct IncomingCopy {
 
 /// All incoming and outgoing snapshot transfers.
 #[derive(Debug, Default)]
-pub(super) struct Copies {
-    sessions: BTreeMap<u64, OutgoingCopy>,
+pub(super) struct Transfers {
+    sessions: BTreeMap<u64, OutgoingTransfer>,
     next_session: u64,
     /// The last entry and the end time of each recently finished transfer. The receivers need the log from that entry
     /// on.
     ended: BTreeMap<NodeId, (EntryId, Moment)>,
-    copying: Option<IncomingCopy>,
+    copying: Option<IncomingTransfer>,
     count: u64,
 }
 
-impl Copies {
+impl Transfers {
     /// Returns the entry after which the log must be retained for the receivers of snapshots.
     pub(super) fn pinned(&self) -> Option<EntryId> {
         let open = self.sessions.values().map(|session| session.applied);
@@ -84,7 +84,7 @@ impl Copies {
 impl Driver {
     pub(super) fn take_bulk(&mut self, call: CallId, request: &BulkRequest) {
         let response = match *request {
-            BulkRequest::Open { open } => BulkResponse::Open(self.open_copy(open)),
+            BulkRequest::Open { open } => BulkResponse::Open(self.open_transfer(open)),
             BulkRequest::Page { session, page } => BulkResponse::Page(self.page(session, page)),
             BulkRequest::Close { session } => {
                 self.end_session(session);
@@ -95,33 +95,33 @@ impl Driver {
     }
 
     fn end_session(&mut self, session: u64) {
-        if let Some(OutgoingCopy { node, applied, snapshot, .. }) =
-            self.copies.sessions.remove(&session)
+        if let Some(OutgoingTransfer { node, applied, snapshot, .. }) =
+            self.transfers.sessions.remove(&session)
         {
             // Keep one record per node, however many transfers it requests.
-            self.copies.ended.insert(node, (applied, self.now));
+            self.transfers.ended.insert(node, (applied, self.now));
             self.close(snapshot);
         }
-        while self.copies.ended.len() > ENDED_MAX {
-            self.copies.ended.pop_last();
+        while self.transfers.ended.len() > ENDED_MAX {
+            self.transfers.ended.pop_last();
         }
     }
 
     fn session_of(&self, observer: NodeId) -> Option<u64> {
-        let mut sessions = self.copies.sessions.iter().filter(|(_, it)| it.node.is_observer());
+        let mut sessions = self.transfers.sessions.iter().filter(|(_, it)| it.node.is_observer());
         sessions.find(|(_, it)| it.node == observer).map(|(session, _)| *session)
     }
 
-    pub(super) fn open_for(&mut self, observer: NodeId) -> Result<(u64, Position), CopyError> {
+    pub(super) fn open_for(&mut self, observer: NodeId) -> Result<(u64, Position), TransferError> {
         self.close_for(observer);
-        let copying = self.copies.sessions.values().filter(|it| it.node.is_observer()).count();
+        let copying = self.transfers.sessions.values().filter(|it| it.node.is_observer()).count();
         if copying >= OBSERVERS_COPYING_MAX || !observer.is_observer() || self.awaits_new_history()
         {
-            return Err(CopyError::Busy);
+            return Err(TransferError::Busy);
         }
-        let position = self.store.as_ref().ok_or(CopyError::Damaged)?.position();
+        let position = self.store.as_ref().ok_or(TransferError::Damaged)?.position();
         let incarnation = self.node.replica().incarnation();
-        Ok((self.open_copy(OpenCopy { node: observer, incarnation })?.session, position))
+        Ok((self.open_transfer(OpenTransfer { node: observer, incarnation })?.session, position))
     }
 
     pub(super) fn page_for(
@@ -129,8 +129,8 @@ impl Driver {
         observer: NodeId,
         session: u64,
         page: u64,
-    ) -> Result<Page, CopyError> {
-        self.session_of(observer).filter(|own| *own == session).ok_or(CopyError::NoSession)?;
+    ) -> Result<Page, TransferError> {
+        self.session_of(observer).filter(|own| *own == session).ok_or(TransferError::NoSession)?;
         self.page(session, page)
     }
 
@@ -143,7 +143,7 @@ impl Driver {
     /// Drops the local state, and all outgoing transfers of it.
     pub(super) fn drop_store(&mut self) {
         self.store = None;
-        self.copies.sessions.clear();
+        self.transfers.sessions.clear();
     }
 
     pub(super) fn close(&mut self, snapshot: SnapshotId) {
@@ -152,50 +152,51 @@ impl Driver {
         }
     }
 
-    fn open_copy(&mut self, open: OpenCopy) -> Result<CopyOpened, CopyError> {
+    fn open_transfer(&mut self, open: OpenTransfer) -> Result<TransferOpened, TransferError> {
         let mine = self.node.replica().incarnation();
         if !self.node.is_registered() {
-            return Err(CopyError::Refused(ReplicaRefused::NotReady));
+            return Err(TransferError::Refused(ReplicaRefused::NotReady));
         }
         if open.incarnation != mine {
-            return Err(CopyError::Refused(ReplicaRefused::OtherIncarnation { mine }));
+            return Err(TransferError::Refused(ReplicaRefused::OtherIncarnation { mine }));
         }
-        if self.copies.sessions.len() >= OUTGOING_MAX {
-            return Err(CopyError::Busy);
+        if self.transfers.sessions.len() >= OUTGOING_MAX {
+            return Err(TransferError::Busy);
         }
-        let store = self.store.as_mut().ok_or(CopyError::Damaged)?;
+        let store = self.store.as_mut().ok_or(TransferError::Damaged)?;
         let applied = store.applied();
-        let snapshot = store.snapshot().ok_or(CopyError::Busy)?;
-        self.copies.next_session += 1;
-        let session = self.copies.next_session;
-        self.copies.sessions.insert(
+        let snapshot = store.snapshot().ok_or(TransferError::Busy)?;
+        self.transfers.next_session += 1;
+        let session = self.transfers.next_session;
+        self.transfers.sessions.insert(
             session,
-            OutgoingCopy { node: open.node, snapshot, applied, used_at: self.now, last: None },
+            OutgoingTransfer { node: open.node, snapshot, applied, used_at: self.now, last: None },
         );
-        Ok(CopyOpened { session, snapshot: applied })
+        Ok(TransferOpened { session, snapshot: applied })
     }
 
     /// Returns the next page of a snapshot. The previous page may be requested again.
-    fn page(&mut self, session: u64, page: u64) -> Result<Page, CopyError> {
-        let session = self.copies.sessions.get_mut(&session).ok_or(CopyError::NoSession)?;
+    fn page(&mut self, session: u64, page: u64) -> Result<Page, TransferError> {
+        let session = self.transfers.sessions.get_mut(&session).ok_or(TransferError::NoSession)?;
         session.used_at = self.now;
         match &session.last {
             Some((last, sent)) if *last == page => return Ok(sent.clone()),
             last if page != last.as_ref().map_or(0, |(last, _)| last + 1) => {
-                return Err(CopyError::NoSession);
+                return Err(TransferError::NoSession);
             }
             _ => {}
         }
-        let store = self.store.as_mut().ok_or(CopyError::Damaged)?;
+        let store = self.store.as_mut().ok_or(TransferError::Damaged)?;
         let mut parts = Vec::new();
         let mut is_last = false;
         while parts.len() < self.part_bytes && !is_last {
-            let part = store.part(session.snapshot, self.part_bytes).ok_or(CopyError::NoSession)?;
+            let part =
+                store.part(session.snapshot, self.part_bytes).ok_or(TransferError::NoSession)?;
             part.encode(&mut parts);
             is_last = part == Part::End;
         }
         if store.is_damaged() {
-            return Err(CopyError::Damaged);
+            return Err(TransferError::Damaged);
         }
         let made = Page { parts: parts.into(), is_last };
         session.last = Some((page, made.clone()));
@@ -209,24 +210,25 @@ impl Driver {
     /// Closes transfers whose receiver is gone, and forgets those that ended long ago.
     pub(super) fn expire_copies(&mut self) {
         let now = self.now;
-        let is_idle = |_: &u64, copy: &mut OutgoingCopy| now >= copy.used_at + OUTGOING_IDLE_MAX;
-        let idle: Vec<_> = self.copies.sessions.extract_if(.., is_idle).collect();
+        let is_idle =
+            |_: &u64, copy: &mut OutgoingTransfer| now >= copy.used_at + OUTGOING_IDLE_MAX;
+        let idle: Vec<_> = self.transfers.sessions.extract_if(.., is_idle).collect();
         for (_, copy) in idle {
             self.close(copy.snapshot);
         }
-        self.copies.ended.retain(|_, (_, at)| now < *at + OUTGOING_IDLE_MAX);
+        self.transfers.ended.retain(|_, (_, at)| now < *at + OUTGOING_IDLE_MAX);
     }
 }
 
 // The receiving side.
 impl Driver {
-    pub(super) fn copy_from(&mut self, order: CopyOrder) {
+    pub(super) fn transfer_from(&mut self, order: TransferOrder) {
         // Drop the old state first, because it may not fit into memory together with the new state.
         self.drop_store();
         self.give_up_checkpoint();
         self.state_changed();
-        self.copies.count += 1;
-        let number = self.copies.count;
+        self.transfers.count += 1;
+        let number = self.transfers.count;
         let Some(known) = self.node.nodes().get(&order.source) else {
             // The source's disk id is not known yet. The coordinator will order the transfer again.
             return self.copy_ended(None);
@@ -237,15 +239,20 @@ impl Driver {
         let address = if is_named { order.address } else { known.address.clone() };
         let disk_id = known.disk_id;
         let incarnation = order.incarnation;
-        let copying =
-            IncomingCopy { number, address, disk_id, incarnation, ..IncomingCopy::default() };
-        self.copies.copying = Some(copying);
-        let open = OpenCopy { node: self.me(), incarnation };
+        let copying = IncomingTransfer {
+            number,
+            address,
+            disk_id,
+            incarnation,
+            ..IncomingTransfer::default()
+        };
+        self.transfers.copying = Some(copying);
+        let open = OpenTransfer { node: self.me(), incarnation };
         self.ask_source(BulkRequest::Open { open }, CallPurpose::Copy(number));
     }
 
     fn ask_source(&mut self, request: BulkRequest, then: CallPurpose) {
-        if let Some(IncomingCopy { address, disk_id, .. }) = &self.copies.copying {
+        if let Some(IncomingTransfer { address, disk_id, .. }) = &self.transfers.copying {
             let address = address.clone();
             let disk_id = *disk_id;
             self.out.push(Output::CallBulk { address, disk_id, request, then });
@@ -254,10 +261,10 @@ impl Driver {
 
     /// Handles the source's response, or its absence.
     pub(super) fn copy_answered(&mut self, number: u64, answer: Option<Response>) {
-        let copying = self.copies.copying.as_mut().filter(|copying| copying.number == number);
+        let copying = self.transfers.copying.as_mut().filter(|copying| copying.number == number);
         let Some(copying) = copying else { return };
         let Some(Response::Bulk(answer)) = answer else {
-            return self.abort_copy("the source node is not responding");
+            return self.abort_transfer("the source node is not responding");
         };
         match answer {
             BulkResponse::Open(Ok(opened)) if copying.session == 0 => {
@@ -271,15 +278,15 @@ impl Driver {
                 self.save(CheckpointStep::Copied(parts));
             }
             BulkResponse::Open(Err(error)) | BulkResponse::Page(Err(error)) => {
-                self.abort_copy(&error.to_string());
+                self.abort_transfer(&error.to_string());
             }
-            _ => self.abort_copy("the source node sent an invalid response"),
+            _ => self.abort_transfer("the source node sent an invalid response"),
         }
     }
 
     /// Requests the next page or completes the transfer, once all parts so far are written.
     pub(super) fn continue_copy(&mut self) {
-        let Some(copying) = &self.copies.copying else { return };
+        let Some(copying) = &self.transfers.copying else { return };
         let session = copying.session;
         let then = CallPurpose::Copy(copying.number);
         if copying.is_complete {
@@ -293,15 +300,17 @@ impl Driver {
     }
 
     /// Aborts the incoming transfer, unless all of its data has arrived.
-    pub(super) fn abort_copy(&mut self, why: &str) {
-        if let Some(copying) = self.copies.copying.as_ref().filter(|copying| !copying.is_complete) {
+    pub(super) fn abort_transfer(&mut self, why: &str) {
+        if let Some(copying) =
+            self.transfers.copying.as_ref().filter(|copying| !copying.is_complete)
+        {
             tracing::warn!(
                 why,
                 "aborted the snapshot transfer; the coordinator will order another"
             );
             let session = copying.session;
             self.ask_source(BulkRequest::Close { session }, CallPurpose::Nothing);
-            self.copies.copying = None;
+            self.transfers.copying = None;
             self.save(CheckpointStep::GiveUp);
             self.copy_ended(None);
         }
@@ -310,16 +319,16 @@ impl Driver {
     /// Handles the end of an incoming transfer. The snapshot is on disk and loaded, or `made` is `None` after a
     /// failure.
     pub(super) fn copy_saved(&mut self, made: Option<(EntryId, Store)>) {
-        let Some(copying) = self.copies.copying.take() else { return };
+        let Some(copying) = self.transfers.copying.take() else { return };
         let outcome = made.map(|(snapshot, store)| {
             self.store = Some(store);
             self.applying = super::apply::Applying::default();
-            CopyDone { snapshot, incarnation: copying.incarnation }
+            TransferDone { snapshot, incarnation: copying.incarnation }
         });
         self.copy_ended(outcome);
     }
 
-    fn copy_ended(&mut self, outcome: Option<CopyDone>) {
+    fn copy_ended(&mut self, outcome: Option<TransferDone>) {
         let done = outcome.is_some();
         self.work.push_back(QueuedEvent::Node(Event::Copied(outcome)));
         self.work.push_back(QueuedEvent::Coordinator(CoordinatorEvent::Copied { done }));
