@@ -41,7 +41,7 @@ pub(super) struct Shell {
     orders: mpsc::UnboundedReceiver<Order>,
     /// The instant that corresponds to time zero in the core.
     started: Instant,
-    callers: HashMap<RequestId, Caller>,
+    callers: HashMap<RequestId, OpenRequest>,
     /// The calls, probes and coordinator queries in flight. Abandoned ones finish without an event.
     in_flight: FuturesUnordered<BoxFuture<'static, Option<Event>>>,
     timer: Pin<Box<Sleep>>,
@@ -52,7 +52,7 @@ pub(super) struct Shell {
 }
 
 /// A request in progress.
-struct Caller {
+struct OpenRequest {
     reply: Reply,
     calls: Vec<Call>,
     /// The last token sent for this request.
@@ -139,7 +139,7 @@ impl Shell {
         match order {
             Order::Begin { id, request, deadline, reply } => {
                 self.callers
-                    .insert(id, Caller { reply, calls: Vec::new(), token: None, span: None });
+                    .insert(id, OpenRequest { reply, calls: Vec::new(), token: None, span: None });
                 self.step(Event::Begin { id, request: *request, deadline: self.moment(deadline) });
             }
             Order::Cancel(id) => self.step(Event::Cancel(id)),

@@ -175,10 +175,10 @@ pub struct AbandonedConnections {
 struct QueuedCall<Req, Resp> {
     request: Req,
     deadline: Instant,
-    caller: Caller<Resp>,
+    caller: ResponseSender<Resp>,
 }
 
-type Caller<Resp> = oneshot::Sender<Result<Resp, CallError>>;
+type ResponseSender<Resp> = oneshot::Sender<Result<Resp, CallError>>;
 
 impl<Req: Message, Resp: Message> Link<Req, Resp> {
     /// Creates a link to `service` at `address`, accepting any disk id. The link dials on the first call.

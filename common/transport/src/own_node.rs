@@ -200,11 +200,11 @@ pub struct OwnLink {
 }
 
 enum Queued {
-    Call(KvRequest, Instant, Caller),
+    Call(KvRequest, Instant, ReplySender),
     Committed(EntryId),
 }
 
-type Caller = oneshot::Sender<QueuedReply<KvResponse>>;
+type ReplySender = oneshot::Sender<QueuedReply<KvResponse>>;
 
 impl OwnLink {
     #[must_use]

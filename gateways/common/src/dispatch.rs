@@ -85,7 +85,7 @@ pub(super) type WatchChanges<Encoded> = Vec<(WatchId, Arc<FeedItem<Encoded>>)>;
 
 /// The reservations for one change, keyed by budget. The change is reserved only once in each user's budget, because
 /// all subscribers share one copy of the change.
-type Shares = HashMap<*const Budget, Arc<Held>>;
+type Reservations = HashMap<*const Budget, Arc<Held>>;
 
 #[derive(Debug)]
 pub(super) struct Mailbox<Encoded> {
@@ -187,7 +187,7 @@ impl<Encoded: Default> Feed<Encoded> {
 
 impl<Encoded: Default> Mailbox<Encoded> {
     /// Reserves memory for one more change in the mailbox. Returns `None` if the mailbox or the budget is full.
-    fn make_room(&mut self, fed: &Arc<FeedItem<Encoded>>, shares: &mut Shares) -> Option<()> {
+    fn make_room(&mut self, fed: &Arc<FeedItem<Encoded>>, shares: &mut Reservations) -> Option<()> {
         let is_known = self.letters.last().is_some_and(|(_, last)| Arc::ptr_eq(last, fed));
         if !is_known {
             let share = match shares.entry(Arc::as_ptr(&self.budget)) {
@@ -281,7 +281,7 @@ impl<Encoded: Default> State<Encoded> {
     /// Puts the polled changes into the mailboxes. Returns the number of subscribers woken.
     fn dispatch(&mut self, polled: Polled) -> usize {
         let mut found = Vec::new();
-        let mut shares = Shares::new();
+        let mut shares = Reservations::new();
         for change in polled.changes {
             self.index.find(&change.key, |watch| found.push(watch));
             if found.is_empty() {
@@ -306,7 +306,7 @@ impl<Encoded: Default> State<Encoded> {
         id: MailboxId,
         watch: WatchId,
         fed: &Arc<FeedItem<Encoded>>,
-        shares: &mut Shares,
+        shares: &mut Reservations,
     ) {
         let mailbox = self.mailbox(id);
         if mailbox.lost_after.is_some() {

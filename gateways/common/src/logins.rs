@@ -100,7 +100,9 @@ impl<'a> Logins<'a> {
         token: &str,
         options: ReadOptions,
     ) -> Result<Option<(Principal, u64)>, Error> {
-        let Some(Token { claim, name, set_at, until_ms, signature }) = Token::parse(token) else {
+        let Some(ParsedLogin { claim, name, set_at, until_ms, signature }) =
+            ParsedLogin::parse(token)
+        else {
             return Ok(None);
         };
         let user = Access::new(self.0).user(&name, options).await?;
@@ -122,7 +124,7 @@ impl<'a> Logins<'a> {
 }
 
 /// A parsed token of the form `NAME.SET_AT.UNTIL_MS.SIGNATURE`.
-struct Token<'a> {
+struct ParsedLogin<'a> {
     /// The signed part of the token: everything before the last dot.
     claim: &'a str,
     name: Name,
@@ -132,7 +134,7 @@ struct Token<'a> {
     signature: Vec<u8>,
 }
 
-impl<'a> Token<'a> {
+impl<'a> ParsedLogin<'a> {
     fn parse(token: &'a str) -> Option<Self> {
         let (claim, signature) = token.rsplit_once('.')?;
         let mut parts = claim.split('.');

@@ -89,13 +89,13 @@ impl Host for Driver {
 }
 
 /// The destination of the response to a client's call.
-pub(super) enum Caller {
+pub(super) enum ReplyTo {
     Client(Responder<KvResponse>),
     /// An observer has forwarded the call.
     Observer(Responder<SourceResponse>),
 }
 
-impl Caller {
+impl ReplyTo {
     /// Returns whether the connection has capacity for a large response, and how much memory the request uses.
     fn room_and_bytes(&self) -> (bool, usize) {
         match self {
@@ -114,7 +114,7 @@ impl Caller {
 
 /// A client's call that is waiting for its response.
 pub(super) struct ClientCall {
-    caller: Caller,
+    caller: ReplyTo,
     asked: PendingRequest,
     author: Author,
     /// The text to write to the audit log if the request is applied.
@@ -160,7 +160,7 @@ impl Clients {
         &mut self,
         author: &Author,
         request: &KvRequest,
-        caller: Caller,
+        caller: ReplyTo,
         meter: &mut Meter,
     ) -> Option<ClientCall> {
         // Responses may be large. Drop the request if the client is not reading its earlier responses.
@@ -200,7 +200,7 @@ impl Clients {
             }
         }
         let caller = match (request, caller) {
-            (KvRequest::ReadShards { txn, .. }, Caller::Client(responder)) => {
+            (KvRequest::ReadShards { txn, .. }, ReplyTo::Client(responder)) => {
                 let who = author.who.clone();
                 self.own.read_shards(ShardsReadCall { txn: txn.clone(), who, responder, share });
                 return None;
@@ -258,7 +258,7 @@ impl Clients {
         audit::refusal(&who, format_args!("denied: {}", denial.brief()));
         match (denial, caller) {
             // The login has ended, so close the connection. The client logs in again on its next connection.
-            (Denial::LoginEnded { .. }, Caller::Client(to)) if via == Via::Direct => {
+            (Denial::LoginEnded { .. }, ReplyTo::Client(to)) if via == Via::Direct => {
                 to.send_and_close(response);
             }
             (_, caller) => caller.send(response),

@@ -69,7 +69,7 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::sleep_until;
 
-use self::clients::{Caller, ClientCall};
+use self::clients::{ClientCall, ReplyTo};
 use self::directory::{DataDirectory, NODE};
 use self::heartbeats::HeartbeatThread;
 use self::inbox::{Inbox, Input};
@@ -348,7 +348,7 @@ impl Node {
             Input::Kv(peer, mut request, responder) => {
                 let author = Author::of(&peer, request.take_user());
                 let deadline = responder.deadline();
-                self.client_call(author, request, deadline, Caller::Client(responder));
+                self.client_call(author, request, deadline, ReplyTo::Client(responder));
             }
             Input::Source(request, responder) => self.observer_call(request, responder),
             Input::Login(name, found) => {
@@ -367,7 +367,7 @@ impl Node {
         author: Author,
         request: KvRequest,
         deadline: Instant,
-        caller: Caller,
+        caller: ReplyTo,
     ) {
         if let Some(call) =
             self.shell.clients.admit(&author, &request, caller, &mut self.shell.timeline.meter)
@@ -384,7 +384,7 @@ impl Node {
                     author.forwarded(),
                     *request,
                     deadline,
-                    Caller::Observer(responder),
+                    ReplyTo::Observer(responder),
                 );
             }
             // Drop the call, because the observer is not reading its responses.

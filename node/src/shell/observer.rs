@@ -34,7 +34,7 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::clients::{Caller, ClientCall, Host};
+use super::clients::{ClientCall, Host, ReplyTo};
 use super::directory::{DataDirectory, OBSERVER};
 use super::inbox::{Inbox, Input};
 use super::process::{self, Process, Shell};
@@ -253,7 +253,7 @@ impl Observer {
         let deadline = self.shell.at(responder.deadline());
         let meter = &mut self.shell.timeline.meter;
         let Some(pending) =
-            self.shell.clients.admit(&author, &request, Caller::Client(responder), meter)
+            self.shell.clients.admit(&author, &request, ReplyTo::Client(responder), meter)
         else {
             return;
         };

@@ -274,11 +274,11 @@ async fn run(
 
 /// Calls from the connections to the loop. Connections and their unanswered calls are bounded, so
 /// this queue needs no bound.
-type Inbox<Req, Resp> = mpsc::UnboundedSender<(Caller, Req, Responder<Resp>)>;
+type Inbox<Req, Resp> = mpsc::UnboundedSender<(Dialer, Req, Responder<Resp>)>;
 
 /// The other end of a connection.
 #[derive(Clone)]
-struct Caller {
+struct Dialer {
     who: Principal,
     is_relayed: bool,
 }
@@ -290,7 +290,7 @@ async fn serve<Req: Message, Resp: Message>(
 ) -> Service {
     let address = accepted.address();
     let service = accepted.service();
-    let caller = Caller { who: accepted.peer().clone(), is_relayed: accepted.is_relayed() };
+    let caller = Dialer { who: accepted.peer().clone(), is_relayed: accepted.is_relayed() };
     let connection = accepted.into_connection::<Req, Resp>();
     let served = serve_channel(connection, |request, responder| {
         // Sending fails only when the server stops. The caller then learns that no response will come.
@@ -360,7 +360,7 @@ enum Logged {
 impl Shell {
     fn call(
         &mut self,
-        Caller { who, is_relayed }: &Caller,
+        Dialer { who, is_relayed }: &Dialer,
         request: RegistryRequest,
         responder: Responder<RegistryResponse>,
     ) {

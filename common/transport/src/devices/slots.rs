@@ -63,9 +63,9 @@ pub(super) struct Slots {
 #[derive(Debug)]
 struct Table {
     last: SlotId,
-    handshakes: Shares<Source>,
+    handshakes: SlotsByOwner<Source>,
     /// All clients that have logged in without a user share the key `None`.
-    connections: Shares<Option<Name>>,
+    connections: SlotsByOwner<Option<Name>>,
 }
 
 /// Identifies a slot. Older slots have lower ids.
@@ -83,8 +83,11 @@ struct Occupant {
 impl Slots {
     pub(super) fn new(sockets_max: usize) -> Arc<Self> {
         let connections_max = (sockets_max - sockets_max.div_ceil(8)).min(CONNECTIONS_MAX);
-        let table =
-            Table { last: SlotId(0), handshakes: Shares::new(), connections: Shares::new() };
+        let table = Table {
+            last: SlotId(0),
+            handshakes: SlotsByOwner::new(),
+            connections: SlotsByOwner::new(),
+        };
         Arc::new(Self { sockets_max, connections_max, table: Mutex::new(table) })
     }
 
@@ -148,7 +151,7 @@ impl Drop for Slot {
 
 /// Slots, grouped by their owner.
 #[derive(Debug)]
-struct Shares<Owner> {
+struct SlotsByOwner<Owner> {
     slots: BTreeMap<SlotId, (Owner, Occupant)>,
     /// Contains no empty sets.
     of_owner: BTreeMap<Owner, BTreeSet<SlotId>>,
@@ -156,7 +159,7 @@ struct Shares<Owner> {
     ranking: BTreeSet<(usize, Reverse<SlotId>)>,
 }
 
-impl<Owner: Clone + Ord> Shares<Owner> {
+impl<Owner: Clone + Ord> SlotsByOwner<Owner> {
     fn new() -> Self {
         Self { slots: BTreeMap::new(), of_owner: BTreeMap::new(), ranking: BTreeSet::new() }
     }

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::task::Context;
 
-use super::{CallError, Caller};
+use super::{CallError, ResponseSender};
 use crate::frame::{self, FRAME_BYTES_MAX, FrameError};
 
 pub(super) struct InFlight<Resp> {
     /// The callers by call id, each with the maximum length of its response.
-    callers: BTreeMap<u64, (Caller<Resp>, usize)>,
+    callers: BTreeMap<u64, (ResponseSender<Resp>, usize)>,
     /// The number of abandoned requests that are no longer in `callers`. Each may still get one response, which is
     /// skipped.
     late: usize,
@@ -28,7 +28,12 @@ impl<Resp> InFlight<Resp> {
         self.callers.is_empty()
     }
 
-    pub(super) fn insert(&mut self, id: u64, caller: Caller<Resp>, response_bytes_max: usize) {
+    pub(super) fn insert(
+        &mut self,
+        id: u64,
+        caller: ResponseSender<Resp>,
+        response_bytes_max: usize,
+    ) {
         self.callers.insert(id, (caller, response_bytes_max));
     }
 
@@ -47,7 +52,10 @@ impl<Resp> InFlight<Resp> {
 
     /// Removes and returns the caller of the complete response at the start of `bytes`. Returns `None` for a late
     /// response.
-    pub(super) fn take(&mut self, bytes: &[u8]) -> Result<Option<Caller<Resp>>, FrameError> {
+    pub(super) fn take(
+        &mut self,
+        bytes: &[u8],
+    ) -> Result<Option<ResponseSender<Resp>>, FrameError> {
         let id = frame::reply_id(bytes).ok_or_else(Self::unrequested)?;
         let caller = self.callers.remove(&id).map(|(caller, _)| caller);
         if caller.is_none() {

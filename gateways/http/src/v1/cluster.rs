@@ -38,7 +38,8 @@ pub(super) async fn status(caller: Caller, _: Query<NoParameters>) -> Response {
 }
 
 #[derive(Serialize, ToSchema)]
-struct Token {
+#[schema(as = Token)]
+struct IssuedLogin {
     /// The token for the header `Authorization: Bearer TOKEN`. Every machine accepts it.
     token: String,
     /// The time until the token expires, in milliseconds. Changing the password invalidates it
@@ -51,7 +52,7 @@ struct Token {
 /// Checking a password is slow on purpose, and is done for each new connection. Checking a token is fast.
 #[utoipa::path(post, path = "/v1/token", tag = "Cluster", security(("password" = [])),
     responses(
-        (status = 200, description = "A token that is valid for a day.", body = Token),
+        (status = 200, description = "A token that is valid for a day.", body = IssuedLogin),
         (status = 401, description = "The user or the password is wrong."),
     ),
 )]
@@ -72,5 +73,5 @@ pub(super) async fn token(
     let issued =
         despite_outage(|options| logins.issue_token((&name, &password), from, options)).await?;
     let (token, until_ms) = issued.ok_or(Error::Refused(Denial::WrongPassword.into()))?;
-    Ok(respond(&Token { token, remaining_ms: until_ms.saturating_sub(now_ms()) }))
+    Ok(respond(&IssuedLogin { token, remaining_ms: until_ms.saturating_sub(now_ms()) }))
 }

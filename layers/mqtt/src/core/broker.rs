@@ -19,7 +19,7 @@ use super::connection::{Connection, Entry, refusal};
 use super::counts::{Counts, Gauges};
 use super::filter_index::Tally;
 use super::io::{
-    Caller, Clock, ConnectionId, Effect, Failure, Hello, Input, Limits, Reply, Request,
+    Clock, ConnectionId, Effect, Failure, Hello, Input, Limits, Reply, Request, Requester,
 };
 use super::message::Message;
 use super::mirror::{Mirror, Update};
@@ -436,17 +436,17 @@ impl Broker {
         let key = session.key(&SessionPart::Online);
         let compares = vec![records::unchanged(key.clone(), online.revision)];
         let txn = Txn { compares, ..Txn::of([records::delete(Range::Key(key))]) };
-        self.shared.change(Caller::Orphan(session.clone()), txn);
+        self.shared.change(Requester::Orphan(session.clone()), txn);
     }
 
-    fn reply(&mut self, caller: Caller, outcome: Result<Reply, Failure>) {
+    fn reply(&mut self, caller: Requester, outcome: Result<Reply, Failure>) {
         match caller {
-            Caller::Connection(id) => self.with(id, |it, shared| it.take_reply(outcome, shared)),
-            Caller::Retained(account, id) => {
+            Requester::Connection(id) => self.with(id, |it, shared| it.take_reply(outcome, shared)),
+            Requester::Retained(account, id) => {
                 self.shared.reads.count(account, false);
                 self.with(id, |it, shared| it.take_page(outcome, shared));
             }
-            Caller::Permissions(ids) => {
+            Requester::Permissions(ids) => {
                 self.is_fetching_permissions = false;
                 let Ok(Reply::Permissions(found)) = outcome else {
                     return self.shared.awaiting_permissions.extend(ids);
@@ -460,15 +460,15 @@ impl Broker {
                     });
                 }
             }
-            Caller::Readers(users) => {
+            Requester::Readers(users) => {
                 let found =
                     if let Ok(Reply::Permissions(found)) = outcome { Some(found) } else { None };
                 self.shared.readers.fetched(&users, found);
             }
-            Caller::Orphan(session) if outcome.is_err() => self.remove_orphan(&session),
-            Caller::Orphan(_) => {}
-            Caller::Router => self.router.routed(&outcome, &mut self.shared),
-            Caller::Offline { session, revision, will_weight } => {
+            Requester::Orphan(session) if outcome.is_err() => self.remove_orphan(&session),
+            Requester::Orphan(_) => {}
+            Requester::Router => self.router.routed(&outcome, &mut self.shared),
+            Requester::Offline { session, revision, will_weight } => {
                 self.router.settled((session, revision, will_weight), outcome, &mut self.shared);
             }
         }
@@ -484,7 +484,7 @@ impl Broker {
         let (ids, users): (Vec<_>, Vec<_>) = users.take(PRINCIPALS_MAX).unzip();
         if !ids.is_empty() {
             self.is_fetching_permissions = true;
-            self.shared.call(Caller::Permissions(ids), Request::Permissions(users));
+            self.shared.call(Requester::Permissions(ids), Request::Permissions(users));
         }
     }
 

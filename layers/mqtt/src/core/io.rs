@@ -78,7 +78,7 @@ pub enum Input {
     /// wait until [`Broker::has_changes`](super::Broker::has_changes) is false before it gives more.
     Changes { changes: Vec<KeyChange>, through: Revision, access_changed: Revision },
     /// The outcome of a call. The shell delays the report of a transient failure, so the broker can retry immediately.
-    Reply(Caller, Result<Reply, Failure>),
+    Reply(Requester, Result<Reply, Failure>),
     /// The settings have changed.
     Limits(Limits),
 }
@@ -100,13 +100,13 @@ pub enum Effect {
 
 #[derive(Debug)]
 pub struct Call {
-    pub caller: Caller,
+    pub caller: Requester,
     pub request: Request,
 }
 
 /// The part of the broker that waits for a reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Caller {
+pub enum Requester {
     /// A connection, for its single transaction in flight.
     Connection(ConnectionId),
     /// A connection of this user that reads retained messages.

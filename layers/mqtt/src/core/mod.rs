@@ -75,8 +75,8 @@ pub use broker::Broker;
 pub use connection::{RECEIVE_MAX, refusal};
 pub use counts::{Counts, Dropped, Gauges};
 pub use io::{
-    Call, Caller, Clock, ConnectionId, Effect, Failure, Hello, Input, Limits, PACKET_BYTES_MAX,
-    Reply, Request, UserLimits, Version,
+    Call, Clock, ConnectionId, Effect, Failure, Hello, Input, Limits, PACKET_BYTES_MAX, Reply,
+    Request, Requester, UserLimits, Version,
 };
 pub use mirror::{Mirror, MqttSession, Stored};
 pub use subscriptions::{Subscription, Subscriptions};

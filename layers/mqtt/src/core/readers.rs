@@ -11,7 +11,7 @@ use quorate_protocol::ids::Revision;
 use quorate_protocol::rpc::kv::{PRINCIPALS_MAX, PermissionsReply};
 use quorate_protocol::time::Timestamp;
 
-use super::io::{Call, Caller, Request};
+use super::io::{Call, Request, Requester};
 use super::records::SessionId;
 
 #[derive(Debug, Default)]
@@ -82,7 +82,7 @@ impl Readers {
         let names = self.wanted.iter().take(PRINCIPALS_MAX).map(|name| name.parse().ok());
         let users: Vec<Option<Name>> = names.collect();
         let request = Request::Permissions(users.iter().cloned().map(principal_of).collect());
-        Some(Call { caller: Caller::Readers(users), request })
+        Some(Call { caller: Requester::Readers(users), request })
     }
 
     /// Handles the end of the call. After a failure, the permissions are requested again.

@@ -15,7 +15,7 @@ use super::agenda::Agenda;
 use super::assigner::{GROUPS_PER_MESSAGE_MAX, NewAssignments, Reviewer};
 use super::counts::Dropped;
 use super::eviction::{Eviction, Outcome};
-use super::io::{Caller, Failure, Reply, Request};
+use super::io::{Failure, Reply, Request, Requester};
 use super::message::Place;
 use super::mirror::{Mirror, MqttSession, Update};
 use super::records::{self, AssignmentId, End, Head, Lost, SessionId, SessionPart, SessionRecord};
@@ -162,7 +162,7 @@ impl Router {
             if let Some(txn) = txn {
                 self.is_calling = true;
                 self.called_at = shared.clock.now;
-                shared.change(Caller::Router, txn);
+                shared.change(Requester::Router, txn);
             }
         }
         self.settle_due(shared);
@@ -320,7 +320,7 @@ impl Router {
         let compares = vec![records::unchanged(id.key(&SessionPart::Record), revision)];
         let will_weight = will.as_ref().map_or(0, |will| shared.weight_of(&will.content));
         self.will_weight += will_weight;
-        let caller = Caller::Offline { session: id, revision, will_weight };
+        let caller = Requester::Offline { session: id, revision, will_weight };
         let who = will.map_or(Principal::Machine, |will| will.who);
         self.offline_calls += 1;
         shared.call(

@@ -12,7 +12,7 @@ use super::account::{Account, AccountId, Accounts, Offer, OfferKind, Task};
 use super::counts::Counts;
 use super::filter_index::Tally;
 use super::groups::ASSIGNMENT_BYTES;
-use super::io::{Call, Caller, Clock, ConnectionId, Effect, Limits, Request};
+use super::io::{Call, Clock, ConnectionId, Effect, Limits, Request, Requester};
 use super::message::Content;
 use super::mirror::Mirror;
 use super::readers::Readers;
@@ -47,12 +47,12 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub(crate) fn call(&mut self, caller: Caller, request: Request) {
+    pub(crate) fn call(&mut self, caller: Requester, request: Request) {
         self.effects.push(Effect::Call(Call { caller, request }));
     }
 
     /// Sends a transaction with the gateway's own permissions. Even a full store accepts it.
-    pub(crate) fn change(&mut self, caller: Caller, txn: Txn) {
+    pub(crate) fn change(&mut self, caller: Requester, txn: Txn) {
         self.call(caller, Request::Change { who: Principal::Machine, txn, needs_room: false });
     }
 

@@ -16,7 +16,7 @@ use super::link::Link;
 use super::{Connection, Pending, Phase};
 use crate::core::account::Reservation;
 use crate::core::counts::Dropped;
-use crate::core::io::{Caller, Effect, Failure, Hello, PACKET_BYTES_MAX, Request, UserLimits};
+use crate::core::io::{Effect, Failure, Hello, PACKET_BYTES_MAX, Request, Requester, UserLimits};
 use crate::core::message::{Content, Meta, Properties};
 use crate::core::mirror::MqttSession;
 use crate::core::records::{self, End, Online, Progress, SessionPart, SessionRecord, Will};
@@ -241,7 +241,7 @@ impl Connection {
         let needs_room = usage.sessions > 0 || usage.bytes > 0;
         self.pending = Some(Pending::Connect { is_resumed, old_will });
         let request = Request::Change { who: self.link.who.clone(), txn, needs_room };
-        shared.call(Caller::Connection(self.link.id), request);
+        shared.call(Requester::Connection(self.link.id), request);
     }
 
     /// Checks whether the user's totals may grow by `growth`.
@@ -392,6 +392,6 @@ impl Connection {
             self.outbound.store_progress(received, &mut then, &self.link, shared);
         }
         self.pending = Some(Pending::End);
-        shared.change(Caller::Connection(self.link.id), self.fenced(then));
+        shared.change(Requester::Connection(self.link.id), self.fenced(then));
     }
 }

@@ -44,7 +44,7 @@ use self::queue::Queued;
 use self::subscribe::{Subscribing, Unsubscribing};
 use super::account::{AccountId, Charged, Reservation};
 use super::counts::Dropped;
-use super::io::{Caller, ConnectionId, Failure, Hello, Reply, Request};
+use super::io::{ConnectionId, Failure, Hello, Reply, Request, Requester};
 use super::records::{self, SessionId, SessionPart};
 use super::shared::Shared;
 use super::work::{ITEM_NS, Work};
@@ -482,7 +482,7 @@ impl Connection {
             needs_room,
         };
         self.pending = Some(pending);
-        shared.call(Caller::Connection(self.link.id), request);
+        shared.call(Requester::Connection(self.link.id), request);
     }
 
     fn fenced(&self, operations: Vec<Operation>) -> Txn {

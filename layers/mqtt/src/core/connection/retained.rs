@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::delivery::SendOutcome;
 use super::link::Link;
-use crate::core::io::{Caller, Failure, Reply, Request};
+use crate::core::io::{Failure, Reply, Request, Requester};
 use crate::core::message::{Content, Message, Meta, Place};
 use crate::core::shared::Shared;
 use crate::core::subscriptions::{Subscription, Subscriptions};
@@ -133,7 +133,7 @@ impl Retained {
         self.reading = Some(keys);
         shared.work.spend(10 * ITEM_NS);
         shared.reads.count(link.account.clone(), true);
-        shared.call(Caller::Retained(link.account.clone(), link.id), Request::Read(get));
+        shared.call(Requester::Retained(link.account.clone(), link.id), Request::Read(get));
         SendOutcome::Blocked
     }
 

@@ -20,7 +20,7 @@ use super::inbound::QueuedPacket;
 use super::{Attempt, Connection, Pending};
 use crate::core::account::Reservation;
 use crate::core::filter_index::Shape;
-use crate::core::io::{Caller, Request};
+use crate::core::io::{Request, Requester};
 use crate::core::records::{self, End, SessionPart};
 use crate::core::shared::Shared;
 use crate::core::subscriptions::{Subscription, Subscriptions};
@@ -128,7 +128,7 @@ impl Connection {
         let operations = self.put_subscriptions(&subscribing);
         if operations.is_empty() {
             self.pending = Some(Pending::Subscribe(subscribing));
-            shared.call(Caller::Connection(self.link.id), Request::Revision);
+            shared.call(Requester::Connection(self.link.id), Request::Revision);
         } else {
             self.terms.was_member |= subscribing.granted.keys().any(|it| topic::is_shared(it));
             let needs_room = totals.reservation.usage.bytes > 0;

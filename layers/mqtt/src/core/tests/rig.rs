@@ -17,8 +17,8 @@ use rmqtt_codec::v5::Packet;
 
 use super::print;
 use crate::core::{
-    Broker, Call, Caller, Clock, ConnectionId, Counts, Effect, Failure, Input, Limits, Mirror,
-    Reply, Request, records,
+    Broker, Call, Clock, ConnectionId, Counts, Effect, Failure, Input, Limits, Mirror, Reply,
+    Request, Requester, records,
 };
 
 pub(super) const PREFIX: &str = "mqtt/";
@@ -46,7 +46,7 @@ pub(super) struct Gateway {
     position: WatchPosition,
     pub(super) held: BTreeSet<Held>,
     /// The calls that are held back. A call without a caller has already been answered with "unknown".
-    pub(super) calls: Vec<(Option<Caller>, Request)>,
+    pub(super) calls: Vec<(Option<Requester>, Request)>,
 }
 
 /// The kinds of traffic that a script can hold back.
@@ -162,9 +162,9 @@ impl Rig {
     /// Answers a gateway's calls that are not held back. Returns the number of answered calls.
     fn answer_calls(&mut self, name: &str) -> usize {
         let Gateway { calls, held, .. } = self.gateways.get_mut(name).unwrap();
-        let kind = |caller: &Option<Caller>| match caller {
-            Some(Caller::Router | Caller::Offline { .. }) => Held::Router,
-            Some(Caller::Retained(..)) => Held::Reads,
+        let kind = |caller: &Option<Requester>| match caller {
+            Some(Requester::Router | Requester::Offline { .. }) => Held::Router,
+            Some(Requester::Retained(..)) => Held::Reads,
             _ => Held::Calls,
         };
         let due: Vec<_> = calls.extract_if(.., |(it, _)| !held.contains(&kind(it))).collect();

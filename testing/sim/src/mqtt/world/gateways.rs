@@ -2,7 +2,7 @@
 
 use quorate_mqtt::core::records::{Head, ParsedKey, Progress, SessionPart};
 use quorate_mqtt::core::{
-    Broker, Call, Caller, Clock, Counts, Effect, Failure, Gauges, Input, Mirror, Request,
+    Broker, Call, Clock, Counts, Effect, Failure, Gauges, Input, Mirror, Request, Requester,
 };
 use quorate_protocol::command::{Command, KeyChange, WatchPosition};
 use quorate_protocol::exact;
@@ -162,7 +162,7 @@ impl World {
         self.after(PAUSE_MS, Event::Input(run, Input::Reply(caller, Err(failure))));
     }
 
-    pub(super) fn answer(&mut self, run: Run, caller: Option<Caller>, request: Request) {
+    pub(super) fn answer(&mut self, run: Run, caller: Option<Requester>, request: Request) {
         let outcome = self.cluster.call(request);
         self.log(|| format!("g{} {caller:?}: {:.150}", run.gateway, format!("{outcome:?}")));
         self.note_changes(false);

@@ -11,7 +11,7 @@ mod faults;
 
 use std::collections::BTreeMap;
 
-use quorate_mqtt::core::{Caller, Input, Request};
+use quorate_mqtt::core::{Input, Request, Requester};
 use quorate_protocol::command::{Command, WatchPosition};
 use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::seeded::SeededRng;
@@ -63,7 +63,7 @@ enum Event {
     /// The gateway's node answers its watch.
     Poll(Run),
     /// A call reaches the store. If there is no caller, the response is discarded.
-    Call(Run, Option<Caller>, Request),
+    Call(Run, Option<Requester>, Request),
     /// The next packet of a socket arrives.
     AtGateway(u64),
     AtDevice(u64),
