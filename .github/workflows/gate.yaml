@@ -24,5 +24,22 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
+      # In a container, the checkout belongs to another user, and Git would refuse to read it.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
+      # With micromamba, .ci/tools downloads mdBook and cargo-nextest instead of compiling them.
+      - uses: mamba-org/setup-micromamba@v2
+      - uses: Swatinem/rust-cache@v2
       - run: .ci/run
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo test --locked
+      - run: cargo build --locked -p quorate-ledger-cli

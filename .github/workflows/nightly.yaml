@@ -31,8 +31,11 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # The part `releases` builds the previous release.
-          fetch-depth: 0
           persist-credentials: false
+      # In a container, the checkout belongs to another user, and Git would refuse to read it.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: mamba-org/setup-micromamba@v2
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.parts }}
       - run: .ci/long ${{ matrix.parts }}
