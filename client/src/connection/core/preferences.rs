@@ -31,6 +31,7 @@ pub(super) struct Candidate {
     pub(super) node: NodeId,
     pub(super) address: Address,
     pub(super) is_silent: bool,
+    pub(super) has_just_failed: bool,
 }
 
 impl Preferences {
@@ -55,7 +56,8 @@ impl Preferences {
             let known = self.0.entry(*node).or_insert_with(new);
             let is_recent = known.failed_at.is_some_and(|at| now < at + SILENT_FOR);
             let is_silent = known.was_silent && is_recent;
-            ordered.push(Candidate { node: *node, address: address.clone(), is_silent });
+            let address = address.clone();
+            ordered.push(Candidate { node: *node, address, is_silent, has_just_failed: is_recent });
         }
         ordered.sort_by_key(|candidate| {
             let known = &self.0[&candidate.node];

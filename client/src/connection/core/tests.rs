@@ -1,8 +1,11 @@
 //! Tests for cases that the simulator does not reach or does not check.
 
-use quorate_protocol::command::{Command, Pace, Txn};
+use quorate_protocol::command::{Answer, Command, Pace, Txn};
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Epoch, Index};
-use quorate_protocol::rpc::kv::{ChangeReply, KvRequest, KvResponse, Refused, WatchReply};
+use quorate_protocol::rpc::kv::{
+    Agreement, ChangeReply, KvRequest, KvResponse, ReadReply, Refused, WatchReply,
+};
 use quorate_protocol::rpc::registry::CoordinatorInfo;
 
 use super::*;
@@ -205,6 +208,29 @@ fn a_node_that_is_behind_is_suspected_as_a_relay_once_and_before_the_next_call()
     assert!(matches!(&shell.effects[0], Effect::SuspectRelay(suspect) if *suspect == first));
     shell.answer(behind());
     assert!(!shell.effects.iter().any(|effect| matches!(effect, Effect::SuspectRelay(_))));
+}
+
+#[test]
+fn a_node_with_stale_data_is_suspected_as_a_relay_but_not_by_every_read() {
+    let (mut shell, _) = Shell::connected();
+    // Returns the number of suspicions during one weak read that finds every node stale.
+    let mut read = || {
+        let route = Route::AnyNode { timeout: TIMEOUT, max_age: None };
+        shell.begin(Request::Call { request: KvRequest::Coordinator {}, route });
+        let mut suspicions = 0;
+        while shell.call().is_some() {
+            shell.answer(KvResponse::Read(ReadReply::Served {
+                answer: Answer::Done,
+                applied: EntryId::ZERO,
+                by: NodeId(1),
+                heard_ms_ago: Some(1_001),
+                agreement: Agreement::default(),
+            }));
+            suspicions += usize::from(matches!(shell.effects[0], Effect::SuspectRelay(_)));
+        }
+        suspicions
+    };
+    assert_eq!([read(), read()], [1, 0]);
 }
 
 #[test]

@@ -112,6 +112,10 @@ impl ToAnyNode {
         if age(&answer.1) <= self.max_age {
             return Some(Ok(answer));
         }
+        // During an outage every read is stale, and must not cause new connections.
+        if age(&answer.1) > AGE_MAX && !self.current().has_just_failed {
+            self.suspect_relay(cx);
+        }
         let both = self.pass.freshest.take().into_iter().chain([answer]);
         self.pass.freshest = both.min_by_key(|(_, response)| age(response));
         self.move_on("the node's data is too stale", false, cx)
@@ -127,12 +131,19 @@ impl ToAnyNode {
                 self.pass.has_answer = true;
                 self.ask_next(cx)
             }
-            // Only the first failure counts, so that an outage does not cause new connections for every retry.
-            Refused::Behind if self.why.is_none() => {
-                cx.effects.push(Effect::SuspectRelay(self.current().address.clone()));
+            Refused::Behind => {
+                self.suspect_relay(cx);
                 self.move_on(&refused.to_string(), false, cx)
             }
             _ => self.move_on(&refused.to_string(), false, cx),
+        }
+    }
+
+    /// Reports that the current node is behind, so its machine may be cut off from the others. Only the first failure of
+    /// a request counts, so that an outage does not cause new connections for every retry.
+    fn suspect_relay(&self, cx: &mut Context<'_>) {
+        if self.why.is_none() {
+            cx.effects.push(Effect::SuspectRelay(self.current().address.clone()));
         }
     }
 
