@@ -20,7 +20,7 @@ use quorate_cli_common::connect::{ClusterTarget, data_dir};
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::local::runtime::{Lock, ObserverEntry, RuntimeFile};
 use quorate_cli_common::local::{
-    check_no_ledger, data_flag, existing_nodes, existing_observers, shard_dir,
+    check_no_ledger, data_flag, existing_nodes, existing_observers, further_shards, shard_dir,
 };
 use quorate_cli_common::logging;
 use quorate_cli_common::output::{ask, print_message};
@@ -38,6 +38,9 @@ const SUPERVISE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Starts a cluster, or kills or restarts a machine of a running one.
 pub(crate) fn up(args: Up) -> Result<Code, Failure> {
+    if let Some(Control::Restart { cluster, .. }) = &args.control {
+        check_release(&cluster.data.clone().unwrap_or_else(data_dir))?;
+    }
     match args.control {
         None => return run(&args.start),
         Some(Control::Restart { node: None, cluster }) if cluster.shard.is_none() => {
@@ -55,11 +58,24 @@ fn dir_of(cluster: LocalCluster) -> Result<PathBuf, Failure> {
     Ok(shard_dir(&dir, cluster.shard.map_or(1, |shard| shard.0)))
 }
 
+/// Refuses a local cluster of release 1.x, before any machine of it is started or stopped.
+fn check_release(dir: &Path) -> Result<(), Failure> {
+    let shards = further_shards(dir).into_iter().chain([1]).map(|shard| shard_dir(dir, shard));
+    let mut entries = shards.flat_map(std::fs::read_dir).flatten().flatten();
+    let checked = entries.try_for_each(|entry| quorate_node::shell::check_release(&entry.path()));
+    checked.map_err(|why| {
+        Failure::usage(why).hint("to start a new cluster, choose another directory with --data")
+    })
+}
+
 fn run(args: &Start) -> Result<Code, Failure> {
     logging::parse_filter(&args.launch.log)?;
     check_no_ledger(&args.launch.data).map_err(|failure| {
         failure.hint("to start a cluster, choose another directory with --data")
     })?;
+    if !args.temporary {
+        check_release(&args.launch.data)?;
+    }
     let lock = Lock::take(&args.launch.data)?;
     if args.alphanumeric && !args.temporary {
         daemon::warn_existing_cluster(&args.launch.data.join("node-1/server"));

@@ -12,6 +12,7 @@ use quorate_process::{Error, Options, Process, ProcessMode, Role, Stop};
 use quorate_protocol::access::Principal;
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::view::node_beside;
+use quorate_server::shell::state_file::{self, StateFileError};
 
 use crate::embedded::RunningMachine;
 use crate::node::{self, NodeOptions, NodePlacement, advertised};
@@ -73,6 +74,7 @@ impl Machine {
     pub fn run(self, mode: ProcessMode) -> Result<(), Error> {
         let Self { ref address, ref cluster, ref data, .. } = self;
         check_ports(cluster)?;
+        check_release(data)?;
         let number = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
         let number = number.unwrap_or(DEFAULT_PORT);
         let listen = self.listen.as_deref().map_or(address.clone(), |at| with_port(at, number));
@@ -142,6 +144,14 @@ impl Machine {
         server.stop()?;
         served
     }
+}
+
+/// Refuses any directory of release 1.x, before the server or the node writes to it.
+fn check_release(data: &Path) -> Result<(), Error> {
+    if let Err(why @ StateFileError::Release1x { .. }) = state_file::read(data) {
+        return Err(Error::config(why));
+    }
+    quorate_node::shell::check_release(data).map_err(Error::config)
 }
 
 /// The address of the node that belongs to a server.

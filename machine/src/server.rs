@@ -63,5 +63,8 @@ fn open(config: &Config) -> Result<Server, Error> {
 }
 
 async fn run(server: Server, port: Port, stop: quorate_process::Stop) -> Result<(), Error> {
-    server.run(port.into_listener()?, stop).await.map_err(Error::unavailable)
+    server.run(port.into_listener()?, stop).await.map_err(|error| match error {
+        quorate_server::Error::Incompatible(error) => Error::config(error),
+        error => Error::unavailable(error),
+    })
 }

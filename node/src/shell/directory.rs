@@ -68,6 +68,7 @@ impl DataDirectory {
         dir: &Path,
         new_disk: DiskId,
     ) -> Result<Self, DirectoryError> {
+        check_release(dir)?;
         let lock = quorate_disk::claim(dir, owner)?;
         let file = dir.join(owner.file);
         let text = match fs::read_to_string(&file) {
@@ -88,9 +89,6 @@ impl DataDirectory {
             }
             read => read.map_err(DirError::at(&file))?,
         };
-        if is_of_1x(&text) {
-            return Err(DirectoryError::Release1x { dir: dir.to_owned() });
-        }
         let (disk_id, identity) =
             parse(&text).map_err(|why| DirectoryError::Unreadable { file, why })?;
         // The registry has the list too, so nothing is lost if this file is corrupt.
@@ -166,6 +164,15 @@ impl DataDirectory {
 
     pub(crate) fn log(&self) -> PathBuf {
         self.dir.join("log")
+    }
+}
+
+/// Fails if release 1.x wrote this directory, for a node, an observer or a machine. Changes nothing.
+pub fn check_release(dir: &Path) -> Result<(), DirectoryError> {
+    let files = [dir.join(NODE.file), dir.join(OBSERVER.file), dir.join("node").join(NODE.file)];
+    match files.iter().flat_map(fs::read_to_string).any(|text| is_of_1x(&text)) {
+        true => Err(DirectoryError::Release1x { dir: dir.to_owned() }),
+        false => Ok(()),
     }
 }
 

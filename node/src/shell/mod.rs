@@ -83,7 +83,7 @@ use crate::driver::{
     self, CallId, CallPurpose, Driver, InitialState, LogJob, Output, PART_BYTES, Request, Response,
 };
 
-pub use self::directory::{DirectoryError, saved_news};
+pub use self::directory::{DirectoryError, check_release, saved_news};
 pub use self::open::OpenFailed;
 pub use self::registry::RegisterFailed;
 pub use crate::log::disk::SEGMENT_BYTES_DEFAULT as LOG_SEGMENT_BYTES_DEFAULT;

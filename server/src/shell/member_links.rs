@@ -7,7 +7,7 @@ use quorate_protocol::ids::DiskId;
 use quorate_traces::Level;
 use quorate_transport::stub::{unwrap_error, within};
 use quorate_transport::sync::essential;
-use quorate_transport::{KnownCluster, Link, Service, Traced};
+use quorate_transport::{CallError, ConnectError, KnownCluster, Link, Service, Traced};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
@@ -51,6 +51,8 @@ pub(crate) struct MemberLinks {
     pub(crate) cluster: KnownCluster,
     /// The queue of responses. It is bounded, because each registry member has at most one outstanding request.
     pub(crate) answers: mpsc::UnboundedSender<Event>,
+    /// Receives the address of a server that runs an incompatible release, and the error.
+    pub(crate) incompatible: mpsc::Sender<(String, ConnectError)>,
 }
 
 /// The maximum number of cached links. Beyond it, all links are dropped, because some must lead to the old addresses of
@@ -74,9 +76,17 @@ impl MemberLinks {
         let link =
             link.or_insert_with(|| Link::new(address, Service::RegistryMember, cluster)).clone();
         let answers = self.answers.clone();
+        let incompatible = self.incompatible.clone();
         tokio::spawn(essential("a call to another server", async move {
             let answer = RegistryMemberClient::from(link).ask(within(timeout), to, question).await;
-            let answer = answer.map_err(|error| silence(&unwrap_error(error)));
+            let answer = answer.map_err(unwrap_error);
+            if let Err(CallError::Rejected(why @ ConnectError::OtherVersion { address, .. })) =
+                &answer
+            {
+                // If the queue is full, the next call reports this server again.
+                let _ = incompatible.try_send((address.clone(), why.clone()));
+            }
+            let answer = answer.map_err(|error| silence(&error));
             // Fails only when the server stops.
             let _ = answers.send(Event::PeerResponse(ask, answer));
         }));

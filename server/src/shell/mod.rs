@@ -19,7 +19,7 @@ mod node_calls;
 mod member_links;
 mod forward;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::path::PathBuf;
 use std::pin::Pin;
@@ -39,8 +39,8 @@ use quorate_protocol::view::Directory;
 use quorate_transport::progress::ThreadProgress;
 use quorate_transport::relaying::Relay;
 use quorate_transport::{
-    Accepted, Credentials, KnownCluster, Listener, Message, Responder, Service, Tls, audit, boxed,
-    serve_channel,
+    Accepted, ConnectError, Credentials, KnownCluster, Listener, Message, Responder, Service, Tls,
+    audit, boxed, serve_channel,
 };
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -109,6 +109,9 @@ pub enum Error {
     /// The core stopped by itself.
     #[error("the server stopped: {0}")]
     Stopped(StopReason),
+    /// A new server cannot join a majority of the servers of its list. If it waited instead, it would report them as lost.
+    #[error(transparent)]
+    Incompatible(ConnectError),
     /// The system failed to provide a thread.
     #[error("cannot start a thread: {0}; check the system's resource limits, and try again")]
     Thread(std::io::Error),
@@ -207,17 +210,25 @@ async fn run(
     let (done, mut written) = mpsc::unbounded_channel();
     let (asked, mut questions) = mpsc::unbounded_channel();
     let (answers, mut answered) = mpsc::unbounded_channel();
+    let (incompatible, mut found_incompatible) = mpsc::channel(1);
     let disk = Disk::start(save, done, progress).map_err(Error::Thread)?;
     let rng = SeededRng::new(getrandom::u64().expect("the system gives out randomness"));
     let mut shell = Shell {
         forwarder: Forwarder::new(start.servers.clone()),
+        listed: start.servers.len(),
+        incompatible: BTreeSet::new(),
         member: RegistryMember::new(start, rng, Moment(0)),
         started: Instant::now(),
         calls: BTreeMap::new(),
         questions: BTreeMap::new(),
         last_call: 0,
         nodes: NodeCalls { cluster: known.clone(), answers: answers.clone() },
-        member_links: MemberLinks { links: BTreeMap::new(), cluster: known.clone(), answers },
+        member_links: MemberLinks {
+            links: BTreeMap::new(),
+            cluster: known.clone(),
+            answers,
+            incompatible,
+        },
         known,
         zone,
         logged: Logged::Follows,
@@ -238,6 +249,7 @@ async fn run(
             }
             Some((_, ask, responder)) = questions.recv() => shell.peer_call(ask, responder),
             Some(event) = answered.recv() => shell.step(event),
+            Some((address, why)) = found_incompatible.recv() => shell.note_incompatible(address, why)?,
             outcome = written.recv() => {
                 let ticket = outcome.ok_or(Error::DiskThread)??;
                 shell.step(Event::Saved(ticket));
@@ -339,6 +351,10 @@ struct Shell {
     last_call: u64,
     nodes: NodeCalls,
     member_links: MemberLinks,
+    /// The number of servers in this server's own list.
+    listed: usize,
+    /// The servers that were found to run an incompatible release.
+    incompatible: BTreeSet<String>,
     forwarder: Forwarder,
     known: KnownCluster,
     zone: Option<String>,
@@ -358,6 +374,19 @@ enum Logged {
 }
 
 impl Shell {
+    /// Warns of a server with an incompatible release. Fails if this server has no registry, and such servers are a
+    /// majority of its list.
+    fn note_incompatible(&mut self, address: String, why: ConnectError) -> Result<(), Error> {
+        if self.incompatible.insert(address) {
+            warn!(%why, "another server runs an incompatible release");
+        }
+        let is_new = self.known.id() == ClusterId::default();
+        match is_new && self.incompatible.len() * 2 > self.listed {
+            true => Err(Error::Incompatible(why)),
+            false => Ok(()),
+        }
+    }
+
     fn call(
         &mut self,
         Dialer { who, is_relayed }: &Dialer,

@@ -2,16 +2,24 @@
 //!
 //! The archives in `1.x/` were written by those releases. That of 1.0.0 also has a ledger, which the ledger's tests use.
 
+use std::ffi::OsString;
+use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 
-use quorate_harness::{free_address, leaves_alone, quorate, run_ok, stderr};
+use quorate_harness::{
+    Fleet, assert_exit, exit_of, free_address, leaves_alone, run_ok, wait_until,
+};
 use quorate_transport::hello::HELLO_BYTES;
 
 use super::{KEYS, check_backup, check_limits, frozen_dir, unpack};
 
 /// The words with which every refusal names the way out.
 const WAY_OUT: &[&str] = &["Quorate 1.x", "`quorate backup FILE`", "`quorate restore FILE`"];
+
+fn words(line: &str) -> Vec<OsString> {
+    line.split(' ').map(Into::into).collect()
+}
 
 fn files_of(release: &str) -> tempfile::TempDir {
     unpack(&frozen_dir().join(format!("1.x/{release}.tar.gz")))
@@ -37,36 +45,80 @@ async fn a_data_directory_of_1_x_is_refused_and_left_alone() {
         let dir = files.path().display();
         for (line, code) in [
             (format!("serve --listen {own} --cluster {own} --data {dir}/first"), 2),
+            (format!("serve --listen {own} --cluster {own} --data {dir}/first/server"), 2),
             (format!("server --listen {own} --data {dir}/first/server"), 2),
             (format!("node --listen {own} --server {other} --data {dir}/first/node"), 2),
             (format!("observe {other} --listen {own} --data {dir}/observer"), 2),
             (format!("backup {dir}/new --checkpoint {dir}/observer"), 3),
         ] {
-            let args = line.split(' ').map(Into::into).collect();
-            leaves_alone(files.path(), args, code, WAY_OUT).await;
+            leaves_alone(files.path(), words(&line), code, WAY_OUT).await;
         }
     }
 }
 
-#[test]
-fn a_client_refuses_a_machine_of_1_x() {
-    for protocol in [21u16, 22] {
-        let address = free_address();
-        let port = TcpListener::bind(&address).unwrap();
-        // Those releases answer an unknown version with their own, and with the status 1.
-        std::thread::spawn(move || {
-            for mut stream in port.incoming().flatten() {
-                let mut hello = [0; HELLO_BYTES];
-                if stream.read_exact(&mut hello).is_ok() {
-                    hello[8..10].copy_from_slice(&protocol.to_le_bytes());
-                    hello[11] = 1;
-                    drop(stream.write_all(&hello));
-                }
-            }
-        });
-        let dir = tempfile::tempdir().unwrap();
-        let output = quorate(dir.path(), &["read", "k", "--server", &address]).output().unwrap();
-        let said = stderr(&output);
-        assert!(WAY_OUT.iter().all(|words| said.contains(words)), "{said}");
+#[tokio::test]
+async fn a_machine_of_1_x_without_its_registry_and_a_local_cluster_are_left_alone_too() {
+    let files = files_of("1.1.0");
+    let [machine, local] = ["first", "local"].map(|name| files.path().join(name));
+    fs::remove_dir_all(machine.join("server")).unwrap();
+    fs::create_dir_all(local.join("shard-2")).unwrap();
+    fs::rename(files.path().join("second"), local.join("shard-2/node-1")).unwrap();
+    let own = free_address();
+    for line in [
+        format!("serve --listen {own} --cluster {own} --data {}", machine.display()),
+        format!("serve --listen {own} --cluster {own} --data {}/node", machine.display()),
+        format!("up --nodes 3 --data {}", local.display()),
+        format!("up restart 1 --data {}", local.display()),
+    ] {
+        leaves_alone(files.path(), words(&line), 2, WAY_OUT).await;
     }
+}
+
+/// Listens like a machine of 1.x, which answers an unknown protocol version with its own and with the status 1.
+fn machine_of_1_x(protocol: u16) -> String {
+    let address = free_address();
+    let port = TcpListener::bind(&address).unwrap();
+    std::thread::spawn(move || {
+        for mut stream in port.incoming().flatten() {
+            let mut hello = [0; HELLO_BYTES];
+            if stream.read_exact(&mut hello).is_ok() {
+                hello[8..10].copy_from_slice(&protocol.to_le_bytes());
+                hello[11] = 1;
+                drop(stream.write_all(&hello));
+            }
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn a_client_refuses_a_machine_of_1_x() {
+    for protocol in [21, 22] {
+        let line = format!("read k --server {}", machine_of_1_x(protocol));
+        assert_exit(&exit_of(words(&line)).await, 5, WAY_OUT);
+    }
+}
+
+#[tokio::test]
+async fn a_new_machine_refuses_to_join_machines_of_1_x() {
+    let dir = tempfile::tempdir().unwrap();
+    let own = free_address();
+    let all = [own.clone(), machine_of_1_x(22), machine_of_1_x(22)].join(",");
+    let line = format!("serve --listen {own} --cluster {all} --data {}", dir.path().display());
+    assert_exit(&exit_of(words(&line)).await, 2, WAY_OUT);
+}
+
+#[test]
+fn one_machine_of_1_x_does_not_keep_an_empty_machine_from_joining() {
+    let mut fleet = Fleet::founded(3);
+    fleet.addresses.push(machine_of_1_x(22));
+    fleet.kill(2);
+    fleet.wipe(2);
+    fleet.start(2, 4, &[]);
+    wait_until("it warns", || fleet.log(2).contains("runs Quorate 1.x"));
+    fleet.addresses.pop();
+    wait_until("the machine has a node again", || {
+        assert!(!fleet.has_ended(2), "{}", fleet.log(2));
+        fleet.status()["members"].as_array().is_some_and(|all| all.contains(&4.into()))
+    });
 }
