@@ -123,6 +123,15 @@ fn etcd_and_mqtt_serve_their_own_shard_and_name_the_other() {
 }
 
 #[test]
+fn a_device_can_be_limited_while_a_shard_is_down() {
+    let mut cluster = two_shards();
+    ok(&cluster, "device add lamp");
+    cluster.fleet_mut(2).kill(0);
+    let shown = ok(&cluster, "device limit lamp --connections 3 --timeout 2s --json");
+    assert!(shown.contains(r#""connections":3"#) && shown.contains(r#""quotas":null"#), "{shown}");
+}
+
+#[test]
 fn a_sink_finds_the_shard_of_its_prefix_and_refuses_several() {
     let postgres = Postgres::start();
     let cluster = two_shards();

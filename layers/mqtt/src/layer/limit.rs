@@ -21,7 +21,8 @@ struct LimitsJson<'a> {
     user: &'a str,
     login: &'a str,
     limits: UserLimits,
-    quotas: Vec<Json>,
+    /// `None` if the usage of the quotas cannot be read.
+    quotas: Option<Vec<Json>>,
     /// The key prefixes that the user may write, and that no quota covers.
     without_quota: Vec<&'a str>,
 }
@@ -57,17 +58,20 @@ pub(super) async fn limit(admin: &Admin, login: &str, args: &LimitArgs) -> Resul
     let prefixes: Vec<_> = writable.iter().map(|it| it.prefix.as_str()).collect();
     let (covered, without_quota): (Vec<_>, Vec<_>) =
         prefixes.into_iter().partition(|it| plan.covering(it).is_some());
-    let quotas = quotas::overlapping(&admin.client, &covered, admin.timeout).await?;
+    // This needs every shard. An error would suggest that the limits have not changed.
+    let quotas = quotas::overlapping(&admin.client, &covered, admin.timeout).await;
+    let warn = |why: &_| print_message(&format!("warning: the quotas cannot be shown: {why}"));
+    let quotas = quotas.inspect_err(warn).ok();
     let json = LimitsJson {
         user: device.user.as_str(),
         login: &device.login,
         limits,
-        quotas: quotas.iter().map(Quota::json).collect(),
+        quotas: quotas.as_ref().map(|all| all.iter().map(Quota::json).collect()),
         without_quota,
     };
     print_data(match admin.format {
         Format::Json => json_line(json),
-        Format::Text => text_of(&json, &quotas),
+        Format::Text => text_of(&json, quotas.as_deref().unwrap_or_default()),
     })
 }
 
