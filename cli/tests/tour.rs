@@ -13,7 +13,8 @@ impl Cluster {
     /// Runs `quorate`, without the variables and the saved contexts of the user who runs the test.
     fn run(&self, arguments: &str) -> Output {
         let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
-        command.env_clear().env("XDG_CONFIG_HOME", self.0.path());
+        command.env_clear().envs(std::env::vars_os().filter(|(name, _)| name == "PATH"));
+        command.env("XDG_CONFIG_HOME", self.0.path());
         command.args(arguments.split(' ')).current_dir(&self.0).output().unwrap()
     }
 

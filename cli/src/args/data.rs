@@ -479,8 +479,8 @@ pub(crate) struct Lock {
     /// The full key of the lock, instead of a name. `--key deploy` is the same lock as `etcdctl lock deploy`
     #[arg(long, conflicts_with = "name", value_parser = NonEmptyStringValueParser::new())]
     pub(crate) key: Option<String>,
-    /// The command to run, with its arguments. If this process is killed, the command is killed too, and so are its
-    /// child processes, except at a terminal. QUORATE_TOKEN holds a fencing token that increases with each new holder.
+    /// The command to run, with its arguments. If this process is killed, the command is killed too, and so is its
+    /// process group, except at a terminal. QUORATE_TOKEN holds a fencing token that increases with each new holder.
     /// QUORATE_HOLDING is also set, so that changes made with `quorate` are refused once the lock is lost
     #[arg(last = true, required_unless_present_any = ["list", "break_lock"])]
     pub(crate) command: Vec<String>,
@@ -512,8 +512,8 @@ pub(crate) struct Elect {
     /// The name of the election
     #[arg(required_unless_present = "list")]
     pub(crate) name: Option<String>,
-    /// The command to run, with its arguments. If this process is killed, the command is killed too, and so are its
-    /// child processes, except at a terminal. QUORATE_TOKEN holds a fencing token that increases with each new leader.
+    /// The command to run, with its arguments. If this process is killed, the command is killed too, and so is its
+    /// process group, except at a terminal. QUORATE_TOKEN holds a fencing token that increases with each new leader.
     /// QUORATE_HOLDING is also set, so that changes made with `quorate` are refused once the leadership is lost
     #[arg(last = true, required_unless_present_any = ["list", "resign"])]
     pub(crate) command: Vec<String>,
@@ -540,8 +540,8 @@ pub(crate) struct Register {
     pub(crate) key: String,
     /// The value, such as the address of the service. `-` reads it from standard input, and `@FILE` from a file
     pub(crate) value: String,
-    /// The command to run, with its arguments. If this process is killed, the command is killed too, and so are its
-    /// child processes, except at a terminal
+    /// The command to run, with its arguments. If this process is killed, the command is killed too, and so is its
+    /// process group, except at a terminal
     #[arg(last = true, required = true)]
     pub(crate) command: Vec<String>,
     /// The time to live (TTL): how long the key remains if this process is killed or disconnected

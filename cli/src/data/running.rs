@@ -1,8 +1,8 @@
 //! A command that runs under a lock, a registered key or a cursor, and must not outlive this process.
 //!
 //! Otherwise the command would keep running after another process gets the lock, or after the registered key expires. A
-//! [`Guard`] process therefore kills the command when this process dies. Linux also does so itself, which covers the case
-//! that the guard is killed too.
+//! [`Guard`] process therefore kills the command when this process dies. Linux also does so itself, which covers the
+//! moment before the guard has started, and the case that the guard is killed too.
 
 use std::io::{self, IsTerminal};
 use std::os::unix::process::{CommandExt, parent_id};
@@ -171,7 +171,7 @@ pub(crate) fn held_command(parent: u32, command: &[String]) -> Result<Code, Fail
     #[cfg(target_os = "linux")]
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
         .map_err(Failure::cannot("run a command"))?;
-    // The parent may have died before it started the guard, or before the death signal was set.
+    // The parent may have died before the death signal was set.
     if parent_id() != parent {
         return Err(Failure::unavailable(format!(
             "{program} was not run, because its parent process has exited"
