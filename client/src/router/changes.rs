@@ -17,7 +17,7 @@ use crate::error::Error;
 use crate::shards::core::Cut;
 
 /// The timeout of a poll for past changes, which the node can return without waiting.
-const HISTORY_POLL_TIMEOUT: Duration = Duration::from_millis(250);
+pub(super) const HISTORY_POLL_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// A watch that returns its changes in batches.
 #[derive(Debug)]

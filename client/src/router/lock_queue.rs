@@ -18,7 +18,7 @@ use quorate_transport::boxed;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::changes::{Changes, wait_for_change, wait_for_key};
+use super::changes::{Changes, HISTORY_POLL_TIMEOUT, wait_for_change, wait_for_key};
 use super::handle::Router;
 use super::leases::Leases;
 use super::lock_mirror::{Mirror, QueuePosition, is_in_queue};
@@ -173,10 +173,10 @@ impl<'a> LockQueue<'a> {
     /// Brings the mirror to the revision `needed`, or further.
     async fn update(&self, mirror: &mut Mirror, needed: Revision) -> Result<(), Error> {
         if mirror.len() >= FOLLOWED_KEYS_MIN
-            && let Ok(Ok(changes)) =
+            && let Ok(Ok((changes, reached))) =
                 timeout(FOLLOW_TIMEOUT, self.changes(mirror.as_of(), needed)).await
         {
-            mirror.advance(self.name.as_bytes(), changes, needed);
+            mirror.advance(self.name.as_bytes(), changes, reached);
             return Ok(());
         }
         let (queue, as_of) = self.read_with(true, ReadOptions::default()).await?;
@@ -184,13 +184,21 @@ impl<'a> LockQueue<'a> {
         Ok(())
     }
 
-    async fn changes(&self, after: Revision, last: Revision) -> Result<Vec<KeyChange>, Error> {
+    /// Returns the changes after a revision, and the revision up to which they are complete. That is `needed` or a later
+    /// revision. Stopping at `needed` would make every waiter fetch the changes of all later waiters again.
+    async fn changes(
+        &self,
+        after: Revision,
+        needed: Revision,
+    ) -> Result<(Vec<KeyChange>, Revision), Error> {
         let mut changes = Changes::new(self.router, self.range(), after);
         let mut all = Vec::new();
-        while let Some(batch) = changes.next_until(last).await? {
-            all.extend(batch);
+        while changes.position().revision < needed {
+            all.extend(changes.poll(HISTORY_POLL_TIMEOUT).await?);
         }
-        Ok(all)
+        let reached = changes.position().revision;
+        all.retain(|change| change.revision <= reached);
+        Ok((all, reached))
     }
 
     fn range(&self) -> Range {

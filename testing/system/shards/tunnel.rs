@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_client::Client;
+use quorate_client::router::LockQueue;
 use quorate_harness::{
-    Daemon, Fleet, Outside, problems_of_cluster, quorate, stderr, stdout, succeeds, wait_until,
+    Daemon, Fleet, Outside, problems_of_cluster, quorate, stderr, stdout, succeeds, until,
+    wait_until,
 };
 use quorate_protocol::view::node_beside;
 use serde_json::Value as Json;
@@ -166,11 +168,12 @@ fn without_a_relay_a_healthy_cluster_gets_no_destructive_advice() {
 #[test]
 fn the_traffic_of_a_lock_grows_linearly_with_its_waiters() {
     const WAITERS: u64 = 300;
+    const EARLY: u64 = 60;
     const BYTES_PER_WAITER_MAX: u64 = 5_000;
     let mut outside = Outside::create();
     let fleet = Fleet::founded(1);
     let tunnel = outside.forward(&fleet.addresses[0]);
-    let take_turns = async {
+    let take_turns = async || {
         let client = Client::connect([&tunnel]).await.unwrap();
         let turn = async |_| {
             let lock = client.lock("lock", Duration::from_secs(600)).await.unwrap();
@@ -180,10 +183,23 @@ fn the_traffic_of_a_lock_grows_linearly_with_its_waiters() {
             client.delete("held").await.unwrap();
             lock.unlock().await.unwrap();
         };
-        join_all((0..WAITERS).map(turn)).await;
+        // Most waiters arrive together, at a queue that is long enough for the client to follow its changes.
+        let holder = client.lock("lock", Duration::from_secs(600)).await.unwrap();
+        let late = async {
+            let queue = LockQueue::new(client.router(), "lock");
+            until("the first waiters are queued", async || {
+                match queue.read().await.unwrap().0.len() {
+                    length if length as u64 > EARLY => Ok(()),
+                    length => Err(format!("the queue has {length} keys")),
+                }
+            })
+            .await;
+            tokio::join!(join_all((EARLY..WAITERS).map(turn)), holder.unlock()).1.unwrap();
+        };
+        tokio::join!(join_all((0..EARLY).map(turn)), late);
     };
     let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    outside.run(|| runtime().block_on(take_turns));
+    outside.run(|| runtime().block_on(take_turns()));
     let bytes = outside.forwarded_bytes() / WAITERS;
     assert!(bytes < BYTES_PER_WAITER_MAX, "{bytes} bytes for each waiter");
 }
